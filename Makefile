@@ -5,7 +5,7 @@ DEBIAN ?= 13
 # On Debian 13, /tmp is memory, and the tests write gigabytes.
 export TMPDIR ?= /var/tmp
 
-.PHONY: help setup image demo deb check test fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-keys histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
+.PHONY: help setup image demo deb check test fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-keys test-backups histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
 
 help:  ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile
@@ -44,6 +44,11 @@ test-servers: deb  ## the package on three stock Debian servers, as an administr
 
 test-servers-mixed: deb  ## stock servers with Debian 12 and 13 in one LUC (as root)
 	@$(BIN)/pytest -q tests/servers/both_releases.py </dev/null
+
+test-backups: deb image  ## backups of real guests to a folder and to S3, and the loss of all servers (as root; needs minio and mc)
+	@$(BIN)/pytest -q tests/images/backups/real_targets.py </dev/null
+	@$(BIN)/pytest -q tests/servers/backup_files.py </dev/null
+	@$(BIN)/pytest -q -x tests/servers/backups.py </dev/null
 
 test-upgrade: deb  ## three stock servers go from the previous release to this one while VMs run (as root)
 	@$(BIN)/pytest -q -x tests/servers/upgrade.py </dev/null

@@ -66,7 +66,7 @@ def test_a_guest_comes_back_with_its_data():
     assert sh("luc disk ls --set-aside") == disks
     told = sh("luc events; luc operation ls -o json; luc backup target ls -o json; luc backup schedule ls")
     assert Path("key").read_text().strip() not in told
-    assert "none late" in sh("luc doctor | grep backups")
+    assert "shop" not in sh("luc doctor | grep backups")
 
     # A host that lacks the share has another do its work, and restored VMs wait for their data.
     on("h2", f"mount -t tmpfs none {nas}")

@@ -33,7 +33,7 @@ class VmRow(msgspec.Struct, frozen=True, tag="vm"):
     `doing`: the action under way, such as `shutdown`, `reboot` or `suspend`.
     `at_risk`: why a replicated VM is not as safe as its file asks.
     `owner`: that of its VE, as are the `tags`.
-    `backup`: why the backup of its VE is old, or has failed.
+    `backup`: why the backup of its VE is old or has failed, or that a restore still needs its target.
     """
 
     id: str

@@ -14,13 +14,16 @@ OF_LUC = "+luc"
 class BackupRow(msgspec.Struct, frozen=True):
     """A backup.
 
-    `name`: its VE, or `+luc` for a backup of the LUC itself.
+    `name`: its VE, or `+luc` for a backup of the LUC itself. Empty if its manifest is damaged.
     `time_s`: Unix time of the instant that it has.
     `luc`: the id of the LUC that made it. `foreign`: that is another one than the asked LUC.
     `disks`: the size in bytes of each: VMs by their ids, data disks as `NAME+disk`, images as `image:NAME`.
     `data_bytes`: how much of them is not empty. `sent_bytes`: what the target did not have before.
     `damaged`: the last verification has found damage.
     `kept`: in the plan of a prune, why it stays; empty if it goes.
+    `number`: higher than that of each earlier backup of its name, whatever the clocks said.
+    `boards`: marks of its VMs' mainboards. A new VE of an old name has others.
+    `earlier`: a later VE of its name has backups, too.
     """
 
     id: str
@@ -34,6 +37,9 @@ class BackupRow(msgspec.Struct, frozen=True):
     sent_bytes: int = 0
     damaged: bool = False
     kept: tuple[str, ...] = ()
+    number: int = 0
+    boards: tuple[str, ...] = ()
+    earlier: bool = False
 
 
 class TargetRow(msgspec.Struct, frozen=True):
@@ -90,9 +96,11 @@ class BackupVerification(msgspec.Struct, frozen=True):
 class BackupsPruned(msgspec.Struct, frozen=True):
     """The ids of the backups that were `removed`, and the `freed_bytes`.
 
-    `waiting_for`: by id, the backups and restores under way for which data stays until a later prune.
+    `waiting_for`: by id, the backups and prunes under way for which data stays until a later prune.
+    `restores`: the same for restores. They outlast their hosts.
     """
 
     removed: tuple[str, ...]
     freed_bytes: int
     waiting_for: dict[str, str] = {}
+    restores: dict[str, str] = {}

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
+from lucos.environments.backups.schedules import with_schedule_of
 from lucos.environments.context import Luc
 from lucos.environments.messages import TagDisk, TagVe
 from lucos.environments.name_lookup import resolve_ve, unknown
@@ -26,11 +27,12 @@ def with_owner(luc: Luc, ve: VirtualEnvironment, known: VirtualEnvironment | Non
 
 
 def owned_as(now: VirtualEnvironment | None, earlier: VirtualEnvironment) -> VirtualEnvironment:
-    """An earlier record that comes back. Owner, tags and `after` do not go back in time, unless lost."""
+    """An earlier record that comes back. Owner, tags, `after` and [backup] do not go back in time."""
     if now is None:
         return earlier
     tags = earlier.tags if now.tags is None else now.tags
-    return replace(earlier, owner=now.owner or earlier.owner, tags=tags, after=now.after)
+    source = with_schedule_of(now.source, earlier.source)
+    return replace(earlier, owner=now.owner or earlier.owner, tags=tags, after=now.after, source=source)
 
 
 def select(ves: Sequence[VirtualEnvironment], tags: Iterable[str]) -> list[VirtualEnvironment]:

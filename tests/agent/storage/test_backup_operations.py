@@ -2,17 +2,20 @@
 
 import asyncio
 import shutil
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
 
 from lucos.agent.backups import health, of_luc, runner, targets
-from lucos.agent.operations.backups import restore, settings
+from lucos.agent.operations import Context
+from lucos.agent.operations.backups import restore, settings, upkeep
 from lucos.api import requests
 from lucos.api.backups import OF_LUC
 from lucos.cli.main import main
-from lucos.errors import AlreadyExists, InputError, LucError, Refused
-from lucos.images.backups import Repository, new_key
+from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused
+from lucos.images.backups import Repository, Target, new_key, sessions
+from lucos.images.backups.store.restores import Following
 from lucos.images.service import protocol
 from lucos.model.ve.backup import Schedule
 from lucos.model.vefile import VeFile
@@ -20,6 +23,7 @@ from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
 
 FILE = VeFile('[ve]\nname = "shop"\nimage = "mini"\ntags = ["prod"]\n[[vm]]\nname = "db"\n')
+ROOM_BYTES = 50_000
 
 
 def at_once(work):
@@ -32,14 +36,20 @@ def at_once(work):
     return done
 
 
-async def disk_service(_agent, request, _silence_s=None):
+async def disk_service(following, _agent, request, _silence_s=None):
+    if isinstance(request, protocol.UseTargets | protocol.Restores):
+        return following
+    if isinstance(request, protocol.RestoreRoom):
+        return ROOM_BYTES
     with Repository.open(request.target) as repository:
         match request:
             case protocol.BackUp():
-                return repository.write(request.name, None, request.documents, request.labels)
+                return repository.write(
+                    request.name, None, request.documents, request.labels, backup_id=request.id
+                )
             case protocol.PruneBackups():
                 repository.remove(request.remove)
-                return repository.prune()
+                return repository.prune(request.abandon, spare=request.spare)
         return repository.verify(request.backups)
 
 
@@ -76,6 +86,13 @@ class Host:
 
         self.run(work)
 
+    def open(self):
+        return Repository.open(Target(str(self.nas), self.key))
+
+    def prune(self):
+        context = partial(Context, caller=runner._SCHEDULE, emit=nobody)
+        return self.run(lambda agent: upkeep.prune_by_schedules(context(agent), "nas"))
+
     def trouble(self):
         return self.do(requests.Ps())[0].backup
 
@@ -84,9 +101,14 @@ class Host:
 
 
 @pytest.fixture
-def host(tmp_path, monkeypatch):
+def following():
+    return []
+
+
+@pytest.fixture
+def host(tmp_path, monkeypatch, following):
     monkeypatch.setattr(targets, "in_thread", at_once)
-    monkeypatch.setattr(targets, "ask_service", disk_service)
+    monkeypatch.setattr(targets, "ask_service", partial(disk_service, following))
     for module in (settings, restore):
         monkeypatch.setattr(module, "hosts_without", nobody)
     host = Host(tmp_path / "nas")
@@ -101,7 +123,7 @@ def test_a_schedule_runs_once_also_over_a_restart_and_prunes(host):
     host.do(requests.AddSchedule("prod", Schedule(keep_last=1)))
     host.run_schedules()
     made = host.do(requests.Backups())
-    assert [row.name for row in made] == ["shop", OF_LUC]
+    assert sorted(row.name for row in made) == [OF_LUC, "shop"]
     host.run_schedules()
     assert host.do(requests.Backups()) == made
     assert len(host.do(requests.Checkpoints("shop"))) == 1
@@ -131,10 +153,108 @@ def test_a_restore_overwrites_nothing(host):
     assert [each.vm for each in host.do(requests.RestoreBackup("shop", name="test"))] == ["test.db"]
 
 
+def test_a_ve_that_still_needs_its_target_is_named_and_keeps_it(host, following):
+    following.append(Following("image", "id", str(host.nas), "h1", 1 << 30, 3 << 30, ve="shop"))
+    assert host.trouble() == "it needs the target nas, from which 2.0 GiB are yet to come"
+    with pytest.raises(Refused, match="data of shop is still coming"):
+        host.do(requests.RemoveTarget("nas"))
+    following[0] = replace(following[0], error="it has gone")
+    assert host.findings()[0].endswith("yet to come: it has gone")
+    host.do(requests.RemoveTarget("nas"))
+
+
+@pytest.mark.parametrize(
+    "old", [FILE.text + "[backup]\nkeep_last = 1\n", "backup.keep_last = 1\n" + FILE.text]
+)
+def test_no_restore_brings_an_old_schedule_back(host, old):
+    def apply(text):
+        host.do(requests.Apply(file=VeFile(text), plan=host.do(requests.Plan(file=VeFile(text))).plan))
+
+    def keeps():
+        return [row.schedule.keeps for row in host.do(requests.Schedules()) if row.ve == "shop"]
+
+    apply(old)
+    (first,) = host.do(requests.RunBackup("shop"))
+    apply(FILE.text + "[backup]\nkeep_daily = 30\n")
+    host.do(requests.Restore("shop"))
+    assert keeps() == ["30 daily"]
+    host.do(requests.RunBackup("shop"))
+    host.do(requests.Delete("shop"))
+    host.do(requests.RestoreBackup("shop", backup=first.image))
+    assert keeps() == ["30 daily"]
+
+
+def test_a_new_ve_of_an_old_name_prunes_no_backup_of_the_old_one(host):
+    host.do(requests.AddSchedule("prod", Schedule(keep_last=1)))
+    old = [host.do(requests.RunBackup("shop"))[0].image for _ in range(2)]
+    host.do(requests.Delete("shop"))
+    host.do(requests.Run(file=FILE))
+    new = [host.do(requests.RunBackup("shop"))[0].image for _ in range(2)]
+    assert host.prune().removed == (new[0],)
+    rows = host.do(requests.Backups())
+    assert [(row.id, row.earlier) for row in rows] == [(old[0], True), (old[1], True), (new[1], False)]
+    host.do(requests.Delete("shop"))
+    host.do(requests.RestoreBackup("shop", backup=old[1]))
+    assert host.prune().removed == (old[0],)
+
+
+def test_the_daily_prune_spares_what_a_failed_backup_has_sent(host, monkeypatch):
+    def fail(*_):
+        raise OperationFailed("the line has dropped")
+
+    with monkeypatch.context() as broken, pytest.raises(OperationFailed):  # noqa: PT012
+        broken.setattr(Repository, "_publish", fail)
+        host.do(requests.RunBackup("shop"))
+    assert not host.prune().freed_bytes
+    host.do(requests.RunBackup("shop"))
+    assert host.prune().freed_bytes
+
+
+def test_a_prune_that_keeps_waiting_for_a_session_is_named(host):
+    with host.open() as repository:
+        repository.sessions._begin(sessions.Begun(sessions.Session("a" * 12, "backup", "shop", "h9")))
+    host.do(requests.PruneBackups(remove=(host.do(requests.RunBackup("shop"))[0].image,)))
+    host.prune()
+    assert "the prune of nas frees no room, as it waits for the backup of shop on h9" in host.findings()
+    assert host.do(requests.PruneBackups(abandon=("a" * 12,))).freed_bytes
+    assert "no room" not in str(host.findings())
+
+
+def test_a_damaged_manifest_is_listed_and_can_be_removed(host):
+    with host.open() as repository:
+        lost = repository.write("shop").id
+    (host.nas / "backups" / lost).write_bytes(b"")
+    (row,) = host.do(requests.Backups())
+    assert (row.id, row.damaged) == (lost, True)
+    host.do(requests.PruneBackups(remove=(lost,)))
+    assert not host.do(requests.Backups())
+
+
+def test_a_restore_needs_room_in_the_store(host):
+    made = host.do(requests.RunBackup("shop"))[0].image
+    with host.open() as repository:
+        ve = repository.document(repository.backup(made), "ve")
+        large = repository.write("shop", None, {"ve": ve + b" " * ROOM_BYTES}).id
+    with pytest.raises(Refused, match="has room for"):
+        host.do(requests.RestoreBackup(backup=large, name="test"))
+    host.do(requests.RestoreBackup(backup=large, name="test", force=True))
+
+
+def test_a_target_stays_append_only_and_takes_its_checkpoints_with_it(host):
+    host.do(requests.AddTarget("nas", str(host.nas), append_only=True))
+    host.do(requests.AddTarget("nas", str(host.nas)))
+    assert host.do(requests.Targets())[0].append_only
+    host.do(requests.RunBackup("shop"))
+    host.do(requests.RemoveTarget("nas"))
+    assert not host.do(requests.Checkpoints("shop"))
+
+
 def test_another_luc_needs_the_key_and_gets_the_records(host):
     host.do(requests.AddSchedule("prod", Schedule()))
-    (saved,) = host.do(requests.RunBackup(OF_LUC))
-    access, ours = host.do(requests.ShowTargetKey()), host.do(requests.Backups())
+    far = str(host.nas.with_name("far"))
+    host.do(requests.AddTarget("far", far, host.key))
+    (saved,) = host.do(requests.RunBackup(OF_LUC, "nas"))
+    access, ours = host.do(requests.ShowTargetKey("nas")), host.do(requests.Backups(target="nas"))
     host.luc = SimulatedLuc.small(1, 1)
     host.luc.settle()
     with pytest.raises(InputError, match="has backups already"):
@@ -142,8 +262,9 @@ def test_another_luc_needs_the_key_and_gets_the_records(host):
     assert host.do(requests.RestoreLuc(access, saved.image)) == ["shop"]
     with pytest.raises(Refused, match="wrong key"):
         host.do(requests.AddTarget("nas", str(host.nas), new_key()))
-    assert host.do(requests.Backups()) == ours
-    assert [row.tag for row in host.do(requests.Schedules())] == ["", "prod"]
+    assert [row.address for row in host.do(requests.Targets())] == [far, str(host.nas)]
+    assert host.do(requests.Backups(target="nas")) == [replace(row, foreign=True) for row in ours]
+    assert [row.tag for row in host.do(requests.Schedules())] == ["", "", "prod"]
 
 
 def test_a_laptop_lists_verifies_and_prunes(host, tmp_path, capsys):

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from lucos.api.backups import OF_LUC, BackupRow, TargetAccess
 from lucos.environments.backups.records import PRUNE, State, TagSchedule, TargetRecord
-from lucos.environments.backups.retention import choose, plan_prune
+from lucos.environments.backups.retention import choose, doubts, in_order, plan_prune
 from lucos.environments.backups.schedules import Duty, due, duties, schedule_in
 from lucos.environments.vefile.reader import parse_ve
 from lucos.errors import InputError, Refused
@@ -54,6 +54,25 @@ def test_no_backup_goes_without_a_rule_or_for_a_damaged_one():
         choose(rows, "shop")
 
 
+@pytest.mark.parametrize("wrong_s", [400 * DAY_S, -400 * DAY_S])
+@pytest.mark.parametrize("which", [1, 2])
+def test_a_wrong_clock_does_not_change_which_backup_is_the_newest(wrong_s, which):
+    rows = [replace(row, number=n) for n, row in enumerate(nightly(3), 1)]
+    rows[which] = replace(rows[which], time_s=rows[which].time_s + wrong_s)
+    assert in_order(reversed(rows)) == rows
+    assert choose(rows, "shop") == rows[2]
+    assert [row.id for row in plan_prune(rows, lambda _: [Keep(keep_last=1)]) if row.kept] == [rows[2].id]
+
+
+def test_a_ve_stays_the_same_while_it_keeps_one_vm():
+    boards = [("a",), ("b",), ("b", "c"), ("c",)]
+    rows = in_order(replace(row, boards=each) for row, each in zip(nightly(4), boards, strict=True))
+    assert [row.earlier for row in rows] == [True, False, False, False]
+    lost, other = doubts([BackupRow("lost", "", 0.0, damaged=True), *rows], rows[-1])
+    assert "lost cannot be read" in lost
+    assert f"--backup {rows[0].id}" in other
+
+
 def test_the_backups_of_two_lucs_are_not_mixed_up():
     mine, other = nightly(2, luc="a")
     other = replace(other, luc="b", foreign=True)
@@ -98,7 +117,7 @@ def test_a_missed_backup_is_made_up_and_a_failed_one_is_tried_again():
         found = duties([ve], [NAS], [], [(State("nas", "shop", **fields), False)])
         return next(each for each in found if each.state.name == "shop")
 
-    assert [d.state.name for d in due(duties([ve], [NAS], [], []), "nas", now_s)] == [OF_LUC, "shop", PRUNE]
+    assert [d.state.name for d in due(duties([ve], [NAS], [], []), "nas", now_s)] == [OF_LUC, PRUNE, "shop"]
     assert not due([fresh := duty(done_s=now_s - 60)], "nas", now_s)
     assert not fresh.trouble(now_s)
     assert due([old := duty(done_s=now_s - 5 * DAY_S)], "nas", now_s)

@@ -1,14 +1,12 @@
 """Backups on a real S3 server and a real drive, killed backups, and a guest that boots from its target.
 
-Run by name, as root, with `minio` and `mc` in PATH: pytest tests/images/backups/real_targets.py
+`make test-backups` runs it.
 """
 
 from __future__ import annotations
 
-import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -29,70 +27,16 @@ from lucos.images.service.daemon import ServiceSettings
 from lucos.images.stores import FileStore
 from lucos.lab.processes import wait_until
 from support.images.backups import noise
+from support.images.minio import HOSTS, OWNER, Minio, free_port, running_minio
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from test_boot import Guest
 
-OWNER = {"AWS_ACCESS_KEY_ID": "owner", "AWS_SECRET_ACCESS_KEY": "owner-secret"}
-HOSTS = {"AWS_ACCESS_KEY_ID": "hosts", "AWS_SECRET_ACCESS_KEY": "hosts-secret"}
-NO_DELETION = {
-    "Version": "2012-10-17",
-    "Statement": [
-        {
-            "Effect": "Allow",
-            "Action": ["s3:ListBucket", "s3:GetObject", "s3:PutObject"],
-            "Resource": ["arn:aws:s3:::backups", "arn:aws:s3:::backups/*"],
-        }
-    ],
-}
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
-
-
-class Minio:
-    def __init__(self, folder: Path) -> None:
-        self._folder, self._place = folder, f"127.0.0.1:{free_port()}"
-        self.address = f"s3://backups/luc?endpoint=http://{self._place}"
-        self._environment = os.environ | {
-            "HOME": str(folder),
-            "MINIO_ROOT_USER": "owner",
-            "MINIO_ROOT_PASSWORD": "owner-secret",
-            "MINIO_UPDATE": "off",
-            "MINIO_BROWSER": "off",
-            "MC_HOST_test": f"http://owner:owner-secret@{self._place}",
-        }
-
-    def start(self) -> None:
-        command = ["minio", "server", "--quiet", "--address", self._place, str(self._folder / "data")]
-        self._process = subprocess.Popen(command, env=self._environment)
-        wait_until(lambda: self.mc("mb", "-p", "test/backups", check=False) == 0, 120.0, "MinIO")
-
-    def stop(self) -> None:
-        with self._process:
-            self._process.kill()
-
-    def mc(self, *words: str | Path, check: bool = True, data: bytes = b"") -> int:
-        done = subprocess.run(
-            ["mc", *words], env=self._environment, input=data, check=check, capture_output=True
-        )
-        return done.returncode
-
 
 @pytest.fixture
 def minio(tmp_path: Path) -> Iterator[Minio]:
-    server = Minio(tmp_path)
-    try:
-        server.start()
-        (tmp_path / "policy").write_text(json.dumps(NO_DELETION))
-        server.mc("admin", "policy", "create", "test", "append", tmp_path / "policy")
-        server.mc("admin", "user", "add", "test", *HOSTS.values())
-        server.mc("admin", "policy", "attach", "test", "append", "--user", "hosts")
+    with running_minio(tmp_path) as server:
         yield server
-    finally:
-        server.stop()
 
 
 class Host:
@@ -240,6 +184,7 @@ def test_a_guest_boots_from_its_target(minio: Minio, store: Path, tmp_path: Path
         backup = host.back_up(target, "mini")
     with hosting(tmp_path / "new") as host, closing(host.settings.open_blobs()) as blobs:
         blobs.node = "h2"  # which is away, so no data follows
+        control.ask(host.folder, protocol.UseTargets([target]))
         restore_disk(blobs, target, backup.id, "disk", "vm")
         control.ask(host.folder, protocol.Attach("disk1", "vm", "vm"))
         with Guest(f"nbd+unix:///disk1?socket={host.socket}", tmp_path) as guest:

@@ -14,8 +14,10 @@ import pytest
 from lucos.errors import AlreadyExists, Refused, UnknownObject
 from lucos.images.backups import Damaged, Target, new_key
 from lucos.images.backups.packs import Packs
+from lucos.images.backups.store import restores
 from lucos.images.backups.store.follower import Follower
-from lucos.images.backups.store.images import restore_disk, sources
+from lucos.images.backups.store.images import is_same, restore_disk, sources
+from lucos.images.backups.store.known_targets import KnownTargets
 from lucos.images.backups.store.restores import Restore, restores_in, with_restores
 from lucos.images.blobs import Blobs, BlobSettings, Snapshot
 from lucos.images.blobs.catalogue import Catalogue
@@ -36,17 +38,19 @@ SPREAD = [*range(20), 300, 2 * BRANCH + 5]
 class Luc:
     """Another LUC, which has nothing."""
 
-    def __init__(self, *, shared: bool) -> None:
+    def __init__(self, folder: Path, *, shared: bool) -> None:
+        self.targets = KnownTargets(folder / "targets")
         self._stores = [MemoryStore(name) for name in "abc"[: 3 if shared else 1]]
         self._records = MemoryStore("records") if shared else None
         self.opened: list[Blobs] = []
 
     def host(self) -> Blobs:
         settings = BlobSettings(replicas=min(2, len(self._stores)))
-        self.opened.append(with_restores(Blobs(self._stores, settings, self._records)))
+        self.opened.append(with_restores(Blobs(self._stores, settings, self._records), self.targets))
         return self.opened[-1]
 
     def restore(self, site: Site, backup: str, image: str = "copy") -> Restore:
+        self.targets.add([site.target])
         restore = restore_disk(self.host(), site.target, backup, "db", image)
         assert restore
         return restore
@@ -57,8 +61,8 @@ class Luc:
 
 
 @pytest.fixture(params=[False, True], ids=["one store", "hosts that share"])
-def luc(request: pytest.FixtureRequest) -> Iterator[Luc]:
-    luc = Luc(shared=request.param)
+def luc(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Luc]:
+    luc = Luc(tmp_path, shared=request.param)
     yield luc
     for blobs in luc.opened:
         blobs.close()
@@ -89,7 +93,7 @@ def test_a_guest_works_before_its_data_is_there(site: Site, luc: Luc, tmp_path: 
     with site.open() as repository:
         repository.remove([backup.id])
         assert [each.kind for each in repository.prune().waiting_for] == ["restore"]
-        Follower(luc.host(), restore).run()
+        Follower(luc.host(), restore, luc.targets).run()
         assert repository.prune().freed_bytes == backup.sent_bytes
     shutil.rmtree(site.nas)
     collect(blobs)
@@ -108,7 +112,7 @@ def test_small_disks_come_back_too(site: Site, luc: Luc, chunks: int) -> None:
     disk = site.blobs.open(blob)
     restore = luc.restore(site, site.back_up(disk).id)
     assert content(luc.open()) == content(disk)
-    Follower(luc.host(), restore).run()
+    Follower(luc.host(), restore, luc.targets).run()
     assert content(luc.open()) == content(disk)
 
 
@@ -139,19 +143,56 @@ def test_a_restore_waits_for_its_target_and_names_damage(site: Site, luc: Luc) -
     with pytest.raises(StoreAway, match="yet to come from a backup"):
         luc.open().read(0, CHUNK)
     with pytest.raises(UnknownObject):
-        Follower(blobs, restore).run()
+        Follower(blobs, restore, luc.targets).run()
     site.nas.with_name("away").rename(site.nas)
     pack = site.packs()[0]
     flip(pack, -1)
     with pytest.raises(Damaged):
-        Follower(blobs, restore).run()
+        Follower(blobs, restore, luc.targets).run()
     assert pack.name in restores_in(blobs)[0].state.error
     with pytest.raises(StoreFailed, match=pack.name):
         luc.open().read(SPREAD[-1] * CHUNK, CHUNK)
     assert luc.open().read(0, 20 * CHUNK) == disk.read(0, 20 * CHUNK)
     flip(pack, -1)
-    Follower(blobs, restore).run()
+    Follower(blobs, restore, luc.targets).run()
     assert content(luc.open()) == content(disk)
+
+
+def test_the_store_has_no_key_and_a_target_may_move(site: Site, luc: Luc) -> None:
+    disk = site.write("monday", SPREAD)
+    restore, blobs = luc.restore(site, site.back_up(disk).id), luc.host()
+    assert site.target.key.encode() not in b"".join(blobs.records.objects(restore.key).values())
+    luc.targets.keep_only([], lambda: [restore.place])
+    assert luc.open().read(0, CHUNK) == disk.read(0, CHUNK)
+    luc.targets.keep_only([], list)
+    with pytest.raises(StoreAway, match="does not have the key"):
+        luc.open().read(CHUNK, CHUNK)
+    moved = Target(str(site.nas.rename(site.nas.with_name("moved"))), site.target.key)
+    luc.targets.add([site.target])
+    luc.targets.keep_only([moved], lambda: [restore.place])
+    Follower(blobs, restore, luc.targets).run()
+    assert content(luc.open()) == content(disk)
+
+
+def test_the_data_waits_while_the_store_is_nearly_full(
+    site: Site, luc: Luc, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = site.write("monday", SPREAD)
+    restore, blobs = luc.restore(site, site.back_up(disk).id), luc.host()
+    monkeypatch.setattr(MemoryStore, "free_bytes", lambda _: restores.SPARE_BYTES + CHUNK)
+    with pytest.raises(StoreFailed, match="nearly full"):
+        Follower(blobs, restore, luc.targets).run()
+    assert content(luc.open()) == content(disk)
+    monkeypatch.undo()
+    Follower(blobs, restore, luc.targets).run()
+
+
+def test_an_image_is_compared_with_its_backup(site: Site) -> None:
+    disk = site.write("monday", SPREAD)
+    saved = site.back_up(disk).disks["db"]
+    with site.open() as repository:
+        versions = disk, site.write("tuesday", [3 * BRANCH - 1]), site.write("friday", [1])
+        assert [is_same(each, repository.pages, saved) for each in versions] == [True, False, False]
 
 
 def test_data_follows_for_a_clone_and_not_for_nobody(site: Site, luc: Luc) -> None:
@@ -160,7 +201,7 @@ def test_data_follows_for_a_clone_and_not_for_nobody(site: Site, luc: Luc) -> No
     catalogue = Catalogue(blobs)
     restore = luc.restore(site, backup.id)
     catalogue.remove("copy")
-    Follower(blobs, restore).run()
+    Follower(blobs, restore, luc.targets).run()
     assert not restores_in(blobs)
     assert not any([*provider.store.list(disk.refs(0, 1)[0].key[:10])] for provider in blobs.providers.all)
     restore = luc.restore(site, backup.id)
@@ -169,7 +210,7 @@ def test_data_follows_for_a_clone_and_not_for_nobody(site: Site, luc: Luc) -> No
     catalogue.remove("copy")
     with pytest.raises(AlreadyExists):
         luc.restore(site, backup.id, "clone")
-    Follower(blobs, restore).run()
+    Follower(blobs, restore, luc.targets).run()
     collect(blobs)
     assert content(luc.open("clone")) == content(disk)
 
@@ -205,6 +246,9 @@ def test_the_disk_service_backs_up_and_goes_on_with_a_removed_hosts_restore(tmp_
         blobs.providers.all[0].store.delete([entry.key for entry in FileStore(store).list("chunks/")])
         restore_disk(blobs, site.target, backup.id, "db", "copy")
         assert [each.node for each in control.ask(folder, protocol.Restores())] == ["h2"]
+        with pytest.raises(Refused, match="has yet to get"):
+            control.ask(folder, protocol.PruneBackups("3", site.target, [], [restores_in(blobs)[0].session]))
+        control.ask(folder, protocol.UseTargets([site.target]))
         control.ask(folder, protocol.ForgetHost("h2"))
         wait_until(lambda: not control.ask(folder, protocol.Restores()), 300.0, "the data following")
         assert content(blobs.open(Catalogue(blobs).get("copy").blob)) == expected

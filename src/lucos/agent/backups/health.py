@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from lucos.agent.backups import registry
+from lucos.agent.backups.targets import restores
 from lucos.agent.context import AgentContext
 from lucos.agent.queries.trackers import documents_of
 from lucos.api.answers import Finding, Status
@@ -17,11 +18,14 @@ from lucos.environments.backups.retention import said
 from lucos.environments.backups.schedules import Duty, duties
 from lucos.environments.records.ves import PREFIX
 from lucos.errors import LucError
+from lucos.images.backups.store.restores import Following
 from lucos.model import VirtualEnvironment
-from lucos.plain import counted
+from lucos.plain import amount, counted
 
 CHECK = "backups"
 NAMED_MAX = 20
+ASK_S = 3.0
+"""How long a listing waits for the disk service."""
 
 
 class Overview(NamedTuple):
@@ -48,11 +52,31 @@ async def overview(agent: AgentContext, ves: Iterable[VirtualEnvironment] | None
     return Overview(targets, found, [state for state, runs in states if not runs and state.key not in keys])
 
 
+async def _restoring(agent: AgentContext, seen: Overview) -> dict[str, tuple[Status, str]]:
+    """The VEs that still need a target for their data. Other checks say if the store is away."""
+    by_ve: dict[str, list[Following]] = {}
+    with suppress(LucError):
+        for each in await restores(agent, ASK_S) if seen.targets else ():
+            by_ve.setdefault(each.ve, []).append(each)
+    names = {each.record.access.address: each.record.name for each in seen.targets}
+    found = {}
+    for ve, disks in by_ve.items():
+        left = amount(sum(each.total_bytes - each.done_bytes for each in disks))
+        target = names.get(disks[0].address, disks[0].address)
+        text = f"it needs the target {target}, from which {left} are yet to come"
+        error = next((each.error for each in disks if each.error), "")
+        if agent.whole and (away := {each.node for each in disks} - {"", *agent.present()}):
+            error = f"{min(away)} copies them, and does not answer; start it, or luc node remove {min(away)}"
+        found[ve] = (Status.ERROR, f"{text}: {error}") if error else (Status.WARNING, text)
+    return found
+
+
 async def troubles_of(agent: AgentContext, ves: Iterable[VirtualEnvironment]) -> dict[str, str]:
-    """Why the backups of VEs are old or have failed. Nothing without the registry."""
+    """Why the backups of VEs are old or have failed, and what restores lack. Nothing without the registry."""
     found: dict[str, list[str]] = {}
     with suppress(LucError):
         seen, now_s = await overview(agent, ves), time.time()
+        found = {ve: [text] for ve, (_, text) in (await _restoring(agent, seen)).items()}
         for duty in seen.duties:
             if why := seen.trouble(duty, now_s):
                 found.setdefault(duty.state.name, []).append(why)
@@ -65,7 +89,11 @@ async def examine_backups(agent: AgentContext) -> list[Finding]:
         seen = await overview(agent)
     except LucError:
         return []
-    found = [Finding(agent.node, CHECK, *each) for each in _judge(seen, time.time())]
+    found = [
+        Finding(agent.node, CHECK, status, f"{ve}: {text}", "keep the target, and let all hosts reach it")
+        for ve, (status, text) in (await _restoring(agent, seen)).items()
+    ]
+    found += [Finding(agent.node, CHECK, *each) for each in _judge(seen, time.time())]
     if rest := found[NAMED_MAX:]:
         more = Finding(agent.node, CHECK, Status.WARNING, f"{len(rest)} more", "luc backup schedule ls")
         found[NAMED_MAX:] = [more]
@@ -96,11 +124,14 @@ def _judge(seen: Overview, now_s: float) -> Iterator[tuple[Status, str, str]]:
                 why,
                 f"luc backup run makes whole ones; luc backup rm --target {target} deletes these",
             )
+        elif duty.state.stuck and not duty.state.error:
+            abandon = f"luc backup prune --target {target} --abandon {min(duty.state.stuck)}"
+            yield Status.WARNING, why, f"if that host is gone for good, or has lost the target: {abandon}"
         elif name == PRUNE:
             fix = f"luc backup prune --target {target}; if it cannot delete, add it again with --append-only"
             yield Status.WARNING, why, fix
         elif name == OF_LUC:
-            fix = f"on a host that keeps the registry and reaches it: luc backup run --luc --target {target}"
+            fix = f"on a host that has ca.key and reaches it: luc backup run --luc --target {target}"
             yield status, f"{said(name)}: {why}", fix
         else:
             yield status, f"{name}: {why}", f"luc backup run {name} --target {target}"

@@ -8,12 +8,13 @@ import msgspec
 
 from lucos.actors.durable import write_durably
 from lucos.agent.backups import registry
+from lucos.agent.cluster.authorities import parse_authorities
 from lucos.agent.cluster.join.config_files import CONFIG, unwritable
 from lucos.agent.cluster.join.roster import REMOVED
 from lucos.agent.context import AgentContext
 from lucos.api.backups import OF_LUC, BackupRow, TargetAccess
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
-from lucos.environments.backups.records import LUC_ID, SCHEDULES, TARGETS
+from lucos.environments.backups.records import SCHEDULES, TARGETS
 from lucos.environments.backups.retention import choose
 from lucos.environments.luc_rules.record import KEY as RULES
 from lucos.environments.records.ves import PREFIX as VES
@@ -24,7 +25,7 @@ from lucos.images.backups import Repository
 DOCUMENT = "luc"
 FILES = ("ca.key", "ca.pem", "keyring")
 """In the order in which they are read, as the authority may be renewed meanwhile."""
-RECORDS = (LUC_ID, RULES, REMOVED, LAST_NUMBER, SCHEDULES, TARGETS)
+RECORDS = (RULES, REMOVED, LAST_NUMBER, SCHEDULES, TARGETS)
 """In the order in which they come back. Once a target is there, backups begin."""
 
 
@@ -60,13 +61,21 @@ def saved_in(repository: Repository, backup: str) -> Saved:
         raise OperationFailed(f"the backup {backup} cannot be read: {error}", hint=hint) from None
 
 
+def _same_luc(ours: bytes, theirs: bytes) -> bool:
+    """Also after a change of the authority."""
+    try:
+        return parse_authorities(ours).luc == parse_authorities(theirs).luc
+    except ValueError:
+        return False
+
+
 def put_authority(directory: Path, access: TargetAccess, backup: str) -> BackupRow:
     """Write the files with which `luc init` begins the LUC of a backup. It may be repeated."""
     with Repository.open(target_of(access)) as repository:
         row = choose(rows_of(repository), OF_LUC, backup)
         files = saved_in(repository, row.id).files
     there = {name: (directory / name).read_bytes() for name in FILES if (directory / name).exists()}
-    if (directory / CONFIG).exists() and there.get("ca.pem") == files["ca.pem"]:
+    if (directory / CONFIG).exists() and _same_luc(there.get("ca.pem", b""), files["ca.pem"]):
         return row
     if (directory / CONFIG).exists():
         hint = "luc leave takes it out; to restore only VEs here, use luc backup target add"

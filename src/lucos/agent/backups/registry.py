@@ -26,11 +26,13 @@ from lucos.environments.backups.records import (
 )
 from lucos.environments.name_lookup import unknown
 from lucos.errors import InputError, LucError, Refused, Unreachable
+from lucos.images.backups.sessions import new_id
 from lucos.plain import listed
 from lucos.resources.records import TIMEOUT_S, TRIES_MAX, failure, value_of, write
 
 LEASE_S = 30.0
 ERROR_MAX = 500
+UNFINISHED_MAX = 256
 INTERRUPTED = "it was interrupted"
 
 T = TypeVar("T")
@@ -99,9 +101,9 @@ async def leased(agent: AgentContext, key: str, what: str) -> AsyncIterator[None
 
 
 @asynccontextmanager
-async def attempt(agent: AgentContext, target: str, name: str, what: str) -> AsyncIterator[None]:
-    """Put a backup or a prune on record. It counts as failed until it has ended well."""
-    new, began_s = State(target, name), time.time()
+async def attempt(agent: AgentContext, target: str, name: str, what: str) -> AsyncIterator[str]:
+    """Put a backup or a prune on record, with a new id. It counts as failed until it has ended well."""
+    new, began_s, own = State(target, name), time.time(), new_id()
 
     async def note(change: Callable[[State], State]) -> None:
         await amend(agent, new.key, State, lambda state: change(state or new))
@@ -109,21 +111,29 @@ async def attempt(agent: AgentContext, target: str, name: str, what: str) -> Asy
     await add(agent, new.key, new)
     async with leased(agent, new.key, what):
         await note(
-            lambda s: replace(s, tried_s=began_s, failures=s.failures + 1, error=s.error or INTERRUPTED)
+            lambda s: replace(
+                s,
+                tried_s=began_s,
+                failures=s.failures + 1,
+                error=s.error or INTERRUPTED,
+                unfinished=(*s.unfinished, own)[-UNFINISHED_MAX:],
+            )
         )
         try:
-            yield
+            yield own
         except LucError as error:
             why = error.message[:ERROR_MAX]
             with suppress(LucError):
                 await note(lambda state: replace(state, error=why, tried_s=time.time()))
             raise
         with suppress(LucError):  # the target has it all the same
-            await note(lambda _: replace(new, done_s=began_s, tried_s=began_s))
+            await note(
+                lambda s: replace(s, done_s=began_s, tried_s=began_s, failures=0, error="", unfinished=())
+            )
 
 
 async def luc_id(agent: AgentContext) -> str:
-    """By it a LUC knows its own backups. One that begins from a backup gets the id of that."""
+    """By it a LUC knows its own backups. One that begins from a backup gets a new id: the old may live."""
     if not (found := await read(agent, LUC_ID)):
         await add(agent, LUC_ID, secrets.token_hex(4))
         found = await read(agent, LUC_ID)

@@ -12,6 +12,7 @@ import time
 from collections.abc import Coroutine
 from contextlib import suppress
 from dataclasses import replace
+from math import inf
 from typing import Any
 
 import msgspec
@@ -22,7 +23,7 @@ from lucos.agent.backups import registry
 from lucos.agent.backups.health import overview
 from lucos.agent.backups.messages import BACKUPS, AbortBackups, AskBackups, BackupsTold, ProbeTarget
 from lucos.agent.backups.of_luc import has_authority
-from lucos.agent.backups.targets import note, probe
+from lucos.agent.backups.targets import hand_over, in_repository, note, probe
 from lucos.agent.components import AgentComponents
 from lucos.agent.operations import Caller, Context, Permission
 from lucos.agent.operations.backups.boot_test import discard_test
@@ -31,7 +32,7 @@ from lucos.agent.operations.backups.upkeep import prune_by_schedules
 from lucos.agent.operations.journal import Run
 from lucos.api import requests
 from lucos.api.backups import OF_LUC
-from lucos.environments.backups.records import PRUNE, TESTS, State
+from lucos.environments.backups.records import PRUNE, TESTS, State, TargetRecord
 from lucos.environments.backups.schedules import Duty, due
 from lucos.errors import LucError, Refused
 from lucos.jsonlines import Failure, defect
@@ -41,7 +42,10 @@ from lucos.model.events import EventKind
 LOOK_S = 10.0
 LEASE_S = 45.0
 AT_ONCE = 2
-"""Backups to one target."""
+"""Backups of VEs to one target. Its prune and the backup of the LUC wait for none of them."""
+SESSIONS_S = 3600.0
+"""How often a host ends the sessions of its dead processes, for which prunes on other hosts wait."""
+_BESIDE = (PRUNE, OF_LUC)
 _SCHEDULE = Caller("schedule", permissions=frozenset(Permission))
 
 log = logging.getLogger("lucos.agent")
@@ -56,6 +60,9 @@ class BackupRunner:
         self._agent = agent
         self._context = Context(agent, _SCHEDULE, _unheard)
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  # by target and VE, or by kind and id
+        self._had_targets = False
+        self._room = asyncio.Event()
+        self._tidied_s: dict[str, float] = {}
 
     def start(self) -> None:
         self._begin(("+runner", ""), self._keep_looking())
@@ -88,11 +95,27 @@ class BackupRunner:
 
     async def _keep_looking(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_S)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LOOK_S):
+                    await self._room.wait()
+            self._room.clear()
             with suppress(LucError):
-                for known in await registry.targets(self._agent):
+                targets = await registry.targets(self._agent)
+                if targets or self._had_targets:
+                    self._begin(("+keys", ""), self._hand_over(targets))
+                for known in targets:
                     # Each by itself: a share that hangs must not hold up the others.
                     self._begin(("+look", known.record.name), self._look(known))
+                    self._begin(("+sessions", known.record.name), self._end_dead_sessions(known.record))
+
+    async def _end_dead_sessions(self, target: TargetRecord) -> None:
+        if (now_s := asyncio.get_running_loop().time()) > self._tidied_s.get(target.name, -inf) + SESSIONS_S:
+            self._tidied_s[target.name] = now_s
+            await in_repository(target.access, lambda it: it.sessions.open())
+
+    async def _hand_over(self, targets: list[registry.Known]) -> None:
+        await hand_over(self._agent, [each.record.access for each in targets])
+        self._had_targets = bool(targets)
 
     async def _look(self, known: registry.Known) -> None:
         agent, name = self._agent, known.record.name
@@ -106,8 +129,8 @@ class BackupRunner:
             if (has_authority(agent) if duty.state.name == OF_LUC else runs)
             if (name, duty.state.name) not in self._tasks
         ]
-        room = max(AT_ONCE - sum(target == name for target, _ in self._tasks), 0)
-        if waiting[:room]:
+        room = max(AT_ONCE - sum(target == name and ve not in _BESIDE for target, ve in self._tasks), 0)
+        if waiting:  # also without room: the backups under way may hang
             try:
                 await probe(known.record.access)
             except LucError as error:
@@ -115,7 +138,8 @@ class BackupRunner:
                     note(agent, EventKind.BACKUP_FAILED, name, f"{error.message}; another host may go on")
                     await registry.lease(agent, known.record.key, agent.node, 0.0)
                 return
-        for duty in waiting[:room]:
+        of_ves = [duty for duty in waiting if duty.state.name not in _BESIDE]
+        for duty in (*(duty for duty in waiting if duty.state.name in _BESIDE), *of_ves[:room]):
             self._begin((name, duty.state.name), self._do(duty))
         if runs:
             await self._tidy(name, seen.gone)
@@ -146,6 +170,8 @@ class BackupRunner:
         run = await journal.start(_SCHEDULE.name, request, "", work, keeps_result=True, interruptible=False)
         assert isinstance(run, Run)  # it has no key
         await run.result()
+        if name not in _BESIDE:
+            self._room.set()
 
     async def _tidy(self, target: str, gone: list[State]) -> None:
         """Forget VEs that are gone, and delete those that an interrupted `verify --boot` has left."""
@@ -161,6 +187,7 @@ class BackupRunner:
 
     async def _probe(self, message: ProbeTarget) -> None:
         await probe((await registry.find_target(self._agent, message.target)).record.access)
+        await self._hand_over(await registry.targets(self._agent))
 
     async def _carry_out(self, message: AskBackups, warnings: list[Event]) -> object:
         async def emit(event: Event) -> None:

@@ -6,7 +6,7 @@ import asyncio
 import secrets
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
@@ -16,12 +16,14 @@ from typing import TypeVar
 from lucos.actors import address
 from lucos.agent.backups.messages import BACKUPS, BackupsTold, ProbeTarget
 from lucos.agent.components import AgentComponents
+from lucos.agent.context import AgentContext
 from lucos.agent.disks import disks_dir
 from lucos.agent.queries.trackers import all_hosts
 from lucos.api.backups import TargetAccess
 from lucos.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.images.backup_rows import target_of
 from lucos.images.backups import Repository
+from lucos.images.backups.store.restores import Following
 from lucos.images.service import control, protocol
 from lucos.model import Detail, Event
 from lucos.model.events import EventKind
@@ -103,9 +105,7 @@ async def hosts_without(agent: AgentComponents, target: str) -> dict[str, str]:
     return {node: why for node, why in found if why} | dict.fromkeys(unknown, "unknown")
 
 
-async def ask_service(
-    agent: AgentComponents, request: control.Request[T], silence_s: float | None = None
-) -> T:
+async def ask_service(agent: AgentContext, request: control.Request[T], silence_s: float | None = None) -> T:
     try:
         return await in_thread(partial(control.ask, disks_dir(agent.config), request, silence_s))
     except control.Unsupported:
@@ -118,6 +118,21 @@ async def ask_service(
         raise OperationFailed(
             why, hint="try again; what has arrived at the target is not sent twice"
         ) from None
+
+
+async def hand_over(agent: AgentComponents, targets: Iterable[TargetAccess]) -> None:
+    """Give this host's disk service what it needs to read restored disks."""
+    await ask_service(agent, protocol.UseTargets([*map(target_of, targets)]), PROBE_S)
+
+
+async def restores(agent: AgentContext, silence_s: float = PROBE_S) -> list[Following]:
+    """The restored disks of the whole LUC whose data is not all in the store."""
+    return await ask_service(agent, protocol.Restores(), silence_s)
+
+
+async def store_room(agent: AgentComponents) -> int | None:
+    """How many bytes more restores may bring. None if there is no limit."""
+    return await ask_service(agent, protocol.RestoreRoom())
 
 
 async def job(agent: AgentComponents, subject: str, request: Callable[[str], control.Request[T]]) -> T:

@@ -65,7 +65,10 @@ class Backups(Request[list[BackupRow]], frozen=True):
 
 
 class RestoreBackup(Request[list[Outcome]], frozen=True):
-    """Makes a new VE of the newest backup of `ve`, or of that `backup`. With a `name`, it is a copy."""
+    """Makes a new VE of the newest backup of `ve`, or of that `backup`. With a `name`, it is a copy.
+
+    `force`: also if the image store may lack the room.
+    """
 
     ve: str = ""
     target: str = ""
@@ -73,6 +76,7 @@ class RestoreBackup(Request[list[Outcome]], frozen=True):
     name: str = ""
     network: bool = True
     rules: bool = True
+    force: bool = False
 
     @property
     def subject(self) -> str:
@@ -136,7 +140,10 @@ class RemoveSchedule(Request[None], frozen=True):
 
 
 class RestoreLuc(Request[list[str]], frozen=True):
-    """Adds the records of a `backup` of a LUC that this one lacks. Answers the VEs that it had."""
+    """Adds the records of a `backup` of a LUC that this one lacks, and begins a change of the authority.
+
+    Answers the VEs that it had.
+    """
 
     access: TargetAccess
     backup: str

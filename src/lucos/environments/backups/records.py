@@ -10,6 +10,7 @@ from lucos.model.ve.backup import Schedule
 LUC_ID = "backup/luc"
 TARGETS = "backup/target/"
 """The host that has the lease of a target's record makes the scheduled backups."""
+TARGETS_MAX = 16
 SCHEDULES = "backup/schedule/"
 STATES = "backup/state/"
 """The host that has the lease of a state is at work."""
@@ -43,6 +44,8 @@ class State(msgspec.Struct, frozen=True):
 
     `done_s`: when the last one began that has ended well. `tried_s`: when the last one began.
     `failures`: how many have begun since `done_s`, and `error` why the last of them has failed.
+    `unfinished`: the ids of these. The next one builds on what they have sent.
+    `waiting_for`: of a prune, the sessions in its way. `stuck`: those that were so the time before, too.
     """
 
     target: str
@@ -51,6 +54,9 @@ class State(msgspec.Struct, frozen=True):
     tried_s: float = 0.0
     failures: int = 0
     error: str = ""
+    unfinished: tuple[str, ...] = ()
+    waiting_for: tuple[str, ...] = ()
+    stuck: dict[str, str] = {}
 
     @property
     def key(self) -> str:

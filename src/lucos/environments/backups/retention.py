@@ -6,22 +6,66 @@ because time has passed.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
+from hashlib import blake2b
 
 from msgspec.structs import replace
 
 from lucos.api.backups import OF_LUC, BackupRow
 from lucos.errors import InputError, Refused, UnknownObject
+from lucos.model import VirtualEnvironment
 from lucos.model.ve.backup import Keep
 from lucos.plain import listed
 
 _PERIODS = {"daily": "%Y-%j", "weekly": "%G-%V", "monthly": "%Y-%m", "yearly": "%Y"}
 ID_MIN = 4
+BOARDS_MAX = 16
 
 
 def said(name: str) -> str:
     return "the LUC" if name == OF_LUC else name
+
+
+def boards_of(ve: VirtualEnvironment) -> tuple[str, ...]:
+    """What tells a VE from others of its name. Its VMs keep their mainboards through changes and restores."""
+    uuids = sorted(vm.uuid for vm in ve.vms if vm.uuid)[:BOARDS_MAX]
+    return tuple(blake2b(each.encode(), digest_size=4).hexdigest() for each in uuids)
+
+
+def is_of(row: BackupRow, ve: VirtualEnvironment) -> bool:
+    return row.name == ve.name and not {*(row.boards or ("",))}.isdisjoint(boards_of(ve) or ("",))
+
+
+def in_order(rows: Iterable[BackupRow]) -> list[BackupRow]:
+    """By time, but those of one name by their numbers. It marks those of `earlier` VEs."""
+    rows, earlier = sorted(rows, key=lambda row: (row.time_s, row.id)), set[str]()
+    newest: dict[tuple[str, str], BackupRow] = {}
+    for series in sorted(_series(rows), key=lambda each: _age(each[0])):
+        if newest.setdefault((series[0].luc, series[0].name), series[0]) is not series[0]:
+            earlier.update(row.id for row in series)
+    of_names: dict[str, deque[BackupRow]] = {}
+    for row in sorted(rows, key=_age, reverse=True):
+        of_names.setdefault(row.name, deque()).append(replace(row, earlier=row.id in earlier))
+    return [of_names[row.name].popleft() for row in rows]
+
+
+def _age(row: BackupRow) -> tuple[int, float]:
+    return -row.number, -row.time_s
+
+
+def _series(rows: Iterable[BackupRow]) -> list[list[BackupRow]]:
+    """The backups of each VE of each LUC, the newest first."""
+    found: list[list[BackupRow]] = []
+    by_board: dict[tuple[str, str, str], list[BackupRow]] = {}
+    for row in sorted(rows, key=_age):
+        keys = [(row.luc, row.name, board) for board in row.boards or ("",)]
+        if not (series := next((by_board[key] for key in keys if key in by_board), [])):
+            found.append(series)
+        series.append(row)
+        by_board.update(dict.fromkeys(keys, series))
+    return found
 
 
 def of_name(rows: Sequence[BackupRow], name: str) -> list[BackupRow]:
@@ -31,7 +75,7 @@ def of_name(rows: Sequence[BackupRow], name: str) -> list[BackupRow]:
     exact = [row for row in rows if row.name == name]
     if found := exact or [row for row in rows if row.name.lower() == name.lower()]:
         return found
-    names = sorted({row.name for row in rows} - {OF_LUC})
+    names = sorted({row.name for row in rows} - {OF_LUC, ""})
     hint = f"it has backups of {listed(names)}" if names else "luc backup run VE makes one"
     raise UnknownObject(f"the target has no backup of {said(name)}", hint=hint)
 
@@ -51,19 +95,32 @@ def choose(rows: Sequence[BackupRow], name: str, backup: str = "") -> BackupRow:
     if len({row.luc for row in rows}) > 1:
         hint = f"name one with --backup ID; {listing} shows them"
         raise Refused(f"several LUCs have made backups of {said(name)}", hint=hint)
-    newest = max(rows, key=lambda row: row.time_s)
+    newest = min(rows, key=_age)
     if newest.damaged:
         hint = f"name it or an older one with --backup ID; {listing} shows them"
         raise Refused(f"the newest backup of {said(name)}, {newest.id}, is damaged", hint=hint)
     return newest
 
 
+def doubts(rows: Sequence[BackupRow], newest: BackupRow) -> list[str]:
+    """Why the `newest` backup of a VE may not be the one that its user means."""
+    found = []
+    if lost := [row.id for row in rows if not row.name]:
+        found.append(f"the backup {listed(lost, 3)} cannot be read, and may be a newer one")
+    same = [row for row in rows if row.name == newest.name]
+    foreign = (row for row in same if row.luc != newest.luc and {*row.boards}.isdisjoint(newest.boards))
+    if others := [*(row for row in same if row.earlier), *foreign]:
+        last = min(others, key=_age)
+        when = f"{datetime.fromtimestamp(last.time_s, UTC):%F %R} UTC"
+        found.append(
+            f"another VE called {newest.name} has backups, too; --backup {last.id} is its last, of {when}"
+        )
+    return found
+
+
 def plan_prune(rows: Sequence[BackupRow], rules: Callable[[BackupRow], Sequence[Keep]]) -> list[BackupRow]:
-    """The rows with why each is `kept`. `rules` gives those of a backup's VE; without any, all stay."""
-    series: dict[tuple[str, str], list[BackupRow]] = {}
-    for row in sorted(rows, key=lambda row: -row.time_s):
-        series.setdefault((row.luc, row.name), []).append(row)
-    kept = {backup: why for each in series.values() for backup, why in _kept(each, rules(each[0])).items()}
+    """The rows with why each is `kept`. `rules` gets the newest backup of each VE; without any, all stay."""
+    kept = {backup: why for each in _series(rows) for backup, why in _kept(each, rules(each[0])).items()}
     return [replace(row, kept=tuple(dict.fromkeys(kept[row.id]))) for row in rows]
 
 
@@ -76,9 +133,9 @@ def _kept(newest_first: Sequence[BackupRow], rules: Sequence[Keep]) -> dict[str,
     for rule, count in (each for keep in rules for each in keep.counts.items()):
         for row in _newest_of_periods(whole, rule)[:count]:
             kept[row.id].append(rule)
-    oldest_s = min((row.time_s for row in whole if kept[row.id]), default=0.0)
+    oldest = max((_age(row) for row in whole if kept[row.id]), default=None)
     for row in newest_first:
-        if row.damaged and row.time_s >= oldest_s:
+        if row.damaged and (oldest is None or _age(row) <= oldest):
             kept[row.id].append("damaged")
     return kept
 

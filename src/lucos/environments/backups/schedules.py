@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 
@@ -13,12 +15,14 @@ from lucos.environments.backups.records import DAMAGE, PRUNE, State, TagSchedule
 from lucos.errors import InputError
 from lucos.model import VeState, VirtualEnvironment
 from lucos.model.ve.backup import Schedule
-from lucos.plain import lasted
+from lucos.plain import lasted, listed
 from lucos.texts import parse_toml
+from lucos.tomlfile import to_toml
 
 OF_THE_LUC = Schedule(keep_last=3, keep_daily=14, keep_monthly=12)
 RETRY_FIRST_S, RETRY_MAX_S = 60.0, 3600.0
 CLOCKS_APART_S = 300.0
+_TABLE = re.compile(r"^[ \t]*\[ *backup *\].*(\n(?![ \t]*\[).*)*\n?", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -49,6 +53,8 @@ class Duty:
         if state.error and not (self.running and state.failures == 1):
             last = f"; the last good one is {age} old" if state.done_s else ""
             return f"the {what} failed: {state.error}{last}"
+        if state.stuck:
+            return f"the {what} frees no room, as it waits for {listed(state.stuck.values(), 3)}"
         if not self.schedules or state.name == PRUNE:
             return ""
         if not state.done_s:
@@ -68,6 +74,22 @@ def _parsed(source: str) -> Schedule | None:
         return msgspec.convert(parse_toml(source).get("backup"), Schedule | None)
     except (InputError, ValueError):  # a program has sent a record with a text of its own
         return None
+
+
+def with_schedule_of(now: str, earlier: str) -> str:
+    """The text of an `earlier` file, with the [backup] that the file has `now`."""
+    if (schedule := schedule_in(now)) == schedule_in(earlier):
+        return earlier
+    table = {} if schedule is None else {"backup": msgspec.to_builtins(schedule)}
+    try:
+        wanted = {key: value for key, value in parse_toml(earlier).items() if key != "backup"} | table
+    except ValueError:
+        return earlier
+    edited = f"{_TABLE.sub('', earlier).rstrip()}\n{to_toml(table)}"
+    with suppress(ValueError):
+        if parse_toml(edited) == wanted:
+            return edited
+    return to_toml(wanted)  # without its comments, as [backup] is not written in the usual way
 
 
 def duties(
@@ -113,5 +135,4 @@ def due(all_duties: Iterable[Duty], target: str, now_s: float) -> list[Duty]:
     """What the runner of a target is to begin, the most overdue first."""
     mine = [duty for duty in all_duties if duty.state.target == target and duty.schedules]
     waiting = [duty for duty in mine if not duty.running and duty.due_s(now_s) <= now_s]
-    # The prune comes last, as it deletes what an interrupted backup has sent.
-    return sorted(waiting, key=lambda duty: (duty.state.name == PRUNE, duty.state.done_s))
+    return sorted(waiting, key=lambda duty: duty.state.done_s)

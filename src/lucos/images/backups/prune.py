@@ -53,7 +53,7 @@ class Prune:
         self._used: Slots = {}
         self._marked: set[str] = set()
 
-    def run(self, abandon: Sequence[str]) -> Pruned:
+    def run(self, abandon: Sequence[str], spare: Sequence[str] = ()) -> Pruned:
         if unknown := {*abandon} - self._sessions.open().keys():
             text = f"no session {min(unknown)} is open in {self._objects.address}"
             raise UnknownObject(text, hint="luc backup prune names those that it waits for")
@@ -65,11 +65,11 @@ class Prune:
                     hint = f"try again later; if that host is gone for good, abandon the session {session}"
                     raise Refused(f"{begun.session.host} is pruning {self._objects.address}", hint=hint)
             self._sessions.sweep()
-            return self._prune(own)
+            return self._prune(own, spare)
 
-    def _prune(self, own: str) -> Pruned:
+    def _prune(self, own: str, spare: Sequence[str]) -> Pruned:
         self._index.refresh(self._progress)
-        running = self._sessions.open()
+        running = {*self._sessions.open(), *spare}
         self._mark()
         found = self._sessions.plans()
         plans = {plan: slots or {} for plan, slots in found.items()}

@@ -17,7 +17,7 @@ from lucos.images.backups.packs import Packs, add_slots
 from lucos.images.backups.pages import Pages, Sequential
 from lucos.images.backups.prune import Prune, Pruned
 from lucos.images.backups.sessions import Sessions
-from lucos.images.backups.target import Objects, Target, create, exists
+from lucos.images.backups.target import Damaged, Objects, Target, create, exists
 from lucos.images.backups.verify import Verified, damaged_backups, damaged_slots, read_notes, verify
 from lucos.images.backups.writer import Writer
 from lucos.images.blobs import Snapshot
@@ -80,6 +80,16 @@ class Repository:
         found = [each for each in read_manifests(self._objects).values() if isinstance(each, Backup)]
         return sorted(found, key=lambda backup: (backup.time_s, backup.id))
 
+    def manifests(self, known: dict[str, Backup] | None = None) -> dict[str, Backup | Damaged]:
+        """All, by id. Manifests never change, so those `known` are not read again. It updates `known`."""
+        ids, had = backup_ids(self._objects), dict(known or {})
+        found: dict[str, Backup | Damaged] = {each: had[each] for each in ids if each in had}
+        found |= read_manifests(self._objects, [each for each in ids if each not in had])
+        if known is not None:
+            known.clear()
+            known.update({name: each for name, each in found.items() if isinstance(each, Backup)})
+        return found
+
     def backup(self, backup_id: str) -> Backup:
         with suppress(NoObject):
             if ID.fullmatch(backup_id):
@@ -124,6 +134,7 @@ class Repository:
         labels: Mapping[str, str] | None = None,
         *,
         time_s: float = 0.0,
+        backup_id: str = "",
         progress: Progress | None = None,
     ) -> Backup:
         """Make a backup. If that fails, the next one uses the packs that arrived."""
@@ -131,7 +142,7 @@ class Repository:
         self.sessions.open()  # for a prune on another host, which cannot see that a process here is dead
         plans = {plan: slots for plan, slots in self.sessions.plans().items() if slots is not None}
         with (
-            self.sessions.during("backup", name, plans) as session,
+            self.sessions.during("backup", name, plans, backup_id) as session,
             open_index(self.pages.packs, self._cache) as index,
         ):
             # In this order: once a plan has gone, the packs are as it left them.
@@ -169,10 +180,15 @@ class Repository:
             raise self._unknown(min(unknown))
         return verify(self.pages, ids, progress or quiet)
 
-    def prune(self, abandon: Sequence[str] = (), progress: Progress | None = None) -> Pruned:
-        """Free the room that no backup needs. `abandon` ends sessions, as of a host that is gone."""
+    def prune(
+        self, abandon: Sequence[str] = (), progress: Progress | None = None, spare: Sequence[str] = ()
+    ) -> Pruned:
+        """Free the room that no backup needs. `abandon` ends sessions, as of a host that is gone.
+
+        What the failed backups `spare` have sent stays, for the next try.
+        """
         with open_index(self.pages.packs, self._cache) as index:
-            return Prune(self.pages, index, progress or quiet).run(abandon)
+            return Prune(self.pages, index, progress or quiet).run(abandon, spare)
 
     def _publish(self, backup: Backup) -> None:
         self.sessions.check(backup.id)

@@ -68,9 +68,11 @@ class Sessions:
         self._objects = objects
 
     @contextmanager
-    def during(self, kind: Kind, name: str = "", plans: Iterable[str] = ()) -> Iterator[str]:
+    def during(
+        self, kind: Kind, name: str = "", plans: Iterable[str] = (), session: str = ""
+    ) -> Iterator[str]:
         """A session of this process, by its id."""
-        session = new_id()
+        session = session or new_id()
         _running.add(session)
         try:
             own = Intent.own(_machine())

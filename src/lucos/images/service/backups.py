@@ -19,7 +19,9 @@ from typing import Any, TypeVar
 import msgspec
 
 from lucos.errors import LucError, OperationFailed, Refused
-from lucos.images.backups.store.restores import Following, restores_in, save
+from lucos.images.backups import Pruned, Target
+from lucos.images.backups.store.known_targets import KnownTargets
+from lucos.images.backups.store.restores import Following, restores_in, room_bytes, save
 from lucos.images.blobs import Blobs
 from lucos.images.service import protocol
 from lucos.images.service.control import Operation, Request, request
@@ -63,8 +65,9 @@ class _Job:
 class BackupJobs:
     """Works until `close`. `command` starts the process of a job."""
 
-    def __init__(self, blobs: Blobs, command: Callable[[], list[str]]) -> None:
+    def __init__(self, blobs: Blobs, targets: KnownTargets, command: Callable[[], list[str]]) -> None:
         self._blobs = blobs
+        self._targets = targets
         self._command = command
         self._jobs: dict[str, _Job] = {}
         self._waiting: dict[str, str] = {}
@@ -85,8 +88,11 @@ class BackupJobs:
         return [
             in_process(protocol.BackUp),
             in_process(protocol.VerifyBackups),
-            in_process(protocol.PruneBackups),
+            in_process(protocol.CompareDisk),
+            Operation(protocol.PruneBackups, lambda **fields: self._prune(protocol.PruneBackups(**fields))),
+            Operation(protocol.RestoreRoom, self._room),
             Operation(protocol.RestoreDisk, lambda **fields: self._restore(protocol.RestoreDisk(**fields))),
+            Operation(protocol.UseTargets, self._use),
             Operation(protocol.Restores, self._restores),
             Operation(protocol.BackupJobs, self._progress),
             Operation(protocol.CancelBackupJob, self._cancel),
@@ -115,7 +121,22 @@ class BackupJobs:
                 job.outcome.exception(RETRY_S)
         self._thread.join()
 
+    def _prune(self, asked: protocol.PruneBackups) -> Pruned:
+        for restore in restores_in(self._blobs) if asked.abandon else ():
+            if restore.session in asked.abandon:
+                why = f"the session {restore.session} keeps the data that {restore.state.ve} has yet to get"
+                raise Refused(why, hint="it ends by itself, also if its host was removed")
+        return self._run(asked.job, asked)
+
+    def _room(self) -> int | None:
+        left_bytes = sum(each.total_bytes - each.done_bytes for each in self._restores())
+        return None if (room := room_bytes(self._blobs)) is None else max(room - left_bytes, 0)
+
+    def _use(self, targets: list[Target]) -> None:
+        self._targets.keep_only(targets, lambda: [each.place for each in restores_in(self._blobs)])
+
     def _restore(self, asked: protocol.RestoreDisk) -> int:
+        self._targets.add([asked.target])
         try:
             number = self._run(asked.job, asked)
         finally:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from lucos.actors.process import asked_to_end, begin_process
+from lucos.images.backups.store.known_targets import KnownTargets
 from lucos.images.backups.store.restores import with_restores
 from lucos.images.blobs import Blobs, BlobSettings
 from lucos.images.blobs.maintenance.repair import take_in
@@ -56,6 +57,8 @@ from lucos.model.host_port import at_port
 if TYPE_CHECKING:
     from lucos.actors.real.threaded_registry import Connection
 
+TARGETS = "backup-targets"
+"""The file, beside the folder of the disks, with the keys of the targets of backups."""
 COPIES = "copies"
 """The folder, beside that of the disks, for what this host keeps of a store on another host."""
 
@@ -104,6 +107,10 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         settings = msgspec.json.encode(self, enc_hook=str).decode()
         return [sys.executable, "-m", f"lucos.images.serving.{part}", settings]
 
+    @property
+    def targets(self) -> KnownTargets:
+        return KnownTargets(self.folder.with_name(TARGETS))
+
     def open_blobs(self, copies: Path | None = None) -> Blobs:
         """All images of the LUC, as this host reaches them.
 
@@ -112,7 +119,7 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         if self.shared:
             keepers = self.find_keepers(self.registry)
             keepers.look()
-            return with_restores(keepers.open())
+            return with_restores(keepers.open(), self.targets)
         # Of several hosts that keep chunks, this one is the nearest to itself.
         addresses = self.listen, self.migration, self.storage
         mine = tuple(f"luc://{at_port(each, self.port)}" for each in addresses)
@@ -121,7 +128,7 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         if copies and isinstance(stores[0], RemoteStore):
             stores[0] = Standby(stores[0], FileStore(copies))
         settings = BlobSettings(replicas=self.replicas, placement="locality", near=near)
-        return with_restores(Blobs(stores, settings, node=self.node))
+        return with_restores(Blobs(stores, settings, node=self.node), self.targets)
 
     def find_keepers(self, registry: Sequence[str], copies: Path | None = None) -> Keepers:
         """The hosts that keep images, where they are `shared`; `registry` may change later."""
@@ -168,7 +175,7 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
         keepers = settings.find_keepers(registry, copies) if settings.shared else None
         if keepers:
             keepers.begin(settings.own_store)
-        blobs = with_restores(keepers.open()) if keepers else settings.open_blobs(copies)
+        blobs = with_restores(keepers.open(), settings.targets) if keepers else settings.open_blobs(copies)
         stack.callback(blobs.close)
         if keepers:
             with suppress(StoreAway):
@@ -208,7 +215,9 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
         durability, tasks = Durability(disks, blobs), ImageTasks(blobs, disks.replication)
         uploads, inventory = Uploads(disks, blobs), Inventory(settings.folder, disks, blobs)
         memories = stack.enter_context(closing(Memories(settings.folder.with_name("memories"), blobs, peers)))
-        backups = stack.enter_context(closing(BackupJobs(blobs, partial(command, "backup"))))
+        backups = stack.enter_context(
+            closing(BackupJobs(blobs, settings.targets, partial(command, "backup")))
+        )
         tunnel = None
         if certificates is not None:
             tunnel = Tunnel(

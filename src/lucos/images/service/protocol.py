@@ -387,6 +387,7 @@ class BackUp(Request[Backup]):
     documents: dict[str, bytes] = {}
     labels: dict[str, str] = {}
     time_s: float = 0.0
+    id: str = ""
 
 
 @request("restore_disk")
@@ -400,6 +401,30 @@ class RestoreDisk(Request[int]):
     image: str
     of: str = "vm"
     lazy: bool = True
+    ve: str = ""
+
+
+@request("compare_disk")
+class CompareDisk(Request[bool]):
+    """Whether an image has the same data as a backup's disk."""
+
+    job: str
+    target: Target
+    backup: str
+    disk: str
+    image: str
+
+
+@request("restore_room")
+class RestoreRoom(Request[int | None]):
+    """How many bytes more the store can take, after the restores under way. None if it has no limit."""
+
+
+@request("use_targets")
+class UseTargets(Request[None]):
+    """The LUC's targets of backups, from which this host reads what restored images lack."""
+
+    targets: list[Target]
 
 
 @request("restores")
@@ -424,6 +449,7 @@ class PruneBackups(Request[Pruned]):
     target: Target
     remove: list[str] = []
     abandon: list[str] = []
+    spare: list[str] = []
 
 
 @request("backup_jobs")

@@ -16,13 +16,13 @@ import msgspec
 from lucos.errors import LucError, OperationFailed
 from lucos.images.backups import Repository
 from lucos.images.backups.store.follower import Follower
-from lucos.images.backups.store.images import restore_disk, sources
+from lucos.images.backups.store.images import is_same, restore_disk, sources
 from lucos.images.backups.store.restores import restores_in
 from lucos.images.formats.qemu import Progress
 from lucos.images.service.backups import Follow, Report
 from lucos.images.service.control import Request
 from lucos.images.service.daemon import ServiceSettings, begin_background
-from lucos.images.service.protocol import BackUp, PruneBackups, RestoreDisk, VerifyBackups
+from lucos.images.service.protocol import BackUp, CompareDisk, PruneBackups, RestoreDisk, VerifyBackups
 from lucos.jsonlines import Failure, defect, encode_line
 
 INDEXES = "backup-indexes"
@@ -30,7 +30,7 @@ INDEXES = "backup-indexes"
 NICE = 5
 """People wait for these jobs. At 19, a backup on a crowded host got nowhere in nine minutes."""
 REPORT_S = 0.2
-_KINDS = {kind.op: kind for kind in (BackUp, RestoreDisk, Follow, VerifyBackups, PruneBackups)}
+_KINDS = {kind.op: kind for kind in (BackUp, CompareDisk, RestoreDisk, Follow, VerifyBackups, PruneBackups)}
 
 log = logging.getLogger("lucos.images")
 
@@ -42,24 +42,34 @@ def perform(settings: ServiceSettings, asked: Request[Any], progress: Progress) 
             with Repository.open(asked.target, cache) as repository, closing(settings.open_blobs()) as blobs:
                 disks = sources(blobs, asked.disks)
                 return repository.write(
-                    asked.name, disks, asked.documents, asked.labels, time_s=asked.time_s, progress=progress
+                    asked.name,
+                    disks,
+                    asked.documents,
+                    asked.labels,
+                    time_s=asked.time_s,
+                    backup_id=asked.id,
+                    progress=progress,
                 )
         case RestoreDisk():
             with closing(settings.open_blobs()) as blobs:
-                restore_disk(blobs, asked.target, asked.backup, asked.disk, asked.image, asked.of)
+                restore_disk(blobs, asked.target, asked.backup, asked.disk, asked.image, asked.of, asked.ve)
             return 1
+        case CompareDisk():
+            with Repository.open(asked.target) as repository, closing(settings.open_blobs()) as blobs:
+                disk = repository.disk(repository.backup(asked.backup), asked.disk)
+                return is_same(sources(blobs, {"": asked.image})[""].snapshot, repository.pages, disk)
         case Follow():
             with closing(settings.open_blobs()) as blobs:
                 for restore in restores_in(blobs):
                     if restore.blob == asked.blob:
-                        Follower(blobs, restore, progress).run()
+                        Follower(blobs, restore, settings.targets, progress).run()
         case VerifyBackups():
             with Repository.open(asked.target) as repository:
                 return repository.verify(asked.backups, progress)
         case PruneBackups():
             with Repository.open(asked.target, cache) as repository:
                 repository.remove(asked.remove)
-                return repository.prune(asked.abandon, progress)
+                return repository.prune(asked.abandon, progress, asked.spare)
         case _:
             raise AssertionError(asked.op)
     return None

@@ -6,7 +6,7 @@ import asyncio
 import secrets
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, TypeVar
 
 import msgspec
@@ -20,9 +20,10 @@ from lucos.agent.operations.journal import Cancellation
 from lucos.agent.operations.trackers import narrated, until_abort
 from lucos.api import requests
 from lucos.api.backups import BackupRow
-from lucos.environments.backups.records import TargetRecord
+from lucos.environments.backups.records import TARGETS_MAX, TargetRecord
 from lucos.errors import LucError, OperationFailed
 from lucos.images.backup_rows import rows_of
+from lucos.images.backups import Backup
 
 RELAYED = (
     requests.RunBackup,
@@ -89,7 +90,13 @@ async def _relay(context: Context, request: requests.Request[T], node: str) -> T
 
 
 async def rows_at(context: Context, target: TargetRecord) -> list[BackupRow]:
-    return await in_repository(target.access, partial(rows_of, luc=await registry.luc_id(context.agent)))
+    luc = await registry.luc_id(context.agent)
+    return await in_repository(target.access, lambda it: rows_of(it, luc, _manifests(it.id)))
+
+
+@lru_cache(maxsize=TARGETS_MAX)
+def _manifests(_repository: str) -> dict[str, Backup]:
+    return {}
 
 
 def quiet(context: Context) -> Context:

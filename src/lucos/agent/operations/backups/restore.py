@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from contextlib import suppress
 from functools import partial
@@ -11,7 +12,7 @@ from msgspec.structs import replace
 
 from lucos.actors.ports import Record
 from lucos.agent.backups import of_luc, registry
-from lucos.agent.backups.targets import hosts_without, in_repository, job, note
+from lucos.agent.backups.targets import hosts_without, in_repository, job, note, probe, store_room
 from lucos.agent.cluster.older_hosts import older_hosts
 from lucos.agent.operations.backups.relay import at_target, quiet, rows_at
 from lucos.agent.operations.context import Context, Permission
@@ -24,12 +25,14 @@ from lucos.api.backups import OF_LUC, BackupRow
 from lucos.environments.backups import contents
 from lucos.environments.backups.records import TARGETS, TargetRecord
 from lucos.environments.backups.restore import CheckNewVe, CreateVe
-from lucos.environments.backups.retention import choose
+from lucos.environments.backups.retention import choose, doubts
+from lucos.environments.backups.schedules import with_schedule_of
 from lucos.environments.messages import ManageAside
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.ves import PREFIX as VES
-from lucos.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
+from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, UnknownObject
 from lucos.images.backup_rows import target_of
+from lucos.images.backups import Damaged
 from lucos.images.service import protocol
 from lucos.model import Outcome, VirtualEnvironment, from_json
 from lucos.model.actions import BY
@@ -37,8 +40,11 @@ from lucos.model.events import EventKind
 from lucos.model.names import VE_NAME_RULE, is_ve_name
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import OF_ASIDE, may_be_volume
-from lucos.plain import listed
+from lucos.plain import amount, listed
 from lucos.resources.records import value_of
+
+TRIES, AWAY_S, ASK_S = 5, 3600.0, 10.0
+"""A restore that waits for its data has so many tries. Between two, the target may be away for `AWAY_S`."""
 
 
 @operation(requests.RestoreBackup, needs=Permission.OPERATE)
@@ -47,8 +53,17 @@ async def restore_backup(context: Context, request: requests.RestoreBackup) -> l
         raise InputError(f"{request.name!r} cannot be the name of a VE", hint=f"use {VE_NAME_RULE}")
 
     async def work(context: Context, target: TargetRecord) -> list[Outcome]:
-        row = choose(await rows_at(context, target), request.ve, request.backup)
+        rows = await rows_at(context, target)
+        row = choose(rows, request.ve, request.backup)
         ve = await ve_in(target, row)
+        for doubt in () if request.backup else doubts(rows, row):
+            await context.warn(row.name, doubt)
+        if not request.force:
+            await _check_room(context, row)
+        newest = [each for each in rows if (each.name, each.luc) == (row.name, row.luc)][-1]
+        if newest != row:  # an old [backup] might prune what a later one has kept
+            with suppress(Damaged):
+                ve = replace(ve, source=with_schedule_of((await ve_in(target, newest)).source, ve.source))
         ve = ve if request.network else contents.without_network(ve)
         ve = ve if request.rules else contents.without_rules(ve)
         outcomes = await restore(context, target, row, ve, request.name or ve.name)
@@ -58,6 +73,15 @@ async def restore_backup(context: Context, request: requests.RestoreBackup) -> l
         return outcomes
 
     return await at_target(context, request, request.target, work)
+
+
+async def _check_room(context: Context, row: BackupRow) -> None:
+    room_bytes = await store_room(context.agent)
+    if room_bytes is not None and row.data_bytes > room_bytes:
+        why = (
+            f"{row.name} has {amount(row.data_bytes)}, and the image store has room for {amount(room_bytes)}"
+        )
+        raise Refused(why, hint="free some room, or add hosts; --force if the store has most of that data")
 
 
 async def ve_in(target: TargetRecord, row: BackupRow) -> VirtualEnvironment:
@@ -75,7 +99,7 @@ async def restore(
     """Make the VE `name` of a backup. All that can be checked is, before any data is read."""
     agent = context.agent
     volumes = {volume: volume for volume in contents.kept_volumes(ve) if volume in row.disks}
-    ve, images = await _images_for(context, row, ve)
+    ve, images = await _images_for(context, target, row, ve)
     if name != ve.name:
         taken = [record.disk.name for record in await documents_of(agent, DISKS, DiskRecord)]
         ve, names = contents.copy_of(ve, name, taken)
@@ -91,14 +115,19 @@ async def restore(
         text = f"{listed(lacking, 3)} cannot read {target.name}, so the VMs start when all data has arrived"
         await context.warn(name, text)
 
-    async def fetch(disk: str, image: str, of: str) -> str:
+    async def fetch(disk: str, image: str, of: str) -> int:
         def request(job_id: str) -> protocol.RestoreDisk:
             return protocol.RestoreDisk(
-                job_id, target_of(target.access), row.id, disk, image, of, not lacking
+                job_id, target_of(target.access), row.id, disk, image, of, not lacking, name
             )
 
-        version: int = await job(agent, name, request)
-        return f"{image}@{version}"
+        for _ in range(TRIES - 1 if lacking else 0):  # a failure would delete all that has arrived
+            try:
+                return await job(agent, name, request)
+            except (OperationFailed, UnknownObject) as error:
+                await context.warn(name, f"{error.message}; the restore tries again")
+                await _wait_for(target)
+        return await job(agent, name, request)
 
     for image, disk in images.items():
         with suppress(AlreadyExists):  # another restore was quicker
@@ -106,7 +135,10 @@ async def restore(
     # The same names each time: a restore that is repeated finds what has arrived.
     ids = {each: blake2b(f"{row.id} {each}".encode(), digest_size=6).hexdigest() for each in volumes}
     try:
-        sources = {each: await fetch(disk, ids[each] + OF_ASIDE, "aside") for each, disk in volumes.items()}
+        sources = {}
+        for each, disk in volumes.items():
+            version = await fetch(disk, ids[each] + OF_ASIDE, "aside")
+            sources[each] = f"{ids[each]}{OF_ASIDE}@{version}"
         outcomes = await managed(quiet(context), partial(CreateVe, ve=ve, sources=sources), {name})
     finally:
         for each in ids.values():
@@ -118,8 +150,16 @@ async def restore(
     return outcomes
 
 
+async def _wait_for(target: TargetRecord) -> None:
+    for _ in range(int(AWAY_S / ASK_S)):
+        await asyncio.sleep(ASK_S)
+        with suppress(LucError):
+            await probe(target.access)
+            return
+
+
 async def _images_for(
-    context: Context, row: BackupRow, ve: VirtualEnvironment
+    context: Context, target: TargetRecord, row: BackupRow, ve: VirtualEnvironment
 ) -> tuple[VirtualEnvironment, dict[str, str]]:
     """The VE with images that it will find, and for each that the LUC lacks its disk in the backup."""
 
@@ -129,12 +169,22 @@ async def _images_for(
             return True
         return False
 
+    async def is_another(image: str) -> bool:
+        if not await exists(image):  # no new image can have the name of a version, or of a VM's disk
+            return "@" in image or may_be_volume(image)
+        access, disk = target_of(target.access), contents.IMAGE + image
+        return not await job(
+            context.agent, ve.name, lambda it: protocol.CompareDisk(it, access, row.id, disk, image)
+        )
+
     names, wanted = {}, {}
     for image in contents.needed_images(ve, row.disks):
         saved = contents.IMAGE + image in row.disks
-        # Versions and the disks of VMs have other data under the same name on another LUC.
-        if saved and ("@" in image or may_be_volume(image)) and (row.foreign or not await exists(image)):
+        if saved and await is_another(image):
             names[image] = f"{re.sub('[@.+]', '-', image)[:100]}-{row.id[:6]}"
+            await context.warn(
+                ve.name, f"this LUC lacks {image} as the backup has it: that is {names[image]} now"
+            )
         if await exists(names.get(image, image)):
             continue
         if saved:
@@ -154,12 +204,17 @@ async def _images_for(
 async def restore_luc(context: Context, request: requests.RestoreLuc) -> list[str]:
     access = request.access
     saved = await in_repository(access, partial(of_luc.saved_in, backup=request.backup))
+    targets = [
+        value_of(Record(*each, 0), TargetRecord)
+        for each in saved.records.items()
+        if each[0].startswith(TARGETS)
+    ]
+    # The target may be mounted elsewhere by now, or have other credentials. Several may have one key.
+    opened = [each for each in targets if each.access.key == access.key]
+    opened = [each for each in opened if each.access.address == access.address.rstrip("/")] or opened
+    moved = {each.key: replace(each, access=access) for each in opened if len(opened) == 1}
     for key, value in saved.records.items():
-        if key.startswith(TARGETS):
-            target = value_of(Record(key, value, 0), TargetRecord)
-            # The target may be mounted elsewhere by now, or have other credentials.
-            moved = replace(target, access=access) if target.access.key == access.key else target
-            await registry.add(context.agent, key, moved)
-        else:
-            await registry.add(context.agent, key, value)
+        await registry.add(context.agent, key, moved.get(key, value))
+    if context.agent.config.registry.managed:  # the lost hosts have its keys, and valid certificates
+        await context.agent.renewer.ask(authority=True)
     return saved.ves

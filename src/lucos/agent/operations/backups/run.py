@@ -10,7 +10,7 @@ from functools import partial
 from lucos.agent.backups import of_luc, registry
 from lucos.agent.backups.targets import in_repository, job, note
 from lucos.agent.operations.arguments.selection import for_each
-from lucos.agent.operations.backups.relay import at_target, quiet
+from lucos.agent.operations.backups.relay import at_target, quiet, rows_at
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import managed
@@ -19,12 +19,12 @@ from lucos.api import requests
 from lucos.api.backups import OF_LUC
 from lucos.environments.backups.contents import DOCUMENT, IMAGE, kept_volumes, needed_images
 from lucos.environments.backups.records import TargetRecord
-from lucos.environments.backups.retention import said
+from lucos.environments.backups.retention import boards_of, said
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
 from lucos.environments.name_lookup import unknown
 from lucos.environments.records import checkpoints, ves
 from lucos.errors import LucError, Refused, UnknownObject
-from lucos.images.backup_rows import LUC, NOTE, target_of
+from lucos.images.backup_rows import BOARDS, LUC, NOTE, NUMBER, target_of
 from lucos.images.backups import Backup
 from lucos.images.service import protocol
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, to_json
@@ -58,9 +58,15 @@ async def _back_up(context: Context, target: TargetRecord, name: str, remark: st
         raise Refused(f"{agent.node} does not have the key of the LUC's authority", hint=hint)
     labels = {LUC: await registry.luc_id(agent)} | ({NOTE: remark} if remark else {})
     began_s = asyncio.get_running_loop().time()
-    async with registry.attempt(agent, target.name, name, f"a backup of {said(name)} to {target.name}"):
+    async with registry.attempt(
+        agent, target.name, name, f"a backup of {said(name)} to {target.name}"
+    ) as own:
         try:
-            backup = await (_of_ve(context, target, ve, labels) if ve else _of_luc(context, target, labels))
+            numbers = [row.number for row in await rows_at(context, target) if row.name == name]
+            labels[NUMBER] = str(max(numbers, default=0) + 1)
+            backup = await (
+                _of_ve(context, target, ve, labels, own) if ve else _of_luc(context, target, labels)
+            )
         except LucError as error:
             note(agent, EventKind.BACKUP_FAILED, name, f"to {target.name}: {error.message}", **by)
             raise
@@ -86,7 +92,7 @@ async def _of_luc(context: Context, target: TargetRecord, labels: dict[str, str]
 
 
 async def _of_ve(
-    context: Context, target: TargetRecord, ve: VirtualEnvironment, labels: dict[str, str]
+    context: Context, target: TargetRecord, ve: VirtualEnvironment, labels: dict[str, str], backup_id: str
 ) -> Backup:
     for vm in (vm for vm in ve.vms if vm.adopted):
         hint = "luc import makes a VM of it whose disks the LUC keeps"
@@ -102,7 +108,10 @@ async def _of_ve(
 
     def request(name: str) -> protocol.BackUp:
         documents = {DOCUMENT: to_json(checkpoint.ve)}
-        return protocol.BackUp(name, target_of(target.access), ve.name, disks, documents, labels, time_s)
+        marked = labels | {BOARDS: " ".join(boards_of(checkpoint.ve))}
+        return protocol.BackUp(
+            name, target_of(target.access), ve.name, disks, documents, marked, time_s, backup_id
+        )
 
     time_s = checkpoint.time_s if checkpoint.ve.state is not VeState.SLEEPING else 0.0
     return await job(context.agent, ve.name, request)

@@ -11,22 +11,27 @@ from urllib.parse import unquote
 
 from lucos.agent.backups import registry
 from lucos.agent.backups.health import overview
-from lucos.agent.backups.targets import at_address, hosts_without, note, probe
+from lucos.agent.backups.targets import at_address, hosts_without, note, probe, restores
 from lucos.agent.disks import TEMPORARY, UNIT_VARIABLE
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
+from lucos.agent.operations.trackers import managed
+from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.backups import ScheduleRow, TargetAccess, TargetRow
-from lucos.environments.backups.records import PRUNE, STATES, TagSchedule, TargetRecord
+from lucos.environments.backups.records import PRUNE, STATES, TARGETS_MAX, TagSchedule, TargetRecord
+from lucos.environments.messages import RemoveCheckpoint
+from lucos.environments.records import checkpoints
 from lucos.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
 from lucos.images.backup_rows import target_of
 from lucos.images.backups import Repository, check_key, new_key
 from lucos.images.stores.addresses import S3
+from lucos.model import VeCheckpoint
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
 from lucos.plain import listed
 
-TARGETS_MAX, SCHEDULES_MAX = 16, 256
+SCHEDULES_MAX = 256
 # The units of the agent and of the disk service hide these.
 _UNSEEN = (*TEMPORARY, Path("/home"), Path("/root"), Path("/run/user"))
 
@@ -51,9 +56,8 @@ async def add_target(context: Context, request: requests.AddTarget) -> str:
     key = given or (known[name].access.key if name in known else "")
     if exists and not key:
         raise InputError(f"{where} has backups already", hint="add --key, and type their key")
-    record = TargetRecord(
-        name, TargetAccess(where, key or new_key(), request.credentials or {}), request.append_only
-    )
+    append_only = request.append_only or (name in known and known[name].append_only)
+    record = TargetRecord(name, TargetAccess(where, key or new_key(), request.credentials or {}), append_only)
     await registry.luc_id(agent)
     await (_take(context, record) if exists else _create(context, record))
     _changed(context, name, f"is a target at {where}")
@@ -129,9 +133,22 @@ async def remove_target(context: Context, request: requests.RemoveTarget) -> Non
     if not request.name:
         raise InputError("no target is named", hint="luc backup target ls lists them")
     record = (await registry.find_target(context.agent, request.name)).record
+    following = []
+    with suppress(LucError):  # hosts keep its key for them all the same
+        following = [each for each in await restores(context.agent) if not each.error]
+    if ves := sorted({each.ve for each in following if each.address == record.access.address}):
+        why = f"the data of {listed(ves)} is still coming from {record.name}"
+        raise Refused(why, hint="luc ps shows how much is left")
     await registry.delete(context.agent, record.key)
     for state in await registry.read(context.agent, f"{STATES}{record.name}/"):
         await registry.delete(context.agent, state.key)
+    for each in await documents_of(context.agent, checkpoints.PREFIX, VeCheckpoint):
+        if each.note == checkpoints.FOR_BACKUP + record.name and not each.void:
+            remove = partial(RemoveCheckpoint, ve=each.ve.name, number=each.number)
+            try:
+                await managed(context, remove, {each.ve.name})
+            except LucError as error:
+                await context.warn(each.ve.name, f"its checkpoint {each.number} stays: {error.message}")
     _changed(context, record.name, f"is no target any more; its backups stay at {record.access.address}")
 
 

@@ -15,14 +15,17 @@ from lucos.agent.operations.backups.boot_test import boot_test
 from lucos.agent.operations.backups.relay import at_target, rows_at
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
+from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
-from lucos.api.backups import BackupRow, BackupsPruned, BackupVerification
+from lucos.api.backups import OF_LUC, BackupRow, BackupsPruned, BackupVerification
 from lucos.environments.backups.records import DAMAGE, PRUNE, State, TargetRecord
-from lucos.environments.backups.retention import choose, of_name, plan_prune
+from lucos.environments.backups.retention import choose, is_of, of_name, plan_prune
+from lucos.environments.records.ves import PREFIX as VES
 from lucos.errors import LucError
 from lucos.images.backup_rows import pruned_of, target_of, verification_of
 from lucos.images.backups import Repository
 from lucos.images.service import protocol
+from lucos.model import VirtualEnvironment
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
 from lucos.model.ve.backup import Keep
@@ -77,12 +80,14 @@ async def plan(context: Context, request: requests.PlanPrune) -> list[BackupRow]
 
 
 async def _plan(context: Context, target: TargetRecord, ve: str, keep: Keep | None) -> list[BackupRow]:
-    """Schedules bind only the backups that this LUC has made, of VEs that it has."""
-    duties = (await overview(context.agent)).duties
+    """Schedules bind only the backups that this LUC has made, of VEs that it has now."""
+    ves = {ve.name: ve for ve in await documents_of(context.agent, VES, VirtualEnvironment)}
+    duties = (await overview(context.agent, ves.values())).duties
     rules = {d.state.name: [each for _, each in d.schedules] for d in duties if d.state.target == target.name}
 
     def rules_of(row: BackupRow) -> Sequence[Keep]:
-        return [keep] if keep else () if row.foreign else rules.get(row.name, ())
+        lives = row.name == OF_LUC or (row.name in ves and is_of(row, ves[row.name]))
+        return [keep] if keep else rules.get(row.name, ()) if lives and not row.foreign else ()
 
     return plan_prune(of_name(await rows_at(context, target), ve), rules_of)
 
@@ -101,15 +106,27 @@ async def _prune(
 ) -> BackupsPruned:
     agent = context.agent
     async with registry.attempt(agent, target.name, PRUNE, f"a prune of {target.name}"):
+        spare: list[str] = []
         if request is None:
+            states = (state for state, _ in await registry.states(agent) if state.target == target.name)
+            spare = [each for state in states for each in state.unfinished]
             going = (row.id for row in await _plan(context, target, "", None) if not row.kept)
             request = requests.PruneBackups(target.name, tuple(going))
         remove, abandon = request.remove, request.abandon
 
         def asked(name: str) -> protocol.PruneBackups:
-            return protocol.PruneBackups(name, target_of(target.access), [*remove], [*abandon])
+            return protocol.PruneBackups(name, target_of(target.access), [*remove], [*abandon], spare)
 
         pruned = pruned_of(remove, await job(agent, target.name, asked))
+
+    def with_waits(state: State | None) -> State | None:
+        stuck = {
+            each: what for each, what in pruned.waiting_for.items() if state and each in state.waiting_for
+        }
+        return state and replace(state, waiting_for=(*pruned.waiting_for,), stuck=stuck)
+
+    with suppress(LucError):
+        await registry.amend(agent, State(target.name, PRUNE).key, State, with_waits)
     if remove or pruned.freed_bytes:
         text = f"{counted(len(remove), 'backup')} deleted, {amount(pruned.freed_bytes)} freed"
         note(

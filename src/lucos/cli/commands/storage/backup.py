@@ -36,20 +36,37 @@ Target = Annotated[
     str, typer.Option("--target", help="The target's name, or its address.", show_default="the only one")
 ]
 Id = Annotated[str, typer.Option("--backup", metavar="ID", help="This backup, from luc backup ls.")]
+Disk = Annotated[str, typer.Argument(help="A VM, such as shop.db, or a data disk.")]
 
 _COLUMNS = (
     Column("ID", lambda r: r.id, keep=True),
     Column("VE", lambda r: settings.name_of(r.name), keep=True),
-    Column("TIME", lambda r: moment(r.time_s), keep=True),
+    Column("TIME", lambda r: moment(r.time_s) if r.name else "unknown", keep=True),
     Column("DATA", lambda r: size(r.data_bytes), right=True),
     Column("SENT", lambda r: size(r.sent_bytes), right=True),
     Column(
         "NOTE",
-        lambda r: ", ".join(filter(None, ("damaged" * r.damaged, f"of the LUC {r.luc}" * r.foreign, r.note))),
+        lambda r: ", ".join(
+            filter(
+                None,
+                (
+                    "damaged" * r.damaged,
+                    f"of the LUC {r.luc}" * r.foreign,
+                    f"of an earlier {r.name}" * r.earlier,
+                    r.note,
+                ),
+            )
+        ),
         lambda r: "red" * r.damaged,
     ),
 )
 _FATE = Column("STAYS", lambda r: ", ".join(r.kept) or "no", lambda r: "" if r.kept else "red", keep=True)
+_FILES = (
+    Column("NAME", lambda r: r.name, keep=True),
+    Column("KIND", lambda r: r.kind),
+    Column("BYTES", lambda r: str(r.size_bytes) if r.kind == "file" else "", right=True),
+    Column("CHANGED", lambda r: moment(r.modified_s) if 0 < r.modified_s < 2**36 else ""),
+)
 _MADE = (
     Column("VE", lambda r: settings.name_of(r.vm), keep=True),
     Column("BACKUP", lambda r: r.image or "failed", lambda r: "" if r.ok else "red", keep=True),
@@ -80,6 +97,23 @@ def _chosen(rows: Sequence[BackupRow], ve: str, backup_id: str) -> BackupRow:
     from lucos.environments.backups.retention import choose
 
     return choose(rows, ve, backup_id)
+
+
+def _with_disk(repository: Repository, disk: str, backup_id: str) -> tuple[BackupRow, str]:
+    """That backup, or the newest with the disk, and the disk's name in it."""
+    from lucos.environments.backups.retention import doubts
+
+    rows = [_chosen(_rows(repository), "", backup_id)] if backup_id else _rows(repository)
+    known = sorted({name for row in rows for name in row.disks})
+    if not (name := next((each for each in (disk, disk + OF_DISK) if each in known), "")):
+        names = [each.removesuffix(OF_DISK) for each in known]
+        hint = f"there are: {listed(names, 20)}" if known else "luc backup ls lists the backups"
+        raise InputError(f"{'that backup has no' if backup_id else 'no backup has a'} disk {disk}", hint=hint)
+    having = [row for row in rows if name in row.disks]
+    row = rows[0] if backup_id else _chosen(having, having[-1].name, "")
+    for doubt in () if backup_id else doubts(rows, row):
+        say(one_line(f"warning: {doubt}"))
+    return row, name
 
 
 def _name(target: str) -> str:
@@ -140,19 +174,22 @@ def restore(
     ] = "",
     no_network: Annotated[bool, typer.Option("--no-network", help="Its VMs reach only each other.")] = False,
     no_rules: Annotated[bool, typer.Option("--no-rules", help="Leave its placement rules out.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Also if the image store may lack the room.")
+    ] = False,
     target: Named = "",
     watch: Watch = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
     """Make a new VE of a backup, the newest unless you name one. It overwrites nothing."""
-    request = requests.RestoreBackup(ve, _name(target), backup_id, name, not no_network, not no_rules)
+    request = requests.RestoreBackup(ve, _name(target), backup_id, name, not no_network, not no_rules, force)
     report(act(request, f"restoring {request.subject}", watch, socket), output)
 
 
 @backup.command("export", epilog=examples("luc backup export shop.db db.qcow2 --target /mnt/nas/luc"))
 def export(
-    disk: Annotated[str, typer.Argument(help="A VM, such as shop.db, or a data disk.")],
+    disk: Disk,
     file: Annotated[Path, typer.Argument(help="The new file. Its ending says the format, as in db.qcow2.")],
     backup_id: Id = "",
     format: Annotated[str, typer.Option(help="Such as raw or qcow2.", show_default="by the ending")] = "",
@@ -163,18 +200,48 @@ def export(
 ) -> None:
     """Write a disk of a backup to a file, from the newest that has it unless you name one."""
     with _opened(target, key_file, socket) as repository:
-        rows = [_chosen(_rows(repository), "", backup_id)] if backup_id else _rows(repository)
-        known = sorted({name for row in rows for name in row.disks})
-        if not (name := next((each for each in (disk, disk + OF_DISK) if each in known), "")):
-            hint = f"there are: {listed(known, 20)}" if known else "luc backup ls lists the backups"
-            raise InputError(
-                f"no backup has a disk {disk}" if not backup_id else f"it has no disk {disk}", hint=hint
-            )
-        having = [row for row in rows if name in row.disks]
-        row = rows[0] if backup_id else _chosen(having, having[-1].name, "")
+        row, name = _with_disk(repository, disk, backup_id)
         with byte_bar(disk) as progress:
             repository.export(repository.backup(row.id), name, file, progress, format=format, force=force)
     say(one_line(f"wrote {file}: {disk} as it was at {moment(row.time_s)}, from the backup {row.id}"))
+
+
+@backup.command(
+    "files",
+    epilog=examples("luc backup files shop.db /etc", "luc backup files shop.db /etc/hosts --to hosts"),
+)
+def files(
+    disk: Disk,
+    path: Annotated[str, typer.Argument(help="A file or folder, as the guest calls it.")] = "/",
+    to: Annotated[Path | None, typer.Option(help="Copy it to this new file or folder.")] = None,
+    volume: Annotated[
+        str, typer.Option(metavar="NAME", help="Only this file system, such as sda2 or vg/home.")
+    ] = "",
+    backup_id: Id = "",
+    target: Target = "",
+    key_file: KeyFile = None,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """List or copy single files of a disk, from the newest backup that has it unless you name one.
+
+    libguestfs reads them in a small VM, so this host's kernel mounts nothing.
+    """
+    from lucos.images.backups.files import check_new, open_files
+
+    if to:
+        check_new(to)
+    with _opened(target, key_file, socket) as repository:
+        row, name = _with_disk(repository, disk, backup_id)
+        say(one_line(f"opening {disk} as it was at {moment(row.time_s)}, from the backup {row.id}"))
+        with open_files(repository.pages, repository.backup(row.id).disks[name], volume) as found:
+            if others := [str(each) for each in found.volumes if each.name not in found.mounted.values()]:
+                say(one_line(f"not shown: {listed(others, 20)}; --volume names one"))
+            if to:
+                found.copy(path, to)
+                say(one_line(f"wrote {to}"))
+            else:
+                show_rows(found.entries(path), _FILES, output, empty="an empty folder")
 
 
 @backup.command("verify", epilog=examples("luc backup verify", "luc backup verify shop --boot"))
@@ -277,7 +344,9 @@ def rm(
 
     def request(rows: list[BackupRow]) -> requests.PruneBackups:
         going = [_chosen(rows, "", each) for each in ids]
-        what = listed(f"{settings.name_of(row.name)} of {moment(row.time_s)}" for row in going)
+        what = listed(
+            f"{settings.name_of(row.name)} of {moment(row.time_s)}" if row.name else row.id for row in going
+        )
         confirm(one_line(f"delete for good: {what}?"), yes)
         return requests.PruneBackups(target, tuple({row.id: None for row in going}))
 
@@ -303,6 +372,10 @@ def _delete(
     waits = [
         one_line(f"some room stays taken for {what}; if that host is gone for good: --abandon {session}")
         for session, what in pruned.waiting_for.items()
+    ]
+    waits += [
+        one_line(f"some room stays taken for {what}; only if its whole LUC is gone: --abandon {session}")
+        for session, what in pruned.restores.items()
     ]
     done = f"deleted {counted(len(pruned.removed), 'backup')}, and freed {size(pruned.freed_bytes)}"
     show(pruned, output, lambda: [done, *waits])

@@ -16,8 +16,9 @@ from lucos.errors import LucError
 from lucos.images.backups.pages import Entry
 from lucos.images.backups.repository import Repository, quiet
 from lucos.images.backups.store.grafts import Graft, ref_of
-from lucos.images.backups.store.restores import Restore, save
-from lucos.images.backups.target import Damaged
+from lucos.images.backups.store.known_targets import KnownTargets
+from lucos.images.backups.store.restores import Restore, room_bytes, save
+from lucos.images.backups.target import Damaged, Target
 from lucos.images.blobs import Blobs, ChunkRef
 from lucos.images.blobs.blobs import BATCH_BYTES, BATCHES
 from lucos.images.blobs.catalogue import Catalogue
@@ -29,6 +30,8 @@ from lucos.images.formats.qemu import Progress
 from lucos.images.stores.base import StoreFailed
 
 REPORT_S = 5.0
+ROOM_STEP_BYTES = 256 << 20
+"""So much is stored between two looks at the room."""
 LOOK_PER_WORK = 20
 """The pause between two looks for who needs the data is so many times as long as a look."""
 
@@ -40,11 +43,14 @@ class _Unneeded(Exception):
 
 
 class Follower:
-    def __init__(self, blobs: Blobs, restore: Restore, progress: Progress = quiet) -> None:
+    def __init__(
+        self, blobs: Blobs, restore: Restore, targets: KnownTargets, progress: Progress = quiet
+    ) -> None:
+        self._targets = targets
         self._blobs = blobs
         self._restore = restore
         self._progress = progress
-        self._done_bytes = 0
+        self._done_bytes = self._room_bytes = 0
         self._damage: Damaged | None = None
         self._report_s = self._look_s = 0.0
         self._writers: set[str] | None = None
@@ -54,15 +60,19 @@ class Follower:
         try:
             with suppress(_Unneeded):
                 self._look()
-                with Repository.open(self._restore.target) as repository:
+                with Repository.open(self._targets.find(self._restore.place)) as repository:
                     self._copy(repository)
         except LucError as error:
             with suppress(StoreFailed):
                 self._save(error.in_full)
             raise
+        target = None
+        with suppress(StoreFailed):  # first, as the host may forget it once the record has gone
+            target = self._targets.find(self._restore.place)
         self._blobs.records.delete([self._restore.key])
         self._blobs.freed()
-        release(self._restore)
+        if target:
+            release(self._restore, target)
 
     def _copy(self, repository: Repository) -> None:
         blobs, disk, pages = self._blobs, self._restore.disk, repository.pages
@@ -86,6 +96,7 @@ class Follower:
                             self._note(data)
                         else:
                             whole.append((ref_of(entry), data))
+                    self._take_room(len(whole) * disk.chunk_bytes)
                     if len(storing) == BATCHES:
                         storing.popleft().result()
                     storing.append(blobs.threads.submit(blobs.providers.store, whole))
@@ -114,6 +125,14 @@ class Follower:
         answers = providers.each(asked, lambda provider: provider.write(lambda store: store.has(keys)))
         found = [there for there in answers.values() if isinstance(there, set)]
         return {key for key in keys if sum(key in there for there in found) < providers.quorum}
+
+    def _take_room(self, size_bytes: int) -> None:
+        self._room_bytes -= size_bytes
+        if self._room_bytes < 0:
+            if (room := room_bytes(self._blobs)) is not None and room < size_bytes:
+                hint = "free some room or add a host; the restore goes on by itself"
+                raise StoreFailed("the image store is nearly full", hint=hint)
+            self._room_bytes = min(room or ROOM_STEP_BYTES, ROOM_STEP_BYTES) - size_bytes
 
     def _note(self, damage: Damaged) -> None:
         self._damage = self._damage or damage
@@ -163,11 +182,11 @@ class Follower:
             return True
 
 
-def release(restore: Restore) -> None:
+def release(restore: Restore, target: Target) -> None:
     """Let prunes delete what only this restore needed."""
     try:
         if restore.session:
-            with Repository.open(restore.target) as repository:
+            with Repository.open(target) as repository:
                 repository.sessions.end(restore.session)
     except LucError as error:
         log.warning("the target keeps data until a prune abandons %s: %s", restore.session, error.message)

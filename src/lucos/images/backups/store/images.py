@@ -6,6 +6,7 @@ import logging
 import uuid
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
+from itertools import zip_longest
 
 from lucos.errors import AlreadyExists
 from lucos.images.backups.manifests import Disk, Stream
@@ -13,9 +14,10 @@ from lucos.images.backups.pages import Pages, sound
 from lucos.images.backups.repository import Repository, Source
 from lucos.images.backups.store.follower import release
 from lucos.images.backups.store.grafts import Graft
+from lucos.images.backups.store.known_targets import Place
 from lucos.images.backups.store.restores import Following, Restore, restores_in, save
 from lucos.images.backups.target import Target
-from lucos.images.blobs import Blobs
+from lucos.images.blobs import Blobs, Snapshot
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.service.disks.nvram import Nvram
 from lucos.images.stores.base import StoreFailed
@@ -41,8 +43,21 @@ def sources(blobs: Blobs, disks: Mapping[str, str]) -> dict[str, Source]:
     return found
 
 
+def is_same(snapshot: Snapshot, pages: Pages, disk: Disk) -> bool:
+    """By their hashes."""
+    ours = (
+        (index, ref.hash)
+        for first, count in snapshot.tree.runs()
+        for index in range(first, first + count)
+        for ref in snapshot.refs(index, 1)
+        if ref
+    )
+    theirs = ((index, entry.hash) for index, entry in pages.chunks(disk))
+    return snapshot.size_bytes == disk.size_bytes and all(a == b for a, b in zip_longest(ours, theirs))
+
+
 def restore_disk(
-    blobs: Blobs, target: Target, backup: str, disk: str, image: str, of: str = "vm"
+    blobs: Blobs, target: Target, backup: str, disk: str, image: str, of: str = "vm", ve: str = ""
 ) -> Restore | None:
     """Make a new image of a backup's disk, in a time that does not depend on its size.
 
@@ -57,11 +72,11 @@ def restore_disk(
     with Repository.open(target) as repository, blobs.keeping() as intent, ExitStack() as undo:
         manifest, pages = repository.backup(backup), repository.pages
         found = repository.disk(manifest, disk)
-        state = Following(image, backup, target.address, blobs.node, 0, found.data_bytes)
+        state = Following(image, backup, target.address, blobs.node, 0, found.data_bytes, ve=ve)
         restore = Restore(
-            _new_blob(), _new_blob(), target, found, _keep(repository, manifest.name, found), state
+            _new_blob(), _new_blob(), Place.of(target), found, _keep(repository, manifest.name, found), state
         )
-        undo.callback(release, restore)
+        undo.callback(release, restore, target)
         repository.backup(backup)  # a prune may not have seen the session
         version, nodes = Graft(restore.graft, pages, found).top(restore.blob, note, intent)
         parts = {name: _part(blobs, pages, stream) for name, stream in found.parts.items()}

@@ -17,7 +17,8 @@ from lucos.images.backups.manifests import Disk
 from lucos.images.backups.pages import Pages, sound
 from lucos.images.backups.repository import Repository
 from lucos.images.backups.store.grafts import Graft
-from lucos.images.backups.target import Damaged, Target
+from lucos.images.backups.store.known_targets import KnownTargets, Place
+from lucos.images.backups.target import Damaged
 from lucos.images.blobs import Blobs, ChunkRef
 from lucos.images.blobs.headers import HEADER_BYTES
 from lucos.images.blobs.pending import RESTORES
@@ -28,12 +29,17 @@ from lucos.model.ready import ready
 KNOWN_S = 10.0
 """How long records are used before they are read again."""
 BRANCHES_CACHED = 8
+SPARE_BYTES = 2 << 30
+"""Restores leave so much of each store free, as its drive may have the disks of guests."""
 
 Result = TypeVar("Result")
 
 
 class Following(msgspec.Struct, frozen=True):
-    """Host `node` copies the data of a restored image into the store. `error` is why it last failed."""
+    """Host `node` copies the data of a restored image into the store, for a `ve`.
+
+    `error` is why it last failed.
+    """
 
     image: str
     backup: str
@@ -42,6 +48,7 @@ class Following(msgspec.Struct, frozen=True):
     done_bytes: int
     total_bytes: int
     error: str = ""
+    ve: str = ""
 
 
 @ready
@@ -50,7 +57,7 @@ class Restore(msgspec.Struct, frozen=True):
 
     blob: str
     graft: str
-    target: Target
+    place: Place
     disk: Disk
     session: str
     state: Following
@@ -72,15 +79,32 @@ def save(blobs: Blobs, restore: Restore) -> None:
     blobs.records.put(restore.key, msgspec.json.encode(restore))
 
 
-def with_restores(blobs: Blobs) -> Blobs:
+def room_bytes(blobs: Blobs) -> int | None:
+    """How much data the stores that answer can take, with all copies. None if they have no limit."""
+    providers = blobs.providers
+    heard = [provider for provider in providers.all if not provider.silent]
+    answers = providers.each(heard, lambda provider: provider.store.free_bytes()).values()
+    rooms = sorted(
+        inf if free is None else max(free - SPARE_BYTES, 0)
+        for free in answers
+        if not isinstance(free, StoreFailed)
+    )
+    copies = min(providers.settings.replicas, len(rooms))
+    # A store has one copy at most, so what the largest have beyond the others is of no use.
+    room = min((sum(rooms[: len(rooms) - n]) / (copies - n) for n in range(copies)), default=inf)
+    return None if room == inf else int(room)
+
+
+def with_restores(blobs: Blobs, targets: KnownTargets) -> Blobs:
     """Let `blobs` read images that are being restored."""
-    blobs.versions.pending = _Pending(blobs)
+    blobs.versions.pending = _Pending(blobs, targets)
     return blobs
 
 
 class _Pending:
-    def __init__(self, blobs: Blobs) -> None:
+    def __init__(self, blobs: Blobs, targets: KnownTargets) -> None:
         self._blobs = blobs
+        self._targets = targets
         self._known: dict[str, Restore] = {}
         """By their grafts."""
         self._known_s = -inf
@@ -147,9 +171,10 @@ class _Pending:
         self._known, self._known_s = found, time.monotonic()
 
     def _pages(self, restore: Restore) -> Pages:
-        name = msgspec.json.encode(restore.target)
+        target = self._targets.find(restore.place)
+        name = msgspec.json.encode(target)
         if name not in self._open:
-            repository = Repository.open(restore.target)
+            repository = Repository.open(target)
             with self._lock:
                 if self._open.setdefault(name, repository) is not repository:
                     repository.close()
