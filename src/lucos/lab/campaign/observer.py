@@ -32,6 +32,11 @@ class Stamp(NamedTuple):
     number: int
 
 
+def _longest_gap_s(times_s: Iterable[float], since_s: float) -> float:
+    heard = [since_s, *(at_s for at_s in times_s if at_s > since_s), time.time()]
+    return max(later - sooner for sooner, later in pairwise(heard))
+
+
 class Observer:
     """`consoles` maps hosts to their console folders. `ran_twice` describes each time a VM ran twice."""
 
@@ -40,6 +45,8 @@ class Observer:
         self.ledger = Ledger()
         self._consoles = consoles
         self._stamps: dict[str, list[Stamp]] = {vm: [] for vm in vms}
+        self._counted: set[tuple[str, str, int]] = set()
+        self._flushes_s: dict[str, list[float]] = {vm: [] for vm in self._stamps}
         self._read: dict[Path, tuple[int, bytes]] = {}
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._listen, name="observer", daemon=True)
@@ -60,9 +67,15 @@ class Observer:
 
     def silence_s(self, vm: str, since_s: float) -> float:
         """The longest time since `since_s` without a tick, beyond the usual pause between two."""
-        heard = [since_s, *(s.at_s for s in self._stamps[vm] if s.at_s > since_s), time.time()]
-        longest_s = max(later - sooner for sooner, later in pairwise(heard))
-        return max(0.0, longest_s - 2 * TICK_S)
+        return max(0.0, self.tick_gap_s(vm, since_s) - 2 * TICK_S)
+
+    def tick_gap_s(self, vm: str, since_s: float) -> float:
+        """The longest time between two ticks since `since_s`. Ticks do not wait for a disk."""
+        return _longest_gap_s((stamp.at_s for stamp in self._stamps[vm]), since_s)
+
+    def flush_gap_s(self, vm: str, since_s: float) -> float:
+        """The same between two flushed blocks."""
+        return _longest_gap_s(self._flushes_s[vm], since_s)
 
     def _listen(self) -> None:
         while not self._over.wait(POLL_S):
@@ -75,6 +88,8 @@ class Observer:
                             found.append(Stamp(now_s, host, tick[2], int(tick[1])))
                         else:
                             self.ledger.hear(vm, host, line, now_s)
+                            if line.startswith("flushed "):
+                                self._flushes_s[vm].append(now_s)
                 # Ticks read in one poll have the same time, so order them by number.
                 for stamp in sorted(found, key=lambda stamp: stamp.number):
                     self._judge(vm, stamp)
@@ -98,14 +113,16 @@ class Observer:
         return [line.decode(errors="replace") for line in lines]
 
     def _judge(self, vm: str, stamp: Stamp) -> None:
-        """Record a double run if the number does not grow within a boot, or if an earlier boot returns."""
-        said = self._stamps[vm]
+        """Record a double run if a number comes twice within a boot, or if an earlier boot returns.
+
+        Numbers need not grow: the last tick on the host that a guest has left may be read after the next one.
+        """
+        said, again = self._stamps[vm], (vm, stamp.boot, stamp.number) in self._counted
+        self._counted.add((vm, stamp.boot, stamp.number))
         if not said:
             return
         last = said[-1]
-        if stamp.boot == last.boot:
-            again = stamp.number <= last.number
-        else:
+        if stamp.boot != last.boot:
             again = any(earlier.boot == stamp.boot for earlier in said)
         if again:
             self.ran_twice.append(
