@@ -186,7 +186,7 @@ class Snapshot(Message, frozen=True):
     the ISP whose plan runs here; both may be "". `others` is the use by work outside the LUC, already
     subtracted from the node's capacity. It includes the `strangers`: the hypervisor's other VMs.
     `starting` are the VMs that the host was told to start, and has not started yet. `booting` are those that
-    it has just started, and whose guests have not answered yet.
+    it has just started, and whose guests have not answered yet. It `recovers` for a while after it came back.
     """
 
     call_id: int
@@ -202,6 +202,7 @@ class Snapshot(Message, frozen=True):
     starting: tuple[str, ...] = ()
     tracks: bool = False  # as in `Reserved`
     booting: tuple[str, ...] | UnsetType = UNSET
+    recovers: bool | UnsetType = UNSET
 
     @property
     def instances(self) -> tuple[Instance, ...]:

@@ -18,7 +18,7 @@ from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model import Resources, Restart, to_json
 from lucos.model.vefile import VeFile
 from lucos.overlay import MembershipSettings
-from lucos.resources.host.boots import BOOT_S
+from lucos.resources.host.boots import BOOT_S, RECOVERY_S
 from lucos.resources.host.settings import HostSettings
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
@@ -152,6 +152,24 @@ def test_a_ve_that_still_runs_in_part_does_not_wait() -> None:
         assert not story.move(vm, host).error
     story.luc.crash_host("h3")
     story.until(lambda: bool(story.where("web.vm0")), 20.0)
+    story.check()
+
+
+@pytest.mark.parametrize("all_hosts", [False, True])
+def test_a_vm_that_waits_for_its_host_holds_others_only_after_a_power_cut(all_hosts: bool) -> None:
+    story = PowerCut()
+    story.add("db", 2)
+    story.add("web", 1, "db", restart=Restart.ON_FAILURE)
+    for vm, host in (("db.vm0", "h2"), ("db.vm1", "h3"), ("web.vm0", "h3")):
+        assert not story.move(vm, host).error
+    story.pass_time(BOOT_S)
+    if all_hosts:
+        story.cut_power("h3")
+        story.pass_time(RECOVERY_S / 2)
+        assert not story.where("web.vm0")
+    else:
+        story.luc.crash_host("h3")
+    story.until(lambda: bool(story.where("web.vm0")), RECOVERY_S if all_hosts else 20.0)
     story.check()
 
 

@@ -70,6 +70,8 @@ class Guests:
     def __init__(self, survey: Surveyed) -> None:
         snapshots = survey.snapshots
         self.awake = {vm for vm, (_, state) in survey.away.items() if state in _AWAKE}
+        self._steady = {i.spec.id for s in snapshots.values() if not s.recovers for i in s.instances}
+        self._reported = {i.spec.id for s in snapshots.values() for i in s.instances}
         for snapshot in snapshots.values():
             self.awake.update(snapshot.incoming, (i.spec.id for i in snapshot.instances if i.state in _AWAKE))
         self.booting = {vm: node for node, snapshot in snapshots.items() for vm in snapshot.booting or ()}
@@ -80,6 +82,9 @@ class Guests:
     def wait_for(self, ve: VirtualEnvironment, first: VirtualEnvironment) -> str:
         """Why `ve` waits for the VE `first`; "" if it does not."""
         vms = [vm.id for vm in first.on]
+        if not (self.awake & self._steady).isdisjoint(vms):
+            # It has run on, so this is no power cut. A VM that waits for its host must not hold up a restart.
+            vms = [vm.id for vm in first.on if vm.leased or vm.id in self._reported]
         if absent := [vm for vm in vms if vm not in self.awake]:
             why = f"{listed(absent, 3)} {'does' if len(absent) == 1 else 'do'} not run yet"
         elif any(vm in self.booting for vm in vms):

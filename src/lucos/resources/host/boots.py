@@ -58,7 +58,10 @@ class Boots:
             return False
         if order.returns:
             self._recovers_until_s = self._world.now_s() + RECOVERY_S
-        return (order.returns or order.rest) and self._world.now_s() < (self._recovers_until_s or 0.0)
+        return (order.returns or order.rest) and self.recovers()
+
+    def recovers(self) -> bool:
+        return self._world.now_s() < (self._recovers_until_s or 0.0)
 
     def take_turn(self, vm: str, start: Callable[[], bool]) -> None:
         """Call `start` when few enough guests boot. If that returns True, `finished` must follow."""

@@ -92,4 +92,5 @@ class Snapshots:
             tuple(vm for vm, flight in flights.items() if flight.brings) if flights else (),
             self._tracks,
             self._boots.booting() or UNSET,
+            self._boots.recovers() or UNSET,
         )
