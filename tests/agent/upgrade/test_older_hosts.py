@@ -44,14 +44,20 @@ def file(line: str) -> VeFile:
     return VeFile(f'[ve]\nname = "shop"\nimage = "mini"\n{line}\n[[vm]]\nname = "vm"\n', "shop.luc")
 
 
-def test_tags_after_and_the_site_of_a_replica_are_refused(luc: SimulatedLuc, tmp_path: Path) -> None:
+def test_settings_that_they_would_drop_are_refused(luc: SimulatedLuc, tmp_path: Path) -> None:
     agent = agent_of(luc, "h1", tmp_path, Member("h2", "h2", 0, 0))
 
     async def story() -> None:
         for request in (
             *(
                 requests.Run(file=file(f))
-                for f in ('tags = ["a"]', 'after = ["db"]', 'replica = "other-site"')
+                for f in (
+                    'tags = ["a"]',
+                    'after = ["db"]',
+                    'replica = "other-site"',
+                    'os = "windows"',
+                    "threads = 1",
+                )
             ),
             requests.TagVe("shop", ("a",)),
             requests.TagDisk("data", ("a",)),

@@ -56,6 +56,11 @@ def lost_on_older_hosts(ve: VirtualEnvironment) -> str:
         "tags": ve.tags,
         "after": ve.after,
         'replica = "other-site"': any(vm.other_site for vm in ve.vms),
+        "near": any(vm.near_to for vm in ve.vms),
+        "nearest = false": not all(entry.nearest for entry in ve.published),
+        **{
+            field: any(getattr(vm.hardware, field) for vm in ve.vms) for field in ("os", "sockets", "threads")
+        },
     }
     return next((f"{ve.name} cannot have {field}" for field, value in asked.items() if value), "")
 
