@@ -150,15 +150,20 @@ def recover_registry(config: Path, confirm: Callable[[], None]) -> None:
 
 
 def upgrade(
-    file: Path, socket: str, say: Say, reboot: bool, ignore: tuple[str, ...], timeout_s: float | None
+    files: Sequence[Path],
+    socket: str,
+    say: Say,
+    reboot: bool,
+    ignore: tuple[str, ...],
+    timeout_s: float | None,
 ) -> str:
     """Take all hosts to a package. This process leads, as it must outlast its own host's agent."""
     from lucos.agent.upgrade.lead import leading
-    from lucos.agent.upgrade.package import read_package
+    from lucos.agent.upgrade.package import latest_package
     from lucos.agent.upgrade.rollout import Rollout
     from lucos.api.client import Client
 
-    package, client = read_package(file), Client(socket)
+    package, client = latest_package(files), Client(socket)
     with leading(client.path):
         return Rollout(client, package, say, reboot, ignore, timeout_s).run()
 

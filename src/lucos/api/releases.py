@@ -19,6 +19,7 @@ class HostRelease(msgspec.Struct, frozen=True):
     `failure`: why its last installation failed, or the check that it fails after its reboot.
     `rebooted`: whether `luc upgrade` has rebooted it with this version.
     `needed`: why other hosts cannot do without it now.
+    `backup_jobs`: how many backups, restores and their like its disk service runs.
     """
 
     node: str
@@ -33,3 +34,4 @@ class HostRelease(msgspec.Struct, frozen=True):
     failure: str = ""
     rebooted: bool = False
     needed: str = ""
+    backup_jobs: int = 0

@@ -10,20 +10,18 @@ from pathlib import Path
 
 import pytest
 
-from lucos.agent.upgrade.package import misfit, read_package
+from lucos.agent.upgrade.package import latest_package, misfit, read_package
 from lucos.errors import InputError
 
 ROOT = Path(__file__).parents[3]
 
 
-def built(folder: Path, name: str = "luc", program: str = "opt/luc/bin/luc") -> Path:
+def built(folder: Path, name: str = "luc", program: str = "opt/luc/bin/luc", day: str = "20270101") -> Path:
     root = folder / "root"
     for path in (root / "DEBIAN/control", root / program):
         path.parent.mkdir(mode=0o755, parents=True)
     (root / program).write_bytes(os.urandom(100_000))
-    control = (
-        f"Package: {name}\nVersion: 0.1.0+20270101\nArchitecture: amd64\nMaintainer: x\nDescription: x\n"
-    )
+    control = f"Package: {name}\nVersion: 0.1.0+{day}\nArchitecture: amd64\nMaintainer: x\nDescription: x\n"
     (root / "DEBIAN/control").write_text(control)
     subprocess.run(["dpkg-deb", "-Zgzip", "--build", root, folder / "a.deb"], check=True, capture_output=True)
     return folder / "a.deb"
@@ -34,6 +32,11 @@ def test_a_host_takes_the_package_unless_it_is_older_or_for_other_processors(tmp
     assert not misfit(package, "h2", "amd64", "0.1.0", "", package.version)
     assert misfit(package, "h2", "arm64") == "the package is for amd64, and h2 is arm64"
     assert "h2 has 0.1.0+20270102: a host cannot go back" in misfit(package, "h2", "", "0.1.0+20270102")
+
+
+def test_of_several_packages_the_latest_counts(tmp_path: Path) -> None:
+    paths = [built(tmp_path / day, day=day) for day in ("9", "11", "10")]
+    assert latest_package(paths).version == "0.1.0+11"
 
 
 def test_other_files_are_refused_with_the_cause(tmp_path: Path) -> None:

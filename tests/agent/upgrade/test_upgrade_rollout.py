@@ -33,7 +33,8 @@ class Hosts:
         self.said: list[str] = []
         self.sick: set[str] = set()
         self.stuck: dict[str, str] = {}
-        self.at_risk_until_s = 0.0
+        self.at_risk_until_s = self.moves_until_s = 0.0
+        self.harms = ""
         self.back_s: dict[str, float] = {}
         self.comes_back: dict[str, dict[str, Any]] = {}
         self._sent = b""
@@ -83,7 +84,11 @@ class Hosts:
                 return [NodeRow(node, "", "alive" if self._is_up(node) else "left", "") for node in self.all]
             case requests.Ps():
                 risk = "its replica is behind" * (self.now_s < self.at_risk_until_s)
-                return [VmRow("a.b", "a", "running", "h1", 1, 1, 0, 0, "", "", at_risk=risk)]
+                trouble = "its disk does not answer" * (f"install {self.harms}" in self.done)
+                goal = "h3" * (self.now_s < self.moves_until_s)
+                return [
+                    VmRow("a.b", "a", "running", "h1", 1, 1, 0, 0, "", "", goal, "", trouble, at_risk=risk)
+                ]
             case requests.Doctor():
                 return self._findings({*self.all})
             case requests.ExamineHost(node=node):
@@ -178,6 +183,29 @@ def test_an_old_host_gets_it_by_ssh_or_by_hand(hosts: Hosts) -> None:
 
     hosts.upgrade(sleep=sleep)
     assert hosts.done == ["ssh h1", "hand h3", "install h2"]
+
+
+def test_a_host_waits_for_a_vm_that_moves_however_long(hosts: Hosts) -> None:
+    hosts.moves_until_s = 5000.0
+    hosts.upgrade()
+    assert hosts.back_s["h1"] > hosts.moves_until_s
+    assert "  waiting: a.b moves to h3" in hosts.said
+
+
+def test_a_host_waits_for_its_backups_unless_they_are_ignored(hosts: Hosts) -> None:
+    hosts.all["h3"], hosts.interrupts_s = replace(hosts.all["h3"], backup_jobs=1), 5000.0
+    with pytest.raises(KeyboardInterrupt):
+        hosts.upgrade()
+    assert hosts.done == INSTALLS[:1]
+    hosts.upgrade(ignore=("backups",))
+    assert hosts.done == INSTALLS
+
+
+def test_it_stops_at_a_host_that_harms_the_guest_of_another(hosts: Hosts) -> None:
+    hosts.harms = "h3"
+    with pytest.raises(OperationFailed, match=r"stops at h3: a\.b is .*its disk does not answer"):
+        hosts.upgrade()
+    assert hosts.done == INSTALLS[:2]
 
 
 def test_a_host_reboots_only_when_it_is_empty_and_replicas_are_in_step(hosts: Hosts) -> None:

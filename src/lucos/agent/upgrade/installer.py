@@ -21,7 +21,7 @@ from lucos.agent.cluster.etcd import health
 from lucos.agent.cluster.etcd.member_plan import majority
 from lucos.agent.cluster.older_hosts import hold_collections, note_upgraded
 from lucos.agent.context import AgentContext
-from lucos.agent.disks import UNIT_VARIABLE, shares_images
+from lucos.agent.disks import UNIT_VARIABLE, disks_dir, shares_images
 from lucos.agent.doctor.connectivity import EXAMINE_S
 from lucos.agent.doctor.messages import DOCTOR, Examine, Examined
 from lucos.agent.upgrade import package
@@ -37,6 +37,7 @@ from lucos.agent.upgrade.package import FILE, FOLDER, LOG, NAME, UNIT, last_line
 from lucos.api.answers import Status
 from lucos.api.releases import HostRelease
 from lucos.errors import InputError, LucError, OperationFailed, Refused
+from lucos.images.service import control, protocol
 from lucos.jsonlines import Failure
 from lucos.resources.messages import HOST, SetDraining, Snapshot, TakeSnapshot
 
@@ -50,7 +51,10 @@ _PACKAGED = "/opt/luc"
 
 
 class _Reboot(msgspec.Struct, frozen=True):
-    """The reboot for a `version`. It was ordered in the `boot`, and is `done` once the host is healthy."""
+    """The reboot for a `version`. It was ordered in the `boot`, and is `done` once the host is healthy.
+
+    That may take a later version, which then ends the drain.
+    """
 
     version: str = ""
     undrain: bool = False
@@ -127,9 +131,15 @@ class Installer:
             architecture=architecture,
             doing="install" if unit == "active" else "reboot" if reboot.boot and not reboot.done else "",
             failure=failure,
-            rebooted=reboot.done,
+            rebooted=reboot.done and reboot.version == lucos.__version__,
             needed=self._needed(),
+            backup_jobs=self._backup_jobs(),
         )
+
+    def _backup_jobs(self) -> int:
+        with suppress(LucError):
+            return len(control.ask(disks_dir(self._agent.config), protocol.BackupJobs(), ASK_S / 2))
+        return 0
 
     def _needed(self) -> str:
         config, node = self._agent.config, self._agent.node
@@ -207,9 +217,7 @@ class Installer:
 
     def _read_reboot(self) -> _Reboot:
         with suppress(OSError, msgspec.MsgspecError):
-            reboot = msgspec.json.decode(self._record.read_bytes(), type=_Reboot)
-            if reboot.version == lucos.__version__:
-                return reboot
+            return msgspec.json.decode(self._record.read_bytes(), type=_Reboot)
         return _Reboot()
 
     def _write_reboot(self, reboot: _Reboot) -> None:

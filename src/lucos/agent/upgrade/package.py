@@ -5,6 +5,8 @@ from __future__ import annotations
 import hashlib
 import shlex
 import subprocess
+from collections.abc import Iterable
+from functools import reduce
 from pathlib import Path
 from typing import NamedTuple
 
@@ -47,12 +49,21 @@ def read_package(path: Path) -> Package:
     return Package(path, version, architecture, sha256)
 
 
+def latest_package(paths: Iterable[Path]) -> Package:
+    """`./luc_*.deb` also names the packages of earlier upgrades."""
+    return reduce(lambda a, b: b if _is_later(b.version, a.version) else a, map(read_package, paths))
+
+
+def _is_later(version: str, other: str) -> bool:
+    return not run("dpkg", "--compare-versions", version, "gt", other).returncode
+
+
 def misfit(package: Package, node: str, architecture: str, *versions: str) -> str:
     """Why a host with these versions cannot take the package; "" if it can. Empty values are unknown."""
     if architecture not in ("", package.architecture):
         return f"the package is for {package.architecture}, and {node} is {architecture}"
     for version in sorted({*versions} - {"", package.version}):
-        if not run("dpkg", "--compare-versions", version, "gt", package.version).returncode:
+        if _is_later(version, package.version):
             return f"the package is luc {package.version}, and {node} has {version}: a host cannot go back"
     return ""
 

@@ -32,7 +32,7 @@ POLL_S = 2.0
 ANSWER_S = 120.0
 START_S, INSTALL_S, REBOOT_S = 60.0, 300.0, 1800.0
 """How long hosts may be unwell: before the first step, after an installation, and after a reboot."""
-REPLICAS = "replicas"
+REPLICAS, BACKUPS = "replicas", "backups"
 _AGAIN = "the same command goes on afterwards"
 
 
@@ -82,6 +82,11 @@ class Rollout:
             self._step(node, names, self._reboot, REBOOT_S)
         return f"all hosts run luc {self.package.version}" + ", and have rebooted with it" * self.reboot
 
+    @property
+    def _ignored(self) -> tuple[str, ...]:
+        """A backup that is old or has failed says nothing about a host, and the next may take hours."""
+        return (*self.ignore, BACKUPS)
+
     def _check(self, hosts: Iterable[HostRelease]) -> None:
         for host in hosts:
             if why := misfit(self.package, host.node, host.architecture, host.version, host.installed):
@@ -100,7 +105,7 @@ class Rollout:
 
     def _step(self, node: str, names: list[str], work: Callable[[str], None], limit_s: float) -> None:
         self._wait(partial(self._absent, names), START_S, f"the upgrade stops before {node}")
-        running = {row.id for row in self._call(requests.Ps()) if row.state == "running"}
+        running = {row.id for row in self._call(requests.Ps()) if row.state == "running" and not row.trouble}
         began_s = self.now_s()
         work(node)
         self._wait(partial(self._unwell, node, running), limit_s, f"the upgrade stops at {node}")
@@ -120,6 +125,8 @@ class Rollout:
             with self.package.path.open("rb") as file:
                 while data := file.read(PIECE_BYTES):
                     self._call(requests.SendPackage(node, file.tell() - len(data), data))
+        self._wait(partial(self._working, node), START_S, f"the upgrade stops before {node}")
+        if host.installs:
             self._call(requests.InstallPackage(node, self.package.sha256))
         elif why := self.by_ssh(host, self.package):
             self.say(f"{node}: its agent is too old to install a package, and ssh does not help: {why}")
@@ -137,8 +144,9 @@ class Rollout:
                 f"the upgrade stops before {node} reboots: these cannot leave it: {stuck}",
                 hint=f"make room or stop them; {_AGAIN}. Else type luc node undrain {node}",
             )
+        self._wait(partial(self._working, node), START_S, f"the upgrade stops before {node} reboots")
         self.say(f"{node}: rebooting")
-        self._call(requests.RebootHost(node, True, self.ignore))
+        self._call(requests.RebootHost(node, True, self._ignored))
 
     def _tell(self, event: Event) -> None:
         if event.kind in (EventKind.WARNING, EventKind.MIGRATION_END, EventKind.MIGRATION_FAILED):
@@ -153,6 +161,16 @@ class Rollout:
     def _absent(self, names: list[str]) -> Trouble | None:
         alive = {row.name for row in self._call(requests.Nodes()) if row.status == "alive"}
         return next((_silent(node) for node in names if node not in alive), None)
+
+    def _working(self, node: str) -> Trouble | None:
+        """What would fail with the disk service, and may have taken hours."""
+        if BACKUPS not in self.ignore and self._release(node).backup_jobs:
+            text = f"{node} works on backups (--ignore {BACKUPS} does not wait for that)"
+            return Trouble(text, under_way=True)
+        for row in self._call(requests.Ps()):
+            if row.migrating_to and node in (row.node, row.migrating_to):
+                return Trouble(f"{row.id} moves to {row.migrating_to}", under_way=True)
+        return None
 
     def _busy(self, host: HostRelease) -> Trouble | None:
         if not host.version:
@@ -175,8 +193,12 @@ class Rollout:
                 hint = f"{FOLDER / LOG} there says more; {_AGAIN}"
                 raise OperationFailed(f"the upgrade stops at {node}: {host.failure}", hint=hint)
             return Trouble(f"{node} runs luc {host.version}", f"journalctl -u luc-agent on {node} says why")
-        if lost := [row.id for row in self._call(requests.Ps()) if row.id in running and row.state == "lost"]:
+        # Also those of other hosts, which have images and replicas here.
+        rows = [row for row in self._call(requests.Ps()) if row.id in running]
+        if lost := [row.id for row in rows if row.state == "lost"]:
             return Trouble(f"no host reports {listed(lost, 3)}", "luc events says why")
+        if row := next((row for row in rows if row.trouble), None):
+            return Trouble(f"{row.id} is {row.state}: {row.trouble}", "luc events says more")
         return self._errors(self._call(requests.ExamineHost(node)))
 
     def _indispensable(self, node: str) -> Trouble | None:
@@ -190,7 +212,7 @@ class Rollout:
 
     def _errors(self, findings: Iterable[Finding]) -> Trouble | None:
         for found in findings:
-            if found.status is Status.ERROR and found.check not in self.ignore:
+            if found.status is Status.ERROR and found.check not in self._ignored:
                 repair = f"to repair, on {found.node}: {found.fix}; " * bool(found.fix)
                 hint = f"{repair}--ignore {found.check} goes on in spite of it"
                 return Trouble(f"{found.node} fails the check {found.check}: {found.text}", hint)

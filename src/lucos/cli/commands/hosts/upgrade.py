@@ -21,7 +21,9 @@ app = typer.Typer()
     )
 )
 def upgrade(
-    file: Annotated[Path, typer.Argument(help="The package of LUC OS, a .deb.")],
+    file: Annotated[
+        list[Path], typer.Argument(help="The package of LUC OS, a .deb. Of several, the latest.")
+    ],
     reboot: Annotated[bool, typer.Option("--reboot", help="Afterwards drain and reboot each host.")] = False,
     ignore: Annotated[
         list[str] | None, typer.Option(metavar="CHECK", help="Go on although this check of luc doctor fails.")
