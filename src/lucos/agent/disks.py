@@ -1,6 +1,7 @@
 """The host's disk service, a process beside the agent that outlives it: VMs need their disks at all times.
 
-`python -m lucos.agent.disks CONFIG` is that process, as the unit luc-disks.service starts it.
+`python -m lucos.agent.disks CONFIG` is that process, as the unit luc-disks.service starts it. With the
+id of that process as a further word, it starts a successor.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from lucos.images.library import Library
 from lucos.images.peers import Peer
 from lucos.images.service import control, protocol
 from lucos.images.service.daemon import ServiceSettings, announce
+from lucos.images.service.succession import replace_service
 from lucos.images.stores.addresses import S3, SHARED, folder_of
 from lucos.images.stores.registry import ANSWER_S
 from lucos.images.stores.wire import Certificates
@@ -334,5 +336,15 @@ def main(config: AgentConfig) -> None:
     os.execv(command[0], command)
 
 
+def reload(config: AgentConfig, pid: int) -> None:
+    """Replace the unit's process `pid`, unless it only waits for a service that an agent has started."""
+    if control.server_pid(disks_dir(config)) in (pid, None):
+        keep_private(config)
+        replace_service(service_command(config), pid)
+
+
 if __name__ == "__main__":
-    main(load_config(Path(sys.argv[1])))
+    if sys.argv[2:]:
+        reload(load_config(Path(sys.argv[1])), int(sys.argv[2]))
+    else:
+        main(load_config(Path(sys.argv[1])))

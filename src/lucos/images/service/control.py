@@ -157,11 +157,19 @@ def _is_too_new(call: _Call, failure: _Failure) -> bool:
 
 def answers(folder: Path) -> bool:
     """Whether a process has the disk in `folder` open, or serves the disks there."""
-    try:
-        with _address(folder) as address, socket.socket(socket.AF_UNIX) as connection:
-            return connection.connect_ex(address) == 0
-    except FileNotFoundError:
-        return False
+    return server_pid(folder) is not None
+
+
+def server_pid(folder: Path) -> int | None:
+    """The process that `answers`; 0 if it is in another namespace."""
+    with (
+        suppress(FileNotFoundError),
+        _address(folder) as address,
+        socket.socket(socket.AF_UNIX) as connection,
+    ):
+        if connection.connect_ex(address) == 0:
+            return connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED)  # its first field
+    return None
 
 
 @contextmanager

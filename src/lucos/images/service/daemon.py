@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import logging
 import os
-import socket
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
@@ -45,6 +44,7 @@ from lucos.images.service.store.collector import Collector
 from lucos.images.service.store.keepers import Keepers
 from lucos.images.service.store.repair import Repairer
 from lucos.images.service.store.upkeep import SharedUpkeep, Upkeep
+from lucos.images.service.succession import PREDECESSOR, notify, succeed, tell_starter, write_out
 from lucos.images.stores import ChunkStore, StoreAway
 from lucos.images.stores.addresses import SHARED, open_stores
 from lucos.images.stores.files import FileStore
@@ -161,8 +161,8 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         return store
 
 
-def serve(settings: ServiceSettings, ended: Event) -> None:
-    """Serve until `ended`. Raises classes of lucos.errors when it cannot begin."""
+def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None:
+    """Serve until `ended`, in place of the process `predecessor`. Raises classes of lucos.errors."""
     certificates = settings.certificates
 
     def dial(address: str) -> Dialler:
@@ -185,19 +185,25 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
             # The members of the registry may be others by then.
             return msgspec.structs.replace(settings, registry=(*registry,)).command(part)
 
+        open_way(settings.socket.parent)
+        user = known_user(settings.folder)
+        queued = None
+        if predecessor:
+            write_out(settings.folder)
+            queued = succeed(predecessor, settings.socket, user)
         mirrors = [settings.folder, *map(settings.folder.with_name, ("disks", "mounts"))]
         collector = Collector(blobs, partial(command, "gc"), partial(renew_pins, blobs, mirrors))
         blobs.freed = stack.enter_context(closing(collector)).freed
-        open_way(settings.socket.parent)
-        user = known_user(settings.folder)
         peers = stack.enter_context(closing(Peers(settings.node, certificates, folder=settings.folder)))
         cds = Cds(settings.folder.with_name("cds"), blobs, peers)
-        server = stack.enter_context(closing(NbdServer([], f"unix:{settings.socket}", user, cds.lend)))
+        server = NbdServer([], f"unix:{settings.socket}", user, cds.lend, queued, opening=True)
+        stack.enter_context(closing(server))
         address = f"{settings.migration or settings.listen}:{settings.port}"
         disks = GuestDisks(
             settings.folder, blobs, server, address, dial, peers, settings.bandwidth_mibps * 2**20
         )
         stack.enter_context(closing(disks))
+        server.opened()
         handlers: dict[int, Handler] = {**disk_handlers(disks), **peers.handlers}
         handlers |= {**disks.replication.journals.handlers, **disks.replication.secondaries.handlers}
         offered = stack.enter_context(closing(FileStore(settings.offered))) if settings.offered else None
@@ -321,15 +327,14 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
         stack.enter_context(control.answering(settings.folder, operations))
         gc.freeze()
         announce()
+        if predecessor:
+            tell_starter()
         ended.wait()
 
 
 def announce() -> None:
     """Tell systemd, if it started this process, that the disks are served (see sd_notify(3))."""
-    if path := os.environ.get("NOTIFY_SOCKET"):
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
-            systemd.connect(path.replace("@", "\0", 1) if path.startswith("@") else path)
-            systemd.sendall(b"READY=1")
+    notify("READY=1")
 
 
 def read_settings(text: str) -> ServiceSettings:
@@ -355,4 +360,4 @@ def main() -> None:
     _begin_log()
     begin_process()
     ended = asked_to_end()
-    serve(read_settings(sys.argv[1]), ended)
+    serve(read_settings(sys.argv[1]), ended, int(os.environ.pop(PREDECESSOR, 0)))

@@ -8,7 +8,7 @@ import socket
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from pathlib import Path
-from threading import Event, Lock, Thread
+from threading import Condition, Event, Lock, Thread
 from time import monotonic
 from urllib.parse import quote
 
@@ -37,6 +37,8 @@ class NbdServer:
 
     `uri` is for clients, without the name of an export. A unix socket is for `user` alone if one is given.
     `lend` may have an export for a name that is not known here, for as long as the client stays.
+    It takes the path, and the clients, of the listener `queued`. While it is `opening`, a client waits for an
+    export that is not there yet: QEMU would sleep for seconds before it asks again.
     Raises `InputError` for an address that is none and `Refused` for one that cannot be had.
     """
 
@@ -46,12 +48,17 @@ class NbdServer:
         address: str,
         user: QemuUser | None = None,
         lend: Callable[[str], AbstractContextManager[Export | None]] = lambda _: nullcontext(),
+        queued: socket.socket | None = None,
+        *,
+        opening: bool = False,
     ) -> None:
         self._lend = lend
         self.shares = Shares()
         self._exports = {export.name: export for export in exports}
         self._clients: set[_Client] = set()
         self._lock = Lock()
+        self._added = Condition(self._lock)
+        self._opening = opening
         self._closing = Event()
         self._path: Path | None = None
         kind, _, place = address.partition(":")
@@ -59,6 +66,8 @@ class NbdServer:
         try:
             if kind == "unix" and place:
                 self._path = Path(place).absolute()
+                if queued:
+                    self._path.unlink()
                 self._listener = _listen_unix(self._path, user)
                 self.uri = f"nbd+unix:///?socket={quote(str(self._path))}"
             elif kind == "tcp" and host and port.isdecimal():
@@ -73,6 +82,17 @@ class NbdServer:
             raise Refused(f"cannot serve at {address}: {getattr(error, 'strerror', None) or error}") from None
         self._thread = Thread(target=self._accept, name="nbd", daemon=True)
         self._thread.start()
+        if queued:
+            with queued, suppress(BlockingIOError):
+                queued.setblocking(False)
+                while True:
+                    self._let_in(queued.accept()[0])
+
+    def opened(self) -> None:
+        """All exports that clients had before were added."""
+        with self._lock:
+            self._opening = False
+            self._added.notify_all()
 
     def add(self, export: Export) -> None:
         """Offer one more disk. Raises `AlreadyExists`."""
@@ -80,6 +100,7 @@ class NbdServer:
             if export.name in self._exports:
                 raise AlreadyExists(f"there is an export '{export.name}' already")
             self._exports = {**self._exports, export.name: export}
+            self._added.notify_all()
 
     def remove(self, name: str, timeout_s: float = 10.0) -> None:
         """Take an export away from its clients: what they asked for is answered, then they are hung up on.
@@ -117,6 +138,7 @@ class NbdServer:
     def close(self, timeout_s: float = 10.0) -> None:
         """As `remove` for all exports; no thread and no socket is left."""
         self._closing.set()
+        self.opened()
         self._listener.shutdown(socket.SHUT_RDWR)
         self._thread.join()
         self._listener.close()
@@ -152,6 +174,10 @@ class NbdServer:
         sock, loans = client.sock, ExitStack()
 
         def borrow(name: str) -> Export | None:
+            with self._lock:
+                self._added.wait_for(lambda: name in self._exports or not self._opening)
+                if name in self._exports:
+                    return self._exports[name]
             client.borrowed = loans.enter_context(self._lend(name))
             return client.borrowed
 
