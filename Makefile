@@ -5,7 +5,7 @@ DEBIAN ?= 13
 # On Debian 13, /tmp is memory, and the tests write gigabytes.
 export TMPDIR ?= /var/tmp
 
-.PHONY: help setup image demo deb check test fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-keys test-backups histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
+.PHONY: help setup image demo deb check test fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-upgrade-command test-keys test-backups histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
 
 help:  ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile
@@ -52,6 +52,9 @@ test-backups: deb image  ## backups of real guests to a folder and to S3, and th
 
 test-upgrade: deb  ## three stock servers go from the previous release to this one while VMs run (as root)
 	@$(BIN)/pytest -q -x tests/servers/upgrade.py </dev/null
+
+test-upgrade-command: deb  ## luc upgrade on three stock servers, with reboots and a power cut; says how long guests paused (as root)
+	@$(BIN)/pytest -q -x tests/servers/upgrade_command.py </dev/null
 
 test-keys: deb  ## certificates and keys change on stock servers while VMs run, and a host is shut out (as root)
 	@$(BIN)/pytest -q -x tests/servers/keys.py --debian $(DEBIAN) </dev/null

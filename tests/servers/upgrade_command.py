@@ -1,6 +1,6 @@
 """`luc upgrade` takes three servers from the previous release to this one and the next, while guests count.
 
-`pytest -x tests/servers/upgrade_command.py`. The tests follow each other on the same machines.
+`make test-upgrade-command`. The tests follow each other on the same machines.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ VES = {
     "safe": ("h2", 'durability = "replicated"', _RESTART),
     "risky": ("h3", "", _DISK.format("risky") + _RESTART),
 }
+MAIN_PID = "systemctl show -P MainPID luc-disks"
 LONG_S = 10 * PATIENCE_S
 
 
@@ -55,12 +56,13 @@ def _logs(luc: Servers, request: pytest.FixtureRequest) -> Iterator[None]:
 
 @contextmanager
 def unnoticed(luc: Servers, what: str) -> Iterator[None]:
-    """No guest boots again or loses a block meanwhile. The longest pause between two ticks is a figure."""
+    """No guest boots again or loses a block meanwhile. Its longest gaps are figures."""
     boots, began_s = luc.boots(), time.time()
     yield
     wait_flushed(luc, *VES)
-    silences = ", ".join(f"{vm} {luc.observer.silence_s(vm, began_s):.2f} s" for vm in luc.vms)
-    figures.append(f"{what} took {time.time() - began_s:.0f} s; guests were silent for: {silences}")
+    figures.append(f"{what}, {time.time() - began_s:.0f} s; the longest gap between two")
+    for kind, gap_s in (("ticks", luc.observer.tick_gap_s), ("flushes", luc.observer.flush_gap_s)):
+        figures.append(f"  {kind}: " + ", ".join(f"{vm} {gap_s(vm, began_s):.2f} s" for vm in luc.vms))
     assert luc.boots() == boots
     check_nothing_is_lost(luc)
 
@@ -107,7 +109,8 @@ def versions(luc: Servers) -> list[str]:
 
 def test_guests_of_the_previous_release_count_and_write(luc: Servers) -> None:
     for name, (_, ve, more) in VES.items():
-        (luc.machines["h1"].root / "root" / f"{name}.luc").write_text(VE.format(name=name, ve=ve, more=more))
+        text = VE.format(name=name, ve=ve, more=more)
+        (luc.machines["h1"].root / "root" / f"{name}.luc").write_text(text)
         boot(luc, "h1", f"run {name}.luc", name)
     with unnoticed(luc, "a migration of each guest"):
         for name, (host, _, _) in VES.items():
@@ -125,6 +128,7 @@ def test_old_hosts_are_upgraded_by_ssh_or_by_hand(luc: Servers) -> None:
         shutil.copy(newest_package(), machine.root / "root/new.deb")
     with unnoticed(luc, "the upgrade from the previous release"):
         h1.sh("apt-get install -qqy --no-install-recommends ./new.deb")
+        luc.wait_calm()
         assert "on h2, h3 is too old" in luc.refused("h1", "ve", "tag", "plain", "prod")
         assert "no room is freed while h2, h3" in luc.refused("h1", "image", "gc")
         with upgrading(luc, "h1", "new.deb") as process:
@@ -137,6 +141,17 @@ def test_old_hosts_are_upgraded_by_ssh_or_by_hand(luc: Servers) -> None:
     luc.luc("h1", "ve", "tag", "plain", "prod")
     luc.luc("h1", "image", "gc")
     assert "a host cannot go back" in luc.refused("h1", "upgrade", "luc_*.deb")
+
+
+def test_guests_outlast_a_reload_and_a_restart_of_the_disk_services(luc: Servers) -> None:
+    for verb in ("reload", "restart"):
+        with unnoticed(luc, f"systemctl {verb} luc-disks on each host"):
+            for machine in luc.machines.values():
+                before = machine.sh(MAIN_PID)
+                machine.sh(f"systemctl {verb} luc-disks")
+                assert machine.sh(MAIN_PID) not in (before, "0\n")
+                assert machine.sh("systemctl show -P NRestarts luc-disks") == "0\n"
+                wait_flushed(luc, *VES)
 
 
 def test_it_stops_where_apt_fails_and_goes_on_after_an_interruption(luc: Servers, tmp_path: Path) -> None:
