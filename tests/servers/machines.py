@@ -28,8 +28,8 @@ NETWORK = "10.77.0"
 BOOT_S = 300.0
 
 # What udev does for /dev/kvm on a real machine, cgroups that the machine may write, and a mainboard of its
-# own: libvirt moves no guest between hosts with the same one. With a /dev/kvm that has no driver, libvirt would
-# examine QEMU anew at each question, which takes seconds.
+# own: libvirt moves no guest between hosts with the same one. With a /dev/kvm that has no driver, libvirt
+# would examine QEMU anew at each question, which takes seconds.
 _AT_BOOT = r"""[Unit]
 DefaultDependencies=no
 Before=sysinit.target

@@ -152,6 +152,9 @@ def test_guests_outlast_a_reload_and_a_restart_of_the_disk_services(luc: Servers
                 assert machine.sh(MAIN_PID) not in (before, "0\n")
                 assert machine.sh("systemctl show -P NRestarts luc-disks") == "0\n"
                 wait_flushed(luc, *VES)
+        if verb == "reload":  # once more than by the upgrade
+            for machine in luc.machines.values():
+                assert machine.sh("journalctl -u luc-disks").count("Reloading luc-disks") == 2
 
 
 def test_it_stops_where_apt_fails_and_goes_on_after_an_interruption(luc: Servers, tmp_path: Path) -> None:

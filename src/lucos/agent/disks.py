@@ -199,7 +199,7 @@ class DiskService:
     """Keeps the disk service running; `close` leaves it running."""
 
     def __init__(self, config: AgentConfig) -> None:
-        unit = os.environ.get(UNIT_VARIABLE, "")
+        self._unit = unit = os.environ.get(UNIT_VARIABLE, "")
         self._command = ["systemctl", "start", unit] if unit else service_command(config)
         self._folder = disks_dir(config)
         self._node = config.agent.node
@@ -287,7 +287,14 @@ class DiskService:
     def close(self) -> None:
         self._closing.set()
 
+    def _is_reloading(self) -> bool:
+        command = ["systemctl", "is-active", self._unit]
+        return bool(self._unit) and b"reloading" in subprocess.run(command, capture_output=True).stdout
+
     def _ensure(self) -> None:
+        # systemd merges a start into a reload that runs, and then reloads once more.
+        while not control.answers(self._folder) and self._is_reloading():
+            time.sleep(RESTART_S / 5)
         if control.answers(self._folder):
             return
         self._folder.mkdir(parents=True, exist_ok=True)
