@@ -44,6 +44,7 @@ VES = {
     "cold": ("", _DISK.format("cold")),
     "asleep": ("", _DISK.format("asleep")),
 }
+WRITE_BLOCKS = "'setsid luc-blocks >/dev/ttyS0 2>&1 </dev/null &'"
 RUNNING = ("plain", "safe", "risky")
 at_checkpoint: dict[str, Blocks] = {}
 
@@ -104,7 +105,7 @@ def boot(luc: Servers, host: str, command: str, ve: str) -> None:
     wait_until(
         lambda: (last := luc.observer.last(f"{ve}.vm")) and last.boot != before, PATIENCE_S, f"{ve} up"
     )
-    luc.luc(host, "exec", ve, "--", "'setsid luc-blocks >/dev/ttyS0 2>&1 </dev/null &'")
+    luc.luc(host, "exec", ve, "--", WRITE_BLOCKS)
     wait_flushed(luc, ve)
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 from machines import Bed
-from upgrade import VE, boot, check_nothing_is_lost, move, previous_package, wait_flushed
+from upgrade import VE, WRITE_BLOCKS, boot, check_nothing_is_lost, move, previous_package, wait_flushed
 
 from lucos.lab.processes import PATIENCE_S, wait_until
 from servers import Servers, figures
@@ -207,4 +207,7 @@ def test_after_a_power_cut_ves_come_back_in_order(luc: Servers) -> None:
     began_s = {vm: luc.observer.began_s(vm, life) for vm, life in luc.boots().items()}
     assert sorted(began_s, key=began_s.__getitem__) == ["risky.vm", "safe.vm", "plain.vm"]
     assert "waits for safe" in luc.luc("h1", "events", "--limit", "1000")
-    assert not luc.observer.ran_twice
+    for name in VES:
+        luc.luc("h1", "exec", name, "--", WRITE_BLOCKS)
+        wait_flushed(luc, name)
+    check_nothing_is_lost(luc)
