@@ -18,10 +18,10 @@ import tempfile
 import time
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 
@@ -35,10 +35,33 @@ from lucos.lab.processes import wait_until
 T = TypeVar("T")
 
 
-def timed(work: Callable[[], T]) -> tuple[float, T]:
-    began_s = time.monotonic()
+class Cost(NamedTuple):
+    """`cpu_s` is that of this process and all below it."""
+
+    wall_s: float
+    cpu_s: float
+
+    def __str__(self) -> str:
+        return f"{self.wall_s:7.2f} s {self.cpu_s:7.2f} s"
+
+    def plus(self, other: Cost) -> Cost:
+        return Cost(self.wall_s + other.wall_s, self.cpu_s + other.cpu_s)
+
+
+def cpu_s(pid: int) -> float:
+    process = Path(f"/proc/{pid}")
+    ticks = (process / "stat").read_text().rpartition(")")[2].split()[11:15]
+    total_s = sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
+    for children in process.glob("task/*/children"):
+        with suppress(OSError):  # it has just ended
+            total_s += sum(cpu_s(int(each)) for each in children.read_text().split())
+    return total_s
+
+
+def timed(work: Callable[[], T]) -> tuple[Cost, T]:
+    began_cpu_s, began_s = cpu_s(os.getpid()), time.monotonic()
     result = work()
-    return time.monotonic() - began_s, result
+    return Cost(time.monotonic() - began_s, cpu_s(os.getpid()) - began_cpu_s), result
 
 
 def chunk_maker() -> Callable[[int], bytes]:
@@ -79,7 +102,7 @@ def measure(folder: Path, chunks: int, s3: str) -> None:
         address, theirs = f"s3://{bucket}/luc-{run}?endpoint={endpoint}", f"s3:{s3}/restic-{run}"
     target, raw, make = Target(address, new_key()), folder / "disk.raw", chunk_maker()
 
-    def restic(*words: str) -> float:
+    def restic(*words: str) -> Cost:
         command = ["restic", "-q", "-r", theirs, "--cache-dir", str(folder / "cache"), *words]
         environment = os.environ | {"RESTIC_PASSWORD": "benchmark"}
         return timed(
@@ -95,13 +118,15 @@ def measure(folder: Path, chunks: int, s3: str) -> None:
                 yield index, data
             os.fsync(file.fileno())
 
-    def row(what: str, ours_s: float, theirs_s: float) -> None:
-        print(f"{what:42} {ours_s:7.2f} s {theirs_s:7.2f} s {theirs_s / ours_s:6.1f} x", flush=True)
+    def row(what: str, ours: Cost, its: Cost) -> None:
+        print(
+            f"{what:42} {ours} {its} {its.wall_s / ours.wall_s:6.1f} x {os.getloadavg()[0]:5.1f}", flush=True
+        )
 
     Repository.create(target)
     restic("init")
     raw.touch()
-    print(f"{'':42} {'LUC OS':>9} {'restic':>9}")
+    print(f"{'':42} {'LUC OS':>9} {'CPU':>9} {'restic':>9} {'CPU':>9} {'load':>14}")
     with service(folder / "old") as host, closing(host.open_blobs()) as blobs:
         with blobs.keeping():
             blob = blobs.create(chunks * CHUNK_BYTES)
@@ -113,31 +138,35 @@ def measure(folder: Path, chunks: int, s3: str) -> None:
             with closing(host.open_blobs()) as reader:  # the store leaves nothing in the page cache
                 for offset in range(0, version.size_bytes if len(indexes) == chunks else 0, 8 << 20):
                     reader.read(blob, version.number, offset, 8 << 20)
-            ours_s, backup = timed(lambda: control.ask(host.folder, request))  # noqa: B023
-            row(what, ours_s, restic("backup", raw.name))
+            ours, backup = timed(lambda: control.ask(host.folder, request))  # noqa: B023
+            row(what, ours, restic("backup", raw.name))
     subprocess.run(["rm", "-r", folder / "old"], check=True)
 
     copy = folder / "copy.raw"
     with Repository.open(target) as repository:
-        ours_s, _ = timed(lambda: repository.export(backup, "db", copy))
+        ours, _ = timed(lambda: repository.export(backup, "db", copy))
     subprocess.run(["cmp", raw, copy], check=True)
     for path in (raw, copy):
         path.unlink()
     # It does not wait for the drive, as LUC OS does.
-    theirs_s = restic("restore", "latest", "--target", ".")
-    theirs_s += timed(lambda: subprocess.run(["sync", raw], check=True))[0]
+    its = restic("restore", "latest", "--target", ".")
+    its = its.plus(timed(lambda: subprocess.run(["sync", raw], check=True))[0])
     raw.unlink()
-    row("restore to a file, synced", ours_s, theirs_s)
+    row("restore to a file, synced", ours, its)
     with service(folder / "new") as host, closing(host.open_blobs()) as blobs:
-        began_s = time.monotonic()
-        control.ask(host.folder, protocol.RestoreDisk("1", target, backup.id, "db", "db"))
-        blobs.open(Catalogue(blobs).get("db").blob).read(0, 4096)
-        row("restore to an empty store: first read", time.monotonic() - began_s, theirs_s)
-        control.ask(host.folder, protocol.RestoreDisk("2", target, backup.id, "db", "db", lazy=False))
-        row("restore to an empty store: all data", time.monotonic() - began_s, theirs_s)
-        ours_s, verified = timed(lambda: control.ask(host.folder, protocol.VerifyBackups("3", target)))
+
+        def first_read() -> None:
+            control.ask(host.folder, protocol.RestoreDisk("1", target, backup.id, "db", "db"))
+            blobs.open(Catalogue(blobs).get("db").blob).read(0, 4096)
+
+        first, _ = timed(first_read)
+        whole = protocol.RestoreDisk("2", target, backup.id, "db", "db", lazy=False)
+        rest, _ = timed(lambda: control.ask(host.folder, whole))
+        row("restore to an empty store: first read", first, its)
+        row("restore to an empty store: all data", first.plus(rest), its)
+        ours, verified = timed(lambda: control.ask(host.folder, protocol.VerifyBackups("3", target)))
         assert not verified.damaged
-        row("verify", ours_s, restic("check", "--read-data"))
+        row("verify", ours, restic("check", "--read-data"))
 
 
 def scale(folder: Path, chunks: int) -> None:
@@ -161,7 +190,9 @@ def scale(folder: Path, chunks: int) -> None:
             ("a backup without changes", request),
             ("a prune", protocol.PruneBackups("", target)),
         ):
-            print(f"{what}: {timed(partial(control.ask, host.folder, asked))[0] * per_tib:.0f} s a TiB")
+            print(
+                f"{what}: {timed(partial(control.ask, host.folder, asked))[0].wall_s * per_tib:.0f} s a TiB"
+            )
         size_bytes = sum(path.stat().st_size for path in folder.glob("old/backup-indexes/*"))
         print(f"the host's index: {size_bytes * per_tib / 1e6:.0f} MB a TiB")
 
