@@ -66,7 +66,8 @@ def test_files_come_out_of_a_backup(alone: Servers) -> None:
     files = "backup files --target ./nas --key-file key db"
 
     def luc(words: str) -> str:
-        return alone.machines["h1"].sh(f"luc {files} {words}")
+        print(said := alone.machines["h1"].sh(f"luc {files} {words}"), flush=True)
+        return said
 
     listing = {each["name"]: each["kind"] for each in json.loads(luc("/ --volume vg/srv -o json"))}
     kinds = {"caf\\xe9": "unknown", "link": "link", "pipe": "other"}

@@ -21,7 +21,7 @@ from lucos.errors import LucError
 from lucos.lab.processes import PATIENCE_S, wait_until
 from servers import Servers, figures
 from support.images.minio import HOSTS, Minio, running_minio
-from support.stock_debian import newest_package, with_package
+from support.stock_debian import newest_package, run, with_package
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "guests"))
 from debian_disk import quick_disks
@@ -69,6 +69,7 @@ LONG_S = 10 * PATIENCE_S
 @pytest.fixture(scope="module")
 def s3(servers: Servers, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Minio]:
     folder = tmp_path_factory.mktemp("s3")
+    run(*servers.outside("ip", "link", "set", "lo", "up"))  # or mc would not reach the switch's own address
     with running_minio(folder, f"{NETWORK}.254", servers.outside()) as server:
         yield server
     shutil.rmtree(folder)
@@ -90,12 +91,12 @@ def wait_for(servers: Servers, vm: str) -> None:
             return "up" in servers.luc("h1", "exec", vm, "'echo up'")
         return False
 
-    wait_until(answers, LONG_S, f"an answer of {vm}", poll_s=1.0)
+    wait_until(answers, LONG_S, f"an answer of {vm}", poll_s=3.0)
 
 
 def guest(servers: Servers, vm: str, line: str) -> list[str]:
     wait_for(servers, vm)
-    return sh(servers, "h1", f"luc exec {vm} {shlex.quote(line)}").split()
+    return sh(servers, "h1", f"luc exec --timeout {LONG_S:.0f} {vm} {shlex.quote(line)}").split()
 
 
 def write(servers: Servers, text: str) -> None:
@@ -189,7 +190,6 @@ def test_disks_of_two_sizes_are_backed_up(servers: Servers) -> None:
             disk.write(f"the end of {name}\n".encode().ljust(1 << 20, b"\0"))
         (home(servers) / f"{name}.luc").write_text(SIZED.format(name))
         sh(servers, "h1", f"luc image import {name}.raw --name {name}; rm {name}.raw; luc run {name}.luc")
-        wait_for(servers, f"{name}.db")
         sh(servers, "h1", f"luc backup run {name} --target far; luc rm {name} --yes")
 
 

@@ -262,7 +262,10 @@ def test_another_luc_needs_the_key_and_gets_the_records(host):
     assert host.do(requests.RestoreLuc(access, saved.image)) == ["shop"]
     with pytest.raises(Refused, match="wrong key"):
         host.do(requests.AddTarget("nas", str(host.nas), new_key()))
-    assert [row.address for row in host.do(requests.Targets())] == [far, str(host.nas)]
+    assert [(row.address, row.runner) for row in host.do(requests.Targets())] == [
+        (far, ""),
+        (str(host.nas), "h1"),
+    ]
     assert host.do(requests.Backups(target="nas")) == [replace(row, foreign=True) for row in ours]
     assert [row.tag for row in host.do(requests.Schedules())] == ["", "", "prod"]
 

@@ -215,6 +215,8 @@ async def restore_luc(context: Context, request: requests.RestoreLuc) -> list[st
     moved = {each.key: replace(each, access=access) for each in opened if len(opened) == 1}
     for key, value in saved.records.items():
         await registry.add(context.agent, key, moved.get(key, value))
+    for key in moved:  # else luc doctor would say that no host reaches it
+        await registry.lease(context.agent, key, context.agent.node, registry.LEASE_S)
     if context.agent.config.registry.managed:  # the lost hosts have its keys, and valid certificates
         await context.agent.renewer.ask(authority=True)
     return saved.ves
