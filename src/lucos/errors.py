@@ -40,6 +40,10 @@ class ErrorKind(StrEnum):
     KERNEL_PANIC = "KernelPanic"
     UNKNOWN_OPERATION = "UnknownOperation"
     UNKNOWN_ARGUMENT = "UnknownArgument"
+    UNAUTHENTICATED = "Unauthenticated"
+    FORBIDDEN = "Forbidden"
+    STALE = "Stale"
+    BUSY = "Busy"
 
     @classmethod
     def _missing_(cls, _value: object) -> ErrorKind:
@@ -107,6 +111,30 @@ class RegistryFailed(Unreachable):
 
 class Refused(LucError):
     exit_code = 5
+
+
+class Unauthenticated(Refused):
+    """The token is missing, wrong, withdrawn or too old."""
+
+    cause = ErrorKind.UNAUTHENTICATED
+
+
+class Forbidden(Refused):
+    """The caller lacks a permission."""
+
+    cause = ErrorKind.FORBIDDEN
+
+
+class Stale(Refused):
+    """What was to be changed has another revision by now."""
+
+    cause = ErrorKind.STALE
+
+
+class Busy(Refused):
+    """There are too many requests. The same one may work later."""
+
+    cause = ErrorKind.BUSY
 
 
 class OperationFailed(LucError):

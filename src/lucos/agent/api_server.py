@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from lucos.agent.components import AgentComponents
 from lucos.agent.guests.streams import SocketStream
-from lucos.agent.operations import TABLE, Caller, Context, Permission, answer
+from lucos.agent.operations import TABLE, Caller, Context, answer
 from lucos.agent.operations.arguments.letter_case import respelled
 from lucos.agent.operations.journal import Run
 from lucos.agent.operations.records import repeated
@@ -157,7 +157,7 @@ async def _result(
     tell_id: Callable[[str], None],
 ) -> T:
     entry = TABLE[type(request)]
-    if entry.needs is Permission.LOOK or not (entry.recorded or key):
+    if entry.reads or not (entry.recorded or key):
         return await _while_connected(_in_any_case(context, request), reader)
     run = await _started(context, request, key)
     if isinstance(run, str):

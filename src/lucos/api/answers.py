@@ -168,7 +168,7 @@ class Info(msgspec.Struct, frozen=True):
     """Everything known of one object.
 
     `kind`: `vm`, `ve`, `vjob`, `node` or `disk`. It says which of the optional fields are there. `file` is
-    the text of the VE file.
+    the text of the VE file. Who may only look gets neither that nor the `cloud_init` of `spec`.
     """
 
     kind: str

@@ -12,7 +12,7 @@ from lucos.agent.components import AgentComponents
 from lucos.agent.guests.streams import ByteStream
 from lucos.agent.operations.journal import Cancellation
 from lucos.agent.queries.trackers import Emit
-from lucos.errors import InputError
+from lucos.errors import Forbidden, InputError
 from lucos.model import Event
 from lucos.model.events import EventKind
 
@@ -28,11 +28,16 @@ class Permission(StrEnum):
 
 @dataclass(frozen=True)
 class Caller:
-    """Who asks. `uid` is that of a process on this host. Under `sudo`, `name` is who logged in."""
+    """Who asks. `uid` is that of a process on this host. Under `sudo`, `name` is who logged in.
+
+    Who asks by HTTPS has the name of a `token`, and an `address`.
+    """
 
     name: str
     uid: int | None = None
     permissions: frozenset[Permission] = frozenset()
+    token: str = ""
+    address: str = ""
 
     @classmethod
     def local(cls, uid: int, pid: int = 0) -> Caller:
@@ -57,6 +62,14 @@ class Context:
         if self.connection is None:
             raise InputError("this operation needs a connection that carries bytes")
         return self.connection
+
+    def may(self, permission: Permission) -> bool:
+        return permission in self.caller.permissions
+
+    def require(self, permission: Permission, what: str) -> None:
+        if not self.may(permission):
+            why = f"{self.caller.name} lacks the permission to {permission}, which {what} needs"
+            raise Forbidden(why, hint="ask whoever governs this LUC")
 
     def begin_step(self) -> None:
         """Call before hosts get an order that they finish anyway. A cancelled operation ends here."""

@@ -93,7 +93,7 @@ async def delete_image(context: Context, request: requests.DeleteImage) -> answe
     return await _in_worker(context, request)
 
 
-@operation(requests.CollectImages, needs=Permission.OPERATE)
+@operation(requests.CollectImages, needs=Permission.GOVERN)
 async def collect_images(context: Context, request: requests.CollectImages) -> answers.ImageCollection:
     with suppress(Unreachable):  # what was last known holds
         await hold_collections(context.agent)

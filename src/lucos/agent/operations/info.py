@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from lucos.actors import address
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import vjobs_of
@@ -34,7 +36,8 @@ async def info(context: Context, request: requests.Info) -> Info:
     """A data disk is found by `NAME+disk`, or by a name that nothing else has."""
     name = request.name.removesuffix(OF_DISK)
     try:
-        return await _describe(context, request.name)
+        found = await _describe(context, request.name)
+        return found if context.may(Permission.OPERATE) else _without_secrets(found)
     except UnknownObject:
         known = [record.disk.name for record in await documents_of(context.agent, DISKS, DiskRecord)]
         if name not in known:
@@ -54,6 +57,11 @@ async def info(context: Context, request: requests.Info) -> Info:
             if row.node:
                 facts |= await tell_risk(context.agent.runtime, row.vm, row.node, name)
     return Info("disk", name, facts=facts)
+
+
+def _without_secrets(found: Info) -> Info:
+    """`user_data` often has passwords, also where it stands in the file. `host_seed` gives ssh host keys."""
+    return replace(found, spec=found.spec and replace(found.spec, cloud_init=None), file="")
 
 
 async def _describe(context: Context, name: str) -> Info:

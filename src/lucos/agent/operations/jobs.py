@@ -67,6 +67,10 @@ async def queue(context: Context, _: requests.Queue) -> list[VjobRow]:
 @operation(requests.Submit, needs=Permission.OPERATE)
 async def submit(context: Context, request: requests.Submit) -> list[VjobRow]:
     asked = await vjobs_from(context, request)
+    if any(vjob.priority > 0 for vjob in asked):
+        context.require(Permission.GOVERN, "a priority above 0")
+    if any(vjob.user != context.caller.name for vjob in asked):
+        context.require(Permission.GOVERN, "a job on the share of another user")
     if len(await _ask(context, ListVjobs)) + len(asked) > VJOBS_MAX:
         raise Refused(f"the queue has room for {VJOBS_MAX} vjobs", hint="luc queue ls lists the jobs")
     if not asked:

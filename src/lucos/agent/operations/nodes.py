@@ -112,7 +112,7 @@ async def renew_keys(context: Context, request: requests.RenewKeys) -> None:
     await context.agent.renewer.ask(authority=request.authority)
 
 
-@operation(requests.Leave, needs=Permission.GOVERN, recorded=False)
+@operation(requests.Leave, needs=Permission.GOVERN, recorded=False, local=True)
 async def leave(context: Context, _: requests.Leave) -> None:
     await _check_empty(
         context,
@@ -120,7 +120,7 @@ async def leave(context: Context, _: requests.Leave) -> None:
     context.agent.stop_soon()
 
 
-@operation(requests.Depart, needs=Permission.GOVERN, interruptible=True)
+@operation(requests.Depart, needs=Permission.GOVERN, interruptible=True, local=True)
 async def depart(context: Context, request: requests.Depart) -> None:
     await _check_empty(
         context,
@@ -335,7 +335,7 @@ async def undrain(context: Context, request: requests.Undrain) -> None:
     await executed(context, request.node, lambda c: SetDraining(c, False, by=context.caller.name), 5.0)
 
 
-@operation(requests.Evacuate, needs=Permission.GOVERN, interruptible=True)
+@operation(requests.Evacuate, needs=Permission.GOVERN, interruptible=True, local=True)
 async def evacuate(context: Context, request: requests.Evacuate) -> list[Outcome]:
     move_s = inf if request.move_s is None else request.move_s
     snapshot = await _snapshot(

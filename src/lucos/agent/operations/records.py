@@ -15,7 +15,8 @@ from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import QUIET_S
 from lucos.api import requests
 from lucos.api.answers import OperationRow, OperationState
-from lucos.errors import Refused, ResultLost, Unreachable
+from lucos.errors import ErrorKind, Forbidden, Refused, ResultLost, Unreachable
+from lucos.jsonlines import Failure
 from lucos.model import Event
 from lucos.model.events import EventKind
 
@@ -30,12 +31,13 @@ T = TypeVar("T")
 async def operations(context: Context, request: requests.Operations) -> list[OperationRow]:
     rows = await context.agent.journal.rows()
     newest = {row.id for row in [row for row in reversed(rows) if not _runs(row)][: request.limit]}
-    return [replace(row, result=None, has_result=False) for row in rows if _runs(row) or row.id in newest]
+    listed = (_seen(context, row) for row in rows if _runs(row) or row.id in newest)
+    return [replace(row, result=None, has_result=False) for row in listed]
 
 
 @operation(requests.ShowOperation, needs=Permission.LOOK)
 async def show(context: Context, request: requests.ShowOperation) -> OperationRow:
-    return await context.agent.journal.find(request.id)
+    return _seen(context, await context.agent.journal.find(request.id))
 
 
 @operation(requests.WaitOperation, needs=Permission.LOOK)
@@ -47,8 +49,8 @@ async def wait(context: Context, request: requests.WaitOperation) -> OperationRo
     except TimeoutError:
         why = f"operation {request.id} has not ended after {request.timeout_s:g} s"
         raise Unreachable(why, hint=f"it goes on; luc operation show {request.id} shows how far") from None
-    if row.error:
-        raise row.error.error()
+    if error := _seen(context, row).error:
+        raise error.error()
     return row
 
 
@@ -57,7 +59,7 @@ async def cancel(context: Context, request: requests.CancelOperation) -> Operati
     journal, caller = context.agent.journal, context.caller
     row = await journal.find(request.id)
     if row.caller != caller.name and Permission.GOVERN not in caller.permissions:
-        raise Refused(f"operation {row.id} is of {row.caller}", hint="ask whoever governs this LUC")
+        raise Forbidden(f"operation {row.id} is of {row.caller}", hint="ask whoever governs this LUC")
     if _runs(row):
         row = await journal.find(row.id, cancel=f"{caller.name} cancelled it")
     elif row.ended_s:
@@ -95,6 +97,13 @@ async def _ended(context: Context, name: str) -> OperationRow:
             await context.emit(Event(time.time(), row.node, EventKind.VM_PROGRESS, row.subject, "under way"))
         await asyncio.sleep(POLL_S)
     return row
+
+
+def _seen(context: Context, row: OperationRow) -> OperationRow:
+    """An error in a request may quote it, and so a secret of a VE file."""
+    if context.may(Permission.OPERATE) or not row.error or row.error.kind is not ErrorKind.INPUT_ERROR:
+        return row
+    return replace(row, error=Failure(row.error.kind, "its request had an error"))
 
 
 def _runs(row: OperationRow) -> bool:

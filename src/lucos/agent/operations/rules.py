@@ -65,7 +65,7 @@ def _behind(rules: LucRules, survey: Surveyed) -> Iterator[str]:
         yield f"the rules of {ve.name} have earlier values of these names: luc rules apply renews them"
 
 
-@operation(requests.PlanRules, needs=Permission.LOOK)
+@operation(requests.PlanRules, needs=Permission.GOVERN, reads=True)
 async def plan_rules(context: Context, request: requests.PlanRules) -> RulesProposal:
     question = partial(PlanRules, change=await _read(request.change), removed=await _removed(context))
     answer = await context.agent.runtime.ask(ENVIRONMENTS, question, ACTION_TIMEOUT_S)

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from lucos.agent.operations.context import Context, Permission
 from lucos.api.requests import Request
-from lucos.errors import Refused
+from lucos.errors import Forbidden
 
 T = TypeVar("T")
 Handler = TypeVar("Handler", bound=Callable[[Context, Any], Awaitable[Any]])
@@ -20,42 +20,50 @@ class Entry:
 
     Otherwise only a request with a key gets a record, without its result.
     `interruptible`: the handler ends as soon as it is cancelled, even in the middle of a step.
+    `reads`: it changes nothing, whatever permission it needs.
+    `local`: it is a step of a command that runs on a host, and HTTPS does not offer it.
     """
 
     handler: Callable[[Context, Any], Awaitable[Any]]
     needs: Permission
     recorded: bool
     interruptible: bool
+    reads: bool = False
+    local: bool = False
 
 
 TABLE: dict[type[Request[Any]], Entry] = {}
 
 
 def operation(
-    request: type[Request[Any]], *, needs: Permission, recorded: bool = True, interruptible: bool = False
+    request: type[Request[Any]],
+    *,
+    needs: Permission,
+    recorded: bool = True,
+    interruptible: bool = False,
+    reads: bool = False,
+    local: bool = False,
 ) -> Callable[[Handler], Handler]:
     """Enter a function in the table as the handler of `request`. See `Entry`."""
-    recorded = recorded and needs is not Permission.LOOK
+    reads = reads or needs is Permission.LOOK
 
     def enter(handler: Handler) -> Handler:
         assert request not in TABLE, f"{request.__name__} has two handlers"
-        TABLE[request] = Entry(handler, needs, recorded, interruptible)
+        TABLE[request] = Entry(handler, needs, recorded and not reads, interruptible, reads, local)
         return handler
 
     return enter
 
 
 def check_permission(context: Context, request: Request[Any]) -> None:
-    needs = TABLE[type(request)].needs
-    if needs not in context.caller.permissions:
-        raise Refused(
-            f"{context.caller.name} lacks the permission to {needs}, which {request.op} needs",
-            hint="ask whoever governs this LUC",
-        )
+    entry = TABLE[type(request)]
+    context.require(entry.needs, request.op)
+    if entry.local and context.caller.token:
+        raise Forbidden(f"{request.op} works only on a host itself", hint="type the command there, as root")
 
 
 async def answer(context: Context, request: Request[T]) -> T:
-    """Carry out a request. Raises `Refused` if the caller lacks the permission."""
+    """Carry out a request. Raises `Forbidden` if the caller lacks the permission."""
     check_permission(context, request)
     result: T = await TABLE[type(request)].handler(context, request)
     return result

@@ -85,7 +85,7 @@ async def examine_host(context: Context, request: requests.ExamineHost) -> list[
     return [*answer.findings]
 
 
-@operation(requests.LeadUpgrade, needs=Permission.GOVERN, recorded=False)
+@operation(requests.LeadUpgrade, needs=Permission.GOVERN, recorded=False, local=True)
 async def lead_upgrade(context: Context, request: requests.LeadUpgrade) -> None:
     if not 0 <= request.for_s <= LEAD_MAX_S:
         raise InputError(f"for_s is {request.for_s:g}, and must be from 0 to {LEAD_MAX_S:g}")
@@ -100,19 +100,19 @@ async def lead_upgrade(context: Context, request: requests.LeadUpgrade) -> None:
         raise Refused(f"luc upgrade runs on {leader}", hint="if it has ended there, try again in a minute")
 
 
-@operation(requests.SendPackage, needs=Permission.GOVERN, recorded=False)
+@operation(requests.SendPackage, needs=Permission.GOVERN, recorded=False, local=True)
 async def send_package(context: Context, request: requests.SendPackage) -> None:
     if len(request.data) > PIECE_BYTES_MAX:
         raise InputError(f"a piece of a package has at most {PIECE_BYTES_MAX} bytes")
     await _order(context, request.node, partial(PackagePiece, offset=request.offset, data=request.data))
 
 
-@operation(requests.InstallPackage, needs=Permission.GOVERN)
+@operation(requests.InstallPackage, needs=Permission.GOVERN, local=True)
 async def install_package(context: Context, request: requests.InstallPackage) -> None:
     await _order(context, request.node, partial(BeginInstall, sha256=request.sha256))
 
 
-@operation(requests.RebootHost, needs=Permission.GOVERN)
+@operation(requests.RebootHost, needs=Permission.GOVERN, local=True)
 async def reboot_host(context: Context, request: requests.RebootHost) -> None:
     await _order(context, request.node, partial(PlanReboot, now=request.now, ignore=request.ignore))
 

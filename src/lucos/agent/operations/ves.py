@@ -107,7 +107,7 @@ async def deploy(context: Context, request: requests.Deploy) -> list[Outcome]:
         raise
 
 
-@operation(requests.Plan, needs=Permission.LOOK)
+@operation(requests.Plan, needs=Permission.OPERATE, reads=True)
 async def plan(context: Context, request: requests.Plan) -> Proposal:
     ve = (
         await ve_from(context, request.ve, request.file, dry_run=True) if request.ve or request.file else None

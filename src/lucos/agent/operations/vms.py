@@ -177,6 +177,8 @@ async def release(context: Context, request: requests.Release) -> Outcome:
 
 @operation(requests.Migrate, needs=Permission.OPERATE)
 async def migrate(context: Context, request: requests.Migrate) -> Outcome:
+    if request.force:
+        context.require(Permission.GOVERN, "a move by force")
     survey = await survey_of(context.agent, request.vm.rpartition(".")[0])
     full = resolve_vm(survey, request.vm)
     question = partial(MoveVm, vm=full, node=request.node, force=request.force)

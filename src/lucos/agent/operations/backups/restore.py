@@ -150,7 +150,7 @@ async def _images_for(
     return contents.with_images(ve, names), wanted
 
 
-@operation(requests.RestoreLuc, needs=Permission.GOVERN)
+@operation(requests.RestoreLuc, needs=Permission.GOVERN, local=True)
 async def restore_luc(context: Context, request: requests.RestoreLuc) -> list[str]:
     access = request.access
     saved = await in_repository(access, partial(of_luc.saved_in, backup=request.backup))
