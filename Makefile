@@ -5,7 +5,7 @@ DEBIAN ?= 13
 # On Debian 13, /tmp is memory, and the tests write gigabytes.
 export TMPDIR ?= /var/tmp
 
-.PHONY: help setup image demo deb check test fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
+.PHONY: help setup image demo deb check test fuzz test-openapi test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
 
 help:  ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile
@@ -32,6 +32,11 @@ fuzz: setup  ## random input for what reads other hosts' data and for the solver
 
 deb: setup  ## dist/luc_VERSION_amd64.deb, for servers with Debian 12 or 13
 	@scripts/build-deb.sh
+
+test-openapi: setup  ## schemathesis against the HTTPS API and its document; it gets a Python of its own in build/
+	@$(BIN)/python -m venv build/schemathesis
+	@build/schemathesis/bin/pip install -q --disable-pip-version-check schemathesis==4.32.5 </dev/null
+	@SCHEMATHESIS=$(CURDIR)/build/schemathesis/bin/schemathesis $(BIN)/pytest -q -s tests/web/against_openapi.py </dev/null
 
 test-examples: image  ## the manual's worked examples on the installed package, outside the checkout (as root)
 	@scripts/test-examples.sh

@@ -19,7 +19,7 @@ from typer.main import get_command
 from lucos import errors
 from lucos.agent import config
 from lucos.agent.operations import TABLE
-from lucos.api import answers, backups, diskstream, protocol, releases
+from lucos.api import answers, backups, diskstream, protocol, releases, web
 from lucos.api.requests import REQUESTS, JobFile, VeFile
 from lucos.cli.main import app, sections
 from lucos.deprecated import MOVED
@@ -161,6 +161,15 @@ def api_structs() -> str:
         Schedule,
         VeFile,
         JobFile,
+        web.WebState,
+        web.WebSettings,
+        web.WebHost,
+        web.UserRow,
+        web.TokenRow,
+        web.NewToken,
+        web.Identity,
+        web.AuditRow,
+        web.EventPage,
         answers.OperationRow,
         Event,
     )

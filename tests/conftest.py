@@ -1,5 +1,6 @@
 """Test helpers live in tests/support. What tests of several folders need is made here, once."""
 
+import os
 import signal
 import sys
 from contextlib import closing
@@ -12,6 +13,9 @@ from lucos.images.library import Library
 from lucos.images.mini import install_mini
 
 sys.path.insert(0, str(Path(__file__).parent))
+
+# No test may reach the LUC that its user is logged in to.
+os.environ["LUC_LOGIN"] = os.path.join(os.devnull, "login.json")
 
 # Each has a command of its own: make test-NAME.
 collect_ignore = ["examples", "guests", "kvm", "servers"]

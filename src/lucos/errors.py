@@ -164,7 +164,7 @@ _BY_NAME: dict[str, type[LucError]] = {
 
 def from_wire(kind: str, message: str, hint: str = "") -> LucError:
     """Rebuild an error that crossed a socket; an unknown kind becomes the base class."""
-    return _BY_NAME.get(kind, LucError)(message, hint=hint)
+    return _BY_NAME.get(kind, Stale if kind == ErrorKind.STALE else LucError)(message, hint=hint)
 
 
 def cause_of(told: object, text: str, op: str = "") -> ErrorKind:

@@ -157,8 +157,14 @@ def upgrade(
     from lucos.agent.upgrade.package import read_package
     from lucos.agent.upgrade.rollout import Rollout
     from lucos.api.client import Client
+    from lucos.api.login import SCHEME
+    from lucos.errors import Refused
 
     package, client = read_package(file), Client(socket)
+    if client.path.startswith(SCHEME):
+        raise Refused(
+            "luc upgrade works only on a host itself", hint="copy the package there, and type it as root"
+        )
     with leading(client.path):
         return Rollout(client, package, say, reboot, ignore, timeout_s).run()
 

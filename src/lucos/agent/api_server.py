@@ -8,7 +8,7 @@ import os
 import socket
 import struct
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
@@ -20,9 +20,9 @@ from lucos.agent.operations.arguments.letter_case import respelled
 from lucos.agent.operations.journal import Run
 from lucos.agent.operations.records import repeated
 from lucos.agent.operations.table import check_permission
-from lucos.api.protocol import REQUEST_BYTES_MAX, open_envelope
+from lucos.api.protocol import REQUEST_BYTES_MAX, Envelope, open_envelope
 from lucos.api.requests import Request
-from lucos.errors import InputError, LucError, Refused, UnknownObject
+from lucos.errors import Busy, InputError, LucError, Refused, UnknownObject
 from lucos.jsonlines import Failure, defect, encode_line
 from lucos.model import Event
 
@@ -35,6 +35,9 @@ log = logging.getLogger("lucos.api")
 
 
 class Api:
+    connections_max = CONNECTIONS_MAX
+    request_s = 10.0
+
     def __init__(self, agent: AgentComponents, socket: Path) -> None:
         self._agent = agent
         self._socket = socket
@@ -59,7 +62,7 @@ class Api:
         old = os.umask(0o177)
         try:
             self._server = await asyncio.start_unix_server(
-                self._connected, str(self._socket), limit=REQUEST_BYTES_MAX
+                self._connected, str(self._socket), limit=REQUEST_BYTES_MAX, backlog=CARRIED_MAX
             )
         finally:
             os.umask(old)
@@ -68,10 +71,28 @@ class Api:
         if self._server is not None:
             self._server.close()
         await self._agent.journal.close()
+        await self.stop()
+
+    async def stop(self) -> None:
+        """End all connections. Operations with an id go on."""
+        if self._server is not None:
+            self._server.close()
         for task in list(self._open):
             task.cancel()
         await asyncio.gather(*self._open, return_exceptions=True)
         self._socket.unlink(missing_ok=True)
+
+    def admitted(
+        self,
+        reader: asyncio.StreamReader,  # noqa: ARG002
+        writer: asyncio.StreamWriter,
+    ) -> AbstractAsyncContextManager[Caller]:
+        """Who is at the other end, for as long as the connection is served."""
+        return nullcontext(_peer(writer))
+
+    def watched(self, context: Context, request: Request[object]) -> AbstractAsyncContextManager[Context]:  # noqa: ARG002
+        """Surrounds the work on a request."""
+        return nullcontext(context)
 
     async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
@@ -100,19 +121,25 @@ class Api:
                 writer.write(encode_line({"operation": name}))
 
         try:
-            if len(self._open) - self._carried > CONNECTIONS_MAX:
-                raise Refused(f"the agent already serves {CONNECTIONS_MAX} clients", hint="try again")
-            try:
-                envelope, request = open_envelope(await asyncio.wait_for(reader.readline(), 10.0))
-            except (ValueError, TimeoutError) as error:
-                raise InputError(f"not a request: {error}") from None
-            context = Context(self._agent, _peer(writer), emit, connection=SocketStream(reader, writer))
-            if request.carries_bytes:
-                if envelope.key:
-                    raise InputError(f"{request.op} takes no key, as it lasts as long as its connection")
-                await self._carry(context, request, tell_id)
-                return
-            result = await _result(context, request, envelope.key, reader, tell_id)
+            if len(self._open) - self._carried > self.connections_max:
+                raise Busy(f"the agent already serves {self.connections_max} clients", hint="try again")
+            async with self.admitted(reader, writer) as caller:
+                try:
+                    envelope, request = open_envelope(
+                        await asyncio.wait_for(reader.readline(), self.request_s)
+                    )
+                except (ValueError, TimeoutError) as error:
+                    raise InputError(f"not a request: {error}") from None
+                asked = Context(self._agent, caller, emit, connection=SocketStream(reader, writer))
+                async with self.watched(asked, request) as context:
+                    if request.carries_bytes:
+                        if envelope.key:
+                            raise InputError(
+                                f"{request.op} takes no key, as it lasts as long as its connection"
+                            )
+                        await self._carry(context, request, tell_id)
+                        return
+                    result = await _result(context, request, envelope, reader, tell_id)
         except LucError as error:
             await line({"ok": False, "error": Failure.of(error)})
         except ConnectionError:
@@ -127,7 +154,7 @@ class Api:
         """The handler writes the answer itself, and the raw bytes after it."""
         if self._carried >= CARRIED_MAX:
             hint = "close some consoles or connections to VMs"
-            raise Refused(f"the agent already carries {CARRIED_MAX} connections", hint=hint)
+            raise Busy(f"the agent already carries {CARRIED_MAX} connections", hint=hint)
         self._carried += 1
         try:
             if TABLE[type(request)].recorded:
@@ -152,11 +179,11 @@ def _peer(writer: asyncio.StreamWriter) -> Caller:
 async def _result(
     context: Context,
     request: Request[T],
-    key: str,
+    envelope: Envelope,
     reader: asyncio.StreamReader,
     tell_id: Callable[[str], None],
 ) -> T:
-    entry = TABLE[type(request)]
+    entry, key = TABLE[type(request)], envelope.key
     if entry.reads or not (entry.recorded or key):
         return await _while_connected(_in_any_case(context, request), reader)
     run = await _started(context, request, key)
@@ -167,9 +194,10 @@ async def _result(
     try:
         result: T = await _while_connected(run.result(), reader)
     except ConnectionError:
-        if not key:  # who gives a key means to come back
+        if not (key or envelope.detach):  # who gives a key means to come back
             run.cancel("its client went away")
         raise
+    context.receipt.failed = run.row.error is not None
     return result
 
 
@@ -186,7 +214,7 @@ async def _started(context: Context, request: Request[Any], key: str) -> Run | s
         own = replace(context, id=run.row.id, emit=emit, cancellation=run.cancellation)
         return await _in_any_case(own, request)
 
-    return await context.agent.journal.start(
+    run = await context.agent.journal.start(
         context.caller.name,
         request,
         key,
@@ -194,6 +222,8 @@ async def _started(context: Context, request: Request[Any], key: str) -> Run | s
         keeps_result=entry.recorded,
         interruptible=entry.interruptible,
     )
+    context.receipt.id = run if isinstance(run, str) else run.row.id
+    return run
 
 
 async def _in_any_case(context: Context, request: Request[T]) -> T:

@@ -71,6 +71,8 @@ from lucos.agent.storage.replica_handover import stay_if_undrained
 from lucos.agent.storage.standby_images import keep_holding
 from lucos.agent.upgrade.installer import Installer
 from lucos.agent.upgrade.messages import INSTALLER
+from lucos.agent.web.messages import WEB
+from lucos.agent.web.service import WebService
 from lucos.environments.luc_rules.keeper import RulesKeeper
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.near.tracker import NearTracker
@@ -226,6 +228,7 @@ class Agent:
         self.journal = Journal(self)
         self._installer = Installer(self)
         self._backups = BackupRunner(self)
+        self._web = WebService(self)
         self._api = Api(self, Path(config.agent.socket))
 
     async def start(self) -> None:
@@ -253,6 +256,7 @@ class Agent:
         runtime.register_port(INSTALLER, self._installer.receive)
         runtime.register_port(BACKUPS, self._backups.receive)
         runtime.register_port(JOURNAL, self.journal.receive)
+        runtime.register_port(WEB, self._web.receive)
         self._encryption.start()
         self.keeper.start()
         await self.exclusion.start()
@@ -273,6 +277,7 @@ class Agent:
         if any(url.startswith("luc://") for url in self.config.images.stores):
             self._holding = asyncio.create_task(keep_holding(self, self.disk_service))
         await self._api.start()
+        self._web.start()
         self._backups.start()
         self._note(EventKind.AGENT_STARTED, f"luc {lucos.__version__}")
         self._policy.start(partial(self._note, EventKind.POLICY_FAILED))
@@ -347,6 +352,7 @@ class Agent:
     async def close(self) -> None:
         """Leave the membership and stop. The guests keep running."""
         self._backups.close()
+        await self._web.close()
         await self._api.close()
         self.jobs.close()
         self._installer.close()

@@ -169,6 +169,7 @@ class Info(msgspec.Struct, frozen=True):
 
     `kind`: `vm`, `ve`, `vjob`, `node` or `disk`. It says which of the optional fields are there. `file` is
     the text of the VE file. Who may only look gets neither that nor the `cloud_init` of `spec`.
+    `revision` is that of a VE, for `apply`.
     """
 
     kind: str
@@ -179,6 +180,7 @@ class Info(msgspec.Struct, frozen=True):
     vms: tuple[VmRow, ...] = ()
     facts: dict[str, Detail] = {}
     file: str = ""
+    revision: str = ""
 
 
 @ready

@@ -15,6 +15,7 @@ from typing import Any, TypeVar, cast, overload
 import msgspec
 
 from lucos.api.errors import UnknownOperation, read_ending
+from lucos.api.login import SCHEME, read_login
 from lucos.api.protocol import API_VERSION, REQUEST_BYTES_MAX
 from lucos.api.requests import Connect, Console, Request, Screen
 from lucos.errors import ErrorKind, InputError, OperationFailed, Unreachable, cause_of
@@ -47,7 +48,10 @@ class _Line(msgspec.Struct):
 
 
 class Client:
-    """Requests to one agent. `path` empty means the agent that `find_socket` finds."""
+    """Requests to one agent. `path` is its socket, or the address of `luc login`.
+
+    Empty means the agent that `find_socket` finds.
+    """
 
     def __init__(self, path: str | os.PathLike[str] = "") -> None:
         self.path = os.fspath(path) or find_socket()
@@ -226,6 +230,12 @@ class _Connection:
 
 
 def _connect(path: str) -> socket.socket:
+    if path.startswith(SCHEME):
+        from lucos.api.remote import open_remote, url_of
+
+        if (login := read_login()) is None or login.url != url_of(path):
+            raise Unreachable(f"you are not logged in to {path}", hint=f"luc login {path}")
+        return open_remote(login)
     connection = socket.socket(socket.AF_UNIX)
     try:
         connection.connect(path)
@@ -243,19 +253,41 @@ def _connect(path: str) -> socket.socket:
     return connection
 
 
-def find_socket() -> str:
-    """The agent to talk to: $LUC_SOCKET, else this host's, else the first live one of a lab ($LUC_LAB)."""
+def find_login() -> str:
+    """The address of `luc login`, if commands go there; else "". Root on a host stays with that host."""
     if chosen := os.environ.get("LUC_SOCKET"):
-        return chosen
-    if DEFAULT_SOCKET.exists():
-        return str(DEFAULT_SOCKET)
+        return chosen if chosen.startswith(SCHEME) else ""
+    if os.environ.get("LUC_LAB") or os.access(CONFIGURATION, os.R_OK) or os.access(DEFAULT_SOCKET, os.W_OK):
+        return ""
+    if (login := read_login()) is None:
+        return ""
+    if labs := _live_labs():
+        raise Unreachable(
+            f"you are logged in to {login.url}, and the lab {min(labs)} runs",
+            hint=f"choose one: export LUC_SOCKET={login.url}, or export LUC_LAB={min(labs)}",
+        )
+    return login.url
+
+
+def _live_labs() -> dict[str, str]:
+    """The first socket that answers, of each lab."""
     root, pattern = LAB_SOCKETS
     live: dict[str, str] = {}
     for path in sorted(root.glob(pattern)):
         lab = path.relative_to(root).parts[0]
         if lab not in live and _answers(path):
             live[lab] = str(path)
-    if chosen := os.environ.get("LUC_LAB"):
+    return live
+
+
+def find_socket() -> str:
+    """The agent to talk to: $LUC_SOCKET, `find_login`, this host's, or a live one of a lab ($LUC_LAB)."""
+    if chosen := os.environ.get("LUC_SOCKET", "") or find_login():
+        return chosen
+    if DEFAULT_SOCKET.exists():
+        return str(DEFAULT_SOCKET)
+    live = _live_labs()
+    if chosen := os.environ.get("LUC_LAB", ""):
         if chosen in live:
             return live[chosen]
         hint = f"luc lab up --name {chosen} starts it; these run: {', '.join(live) or 'none'}"
@@ -274,7 +306,7 @@ def find_socket() -> str:
     raise Unreachable(
         "no agent runs here",
         hint="luc init begins a LUC on this host, luc join takes it into one, and luc lab up starts a lab; "
-        "--socket names another agent's socket",
+        "luc login reaches a LUC elsewhere, and --socket names another agent's socket",
     )
 
 

@@ -29,7 +29,7 @@ REQUEST_BYTES_MAX = 4 * 1024 * 1024
 class Envelope(msgspec.Struct, frozen=True):
     """`key`: a request with a key that was seen starts nothing. `tell_id`: send the operation's id.
 
-    Agents of earlier releases ignore both.
+    `detach`: an operation with an id goes on when its client goes away. Earlier releases ignore all three.
     """
 
     op: str
@@ -37,6 +37,7 @@ class Envelope(msgspec.Struct, frozen=True):
     v: int = API_VERSION
     key: Annotated[str, msgspec.Meta(max_length=200)] = ""
     tell_id: bool = False
+    detach: bool = False
 
 
 def read_request(line: bytes) -> Request[Any]:

@@ -1,6 +1,7 @@
 """Sends requests on images to this host's agent, or carries them out in this process.
 
 Root on a host of a LUC has the images of that LUC. Other users, and whoever sets `LUC_STATE`, have their own.
+After `luc login` they are those of that LUC.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import msgspec
 from lucos.agent import admin
 from lucos.api import requests
 from lucos.api.answers import ImageVersion
-from lucos.api.client import Client, OnEvent
+from lucos.api.client import Client, OnEvent, find_login
 from lucos.api.diskstream import export_image, import_image
 from lucos.api.errors import UnknownOperation
 from lucos.cli.options import CONFIG
@@ -44,7 +45,8 @@ class ImageClient:
 
     def __init__(self) -> None:
         self._held = ExitStack()
-        self._in_luc = os.path.exists(CONFIG) and not os.environ.get("LUC_STATE")
+        self._remote = "" if os.environ.get("LUC_STATE") else find_login()
+        self._in_luc = os.path.exists(CONFIG) and not os.environ.get("LUC_STATE") and not self._remote
         if self._in_luc and not os.access(CONFIG, os.R_OK):
             self._in_luc = False
             say("these are images of your own; the LUC's need root: sudo luc image ...")
@@ -104,6 +106,8 @@ class ImageClient:
 
     def _either(self, there: Callable[[Client], T], here: Callable[[], T]) -> T:
         """A request that an agent may have begun is never repeated here."""
+        if self._remote:
+            return there(Client(self._remote))
         if self._agent:
             with suppress(UnknownOperation):
                 return there(self._agent)
@@ -113,7 +117,7 @@ class ImageClient:
     def _told(self, doing: str = "", *, quiet: bool = False) -> Iterator[OnEvent]:
         """Show events and warnings. In a LUC a request may wait for a VM's disk to be stored."""
         with ExitStack() as held:
-            shown = not quiet and (doing or self._in_luc)
+            shown = not quiet and (doing or self._in_luc or self._remote)
             tell = held.enter_context(working(doing or "waiting for the image store")) if shown else None
 
             def told(event: Event) -> None:
@@ -134,6 +138,11 @@ class ImageClient:
         return None
 
     def _here(self, tell: OnEvent) -> ImageOperations:
+        if self._remote:
+            hint = "type it on a host; with LUC_STATE=FOLDER it takes images of your own"
+            raise EnvironmentMissing(
+                f"this command needs the store itself, which is at {self._remote}", hint=hint
+            )
         self._operations.emit = tell
         return self._operations
 

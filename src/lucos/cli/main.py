@@ -77,6 +77,14 @@ SECTIONS: dict[str, dict[str, str]] = {
         "agent": "hosts.setup",
         "driver": "hosts.driver",
     },
+    "Other people and programs": {
+        "web": "hosts.web",
+        "token": "hosts.web",
+        "user": "hosts.web",
+        "audit": "hosts.web",
+        "login": "hosts.web",
+        "logout": "hosts.web",
+    },
     "VMs from elsewhere": {
         "import": "vms.import_vm",
         "adopt": "vms.adopt",

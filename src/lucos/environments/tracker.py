@@ -75,7 +75,7 @@ from lucos.environments.workflows.restore import restore
 from lucos.environments.workflows.start import run
 from lucos.environments.workflows.suspend_resume import switch
 from lucos.environments.workflows.undo import undo_command
-from lucos.errors import LucError
+from lucos.errors import LucError, Stale
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
 from lucos.resources.host.conditions import MakeRoom
 from lucos.volumes.messages import TendVolumes
@@ -180,7 +180,10 @@ class Environments(Actor):
         try:
             done = answer(request.call_id, await _CONVERSATIONS[type(request)](luc, request))
         except LucError as error:
-            done = answer(request.call_id, error=error.message, kind=error.kind, hint=error.hint)
+            kind = (
+                error.cause if isinstance(error, Stale) else error.kind
+            )  # only this host's API asks for changes
+            done = answer(request.call_id, error=error.message, kind=kind, hint=error.hint)
         if timer := self._at_work.pop(at_work, None):
             timer.cancel()
         self.world.send(sender, done)

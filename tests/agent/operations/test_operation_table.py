@@ -37,6 +37,8 @@ INTERNAL = {
 EARLIER = {"disk"}
 # The unit luc-guests sends it when its host shuts down.
 OF_UNITS = {"evacuate"}
+# For clients of HTTPS, which cannot follow `events`.
+OF_PROGRAMS = {"readevents"}
 
 
 @cache
@@ -78,7 +80,7 @@ def test_an_operation_has_a_permission_an_entry_in_the_manual_and_a_command(op: 
     elif op in OF_UNITS:
         assert op in requests_in("agent/**/*.py")
     else:
-        assert op in requests_in("cli/**/*.py") | EARLIER, "declare its command, or write one"
+        assert op in requests_in("cli/**/*.py") | EARLIER | OF_PROGRAMS, "declare its command, or write one"
 
 
 def test_the_table_has_nothing_but_the_requests() -> None:

@@ -11,6 +11,7 @@ from lucos.agent.backups import registry
 from lucos.agent.cluster.join.config_files import CONFIG, unwritable
 from lucos.agent.cluster.join.roster import REMOVED
 from lucos.agent.context import AgentContext
+from lucos.agent.web.records import ACCESS
 from lucos.api.backups import OF_LUC, BackupRow, TargetAccess
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
 from lucos.environments.backups.records import LUC_ID, SCHEDULES, TARGETS
@@ -24,7 +25,7 @@ from lucos.images.backups import Repository
 DOCUMENT = "luc"
 FILES = ("ca.key", "ca.pem", "keyring")
 """In the order in which they are read, as the authority may be renewed meanwhile."""
-RECORDS = (LUC_ID, RULES, REMOVED, LAST_NUMBER, SCHEDULES, TARGETS)
+RECORDS = (LUC_ID, RULES, REMOVED, LAST_NUMBER, ACCESS, SCHEDULES, TARGETS)
 """In the order in which they come back. Once a target is there, backups begin."""
 
 

@@ -14,6 +14,7 @@ from lucos.agent.operations import upgrades as upgrades
 from lucos.agent.operations import ves as ves
 from lucos.agent.operations import vms as vms
 from lucos.agent.operations import volumes as volumes
+from lucos.agent.operations import web as web
 from lucos.agent.operations.context import Caller as Caller
 from lucos.agent.operations.context import Context as Context
 from lucos.agent.operations.context import Permission as Permission

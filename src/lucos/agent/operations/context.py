@@ -45,6 +45,14 @@ class Caller:
         return cls(login_name(pid, uid), uid, frozenset(Permission))
 
 
+@dataclass
+class Receipt:
+    """For the audit trail: the `id` that a request has got, and whether it has `failed` for some VMs."""
+
+    id: str = ""
+    failed: bool = False
+
+
 @dataclass(frozen=True)
 class Context:
     """`emit` sends the client an event as progress. `id` is the operation's, if it has a record."""
@@ -55,6 +63,7 @@ class Context:
     id: str = ""
     connection: ByteStream | None = None
     cancellation: Cancellation = field(default_factory=Cancellation)
+    receipt: Receipt = field(default_factory=Receipt)
 
     @property
     def stream(self) -> ByteStream:

@@ -26,6 +26,7 @@ from lucos.environments.name_lookup import (
     unknown,
 )
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
+from lucos.environments.records.ves import revision_of
 from lucos.errors import UnknownObject
 from lucos.model import Detail
 from lucos.model.vm.data_disk import OF_DISK
@@ -60,8 +61,11 @@ async def info(context: Context, request: requests.Info) -> Info:
 
 
 def _without_secrets(found: Info) -> Info:
-    """`user_data` often has passwords, also where it stands in the file. `host_seed` gives ssh host keys."""
-    return replace(found, spec=found.spec and replace(found.spec, cloud_init=None), file="")
+    """`user_data` often has passwords, also where it stands in the file. `host_seed` gives ssh host keys.
+
+    The revision is a digest of all these.
+    """
+    return replace(found, spec=found.spec and replace(found.spec, cloud_init=None), file="", revision="")
 
 
 async def _describe(context: Context, name: str) -> Info:
@@ -78,7 +82,16 @@ async def _describe(context: Context, name: str) -> Info:
         facts = ways_to(ve, context.agent.config.agent.listen)
         if name in nodes:
             facts["also"] = f"a host is called {name}, too: luc info @{name} shows it"
-        return Info("ve", name, row, constraints=ve.constraints, vms=mine, facts=facts, file=ve.source)
+        return Info(
+            "ve",
+            name,
+            row,
+            constraints=ve.constraints,
+            vms=mine,
+            facts=facts,
+            file=ve.source,
+            revision=revision_of(ve),
+        )
     if name in nodes:
         facts = {}
         if name in survey.snapshots:

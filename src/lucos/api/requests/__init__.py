@@ -21,5 +21,6 @@ from lucos.api.requests.upgrades import *
 from lucos.api.requests.ves import *
 from lucos.api.requests.vms import *
 from lucos.api.requests.volumes import *
+from lucos.api.requests.web import *
 
 REQUESTS: dict[str, type[Request[Any]]] = {kind.__name__.lower(): kind for kind in Request.__subclasses__()}

@@ -22,7 +22,7 @@ from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import locations, unknown
 from lucos.environments.placement import Posed, ask_solver, solution_of
 from lucos.environments.workflows.change import CHANGED, copied_mib
-from lucos.errors import InputError, LucError, OperationFailed, Refused, Unreachable
+from lucos.errors import InputError, LucError, OperationFailed, Refused, Stale, Unreachable
 from lucos.model import Outcome, Plan, VirtualEnvironment, VmState
 from lucos.model.events import EventKind
 from lucos.model.rules.script import HostFacts, LucRules, RulesChange, RulesProposal, written
@@ -222,7 +222,7 @@ async def apply_rules(luc: Luc, request: ApplyRules) -> tuple[Outcome, ...]:
         revision = now.revision if now else 0
         if not revision == request.revision == draft.before.revision:
             text = f"the rules have the revision {revision}, not {request.revision}"
-            raise Refused(f"{CHANGED}: {text}", hint="luc rules show says what they are now")
+            raise Stale(f"{CHANGED}: {text}", hint="luc rules show says what they are now")
         return draft.after
 
     await amended(luc.calls, KEY, LucRules, changed)

@@ -33,7 +33,7 @@ from lucos.environments.vefile.diff import Difference, difference
 from lucos.environments.workflows.power import end_moves, moves_of
 from lucos.environments.workflows.remove import finish_endings
 from lucos.environments.workflows.start import boot, check_not_ending, new_volumes, reserve, running, undo
-from lucos.errors import AlreadyExists, LucError, Refused
+from lucos.errors import AlreadyExists, LucError, Refused, Stale
 from lucos.model import (
     Constraint,
     Migrate,
@@ -240,7 +240,7 @@ def _with_removals(outcomes: tuple[Outcome, ...], removals: tuple[Outcome, ...])
 def _check_revision(request: ApplyVe, known: VirtualEnvironment | None) -> None:
     if request.revision not in ("", now := revision_of(known)):
         what = "has changed" if known else "was removed"
-        raise Refused(
+        raise Stale(
             f"{request.ve.name} {what} since the plan was made: it has the revision {now}, "
             f"not {request.revision}",
             hint="luc events shows who changed it, and luc plan what would be done now",

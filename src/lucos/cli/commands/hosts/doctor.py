@@ -15,7 +15,7 @@ from lucos import __version__
 from lucos.agent import admin
 from lucos.api import requests
 from lucos.api.answers import Finding, Status
-from lucos.api.client import Client
+from lucos.api.client import Client, find_login
 from lucos.cli.options import CONFIG, Format, Output, Socket, examples
 from lucos.cli.output.render import paint, say, show
 from lucos.errors import LucError, OperationFailed
@@ -40,7 +40,7 @@ def doctor(
 
     It needs neither an agent nor a registry. It exits with 6 if it finds an error.
     """
-    findings = examine(config, socket, everyone=everyone)
+    findings = examine(config, socket or find_login(), everyone=everyone)
     show(findings, output, lambda: [*lines(findings), "", summary(findings)])
     if any(finding.status is Status.ERROR for finding in findings):
         raise typer.Exit(OperationFailed.exit_code)

@@ -11,7 +11,7 @@ import typer
 from lucos.agent import admin
 from lucos.api import requests
 from lucos.api.answers import Invitation
-from lucos.api.client import Client
+from lucos.api.client import Client, find_login
 from lucos.cli.backup_access import KeyFile, access_to
 from lucos.cli.commands.hosts.driver import Driver, Program
 from lucos.cli.options import CONFIG, DIRECTORY, Format, Output, Socket, Yes, confirm, examples
@@ -126,7 +126,7 @@ def join(
 @app.command(epilog=examples("luc invite"))
 def invite(output: Output = Format.TABLE, socket: Socket = "") -> None:
     """Print the line that makes other hosts members. It is valid for an hour."""
-    if not (socket or os.environ.get("LUC_SOCKET")):
+    if not (socket or os.environ.get("LUC_SOCKET") or find_login()):
         admin.share(DIRECTORY, say)
     invitation = _invite(socket)
     show(invitation, output, lambda: [_line(invitation)])
@@ -164,7 +164,7 @@ def _begin_from(address: str, backup: str, key_file: Path | None, options: admin
     row = admin.put_authority(DIRECTORY, access, backup)
     socket = admin.init(DIRECTORY, options, print)
     ves = Client(socket).call(requests.RestoreLuc(access, row.id), answer_timeout_s=None)
-    print(f"it has the authority, rules, targets and schedules of {moment(row.time_s)}")
+    print(f"it has the authority, rules, users, tokens, targets and schedules of {moment(row.time_s)}")
     if ves:
         print(one_line(f"it had the VEs {listed(ves, 50)}; luc backup restore VE brings each back"))
     return socket

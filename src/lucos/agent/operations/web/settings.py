@@ -1,0 +1,108 @@
+"""Operations that ask all hosts: to serve HTTPS or not, and for their audit trails."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from functools import partial
+
+import msgspec
+
+from lucos.actors import Message, address
+from lucos.agent.backups import registry
+from lucos.agent.cluster.older_hosts import older_hosts
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import operation
+from lucos.agent.operations.web.trail import also_from_socket
+from lucos.agent.queries.trackers import all_hosts, warn_of_silent
+from lucos.agent.web.messages import WEB, AskAudit, AskWeb, WebTold
+from lucos.agent.web.records import SETTINGS, read_records
+from lucos.api import requests
+from lucos.api.tls import server_context
+from lucos.api.web import AuditRow, WebHost, WebSettings, WebState
+from lucos.errors import InputError, Unreachable
+from lucos.hostnet.firewall.host_rules import HOST_PORTS
+
+ANSWER_S = 30.0
+AT_ONCE = 256
+
+
+@operation(requests.EnableWeb, needs=Permission.GOVERN)
+async def enable_web(context: Context, request: requests.EnableWeb) -> WebState:
+    settings = WebSettings(request.port, request.all_addresses, request.certificate, request.key)
+    if settings.port in HOST_PORTS:
+        raise InputError(f"hosts use the port {settings.port} among each other", hint="choose another --port")
+    if settings.certificate or settings.key:
+        if not (settings.certificate.startswith("/") and settings.key.startswith("/")):
+            hint = "give --certificate and --key; they may name the same file"
+            raise InputError("a certificate and its key need an absolute path each", hint=hint)
+        await asyncio.to_thread(server_context, settings.certificate, settings.key)
+    return await _set(context, request, settings)
+
+
+@operation(requests.DisableWeb, needs=Permission.GOVERN)
+async def disable_web(context: Context, request: requests.DisableWeb) -> WebState:
+    return await _set(context, request, None)
+
+
+@operation(requests.WebStatus, needs=Permission.GOVERN, reads=True)
+async def web_status(context: Context, _: requests.WebStatus) -> WebState:
+    return await _state(context, (await read_records(context.agent, SETTINGS)).settings)
+
+
+@operation(requests.Audit, needs=Permission.GOVERN, reads=True)
+async def audit(context: Context, request: requests.Audit) -> list[AuditRow]:
+    rows: list[AuditRow] = []
+    older, silent = await older_hosts(context.agent), []
+    async for host, told in _ask_all(context, partial(AskAudit, request=msgspec.json.encode(request)), older):
+        if told.error:
+            silent.append(host)
+        else:
+            rows += msgspec.json.decode(told.value, type=list[AuditRow])
+            rows = sorted(rows, key=lambda row: row.time_s)[-request.limit :]
+    await warn_of_silent(context.agent, sorted(silent), context.emit)
+    return rows
+
+
+async def _set(context: Context, request: requests.Request[object], settings: WebSettings | None) -> WebState:
+    async with also_from_socket(context, request):
+        context.begin_step()
+        await registry.amend(context.agent, SETTINGS, WebSettings, lambda _: settings)
+    return await _state(context, settings)
+
+
+async def _state(context: Context, settings: WebSettings | None) -> WebState:
+    older = await older_hosts(context.agent)
+    hosts = [WebHost(host, trouble="runs an earlier release" if settings else "") for host in older]
+    async for host, told in _ask_all(context, AskWeb, older):
+        hosts.append(
+            WebHost(host, "", told.error) if told.error else msgspec.json.decode(told.value, type=WebHost)
+        )
+    return WebState(settings, sorted(hosts, key=lambda host: (host.node != context.agent.node, host.node)))
+
+
+async def _ask_all(
+    context: Context, question: Callable[[int], Message], but: list[str]
+) -> AsyncIterator[tuple[str, WebTold]]:
+    agent, turns, silent = context.agent, asyncio.Semaphore(AT_ONCE), WebTold(0, b"", "does not answer")
+
+    async def ask(host: str) -> tuple[str, WebTold]:
+        try:
+            async with turns:
+                told = await agent.runtime.ask(address(host, WEB), question, ANSWER_S)
+        except Unreachable:
+            return host, silent
+        assert isinstance(told, WebTold)
+        return host, told
+
+    hosts, unlisted = await all_hosts(agent)
+    await warn_of_silent(agent, unlisted, context.emit)
+    for host in sorted((await agent.roster.addresses()).keys() - {*hosts, *but}):
+        yield host, silent
+    asking = [asyncio.create_task(ask(host)) for host in {*hosts} - {*but}]
+    try:
+        for answered in asyncio.as_completed(asking):
+            yield await answered
+    finally:
+        for task in asking:
+            task.cancel()

@@ -1,0 +1,53 @@
+"""What `luc login` keeps in a file of the user: a host's address, a token, and whom to trust."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import msgspec
+
+from lucos.errors import EnvironmentMissing, InputError
+from lucos.model.ready import ready
+
+SCHEME = "https://"
+
+
+@ready
+class SavedLogin(msgspec.Struct, frozen=True):
+    """`authority`: PEM text; empty for the system's authorities. `of_luc`: it is the LUC's own."""
+
+    url: str
+    token: str
+    authority: str = ""
+    of_luc: bool = False
+
+
+def login_file() -> Path:
+    folder = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
+    return Path(os.environ.get("LUC_LOGIN") or Path(folder, "luc", "login.json"))
+
+
+def read_login() -> SavedLogin | None:
+    path = login_file()
+    if not os.path.exists(path):
+        return None
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=SavedLogin)
+    except (OSError, ValueError) as error:
+        raise InputError(f"cannot read {path}: {error}", hint="luc login writes it anew") from None
+
+
+def save_login(login: SavedLogin) -> None:
+    """Only the user can read the file."""
+    import tempfile
+
+    path = login_file()
+    try:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as draft:
+            draft.write(msgspec.json.encode(login))
+        os.replace(draft.name, path)
+    except OSError as error:
+        hint = "LUC_LOGIN names another file"
+        raise EnvironmentMissing(f"cannot write {path}: {error.strerror}", hint=hint) from None

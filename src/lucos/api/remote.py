@@ -1,0 +1,164 @@
+"""Reaches an agent by HTTPS. The client gets a plain socket, whose bytes go over a WebSocket."""
+
+from __future__ import annotations
+
+import asyncio
+import http.client
+import re
+import socket
+import ssl
+from concurrent.futures import Future
+from contextlib import closing, suppress
+from threading import Thread
+from urllib.parse import urlsplit
+
+import msgspec
+from websockets.asyncio.client import ClientConnection, connect
+from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
+
+from lucos.api.login import SCHEME, SavedLogin
+from lucos.api.web import END, TOKEN_PREFIX, WEB_PORT, authority_mark
+from lucos.errors import InputError, LucError, Unreachable
+from lucos.jsonlines import Failure
+from lucos.model.host_port import at_port
+
+OPEN_S = 20.0
+READ_BYTES = 256 * 1024
+PEM_BYTES_MAX = 64 * 1024
+_TOKEN = re.compile(rf"{TOKEN_PREFIX}([0-9a-f]{{32}})_[0-9a-f]{{40}}")
+_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
+
+
+class Untrusted(Unreachable):
+    """The server's certificate is not one that the login trusts."""
+
+
+def url_of(typed: str) -> str:
+    """`https://HOST:PORT` of what a user has typed."""
+    with suppress(ValueError):
+        parts = urlsplit(typed.strip() if "://" in typed else SCHEME + typed.strip())
+        if parts.scheme == "https" and parts.hostname and "@" not in parts.netloc and parts.path in ("", "/"):
+            return SCHEME + at_port(parts.hostname, parts.port or WEB_PORT)
+    raise InputError(f"{typed!r} is not the address of a host", hint=f"write https://HOST:{WEB_PORT}")
+
+
+def log_in(url: str, token: str, authority: str = "") -> SavedLogin:
+    """A login that the host accepts. The token goes only to a server that has proved who it is.
+
+    Without an `authority`, that is the LUC's own if the token names it, or else one of the system.
+    """
+    if not (found := _TOKEN.fullmatch(token)):
+        raise InputError("this is not a token", hint=f"copy all of it, from {TOKEN_PREFIX} on")
+    if not authority and (own := _authority_of(url, found[1])):
+        with suppress(Untrusted):
+            open_remote(login := SavedLogin(url, token, own, of_luc=True)).close()
+            return login
+    open_remote(login := SavedLogin(url, token, authority)).close()
+    return login
+
+
+def open_remote(login: SavedLogin) -> socket.socket:
+    """A connection that works like one to the agent's socket. Raises `LucError`."""
+    opened: Future[socket.socket] = Future()
+    Thread(target=lambda: asyncio.run(_serve(login, opened)), daemon=True).start()
+    return opened.result()
+
+
+async def _serve(login: SavedLogin, opened: Future[socket.socket]) -> None:
+    """By asyncio: the client for threads does not receive while it waits to send, and so can deadlock."""
+    try:
+        remote = await _connect(login)
+    except Exception as error:
+        opened.set_exception(error)
+        return
+    loop = asyncio.get_running_loop()
+    near, far = socket.socketpair()
+    far.setblocking(False)
+
+    async def send() -> None:
+        with suppress(ConnectionClosed):
+            with suppress(ConnectionResetError):  # the client has closed, and left bytes unread
+                while data := await loop.sock_recv(far, READ_BYTES):
+                    await remote.send(data)
+                    await asyncio.sleep(0)
+            await remote.send(END)
+
+    with far:
+        sending = asyncio.create_task(send())
+        opened.set_result(near)
+        with suppress(ConnectionClosed, OSError):
+            while True:
+                await loop.sock_sendall(far, await remote.recv(decode=False))
+        sending.cancel()
+        await asyncio.wait([sending])
+    remote.transport.abort()
+    await remote.wait_closed()
+
+
+async def _connect(login: SavedLogin) -> ClientConnection:
+    try:
+        remote = await connect(
+            f"wss://{login.url.removeprefix(SCHEME)}/v1/socket",
+            ssl=_context(login),
+            additional_headers={"Authorization": f"Bearer {login.token}"},
+            compression=None,
+            proxy=None,
+            open_timeout=OPEN_S,
+            ping_interval=None,  # its answer would wait behind the bytes of a disk
+        )
+    except ssl.SSLCertVerificationError as error:
+        why = f"the certificate of {login.url} is not trusted: {error.verify_message}"
+        hint = "if the LUC has a new authority, log in with a new token; luc login --ca names another one"
+        raise Untrusted(why, hint=hint) from None
+    except InvalidStatus as error:
+        raise _refusal(login.url, error) from None
+    except (OSError, WebSocketException) as error:
+        raise _silent(login.url, error) from None
+    with suppress(OSError, AttributeError):  # it has ended, or this system has no such option
+        line = remote.transport.get_extra_info("socket")
+        line.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in (("TCP_KEEPINTVL", 10), ("TCP_KEEPCNT", 3), ("TCP_KEEPIDLE", 30)):
+            line.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+    return remote
+
+
+def _context(login: SavedLogin) -> ssl.SSLContext:
+    try:
+        context = ssl.create_default_context(cadata=login.authority or None)
+    except (ssl.SSLError, TypeError):
+        raise InputError("the authority is not a certificate as PEM text") from None
+    # The LUC's authority certifies only its hosts, and does not know the names that a laptop has for them.
+    context.check_hostname = not login.of_luc
+    return context
+
+
+def _authority_of(url: str, mark: str) -> str:
+    """The one of the server's authorities that has this mark, or "". The server is not trusted yet."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    try:
+        server = http.client.HTTPSConnection(url.removeprefix(SCHEME), timeout=OPEN_S, context=context)
+        with closing(server):
+            server.request("GET", "/ca.pem")
+            with server.getresponse() as answer:
+                text = answer.read(PEM_BYTES_MAX).decode("ascii", "replace")
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        raise _silent(url, error) from None
+    for pem in _CERTIFICATE.findall(text):
+        with suppress(ValueError):
+            # Only the bytes that were checked: the text may hide more.
+            if authority_mark(der := ssl.PEM_cert_to_DER_cert(pem)) == mark:
+                return ssl.DER_cert_to_PEM_cert(der)
+    return ""
+
+
+def _refusal(url: str, error: InvalidStatus) -> LucError:
+    with suppress(ValueError, KeyError):
+        return msgspec.json.decode(error.response.body, type=dict[str, Failure])["error"].error()
+    return _silent(url, error)
+
+
+def _silent(url: str, error: Exception) -> Unreachable:
+    why = getattr(error, "strerror", "") or str(error) or "it is silent"
+    hint = "luc login takes the address of another host; luc web status, on a host, lists them"
+    return Unreachable(f"no LUC answers at {url}: {why}", hint=hint)

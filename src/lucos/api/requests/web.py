@@ -1,0 +1,137 @@
+"""Requests about the HTTPS API, and who may use it."""
+
+from __future__ import annotations
+
+from typing import Annotated, ClassVar
+
+from msgspec import Meta
+
+from lucos.api.requests.base import Command, Request
+from lucos.api.web import (
+    TOKEN_PREFIX,
+    WEB_PORT,
+    AccessName,
+    AuditRow,
+    EventPage,
+    Identity,
+    NewToken,
+    Role,
+    TokenRow,
+    UserRow,
+    WebState,
+)
+
+DAY_S = 86_400
+VALID_MAX_S = 3650 * DAY_S
+CURSOR_MAX = 24_000
+
+
+class EnableWeb(Request[WebState], frozen=True):
+    """Have all hosts serve HTTPS. The arguments are those of `WebSettings`, and replace the earlier ones."""
+
+    port: Annotated[int, Meta(ge=1, le=65535)] = WEB_PORT
+    all_addresses: bool = False
+    certificate: Annotated[str, Meta(max_length=1024)] = ""
+    key: Annotated[str, Meta(max_length=1024)] = ""
+
+
+class DisableWeb(Request[WebState], frozen=True):
+    """Have all hosts close the port. Users and tokens stay."""
+
+
+class WebStatus(Request[WebState], frozen=True):
+    """Where each host serves HTTPS, or why it does not."""
+
+
+class WhoAmI(Request[Identity], frozen=True):
+    """Show as whom the LUC knows you, and what you may do."""
+
+    command: ClassVar = Command("whoami")
+
+
+class Users(Request[list[UserRow]], frozen=True):
+    """List the users."""
+
+    command: ClassVar = Command("user ls")
+
+
+class AddUser(Request[UserRow], frozen=True):
+    """Add a user, who then needs a token: luc token create NAME --user USER.
+
+    `name`: up to 32 small letters, digits, dots and hyphens.
+    `role`: look sees the LUC; govern may do all that root on a host may.
+    """
+
+    command: ClassVar = Command("user add", example="anna --role govern")
+    name: AccessName
+    role: Role = Role.LOOK
+
+
+class SetRole(Request[UserRow], frozen=True):
+    """Give a user another role. No token of the user may do more than that.
+
+    `name`: the user.
+    `role`: the new role.
+    """
+
+    command: ClassVar = Command("user role", example="anna look")
+    name: str
+    role: Role
+
+
+class RemoveUser(Request[None], frozen=True):
+    """Remove a user, and withdraw all tokens of the user. VEs stay.
+
+    `name`: the user.
+    """
+
+    command: ClassVar = Command("user rm", example="anna")
+    name: str
+
+
+class Tokens(Request[list[TokenRow]], frozen=True):
+    """The tokens, also those that have expired."""
+
+
+class CreateToken(Request[NewToken], frozen=True):
+    """Without a `role` it has that of its `user`, and without either `look`. It expires after `valid_s`."""
+
+    name: AccessName
+    role: Role | None = None
+    user: str = ""
+    valid_s: Annotated[float, Meta(gt=0, le=VALID_MAX_S)] = 90.0 * DAY_S
+
+
+class RemoveToken(Request[None], frozen=True):
+    """Withdraw a token. Connections that were opened with it end.
+
+    `name`: the token's name, or the token itself.
+    """
+
+    command: ClassVar = Command("token rm", example="grafana")
+    name: str
+
+    @property
+    def subject(self) -> str:
+        """Subjects are kept, so it is never a secret."""
+        return "" if TOKEN_PREFIX in self.name.lower() else self.name
+
+
+class Audit(Request[list[AuditRow]], frozen=True):
+    """The last `limit` entries of all hosts' audit trails from `since_s` and before `until_s` (Unix times).
+
+    `caller`: only those of this user, or of the token with this name.
+    """
+
+    since_s: float = 0.0
+    until_s: float | None = None
+    caller: str = ""
+    limit: Annotated[int, Meta(ge=1, le=2000)] = 100
+
+
+class ReadEvents(Request[EventPage], frozen=True):
+    """The events after a `cursor`, or without one since `since_s` (Unix time). Waits `wait_s` for one."""
+
+    cursor: Annotated[str, Meta(max_length=CURSOR_MAX)] = ""
+    since_s: float = 0.0
+    wait_s: Annotated[float, Meta(ge=0, le=60)] = 0.0

@@ -1,0 +1,184 @@
+"""Types of the HTTPS API: settings, users, tokens, and what its server and the agent tell each other."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from hashlib import sha256
+from typing import Annotated
+
+import msgspec
+
+from lucos.model import Event
+from lucos.model.ready import ready
+
+WEB_PORT = 7443
+TOKEN_PREFIX = "luc_"
+TOKEN_LENGTH_MAX = 200
+END = "end"
+"""The text message by which a client of `/v1/socket` says that it sends no more bytes."""
+
+NAME_PATTERN = r"^[a-z0-9][a-z0-9.-]{0,31}\Z"
+AccessName = Annotated[str, msgspec.Meta(pattern=NAME_PATTERN)]
+
+
+class Role(StrEnum):
+    LOOK = "look"
+    GOVERN = "govern"
+
+
+def authority_mark(certificate_der: bytes) -> str:
+    """The part of a token by which `luc login` knows the LUC's authority."""
+    return sha256(certificate_der).hexdigest()[:32]
+
+
+class WebSettings(msgspec.Struct, frozen=True):
+    """How all hosts serve HTTPS.
+
+    `all_addresses`: listen on all addresses, not only on that by which other hosts reach a host.
+    `certificate`, `key`: PEM files that each host has at these paths; empty for its certificate of the LUC.
+    """
+
+    port: int = WEB_PORT
+    all_addresses: bool = False
+    certificate: str = ""
+    key: str = ""
+
+
+class WebHost(msgspec.Struct, frozen=True):
+    """One host's server.
+
+    `url`: where it serves; empty if it does not.
+    `trouble`: why it does not do what the settings say.
+    """
+
+    node: str
+    url: str = ""
+    trouble: str = ""
+
+
+@ready
+class WebState(msgspec.Struct, frozen=True):
+    """How the HTTPS API stands.
+
+    `settings`: null while it is disabled.
+    `hosts`: the asked host is the first.
+    """
+
+    settings: WebSettings | None
+    hosts: list[WebHost]
+
+
+class UserRow(msgspec.Struct, frozen=True):
+    """A user.
+
+    `tokens`: how many the user has.
+    """
+
+    name: str
+    role: str
+    tokens: int = 0
+
+
+@ready
+class TokenRow(msgspec.Struct, frozen=True):
+    """A token, without its secret.
+
+    `role`: what it may do now: at most what its `user` may.
+    `user`: empty for the token of a program.
+    `by`: who made it.
+    `created_s`, `expires_s`: Unix times.
+    """
+
+    name: str
+    role: str
+    user: str
+    by: str
+    created_s: float
+    expires_s: float
+
+
+class NewToken(msgspec.Struct, frozen=True):
+    """A token that was just made.
+
+    `secret`: for `Authorization: Bearer`. Nobody can show it again.
+    """
+
+    token: TokenRow
+    secret: str
+
+
+class Identity(msgspec.Struct, frozen=True):
+    """Who asks.
+
+    `token`: the name of the token; empty on the socket.
+    """
+
+    name: str
+    permissions: tuple[str, ...]
+    token: str = ""
+
+
+@ready
+class AuditRow(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A request in the audit trail.
+
+    `time_s`: Unix time at which it came.
+    `node`: the host that was asked.
+    `caller`: empty if the token was not valid.
+    `token`: its name. Empty on the socket, as is the client's `address`.
+    `subject`: what the request is about. Its other arguments are not kept.
+    `operation`: its id, if it has one.
+    `result`: `done`, `failed`, or the kind of its error; empty if its end is not known here.
+    """
+
+    time_s: float
+    node: str
+    caller: str
+    token: str
+    address: str
+    op: str
+    subject: str = ""
+    operation: str = ""
+    result: str = ""
+
+
+class EventPage(msgspec.Struct, frozen=True):
+    """Events after a cursor, the oldest first.
+
+    `cursor`: asks for the events after these, on any host.
+    `missed`: the hosts that had more events than this reader could still get.
+    `silent`: the hosts that do not answer. Their events come when they do.
+    """
+
+    events: list[Event]
+    cursor: str
+    missed: tuple[str, ...] = ()
+    silent: tuple[str, ...] = ()
+
+
+class Credentials(msgspec.Struct, frozen=True):
+    """The first line of each connection from the server to the agent. The agent answers it as a request."""
+
+    token: str
+    address: str
+
+
+class Offer(msgspec.Struct, frozen=True):
+    """An entry of the agent's table of operations."""
+
+    op: str
+    needs: str
+    recorded: bool
+    reads: bool
+
+
+class ServerTask(msgspec.Struct, frozen=True):
+    """What the agent tells its server at the start. An empty `address` stands for all."""
+
+    socket: str
+    address: str
+    port: int
+    certificate: str
+    key: str
+    ca: str
+    offers: list[Offer]

@@ -1,0 +1,178 @@
+"""`luc web`, `luc token`, `luc user`, `luc audit` and `luc login`: the HTTPS API, and who may use it."""
+
+from __future__ import annotations
+
+import getpass
+import os
+import re
+import sys
+import time
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from lucos.api import requests
+from lucos.api.client import Client, find_login
+from lucos.api.login import login_file, save_login
+from lucos.api.web import NAME_PATTERN, WEB_PORT, Role, WebState
+from lucos.cli.commands.vms.lifecycle import act
+from lucos.cli.commands.vms.status import duration_s
+from lucos.cli.options import Format, Output, Socket, examples, group
+from lucos.cli.output.columns import moment
+from lucos.cli.output.render import Column, rows_for_people, say, show, show_rows, warn
+from lucos.errors import InputError, OperationFailed
+from lucos.plain import listed, one_line
+from lucos.texts import read_text
+
+app = typer.Typer()
+web = group("The HTTPS API, for programs and for luc on other machines.", "luc web enable")
+token = group("Tokens for the HTTPS API.", "luc token create grafana --role look")
+app.add_typer(web, name="web")
+app.add_typer(token, name="token")
+app.add_typer(group("Users of the HTTPS API.", "luc user add anna --role govern"), name="user")
+
+ANSWER_S = 120.0
+FIRST, FIRST_DAYS = "first", 7
+_HOSTS = (Column("HOST", lambda r: r.node), Column("SERVES", lambda r: r.url or r.trouble or "no"))
+_TOKENS = (
+    Column("NAME", lambda r: r.name),
+    Column("ROLE", lambda r: r.role),
+    Column("USER", lambda r: r.user),
+    Column("BY", lambda r: r.by),
+    Column("EXPIRES", lambda r: moment(r.expires_s) + " (expired)" * (r.expires_s <= time.time())),
+)
+_AUDIT = (
+    Column("TIME", lambda r: moment(r.time_s)),
+    Column("NODE", lambda r: r.node),
+    Column("BY", lambda r: r.caller),
+    Column("TOKEN", lambda r: r.token),
+    Column("FROM", lambda r: r.address or "socket"),
+    Column("REQUEST", lambda r: f"{r.op} {r.subject}".strip()),
+    Column("RESULT", lambda r: r.result or (r.operation and f"luc operation show {r.operation}")),
+)
+
+
+@web.command(
+    epilog=examples("luc web enable", "luc web enable --certificate /etc/ssl/luc.pem --key /etc/ssl/luc.key")
+)
+def enable(
+    port: Annotated[int, typer.Option(min=1, max=65535, help="The TCP port.")] = WEB_PORT,
+    all_addresses: Annotated[
+        bool, typer.Option("--all-addresses", help="Listen on all addresses, not only on the one for hosts.")
+    ] = False,
+    certificate: Annotated[str, typer.Option(help="A PEM file that each host has at this path.")] = "",
+    key: Annotated[str, typer.Option(help="The PEM file of that certificate's key.")] = "",
+    socket: Socket = "",
+) -> None:
+    """Have all hosts serve the HTTPS API. The options replace earlier ones.
+
+    If the LUC has no token yet, it prints a first one.
+    """
+    paths = (path and os.path.abspath(path) for path in (certificate, key))
+    state = act(requests.EnableWeb(port, all_addresses, *paths), "starting the servers", False, socket)
+    _show_state(state, Format.TABLE)
+    url = next((host.url for host in state.hosts if host.url), "")
+    if url and not Client(socket).call(requests.Tokens()):
+        made = Client(socket).call(requests.CreateToken(FIRST, Role.GOVERN, valid_s=FIRST_DAYS * 86_400.0))
+        print(f"\nOn your own machine, type:  luc login {url}")
+        print(f"and give it the token {FIRST}, which governs this LUC for {FIRST_DAYS} days:\n{made.secret}")
+    if lacking := [host.node for host in state.hosts if not host.url]:
+        raise OperationFailed(
+            f"the API is enabled, but is not served by {listed(lacking)}",
+            hint="each host begins by itself as soon as it can; luc web status shows that",
+        )
+
+
+@web.command(epilog=examples("luc web disable"))
+def disable(socket: Socket = "") -> None:
+    """Have all hosts close the port. No token works meanwhile."""
+    state = act(requests.DisableWeb(), "stopping the servers", False, socket)
+    print("the HTTPS API is disabled")
+    if silent := [host.node for host in state.hosts if host.trouble]:
+        say(one_line(f"no answer from {listed(silent)}: a host closes its port when it reaches the registry"))
+
+
+@web.command(epilog=examples("luc web status"))
+def status(output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """Show where each host serves the HTTPS API, or why it does not."""
+    _show_state(Client(socket).call(requests.WebStatus(), on_event=warn, answer_timeout_s=ANSWER_S), output)
+
+
+def _show_state(state: WebState, output: Format) -> None:
+    disabled = ["the HTTPS API is disabled; luc web enable starts it"]
+    show(state, output, lambda: rows_for_people(state.hosts, _HOSTS) if state.settings else disabled)
+
+
+@token.command(
+    epilog=examples(
+        "luc token create grafana --role look", "luc token create laptop --user anna --expires 30d"
+    )
+)
+def create(
+    name: Annotated[str, typer.Argument(help="Up to 32 small letters, digits, dots and hyphens.")],
+    role: Annotated[
+        Role | None, typer.Option(help="What it may do.", show_default="that of its user, or else look")
+    ] = None,
+    user: Annotated[str, typer.Option(help="The user whom it stands for.")] = "",
+    expires: Annotated[str, typer.Option(help="After how long it expires, up to 3650d.")] = "90d",
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Make a token, and print it. The LUC keeps only its hash."""
+    if not re.match(NAME_PATTERN, name := name.lower()):
+        raise InputError(f"a token cannot be called {name!r}", hint="use up to 32 letters, digits, . and -")
+    valid_s = duration_s(expires)
+    if not expires[-1].isalpha() or not 0 < valid_s <= requests.VALID_MAX_S:
+        raise InputError(f"a token cannot expire after {expires}", hint="write 12h or 30d, and at most 3650d")
+    made = Client(socket).call(requests.CreateToken(name, role, user, valid_s))
+    show(made, output, lambda: [made.secret])
+    say(
+        f"the token {made.token.name} may {made.token.role} until {moment(made.token.expires_s)}; copy it now"
+    )
+
+
+@token.command("ls", epilog=examples("luc token ls"))
+def list_tokens(output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """List the tokens."""
+    show_rows(Client(socket).call(requests.Tokens()), _TOKENS, output, empty="no tokens")
+
+
+@app.command(epilog=examples("luc audit", "luc audit --by anna --since 7d"))
+def audit(
+    by: Annotated[str, typer.Option(help="Only the requests of this user or token.")] = "",
+    since: Annotated[str, typer.Option(help="Only those of this last time, such as 2h or 7d.")] = "",
+    limit: Annotated[int, typer.Option(min=1, max=2000, help="How many of the newest to list.")] = 100,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """List who has changed what by HTTPS, or was refused, and all changes of users and tokens."""
+    request = requests.Audit(time.time() - duration_s(since) if since else 0.0, None, by.lower(), limit)
+    show_rows(Client(socket).call(request, on_event=warn, answer_timeout_s=ANSWER_S), _AUDIT, output)
+
+
+@app.command(epilog=examples("luc login https://192.0.2.1:7443", "luc login h1.example.org < token.txt"))
+def login(
+    address: Annotated[str, typer.Argument(help="Any host of the LUC, as luc web status shows it.")],
+    ca: Annotated[
+        Path | None, typer.Option(help="The authority of the host's certificate, as a PEM file.")
+    ] = None,
+) -> None:
+    """Have luc on this machine work with a LUC elsewhere. It asks for a token, or reads it from its input."""
+    from lucos.api.remote import log_in, url_of
+
+    url, authority = url_of(address), read_text(ca) if ca else ""
+    typed = getpass.getpass("token: ") if sys.stdin.isatty() else sys.stdin.readline(1000)
+    save_login(log_in(url, typed.strip().lstrip("\ufeff"), authority))
+    me = Client(url).call(requests.WhoAmI())
+    print(one_line(f"logged in to {url} as {me.name}, who may {listed(me.permissions) or 'nothing'}"))
+    if find_login() != url:
+        say(f"luc still asks an agent of this machine; export LUC_SOCKET={url} changes that")
+
+
+@app.command(epilog=examples("luc logout"))
+def logout() -> None:
+    """Delete the token of luc login from this machine. Only luc token rm withdraws it."""
+    path = login_file()
+    print("logged out" if path.exists() else "you were not logged in")
+    path.unlink(missing_ok=True)

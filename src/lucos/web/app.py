@@ -1,0 +1,194 @@
+"""The routes of the server."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from email.utils import formatdate
+from functools import cache, partial
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect, HTTPConnection
+from starlette.requests import Request as HttpRequest
+from starlette.responses import Response
+from starlette.routing import Route, WebSocketRoute
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+from starlette.websockets import WebSocket
+
+from lucos.api.requests import Request
+from lucos.api.web import TOKEN_LENGTH_MAX, Credentials, ServerTask
+from lucos.errors import Busy, LucError, Unauthenticated
+from lucos.jsonlines import Failure
+from lucos.web import arguments, limits
+from lucos.web.agent_link import AgentLink, linked
+from lucos.web.endpoints import Endpoint, endpoints_of
+from lucos.web.openapi import document
+from lucos.web.pages import Paging, page_of
+from lucos.web.problems import Problem, json_response
+from lucos.web.tunnel import carry
+
+Handler = Callable[[HttpRequest, AgentLink], Awaitable[Response]]
+
+_HEADERS = [
+    (b"cache-control", b"no-store"),
+    (b"x-content-type-options", b"nosniff"),
+    (b"content-security-policy", b"default-src 'none'; frame-ancestors 'none'"),
+]
+
+
+def make_app(task: ServerTask) -> ASGIApp:
+    rates, endpoints = limits.Rates(), endpoints_of(task.offers)
+
+    @asynccontextmanager
+    async def admitted(http: HTTPConnection) -> AsyncIterator[AgentLink]:
+        """Nothing of a request is read before the agent has accepted its token."""
+        try:
+            async with linked(task.socket, _credentials(http)) as link:
+                yield link
+        except Problem as problem:
+            if problem.status == 401:
+                rates.charge(_client(http.scope), time.monotonic(), limits.BAD_TOKEN_COST)
+            raise
+
+    def route(path: str, handler: Handler, method: str = "GET") -> Route:
+        async def serve(http: HttpRequest) -> Response:
+            async with admitted(http) as link:
+                return await handler(http, link)
+
+        return Route(path, serve, methods=[method])
+
+    async def tunnel(client: WebSocket) -> None:
+        try:
+            async with admitted(client) as link:
+                await carry(client, link)
+        except Problem as problem:
+            await client.send_denial_response(problem.response())
+
+    described = cache(partial(document, endpoints))
+
+    async def openapi(*_: object) -> Response:
+        return json_response(described())
+
+    async def authority(_: HttpRequest) -> Response:
+        pem = Path(task.ca).read_bytes()
+        return Response(pem, headers={"Connection": "close"}, media_type="application/x-pem-file")
+
+    routes = [
+        Route("/ca.pem", authority),
+        route("/openapi.json", openapi),
+        WebSocketRoute("/v1/socket", tunnel),
+        *(route(each.path, partial(_operate, each), each.method) for each in endpoints),
+    ]
+    handlers = dict.fromkeys((Problem, HTTPException, LucError, ClientDisconnect), _refuse)
+    app = Starlette(routes=routes, exception_handlers=handlers)
+    app.router.redirect_slashes = False
+    return _guarded(app, rates)
+
+
+def _guarded(app: ASGIApp, rates: limits.Rates) -> ASGIApp:
+    async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
+        async def send_with_headers(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                message["headers"] = [
+                    *message["headers"],
+                    *_HEADERS,
+                    (b"date", formatdate(usegmt=True).encode()),
+                ]
+            await send(message)
+
+        if sum(len(name) + len(value) for name, value in scope["headers"]) > limits.HEAD_BYTES_MAX:
+            why = f"the head of a request may have {limits.HEAD_BYTES_MAX >> 10} KiB"
+            answer: ASGIApp = Problem.bad(why, "send fewer headers", 431).response()
+        elif rates.allows(_client(scope), time.monotonic()):
+            answer = app
+        else:
+            why = "too many requests, or too many bad tokens, have come from this address"
+            hint = f"send at most {limits.REQUESTS_PER_S:g} requests a second"
+            answer = Problem.of(Failure.of(Busy(why, hint=hint))).response()
+        await answer(scope, receive, send_with_headers)
+
+    return guarded
+
+
+def _address(scope: Scope) -> str:
+    found = ip_address(scope["client"][0] if scope.get("client") else "::")
+    return str(getattr(found, "ipv4_mapped", None) or found)
+
+
+def _client(scope: Scope) -> str:
+    return limits.client_of(_address(scope))
+
+
+def _credentials(http: HTTPConnection) -> Credentials:
+    scheme, _, token = http.headers.get("Authorization", "").partition(" ")
+    if scheme.lower() != "bearer" or not 0 < len(token := token.strip()) <= TOKEN_LENGTH_MAX:
+        hint = 'send "Authorization: Bearer TOKEN"; luc token create makes one'
+        raise Problem.of(Failure.of(Unauthenticated("the request has no token", hint=hint)))
+    return Credentials(token, _address(http.scope))
+
+
+async def _refuse(http: HttpRequest, error: Exception) -> Response:
+    match error:
+        case Problem():
+            return error.response()
+        case HTTPException():
+            problem = Problem.bad(f"{error.detail}: {http.method}", status=error.status_code)
+            return problem.response(error.headers)
+        case LucError():  # from a check in a request's own type
+            return Problem.of(Failure.of(error)).response()
+        case _:
+            return Problem.bad("the client has gone").response()
+
+
+async def _operate(endpoint: Endpoint, http: HttpRequest, link: AgentLink) -> Response:
+    request: Request[Any]
+    if endpoint.method == "GET":
+        request, paging = arguments.from_query(http, endpoint)
+    else:
+        request, paging = await arguments.from_body(http, endpoint), Paging()
+    key = "" if endpoint.offer.reads else arguments.key_of(http)
+    asking = asyncio.create_task(link.ask(request, key))
+    others = [asyncio.create_task(_until_gone(http))]
+    if endpoint.offer.recorded:
+        others.append(asyncio.create_task(_until_long(link, arguments.wait_s_of(http))))
+    try:
+        await asyncio.wait([asking, *others], return_when=asyncio.FIRST_COMPLETED)
+        if asking.done():
+            return _answer(endpoint, link, asking.result(), paging)
+    finally:
+        for task in (asking, *others):
+            task.cancel()
+        await asyncio.gather(asking, *others, return_exceptions=True)
+    place = {"Location": f"/v1/showoperation?id={link.operation}"}
+    return json_response({"operation": link.operation, "warnings": link.warnings}, 202, place)
+
+
+async def _until_gone(http: HttpRequest) -> None:
+    while (await http.receive())["type"] != "http.disconnect":
+        pass
+
+
+async def _until_long(link: AgentLink, wait_s: float) -> None:
+    await link.begun.wait()
+    await asyncio.sleep(wait_s)
+
+
+def _answer(endpoint: Endpoint, link: AgentLink, result: msgspec.Raw, paging: Paging) -> Response:
+    body: dict[str, object] = {"result": result, "warnings": link.warnings}
+    headers = {}
+    if link.operation:
+        body["operation"] = link.operation
+    if endpoint.listing or endpoint.gives_revision:
+        value = msgspec.json.decode(result, type=endpoint.kind.result_type())
+        if endpoint.listing:
+            body["result"], body["next_page_token"] = page_of(value, endpoint.listing, paging)
+        elif value.revision != "":
+            headers["ETag"] = f'"{value.revision}"'
+    return json_response(body, headers=headers)

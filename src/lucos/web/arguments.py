@@ -1,0 +1,113 @@
+"""Reads a request of the API from HTTP. Everything here raises `Problem`."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import re
+from typing import Any, TypeVar
+
+import msgspec
+from starlette.requests import Request as HttpRequest
+
+from lucos.api.protocol import REQUEST_BYTES_MAX
+from lucos.api.requests import Request
+from lucos.web import limits
+from lucos.web.endpoints import Endpoint, is_repeated
+from lucos.web.pages import Paging
+from lucos.web.problems import Problem
+
+KEY_MAX = 200
+WAIT_S, WAIT_MAX_S = 1, 60
+ETAG = r'^"([0-9a-z]{1,18})"$'
+
+S = TypeVar("S", bound=msgspec.Struct)
+
+
+def from_query(http: HttpRequest, endpoint: Endpoint) -> tuple[Request[Any], Paging]:
+    known = {*endpoint.kind.__struct_fields__, *(Paging.__struct_fields__ if endpoint.listing else ())}
+    _check_known(http, known)
+    return _converted(http, endpoint.kind), _converted(http, Paging) if endpoint.listing else Paging()
+
+
+async def from_body(http: HttpRequest, endpoint: Endpoint) -> Request[Any]:
+    """The body is JSON whatever its Content-Type: a browser cannot add the token for another site."""
+    _check_known(http, set())
+    body = await _body(http) or b"{}"
+    try:
+        if (tag := http.headers.get("If-Match")) is not None:
+            body = _with_revision(body, endpoint, tag)
+        request: Request[Any] = msgspec.json.decode(body, type=endpoint.kind)
+        return request
+    except (ValueError, RecursionError) as error:
+        raise Problem.bad(f"{endpoint.offer.op}: {str(error)[:500]}") from None
+
+
+def key_of(http: HttpRequest) -> str:
+    if len(key := http.headers.get("Idempotency-Key", "")) > KEY_MAX:
+        raise Problem.bad(f"an Idempotency-Key has at most {KEY_MAX} characters")
+    return key
+
+
+def wait_s_of(http: HttpRequest) -> int:
+    """`Prefer: wait=SECONDS` of RFC 7240."""
+    found = re.search(r"\bwait=([0-9]{1,9})\b", http.headers.get("Prefer", ""))
+    return min(int(found[1]), WAIT_MAX_S) if found else WAIT_S
+
+
+def _check_known(http: HttpRequest, known: set[str]) -> None:
+    """A parameter that is passed over would make a request mean more than it says."""
+    if stray := sorted(http.query_params.keys() - known):
+        hint = f"it takes: {', '.join(sorted(known)) or 'none'}"
+        if http.method == "POST":
+            hint = "send the arguments as a JSON object in the body"
+        raise Problem.bad(f"{http.url.path} takes no parameter {stray[0][:80]!r}", hint)
+
+
+def _converted(http: HttpRequest, kind: type[S]) -> S:
+    values: dict[str, object] = {}
+    for field in msgspec.structs.fields(kind):
+        if given := http.query_params.getlist(field.name):
+            told = msgspec.inspect.type_info(field.type)
+            repeated = is_repeated(getattr(told, "type", told))
+            if len(given) > 1 and not repeated:
+                raise Problem.bad(f"the parameter {field.name} is given {len(given)} times")
+            values[field.name] = given if repeated else given[0]
+    try:
+        found = msgspec.convert(values, kind, strict=False)
+    except msgspec.ValidationError as error:
+        raise Problem.bad(str(error)[:500]) from None
+    for name in values:
+        if isinstance(value := getattr(found, name), float) and not math.isfinite(value):
+            raise Problem.bad(f"the parameter {name} is not a finite number")
+    return found
+
+
+async def _body(http: HttpRequest) -> bytes:
+    if int(http.headers.get("Content-Length", 0)) > REQUEST_BYTES_MAX:
+        raise Problem.too_large()
+    body = bytearray()
+    try:
+        async with asyncio.timeout(limits.BODY_S):
+            async for piece in http.stream():
+                body += piece
+                if len(body) > REQUEST_BYTES_MAX:
+                    raise Problem.too_large()
+    except TimeoutError:
+        raise Problem.bad(f"the body did not come within {limits.BODY_S:g} s", "send it again", 408) from None
+    return bytes(body)
+
+
+def _with_revision(body: bytes, endpoint: Endpoint, tag: str) -> bytes:
+    if not endpoint.takes_revision:
+        raise Problem.bad(f"{endpoint.offer.op} cannot check If-Match, so nothing was done")
+    if not (found := re.fullmatch(ETAG, tag)):
+        raise Problem.bad("If-Match takes one ETag", "send it as it came, with its quotes")
+    revision: int | str = found[1]
+    if any(f.name == "revision" and f.type is int for f in msgspec.structs.fields(endpoint.kind)):
+        revision = int(found[1]) if found[1].isdecimal() else -1
+    # A `revision` in the body is that of the plan, and the ETag may be older: both must hold.
+    args = msgspec.json.decode(body, type=dict[str, Any])
+    if args.get("revision", "") not in ("", revision):
+        raise Problem.bad("If-Match and `revision` differ", "read it again, and make a new plan", 412)
+    return msgspec.json.encode(args | {"revision": revision})

@@ -1,0 +1,155 @@
+"""Accepts connections, and hands them to uvicorn's HTTP.
+
+uvicorn's own listener would keep its first certificate, and take any number of clients that send nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+import ssl
+from contextlib import suppress
+
+from starlette.types import ASGIApp
+from uvicorn import Config
+from uvicorn.protocols.http.h11_impl import H11Protocol
+from uvicorn.server import ServerState
+
+from lucos.api.tls import server_context
+from lucos.api.web import ServerTask
+from lucos.errors import InputError, Refused
+from lucos.model.host_port import at_port
+from lucos.web import limits
+
+MESSAGE_BYTES_MAX = 1024 * 1024
+
+log = logging.getLogger("lucos.web")
+
+
+class _Http(H11Protocol):
+    """Closes a connection on which the head of the next request does not come in time."""
+
+    _due: asyncio.TimerHandle | None = None
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        self._expect_head()
+
+    def on_response_complete(self) -> None:
+        self._expect_head()
+        super().on_response_complete()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self._due:
+            self._due.cancel()
+        super().connection_lost(exc)
+
+    def _expect_head(self) -> None:
+        def check(last: object = self.cycle) -> None:
+            if self.cycle is last and self in self.connections:  # a WebSocket is not among them
+                self.transport.close()
+
+        if self._due:
+            self._due.cancel()
+        self._due = self.loop.call_later(limits.HEAD_S, check)
+
+
+class Listener:
+    def __init__(self, task: ServerTask, app: ASGIApp) -> None:
+        """Raises `LucError` if the certificate or the port cannot be used."""
+        self._files = task.certificate, task.key
+        self._stamps = self._stamped()
+        self._tls = server_context(*self._files)
+        self._config = Config(
+            app,
+            ws="websockets-sansio",
+            ws_max_size=MESSAGE_BYTES_MAX,
+            ws_ping_interval=None,  # its answer would wait behind the bytes of a disk
+            ws_per_message_deflate=False,
+            h11_max_incomplete_event_size=limits.HEAD_BYTES_MAX,
+            proxy_headers=False,
+            lifespan="off",
+            log_config=None,
+            access_log=False,
+        )
+        self._config.load()
+        self._state = ServerState()
+        self._open: dict[socket.socket, str] = {}
+        self._socket = _listen(task.address, task.port)
+
+    async def serve(self, ended: asyncio.Event) -> None:
+        with self._socket:
+            async with asyncio.TaskGroup() as tasks:
+                accepting = tasks.create_task(self._accept())
+                await ended.wait()
+                accepting.cancel()
+
+    async def _accept(self) -> None:
+        loop, greeting = asyncio.get_running_loop(), set[asyncio.Task[None]]()
+        while True:
+            try:
+                connection, (address, *_) = await loop.sock_accept(self._socket)
+            except OSError:  # the client has gone again, or files are short
+                await asyncio.sleep(0.1)
+                continue
+            if self._has_room(client := limits.client_of(address)):
+                self._open[connection] = client
+                greeting.add(task := asyncio.create_task(self._greet(connection)))
+                task.add_done_callback(greeting.discard)
+            else:
+                connection.close()
+            await asyncio.sleep(0)  # a flood of connections must not starve those that are open
+
+    def _has_room(self, client: str) -> bool:
+        self._open = {each: of for each, of in self._open.items() if each.fileno() >= 0}
+        mine = sum(of == client for of in self._open.values())
+        return len(self._open) < limits.CONNECTIONS_MAX and mine < limits.CONNECTIONS_OF_ONE_MAX
+
+    async def _greet(self, connection: socket.socket) -> None:
+        try:
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for option, value in (
+                (socket.TCP_NODELAY, 1),
+                (socket.TCP_KEEPIDLE, limits.STALLED_S // 2),
+                (socket.TCP_KEEPINTVL, 10),
+                (socket.TCP_USER_TIMEOUT, limits.STALLED_S * 1000),
+            ):
+                connection.setsockopt(socket.IPPROTO_TCP, option, value)
+            await asyncio.get_running_loop().connect_accepted_socket(
+                lambda: _Http(self._config, self._state, {}),
+                connection,
+                ssl=self._current_tls(),
+                ssl_handshake_timeout=limits.HEAD_S,
+            )
+        except OSError:
+            with suppress(OSError):  # its transport closes it
+                connection.shutdown(socket.SHUT_RDWR)
+
+    def _current_tls(self) -> ssl.SSLContext:
+        """While a renewal has replaced only one of the files, the old pair serves."""
+        if (stamps := self._stamped()) != self._stamps:
+            self._stamps = stamps
+            try:
+                self._tls = server_context(*self._files)
+            except InputError as error:
+                log.warning("the earlier certificate stays in use: %s", error.message)
+        return self._tls
+
+    def _stamped(self) -> list[tuple[int, int]]:
+        with suppress(OSError):
+            return [(found.st_ino, found.st_ctime_ns) for found in map(os.stat, self._files)]
+        return []
+
+
+def _listen(address: str, port: int) -> socket.socket:
+    both = not address and socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if both or ":" in address else socket.AF_INET
+    try:
+        listening = socket.create_server((address, port), family=family, dualstack_ipv6=both, backlog=512)
+    except OSError as error:
+        why = f"cannot listen on {at_port(address or '*', port)}: {os.strerror(error.errno or 0)}"
+        raise Refused(why, hint="luc web enable --port chooses another port") from None
+    listening.setblocking(False)
+    return listening

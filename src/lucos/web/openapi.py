@@ -1,0 +1,136 @@
+"""The OpenAPI document of the endpoints."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+import lucos
+from lucos.web import arguments
+from lucos.web.endpoints import Endpoint
+from lucos.web.pages import Paging
+from lucos.web.problems import ErrorAnswer
+
+Json = dict[str, Any]
+
+ERRORS = {
+    400: "The request does not have the form that this document describes.",
+    401: "The token is missing, wrong, withdrawn or too old.",
+    403: "The token's role does not allow this.",
+    404: "There is no such object.",
+    408: "The body came too slowly.",
+    409: "It cannot be done now, or it was begun and has failed.",
+    412: "The object has another revision by now.",
+    413: "The request is too large.",
+    422: "An argument is wrong.",
+    429: "There are too many requests.",
+    431: "The head of the request is too large.",
+    500: "A defect of LUC OS.",
+    503: "The agent, the registry or another host does not answer.",
+}
+_SCHEMAS = "#/components/schemas/"
+_TEXT = {"type": "string"}
+_WARNINGS = {"type": "array", "items": _TEXT, "description": "Such as that a silent host is not in a list."}
+_OPERATION = _TEXT | {"description": "The id of the operation."}
+
+
+def document(endpoints: Sequence[Endpoint]) -> Json:
+    kinds = [
+        ErrorAnswer,
+        Paging,
+        *(kind for each in endpoints for kind in (each.kind, each.kind.result_type())),
+    ]
+    (error, paging, *schemas), components = msgspec.json.schema_components(
+        kinds, ref_template=_SCHEMAS + "{name}"
+    )
+    components = _portable(components)
+    paths = {}
+    for endpoint, request, result in zip(endpoints, schemas[::2], schemas[1::2], strict=True):
+        described = _operation(endpoint, _portable(result))
+        if endpoint.method == "GET":
+            for struct in (request, paging) if endpoint.listing else (request,):
+                described["parameters"] += _query(components[struct["$ref"].removeprefix(_SCHEMAS)])
+        else:
+            required = any(field.required for field in msgspec.structs.fields(endpoint.kind))
+            described["requestBody"] = {"required": required, "content": _json(request)}
+        paths[endpoint.path] = {endpoint.method.lower(): described}
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": "LUC OS", "version": lucos.__version__},
+        "security": [{"token": []}],
+        "paths": paths,
+        "components": {
+            "schemas": components,
+            "responses": {
+                str(code): {"description": why, "content": _json(error)} for code, why in ERRORS.items()
+            },
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+        },
+    }
+
+
+def _operation(endpoint: Endpoint, result: Json) -> Json:
+    offer, parameters = endpoint.offer, []
+    fields = {"result": result, "warnings": _WARNINGS}
+    if endpoint.listing:
+        fields["next_page_token"] = _TEXT | {"description": "Empty on the last page."}
+    done = _answer("It has ended. Of a list of outcomes, each says whether it is `ok`.", fields)
+    responses: Json = {"200": done}
+    if endpoint.gives_revision:
+        done["headers"] = {"ETag": {"description": "The revision, for If-Match.", "schema": _TEXT}}
+    if endpoint.takes_revision:
+        parameters.append(_header("If-Match", "The ETag of what is changed.", pattern=arguments.ETAG))
+    if not offer.reads:
+        told = "A request with a key that was seen starts nothing, and gets the first one's answer."
+        parameters.append(_header("Idempotency-Key", told, maxLength=arguments.KEY_MAX))
+    if offer.recorded:
+        told = f"`wait=SECONDS` until the answer is 202: {arguments.WAIT_S}; at most {arguments.WAIT_MAX_S}."
+        parameters.append(_header("Prefer", told))
+        responses["202"] = _answer("It goes on.", {"operation": _OPERATION, "warnings": _WARNINGS})
+        responses["202"]["headers"] = {"Location": {"description": "Shows the operation.", "schema": _TEXT}}
+    about = inspect.cleandoc(vars(endpoint.kind)["__doc__"] or "")
+    return {
+        "operationId": offer.op,
+        "tags": [endpoint.kind.__module__.rpartition(".")[2]],
+        "description": f"{about}\n\nIt needs the permission to {offer.needs}.".strip(),
+        "x-needs": offer.needs,
+        "parameters": parameters,
+        "responses": responses | {str(code): {"$ref": f"#/components/responses/{code}"} for code in ERRORS},
+    }
+
+
+def _answer(description: str, fields: Json) -> Json:
+    schema = {"type": "object", "properties": {"operation": _OPERATION} | fields, "required": [*fields]}
+    return {"description": description, "content": _json(schema)}
+
+
+def _json(schema: Json) -> Json:
+    return {"application/json": {"schema": schema}}
+
+
+def _header(name: str, description: str, **bounds: object) -> Json:
+    return {"name": name, "in": "header", "description": description, "schema": _TEXT | bounds}
+
+
+def _query(struct: Json) -> list[Json]:
+    """A query has no null: the parameter is left out."""
+    found = []
+    for name, schema in struct["properties"].items():
+        given = next((each for each in schema.get("anyOf", ()) if each != {"type": "null"}), schema)
+        found.append({"name": name, "in": "query", "required": name in struct["required"], "schema": given})
+    return found
+
+
+def _portable(schema: Any) -> Any:
+    """With the patterns of Python as those of JSON Schema, which has no `\\Z`."""
+    if isinstance(schema, list):
+        return [*map(_portable, schema)]
+    if not isinstance(schema, dict):
+        return schema
+    return {
+        key: value.replace(r"\Z", "$") if key == "pattern" and isinstance(value, str) else _portable(value)
+        for key, value in schema.items()
+    }

@@ -1,0 +1,37 @@
+"""`/v1/socket`: a WebSocket that carries one connection of the agent's socket, byte for byte."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from starlette.websockets import WebSocket, WebSocketDisconnect
+
+from lucos.api.web import END
+from lucos.web.agent_link import AgentLink
+
+
+async def carry(client: WebSocket, link: AgentLink) -> None:
+    async def inward() -> None:
+        ended = False
+        while (message := await client.receive())["type"] == "websocket.receive":
+            if message.get("text") == END:
+                ended = True
+                link.finish()
+            elif not ended:
+                ended = not await link.write(message.get("bytes") or message.get("text", "").encode())
+
+    async def outward() -> None:
+        with suppress(WebSocketDisconnect, RuntimeError):  # the client has gone
+            while data := await link.read():
+                await client.send_bytes(data)
+            await client.close()
+
+    await client.accept()
+    both = [asyncio.create_task(inward()), asyncio.create_task(outward())]
+    try:
+        await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in both:
+            task.cancel()
+        await asyncio.gather(*both, return_exceptions=True)

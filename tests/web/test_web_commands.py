@@ -1,0 +1,213 @@
+"""`luc web`, `luc token` and `luc login`, as an administrator and a user on a laptop type them."""
+
+from __future__ import annotations
+
+import dataclasses
+import io
+import os
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from lucos.agent.cluster import pki
+from lucos.agent.cluster.renewal.key_files import KeyFiles
+from lucos.agent.guests.streams import OPENED
+from lucos.agent.operations import TABLE, Context
+from lucos.agent.operations.web import settings
+from lucos.agent.web import service
+from lucos.api import Client, client, requests
+from lucos.api.remote import Untrusted, log_in
+from lucos.cli.main import main
+from lucos.errors import Unreachable
+from lucos.lab.processes import PATIENCE_S
+from support.web_luc import LOOPBACK, WebLuc
+
+Typed = Callable[..., tuple[int, str]]
+
+
+@pytest.fixture
+def typed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Typed:
+    """Runs `luc` on a machine without an agent."""
+    for name in ("LUC_SOCKET", "LUC_LAB", "LUC_STATE"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("LUC_LOGIN", str(tmp_path / "luc" / "login.json"))
+    monkeypatch.setattr(client, "DEFAULT_SOCKET", tmp_path / "none.sock")
+    monkeypatch.setattr(client, "CONFIGURATION", tmp_path / "none.toml")
+    monkeypatch.setattr(client, "LAB_SOCKETS", (tmp_path / "labs", "*/agent.sock"))
+
+    def run(line: str, said: str = "") -> tuple[int, str]:
+        monkeypatch.setattr("sys.stdin", io.StringIO(said))
+        with pytest.raises(SystemExit) as end:
+            main(line.split())
+        return end.value.code, "".join(capfd.readouterr())
+
+    return run
+
+
+@pytest.fixture
+def fresh(tmp_path: Path) -> Iterator[WebLuc]:
+    with closing(WebLuc(tmp_path)) as made:
+        yield made
+
+
+def certificate_of(luc: WebLuc) -> bytes:
+    with closing(luc.connect()) as server:
+        server.connect()
+        return server.sock.getpeercert(binary_form=True)
+
+
+def is_closed(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex((LOOPBACK, port)) != 0
+
+
+def test_the_life_of_a_server(fresh: WebLuc, typed: Typed, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def older_hosts(_: object) -> list[str]:
+        return ["h2"]
+
+    monkeypatch.setattr(service, "RETRY_S", 0.0)
+    monkeypatch.setattr(settings, "older_hosts", older_hosts)
+    here = f"--socket {fresh.root.path}"
+    assert "is disabled" in typed(f"web status {here}")[1]
+    assert fresh.web._server is None
+
+    with socket.create_server((LOOPBACK, fresh.port)):
+        code, said = typed(f"web enable --port {fresh.port} {here}")
+    assert (code, "Address already in use" in said, "luc_" in said) == (6, True, False)
+    code, said = typed(f"web enable --port {fresh.port} {here}")
+    assert (code, "runs an earlier release" in said, f"luc login {fresh.url}" in said) == (6, True, True)
+    token = next(line for line in said.splitlines() if line.startswith("luc_"))
+    assert "luc_" not in typed(f"web enable --port {fresh.port} {here}")[1]
+
+    before = certificate_of(fresh)
+    key, text = pki.create_key()
+    files = KeyFiles(fresh.config.security)
+    renewed = pki.renew_certificate(pki.read_authority(fresh.folder), files.certificate(), key.public_key())
+    files.replace_pair(renewed, text)
+    after = certificate_of(fresh)
+    assert after != before
+
+    killed = fresh.web._server
+    os.kill(killed.pid, 9)
+    deadline_s = time.monotonic() + PATIENCE_S
+    while (fresh.web._server is killed or is_closed(fresh.port)) and time.monotonic() < deadline_s:
+        time.sleep(0.05)
+    assert fresh.http(token, "/v1/whoami").body["result"]["token"] == "first"
+
+    Path(fresh.config.security.key).write_text("half a renewal")
+    assert certificate_of(fresh) == after
+    assert typed(f"web disable {here}")[0] == 0
+    assert is_closed(fresh.port)
+    assert not Path(f"{fresh.root.path}.web").exists()
+
+
+def test_a_certificate_of_your_own(fresh: WebLuc, typed: Typed, tmp_path: Path) -> None:
+    ca = pki.create_authority(tmp_path / "own")[0]
+    certificate, key = pki.issue_certificate(ca.parent, "www", [LOOPBACK])
+    enable = f"web enable --port {fresh.port} --socket {fresh.root.path} --certificate {certificate} --key"
+    assert "is not the key of" in typed(f"{enable} {fresh.config.security.key}")[1]
+    assert fresh.root.call(requests.WebStatus()).settings is None
+    token = fresh.token("own")
+    assert fresh.url in typed(f"{enable} {key}")[1]
+    assert "is not trusted" in typed(f"login {fresh.url}", token)[1]
+    assert "is not trusted" in typed(f"login localhost:{fresh.port} --ca {ca}", token)[1]
+    assert typed(f"login {fresh.url} --ca {ca}", token)[0] == 0
+
+
+def test_a_token_goes_to_no_server_of_another_luc(luc: WebLuc, look: str) -> None:
+    since_s = time.time()
+    with pytest.raises(Untrusted):
+        log_in(luc.url, f"luc_{'0' * 32}{look[-41:]}")
+    assert luc.root.call(requests.Audit(since_s)) == []
+
+
+def test_luc_works_from_a_laptop(luc: WebLuc, govern: str, typed: Typed, tmp_path: Path) -> None:
+    assert "luc login reaches" in typed("ps")[1]
+    assert "not a token" in typed(f"login {luc.url}", govern[:-1])[1]
+    assert "as token:governor" in typed(f"login {LOOPBACK}:{luc.port}", f"\ufeff{govern}\r\n")[1]
+    assert not (tmp_path / "luc" / "login.json").stat().st_mode & 0o077
+    assert typed("user add dora --role govern")[0] == 0
+    assert "dora" in typed("user ls")[1]
+    token = typed("token create dora-laptop --user dora --expires 2h")[1].split()[0]
+    assert "cannot expire" in typed("token create forever --expires 30")[1]
+    assert "as dora" in typed(f"login {luc.url}", token)[1]
+    assert "dora-laptop" in typed("whoami")[1]
+
+    (tmp_path / "far.luc").write_text('[ve]\nname = "far"\nimage = "mini"\n[[vm]]\nname = "db"\n')
+    assert typed(f"run {tmp_path / 'far.luc'}")[0] == 0
+    assert "far.db" in typed("ps far")[1]
+    assert [row.owner for row in luc.root.call(requests.Ps("far"))] == ["dora"]
+    assert "run far" in typed("audit --by dora")[1].replace(str(tmp_path) + "/", "")
+    assert "only on a host" in typed("node leave --yes")[1]
+
+    assert typed("user role dora look")[0] == 0
+    assert typed("stop far")[0] == typed("token ls")[0] == 5
+    assert "not logged in to" in typed("ps --socket https://127.0.0.2:1")[1]
+    assert typed("logout") == (0, "logged out\n")
+    assert typed("ps")[0] == 4
+
+
+def test_a_login_takes_no_command_that_is_meant_for_this_machine(
+    luc: WebLuc, look: str, typed: Typed, tmp_path: Path
+) -> None:
+    typed(f"login {luc.url}", look)
+    assert client.find_socket() == luc.url
+    (tmp_path / "labs" / "lab").mkdir(parents=True)
+    (tmp_path / "labs" / "lab" / "agent.sock").symlink_to(luc.root.path)
+    with pytest.raises(Unreachable, match="and the lab lab runs"):
+        client.find_socket()
+    client.DEFAULT_SOCKET.touch()
+    assert client.find_socket() == str(client.DEFAULT_SOCKET)
+
+
+def test_bytes_pass_both_ways_and_each_way_ends_alone(
+    luc: WebLuc, govern: str, typed: Typed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def echo(context: Context, _: requests.Connect) -> None:
+        await context.stream.write(OPENED)
+        while data := await context.stream.read():
+            await context.stream.write(data)
+        await context.stream.write(b"bye")
+
+    def send() -> None:
+        line.sendall(sent)
+        line.shutdown(socket.SHUT_WR)
+
+    monkeypatch.setitem(TABLE, requests.Connect, dataclasses.replace(TABLE[requests.Connect], handler=echo))
+    typed(f"login {luc.url}", govern)
+    sent = os.urandom(1 << 20) * 64  # more than all buffers on the way take
+    line, said = Client().connect("shop.db", 22)
+    with line, line.makefile("rb") as heard:
+        line.settimeout(PATIENCE_S)
+        threading.Thread(target=send).start()
+        assert said + heard.read() == sent + b"bye"
+
+
+def test_an_image_goes_up_and_comes_down(
+    luc: WebLuc, govern: str, typed: Typed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    typed(f"login {luc.url}", govern)
+    (tmp_path / "disk.raw").write_bytes(data := os.urandom(3 << 20))
+    code, said = typed(f"image import {tmp_path / 'disk.raw'} --name far")
+    assert code == 0, said
+    code, said = typed(f"image export far {tmp_path / 'back.raw'}")
+    assert code == 0, said
+    assert (tmp_path / "back.raw").read_bytes() == data
+    assert (
+        luc.http(govern, "/v1/images?filter=owner=token:governor").body["result"]["images"][0]["name"]
+        == "far"
+    )
+
+
+def test_the_agent_imports_no_server() -> None:
+    code = "import sys, lucos.agent.daemon; print(*sys.modules)"
+    modules = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
+    assert "lucos.agent.web.service" in modules.split()
+    assert not {"lucos.web", "starlette", "uvicorn", "websockets", "h11", "anyio"} & {*modules.split()}
