@@ -19,7 +19,7 @@ from typer.main import get_command
 from lucos import errors
 from lucos.agent import config
 from lucos.agent.operations import TABLE
-from lucos.api import answers, backups, diskstream, protocol, releases, web
+from lucos.api import alerts, answers, backups, diskstream, protocol, releases, web
 from lucos.api.requests import REQUESTS, JobFile, VeFile
 from lucos.cli.main import app, sections
 from lucos.deprecated import MOVED
@@ -157,6 +157,9 @@ def api_structs() -> str:
         backups.ScheduleRow,
         backups.BackupVerification,
         backups.BackupsPruned,
+        alerts.AlertRow,
+        alerts.ReceiverRow,
+        alerts.Mail,
         Keep,
         Schedule,
         VeFile,

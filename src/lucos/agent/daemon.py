@@ -28,6 +28,9 @@ from lucos.actors.real import (
 )
 from lucos.actors.real.policy import PolicyPort
 from lucos.actors.real.tunnel import Tunnel
+from lucos.agent.alerts.alerter import Alerter
+from lucos.agent.alerts.courier import Courier
+from lucos.agent.alerts.messages import ALERTER, COURIER
 from lucos.agent.api_server import Api
 from lucos.agent.backups.messages import BACKUPS
 from lucos.agent.backups.runner import BackupRunner
@@ -249,6 +252,8 @@ class Agent:
         runtime.register_port(SOLVER, self._solver.receive)
         runtime.register_port(LINKS, self._links.receive, private=True)
         runtime.register_port(POLICY, self._policy.receive, private=True)
+        courier = Courier(self.node, lambda to, message: runtime.deliver(to, message, COURIER))
+        runtime.register_port(COURIER, courier.receive, private=True)
         runtime.register_port(EVENTS, self.events.receive)
         runtime.register_port(JOBS, self.jobs.receive)
         runtime.register_port(AGENT, self._describe)
@@ -270,6 +275,7 @@ class Agent:
         runtime.spawn(ENVIRONMENTS, lambda world: Environments(world, self.config.volumes))
         runtime.spawn(NEAR, NearTracker)
         runtime.spawn(RECONCILER, partial(Reconciler, in_turn=True, clock=time.time))
+        runtime.spawn(ALERTER, partial(Alerter, clock=time.time))
         self._following = asyncio.create_task(self._keep_following())
         self._probing = asyncio.create_task(
             keep_probing(self.config, lambda: self._datagrams.heard.ahead_s(time.monotonic()), self._probed)

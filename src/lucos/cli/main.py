@@ -67,6 +67,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "node": "hosts.node",
         "rules": "hosts.rules",
         "doctor": "hosts.doctor",
+        "alert": "hosts.alert",
         "keys": "hosts.keys",
         "upgrade": "hosts.upgrade",
         "init": "hosts.setup",

@@ -94,6 +94,11 @@ class EventKind(StrEnum):
     BACKUP_PRUNED = "backup.pruned"
     BACKUP_SETTINGS = "backup.settings"
 
+    # Alerts
+    ALERT_SENT = "alert.sent"
+    ALERT_FAILED = "alert.failed"
+    ALERT_SETTINGS = "alert.settings"
+
     # Schedulers
     VIOLATION_START = "violation.start"
     VIOLATION_END = "violation.end"

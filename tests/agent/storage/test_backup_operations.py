@@ -133,6 +133,7 @@ def test_a_restore_overwrites_nothing(host):
 
 def test_another_luc_needs_the_key_and_gets_the_records(host):
     host.do(requests.AddSchedule("prod", Schedule()))
+    receiver = host.do(requests.AddReceiver("chat", "http://127.0.0.1/hook", test=False))
     (saved,) = host.do(requests.RunBackup(OF_LUC))
     access, ours = host.do(requests.ShowTargetKey()), host.do(requests.Backups())
     host.luc = SimulatedLuc.small(1, 1)
@@ -144,6 +145,7 @@ def test_another_luc_needs_the_key_and_gets_the_records(host):
         host.do(requests.AddTarget("nas", str(host.nas), new_key()))
     assert host.do(requests.Backups()) == ours
     assert [row.tag for row in host.do(requests.Schedules())] == ["", "prod"]
+    assert host.do(requests.Receivers()) == [receiver]
 
 
 def test_a_laptop_lists_verifies_and_prunes(host, tmp_path, capsys):

@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 
 from lucos.actors.durable import write_durably
+from lucos.agent.alerts.receivers import RECEIVERS
 from lucos.agent.backups import registry
 from lucos.agent.cluster.join.config_files import CONFIG, unwritable
 from lucos.agent.cluster.join.roster import REMOVED
@@ -25,7 +26,7 @@ from lucos.images.backups import Repository
 DOCUMENT = "luc"
 FILES = ("ca.key", "ca.pem", "keyring")
 """In the order in which they are read, as the authority may be renewed meanwhile."""
-RECORDS = (LUC_ID, RULES, REMOVED, LAST_NUMBER, ACCESS, SCHEDULES, TARGETS)
+RECORDS = (LUC_ID, RULES, REMOVED, LAST_NUMBER, ACCESS, RECEIVERS, SCHEDULES, TARGETS)
 """In the order in which they come back. Once a target is there, backups begin."""
 
 

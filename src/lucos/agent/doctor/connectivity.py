@@ -12,6 +12,7 @@ from typing import Any
 
 from lucos.actors import Message, address
 from lucos.actors.message import node_of
+from lucos.agent.alerts.status import examine_alerts
 from lucos.agent.backups.health import examine_backups
 from lucos.agent.cluster.etcd import known
 from lucos.agent.cluster.etcd.releases import releases_of
@@ -81,6 +82,7 @@ class Doctor:
         general = judge_stopped(await self._stopped()) + self._keepers(members.values())
         general += await examine_volumes(self._agent)
         general += await examine_backups(self._agent)
+        general += await examine_alerts(self._agent)
         general += await examine_keys(self._agent)
         if not everyone:
             return [*await self._examine([name for name in sorted(members) if name != me]), *general]

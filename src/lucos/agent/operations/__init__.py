@@ -7,6 +7,7 @@ from lucos.agent.operations import guests as guests
 from lucos.agent.operations import images as images
 from lucos.agent.operations import info as info
 from lucos.agent.operations import jobs as jobs
+from lucos.agent.operations import monitoring as monitoring
 from lucos.agent.operations import nodes as nodes
 from lucos.agent.operations import records as records
 from lucos.agent.operations import rules as rules

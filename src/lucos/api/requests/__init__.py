@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from lucos.api.requests.alerts import *
 from lucos.api.requests.backups import *
 from lucos.api.requests.base import Request as Request
 from lucos.api.requests.checkpoints import *

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+from lucos.api.alerts import AlertRow, ReceiverRow
 from lucos.api.answers import CheckpointRow, DiskRow, NodeRow, OperationRow, Outcome, VeRow, VjobRow, VmRow
 from lucos.cli.output.render import Column
 from lucos.model.migration_cost import LARGE_MIB
@@ -236,6 +237,24 @@ OPERATION_COLUMNS = (
     Column("NOTE", _operation_note),
 )
 
+ALERT_COLUMNS = (
+    Column(
+        "STATE", lambda r: r.state, lambda r: {"firing": "red", "over": "dim"}.get(r.state, ""), keep=True
+    ),
+    Column("KIND", lambda r: r.kind, keep=True),
+    Column("SINCE", lambda r: moment(r.since_s), keep=True),
+    Column("WHAT", lambda r: r.text),
+    Column("NEXT", lambda r: "" if r.over_s else r.fix),
+)
+
+RECEIVER_COLUMNS = (
+    Column("RECEIVER", lambda r: r.name, keep=True),
+    Column("BY", lambda r: r.way, keep=True),
+    Column("TO", lambda r: r.where),
+    Column("SKIPS", lambda r: ", ".join(r.skip)),
+    Column("NOTE", lambda r: r.error, lambda _: "red"),
+)
+
 COLUMNS: dict[type, tuple[Column, ...]] = {
     VmRow: VM_COLUMNS,
     NodeRow: NODE_COLUMNS,
@@ -245,6 +264,8 @@ COLUMNS: dict[type, tuple[Column, ...]] = {
     DiskRow: DISK_COLUMNS,
     Outcome: OUTCOME_COLUMNS,
     OperationRow: OPERATION_COLUMNS,
+    AlertRow: ALERT_COLUMNS,
+    ReceiverRow: RECEIVER_COLUMNS,
 }
 
 

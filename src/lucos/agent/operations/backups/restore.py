@@ -10,6 +10,7 @@ from hashlib import blake2b
 from msgspec.structs import replace
 
 from lucos.actors.ports import Record
+from lucos.agent.alerts.messages import ALERTER, ReadReceivers
 from lucos.agent.backups import of_luc, registry
 from lucos.agent.backups.targets import hosts_without, in_repository, job, note
 from lucos.agent.cluster.older_hosts import older_hosts
@@ -18,6 +19,7 @@ from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import check_name
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import managed
+from lucos.agent.queries.description import AGENT
 from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.backups import OF_LUC, BackupRow
@@ -162,4 +164,5 @@ async def restore_luc(context: Context, request: requests.RestoreLuc) -> list[st
             await registry.add(context.agent, key, moved)
         else:
             await registry.add(context.agent, key, value)
+    context.agent.runtime.deliver(ALERTER, ReadReceivers(), AGENT)
     return saved.ves

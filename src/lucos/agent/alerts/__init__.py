@@ -1,0 +1,1 @@
+"""Alerts by webhook or mail. Only `courier` and `delivery` do IO."""

@@ -1,0 +1,28 @@
+"""How alerts stand, for `luc alert` and `luc doctor`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from lucos.agent.alerts.messages import ALERTER, AlertsTold, AskAlerts
+from lucos.agent.context import AgentContext
+from lucos.api.answers import Finding, Status
+from lucos.errors import Unreachable
+
+ANSWER_S = 4.0
+
+
+async def ask_sender(agent: AgentContext) -> AlertsTold:
+    with suppress(Unreachable):
+        told = await agent.runtime.ask(ALERTER, AskAlerts, ANSWER_S)
+        assert isinstance(told, AlertsTold)
+        return told
+    return AlertsTold(0)
+
+
+async def examine_alerts(agent: AgentContext) -> list[Finding]:
+    told = await ask_sender(agent)
+    return [
+        Finding(told.node, "alerts", Status.ERROR, f"{name} gets no alerts: {why}", f"luc alert test {name}")
+        for name, why in sorted(told.failing.items())
+    ]

@@ -1,0 +1,3 @@
+"""The operations on alerts and metrics."""
+
+from lucos.agent.operations.monitoring import alerts as alerts

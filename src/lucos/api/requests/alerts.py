@@ -1,0 +1,60 @@
+"""Requests about alerts and their receivers."""
+
+from __future__ import annotations
+
+from typing import Annotated, ClassVar
+
+from msgspec import Meta
+
+from lucos.api.alerts import AlertKind, AlertRow, Mail, ReceiverName, ReceiverRow
+from lucos.api.requests.base import Command, Request
+
+
+class Alerts(Request[list[AlertRow]], frozen=True):
+    """List what is wrong now. It needs a receiver.
+
+    `all`: also what was over in the last 7 days.
+    """
+
+    command: ClassVar = Command("alert ls", example="--all")
+    all: bool = False
+
+
+class AddReceiver(Request[ReceiverRow], frozen=True):
+    """Adds or replaces one. `secret` is a webhook's URL, or with `mail` the password of its user.
+
+    `ca` has PEM certificates to trust in place of the system's. With `test`, a message must get through.
+    """
+
+    name: ReceiverName
+    secret: Annotated[str, Meta(max_length=2000)] = ""
+    mail: Mail | None = None
+    ca: Annotated[str, Meta(max_length=16_384)] = ""
+    skip: tuple[AlertKind, ...] = ()
+    test: bool = True
+
+
+class Receivers(Request[list[ReceiverRow]], frozen=True):
+    """List the receivers of alerts, and why one does not get them."""
+
+    command: ClassVar = Command("alert receivers")
+
+
+class TryReceiver(Request[None], frozen=True):
+    """Send a receiver a test message from this host.
+
+    `name`: the receiver's name.
+    """
+
+    command: ClassVar = Command("alert test", example="ops")
+    name: str
+
+
+class RemoveReceiver(Request[None], frozen=True):
+    """Send a receiver no more alerts, and forget its secret.
+
+    `name`: the receiver's name.
+    """
+
+    command: ClassVar = Command("alert rm", example="ops")
+    name: str
