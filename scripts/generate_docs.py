@@ -19,7 +19,8 @@ from typer.main import get_command
 from lucos import errors
 from lucos.agent import config
 from lucos.agent.operations import TABLE
-from lucos.api import alerts, answers, backups, diskstream, protocol, releases, web
+from lucos.agent.queries.metrics import MEANINGS
+from lucos.api import alerts, answers, backups, diskstream, metrics, protocol, releases, web
 from lucos.api.requests import REQUESTS, JobFile, VeFile
 from lucos.cli.main import app, sections
 from lucos.deprecated import MOVED
@@ -160,6 +161,7 @@ def api_structs() -> str:
         alerts.AlertRow,
         alerts.ReceiverRow,
         alerts.Mail,
+        metrics.ScrapeTarget,
         Keep,
         Schedule,
         VeFile,
@@ -233,6 +235,9 @@ def blocks() -> dict[str, str]:
         "volume-life": f"```mermaid\n{mermaid(VOLUME_LIFE)}```\n",
         "agent-config": agent_config(),
         "commands": commands(),
+        "metrics": table(
+            [["metric", "meaning"], *([f"`luc_{name}`", text] for name, text in MEANINGS.items())]
+        ),
         "moved-modules": moved_modules(),
         "exit-codes": f"```text\n{module_text(errors).partition(NEXT)[0]}\n```\n",
         "disk-stream": module_text(diskstream),

@@ -23,6 +23,8 @@ PACKAGES=(
     fuse3 libnbd-bin fio etcd-server wireguard-tools wireguard-go
     debootstrap mmdebstrap fdisk xorriso systemd-container tcpdump openssh-client e2fsprogs libfaketime
 )
+# Labs and tests start these programs themselves. Their services, which would start at once, are left out.
+SERVICES=(etcd)
 
 say() { printf 'setup: %s\n' "$*"; }
 fail() { printf 'setup: error: %s\n' "$*" >&2; exit 1; }
@@ -109,12 +111,13 @@ quietly() {
     return "$status"
 }
 
-# apt-get over the Debian archives only (all sources when none was recognised, as on a derivative). The program
-# etcd is for labs and tests: its service, which would start at once, is left out.
+# apt-get over the Debian archives only (all sources when none was recognised, as on a derivative).
 debian_apt() {
-    local options=(-q -y -o DPkg::Lock::Timeout=120 -o Acquire::Retries=2
-        -o "DPkg::Options::=--path-exclude=/etc/init.d/etcd"
-        -o "DPkg::Options::=--path-exclude=*/systemd/system/etcd.service")
+    local service options=(-q -y -o DPkg::Lock::Timeout=120 -o Acquire::Retries=2)
+    for service in "${SERVICES[@]}"; do
+        options+=(-o "DPkg::Options::=--path-exclude=/etc/init.d/$service"
+            -o "DPkg::Options::=--path-exclude=*/systemd/system/$service.service")
+    done
     if [ -s "$WORK/archives.list" ]; then
         options+=(-o "Dir::Etc::SourceList=$WORK/archives.list" -o Dir::Etc::SourceParts=- -o APT::Get::List-Cleanup=0)
     fi

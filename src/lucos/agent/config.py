@@ -181,6 +181,17 @@ class NetworkConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     relay: Relay | None = None
 
 
+class Ganglia(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """[ganglia]: a gmond from which the schedulers take [the load of guests](ganglia.md).
+
+    `address`: its IP address; empty: none is asked.
+    `port`: that of its `tcp_accept_channel`.
+    """
+
+    address: str = ""
+    port: Annotated[int, msgspec.Meta(ge=1, le=65535)] = 8649
+
+
 @ready
 class AgentConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     agent: Identity
@@ -194,6 +205,7 @@ class AgentConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     scheduler: SchedulerSettings = SchedulerSettings()
     network: NetworkConfig = NetworkConfig()
     volumes: VolumeSettings = VolumeSettings()
+    ganglia: Ganglia = Ganglia()
 
 
 def load_config(path: Path) -> AgentConfig:
@@ -213,6 +225,11 @@ def load_config(path: Path) -> AgentConfig:
     if (relay := config.network.relay) and (not is_address(relay.address) or ":" in relay.address):
         said = f"network.relay.address: {relay.address!r} is not an IPv4 address"
         raise document.error("network.relay.address", said)
+    if (gmond := config.ganglia.address) and not is_address(gmond):
+        said = f"ganglia.address: {gmond!r} is not an IP address"
+        raise document.error(
+            "ganglia.address", said, "write it like 127.0.0.1; the port has a line of its own"
+        )
     for endpoint in config.registry.etcd:
         if not _is_endpoint(endpoint):
             said = f"registry.etcd: {endpoint!r} is not like https://h1:2379"

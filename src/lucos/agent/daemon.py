@@ -60,6 +60,7 @@ from lucos.agent.doctor.messages import DOCTOR
 from lucos.agent.doctor.probes import keep_probing
 from lucos.agent.event_log import COPIED, EVENTS, FOLLOW_LEASE_S, EventLog
 from lucos.agent.file_permissions import keep_private
+from lucos.agent.ganglia import keep_reading
 from lucos.agent.guests.batch_jobs import STEP_S, Jobs
 from lucos.agent.guests.commands import run_in_guest
 from lucos.agent.guests.console import open_line
@@ -144,6 +145,7 @@ class Agent:
         self._following: asyncio.Task[None] | None = None
         self._holding: asyncio.Task[None] | None = None
         self._probing: asyncio.Task[None] | None = None
+        self._ganglia: asyncio.Task[None] | None = None
         state_dir = Path(config.agent.state_dir)
         keep_private(config)
         self.disk_service = DiskService(config)
@@ -280,6 +282,9 @@ class Agent:
         self._probing = asyncio.create_task(
             keep_probing(self.config, lambda: self._datagrams.heard.ahead_s(time.monotonic()), self._probed)
         )
+        if self.config.ganglia.address:
+            tell = partial(runtime.deliver, HOST, sender=AGENT)
+            self._ganglia = asyncio.create_task(keep_reading(self.config.ganglia, tell))
         if any(url.startswith("luc://") for url in self.config.images.stores):
             self._holding = asyncio.create_task(keep_holding(self, self.disk_service))
         await self._api.start()
@@ -365,7 +370,7 @@ class Agent:
         self.join_server.close()
         self.exclusion.close()
         await self.renewer.close()
-        for task in filter(None, (self._following, self._probing, self._holding)):
+        for task in filter(None, (self._following, self._probing, self._holding, self._ganglia)):
             task.cancel()
         if self.failure is None:
             # A refused host does not own its VMs, so it takes no long lease.

@@ -68,6 +68,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "rules": "hosts.rules",
         "doctor": "hosts.doctor",
         "alert": "hosts.alert",
+        "metrics": "hosts.metrics",
         "keys": "hosts.keys",
         "upgrade": "hosts.upgrade",
         "init": "hosts.setup",

@@ -21,6 +21,7 @@ from lucos.agent.doctor.checks.firewalls import check_forwarding
 from lucos.agent.doctor.checks.lans import check_lans
 from lucos.agent.doctor.checks.policy import check_policy
 from lucos.agent.doctor.findings import Check, error, run_checks, warning
+from lucos.agent.ganglia import check_ganglia
 from lucos.api.answers import Finding
 from lucos.errors import InputError, LucError
 from lucos.hostnet.firewall.host_rules import VXLAN_PORT
@@ -66,6 +67,7 @@ def examine_with(
         "ports": partial(machine.check_ports, needed_ports(config)),
         **_machine_checks(config),
         **({"lans": partial(check_lans, config.network.lans)} if config.network.lans else {}),
+        **({"ganglia": partial(check_ganglia, config.ganglia)} if config.ganglia.address else {}),
         **({"policy": partial(check_policy, config.scheduler)} if config.scheduler.own_policy else {}),
     }
     return run_checks(me.node, checks, TIMEOUT_S)

@@ -37,7 +37,7 @@ def vm_rows(survey: Surveyed, ve: str = "", *, stopped: bool = False) -> list[Vm
         # Between leaving its source and being seen at its destination a VM is on its way, not lost.
         rows.update({vm: _row(specs[vm], "running", node) for vm in snapshot.incoming if vm in specs})
     for node, snapshot in survey.snapshots.items():
-        rows.update({view.instance.spec.id: _present_row(view, node) for view in snapshot.vms})
+        rows.update({view.instance.spec.id: present_row(view, node) for view in snapshot.vms})
     if waits := waits_in(survey):
         down = (row for row in rows.values() if row.ve in waits and row.state != "stopped")
         rows |= {row.id: replace(row, trouble=waits[row.ve]) for row in down}
@@ -49,7 +49,7 @@ def vm_rows(survey: Surveyed, ve: str = "", *, stopped: bool = False) -> list[Vm
     ]
 
 
-def _present_row(view: VmView, node: str) -> VmRow:
+def present_row(view: VmView, node: str) -> VmRow:
     spec = view.instance.spec
     state: str = view.instance.state
     trouble = view.trouble

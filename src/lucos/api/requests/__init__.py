@@ -15,6 +15,7 @@ from lucos.api.requests.checkpoints import *
 from lucos.api.requests.guests import *
 from lucos.api.requests.images import *
 from lucos.api.requests.jobs import *
+from lucos.api.requests.metrics import *
 from lucos.api.requests.nodes import *
 from lucos.api.requests.operations import *
 from lucos.api.requests.rules import *

@@ -60,11 +60,12 @@ from lucos.resources.host.incidents import Risks, tell_change
 from lucos.resources.host.inventory import Inventory
 from lucos.resources.host.orders import Order, Orders
 from lucos.resources.host.settings import HostSettings
-from lucos.resources.host.snapshots import AskRoom, Snapshots
+from lucos.resources.host.snapshots import AskLastSample, AskRoom, Snapshots
 from lucos.resources.host.symptoms import Probed
 from lucos.resources.host.terms import GraceOver, HostTerms
 from lucos.resources.host.volumes import Volumes
 from lucos.resources.leases import Beat, Leases
+from lucos.resources.load.demand import GuestLoads
 from lucos.resources.load.violations import Monitor
 from lucos.resources.messages import (
     ENVIRONMENTS,
@@ -149,6 +150,7 @@ class Host(Actor):
             world, self._calls, self._inventory, self._flights, self._leases, self._volumes, self._terms
         )
         self._boots = Boots(world, self._calls, self._inventory, settings.boots_at_once)
+        self._sampled_s = world.now_s()
         self._snapshots = Snapshots(
             self._inventory,
             self._flights,
@@ -199,6 +201,9 @@ class Host(Actor):
                 self._risks.tell(message, self._inventory)
             case Probed():
                 self._inventory.conditions = self._conditions.take(message)
+                self._snapshots.drives = message.drives
+            case GuestLoads():
+                self._inventory.demands.reported(message, self.world.now_s())
             case NewTerms() | GraceOver():
                 self._terms.take(message)
                 if self._settings.notices:
@@ -214,6 +219,10 @@ class Host(Actor):
             case TakeSnapshot(call_id=call_id):
                 self.world.send(
                     sender, self._snapshots.take(call_id, self.world.now_s(), self._admission.granted)
+                )
+            case AskLastSample(call_id=call_id):
+                self.world.send(
+                    sender, self._snapshots.last_sample(call_id, self.world.now_s(), self._sampled_s)
                 )
             case AskRoom(call_id=call_id):
                 self.world.send(sender, self._snapshots.room(call_id, self.world.now_s()))
@@ -261,7 +270,8 @@ class Host(Actor):
             why = "the hypervisor did not answer in time" if answer is None else answer.error
             self.world.emit(EventKind.HYPERVISOR_SILENT, self.world.node, why)
             return
-        self._inventory.update(answer, self.world.now_s())
+        self._sampled_s = self.world.now_s()
+        self._inventory.update(answer, self._sampled_s)
         self._leases.look()
         self._platforms.tell()
         self._heartbeats.look()

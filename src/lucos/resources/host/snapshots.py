@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from msgspec import UNSET
 
-from lucos.actors import Message
+from lucos.actors import Message, Reminder
+from lucos.actors.ports import VmSample
 from lucos.resources.host.actions_in_flight import Flights
 from lucos.resources.host.boots import Boots
 from lucos.resources.host.guest_heartbeat import Heartbeats
 from lucos.resources.host.inventory import Inventory
+from lucos.resources.host.symptoms import Space
 from lucos.resources.leases import Leases
 from lucos.resources.load.violations import Monitor
 from lucos.resources.messages import Snapshot, VmView
@@ -26,6 +28,22 @@ class Room(Message, frozen=True):
     call_id: int
     capacity_pct: float
     load_pct: float
+
+
+class AskLastSample(Reminder, frozen=True):
+    """Ask the host actor of this node; answered by `LastSample`. The hypervisor is not asked."""
+
+    call_id: int
+
+
+class LastSample(Reminder, frozen=True):
+    """`vms` has the counters of the snapshot's VMs, which the hypervisor gave `age_s` ago."""
+
+    call_id: int
+    snapshot: Snapshot
+    vms: tuple[VmSample, ...]
+    age_s: float
+    drives: tuple[Space, ...]
 
 
 class Snapshots:
@@ -48,6 +66,11 @@ class Snapshots:
         self._monitor = monitor
         self._leases = leases
         self._heartbeats = heartbeats
+        self.drives: tuple[Space, ...] = ()
+
+    def last_sample(self, call_id: int, now_s: float, sampled_s: float) -> LastSample:
+        vms = tuple(self._inventory.present())
+        return LastSample(call_id, self.take(0, now_s, ""), vms, now_s - sampled_s, self.drives)
 
     def room(self, call_id: int, now_s: float) -> Room:
         inventory = self._inventory

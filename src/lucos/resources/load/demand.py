@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
+from lucos.actors import Reminder
 from lucos.actors.ports import VmSample
 from lucos.errors import InputError
 from lucos.model import Resources, VmSpec, VmState
@@ -42,6 +43,13 @@ class Demand(msgspec.Struct, frozen=True):
     born_s: float
 
 
+class GuestLoads(Reminder, frozen=True):
+    """To the host actor: by lower-case name, the share of its CPUs that each guest says it wants."""
+
+    busy: dict[str, float]
+    valid_s: float
+
+
 class DemandTracker:
     """Demand per VM from successive samples.
 
@@ -57,6 +65,12 @@ class DemandTracker:
         self._assumed: dict[str, tuple[float, float]] = {}
         self._told_pct: dict[str, float] = {}
         self._booting: dict[str, float] = {}
+        self._busy: dict[str, float] = {}
+        self._busy_until_s = 0.0
+
+    def reported(self, loads: GuestLoads, now_s: float) -> None:
+        """While they are valid, they replace the demand that counters show."""
+        self._busy, self._busy_until_s = loads.busy, now_s + loads.valid_s
 
     def assume(self, vm: str, cpu_pct: float, until_s: float) -> None:
         """Use `cpu_pct` as the demand of `vm` until `until_s`, replacing any earlier assumption."""
@@ -122,8 +136,10 @@ class DemandTracker:
             return Demand(old.cpu_pct, old.used_pct, *counters, old.born_s)
         used = 100.0 * (sample.cpu_time_s - old.cpu_time_s) / elapsed_s
         waited = 100.0 * max(sample.run_delay_s - old.run_delay_s, 0.0) / elapsed_s
+        busy = self._busy.get(sample.spec.id.lower()) if time_s < self._busy_until_s else None
+        wanted = used + waited if busy is None else 100.0 * busy * sample.spec.cpu
         # A vCPU cannot want more than a core; QEMU's own threads add little.
-        wanted = min(used + waited, 100.0 * sample.spec.cpu) if sample.state is VmState.RUNNING else 0.0
+        wanted = min(wanted, 100.0 * sample.spec.cpu) if sample.state is VmState.RUNNING else 0.0
         # Demand above the VM's own CPU limit would not be served on any host.
         wanted = min(wanted, sample.spec.limits.cpu_pct or wanted)
         share = self._smoothing if old.time_s > old.born_s else 1.0

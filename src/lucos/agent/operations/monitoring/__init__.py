@@ -1,3 +1,4 @@
 """The operations on alerts and metrics."""
 
 from lucos.agent.operations.monitoring import alerts as alerts
+from lucos.agent.operations.monitoring import metrics as metrics
