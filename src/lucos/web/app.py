@@ -22,7 +22,8 @@ from starlette.routing import Route, WebSocketRoute
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from starlette.websockets import WebSocket
 
-from lucos.api.requests import Request
+from lucos.api.metrics import CONTENT_TYPE
+from lucos.api.requests import Metrics, Request, ScrapeTargets
 from lucos.api.web import TOKEN_LENGTH_MAX, Credentials, ServerTask
 from lucos.errors import Busy, LucError, Unauthenticated
 from lucos.jsonlines import Failure
@@ -83,6 +84,8 @@ def make_app(task: ServerTask) -> ASGIApp:
     routes = [
         Route("/ca.pem", authority),
         route("/openapi.json", openapi),
+        route("/metrics", _metrics),
+        route("/metrics/targets", partial(_scrape_targets, task.port)),
         WebSocketRoute("/v1/socket", tunnel),
         *(route(each.path, partial(_operate, each), each.method) for each in endpoints),
     ]
@@ -145,6 +148,14 @@ async def _refuse(http: HttpRequest, error: Exception) -> Response:
             return Problem.of(Failure.of(error)).response()
         case _:
             return Problem.bad("the client has gone").response()
+
+
+async def _metrics(_: HttpRequest, link: AgentLink) -> Response:
+    return Response(msgspec.json.decode(await link.ask(Metrics()), type=str), media_type=CONTENT_TYPE)
+
+
+async def _scrape_targets(port: int, _: HttpRequest, link: AgentLink) -> Response:
+    return Response(bytes(await link.ask(ScrapeTargets(port))), media_type="application/json")
 
 
 async def _operate(endpoint: Endpoint, http: HttpRequest, link: AgentLink) -> Response:

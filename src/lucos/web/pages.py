@@ -11,7 +11,7 @@ from typing import Annotated, Any, NamedTuple, get_args, get_origin
 
 import msgspec
 
-from lucos.api import answers, backups, releases, web
+from lucos.api import alerts, answers, backups, releases, web
 from lucos.web.problems import Problem
 
 KEYS: dict[type, tuple[str, ...]] = {
@@ -24,6 +24,8 @@ KEYS: dict[type, tuple[str, ...]] = {
     answers.OperationRow: ("started_s", "id"),
     answers.ImageRow: ("name",),
     answers.VersionRow: ("version",),
+    alerts.AlertRow: ("since_s", "id"),
+    alerts.ReceiverRow: ("name",),
     backups.BackupRow: ("time_s", "id"),
     backups.TargetRow: ("name",),
     backups.ScheduleRow: ("ve", "target", "tag"),
