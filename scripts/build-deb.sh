@@ -60,6 +60,8 @@ if [ -d packaging/apparmor ]; then
     install -Dm644 -t "$root/etc/apparmor.d/abstractions/libvirt-qemu.d" packaging/apparmor/*
 fi
 $python scripts/generate_man.py "$root/usr/share"
+mkdir -p "$root/usr/share/luc"
+tar -c -C integrations --exclude=__pycache__ . | tar -x -C "$root/usr/share/luc"
 install -Dm644 LICENSE "$root/usr/share/doc/luc/copyright"
 gzip -9nc CHANGELOG.md >"$root/usr/share/doc/luc/changelog.gz"
 

@@ -1,0 +1,105 @@
+"""Debian's Prometheus finds and scrapes a simulated LUC by the real HTTPS server, as the manual says."""
+
+import http.client
+import json
+import re
+from contextlib import closing, suppress
+from pathlib import Path
+from urllib.parse import urlencode
+
+import msgspec
+import pytest
+from programs import INTEGRATIONS, PATIENCE_S, free_port, run, running
+
+from lucos.actors import address
+from lucos.actors.ports import Record
+from lucos.agent.cluster.join.roster import NAMES, Named
+from lucos.agent.queries.metrics import MEANINGS
+from lucos.api import requests
+from lucos.api.backups import TargetAccess
+from lucos.environments.backups.records import State, TargetRecord
+from lucos.lab.processes import wait_until
+from lucos.model.vefile import VeFile
+from lucos.overlay import Member
+from lucos.resources.host.symptoms import Probed, Space
+from lucos.resources.messages import HOST
+from support.web_luc import LOOPBACK, WebLuc
+
+RULES, DASHBOARD = INTEGRATIONS / "prometheus/luc-rules.yml", INTEGRATIONS / "grafana/luc.json"
+SHOP = VeFile('[ve]\nname = "shop"\nimage = "mini"\n[[vm]]\nname = "db"\n')
+FOLDER = '/srv/M\u00fcller "a\\b"'
+
+
+class Scraped(WebLuc):
+    """Its agent holds the second host for lost."""
+
+    def members(self):
+        return [Member("h1", LOOPBACK, 7410, 7411)]
+
+    def present(self):
+        return ["h1"]
+
+
+@pytest.fixture
+def luc(tmp_path):
+    with closing(Scraped(tmp_path)) as made:
+        made.enable()
+        made.root.call(requests.Run(file=SHOP))
+        if made.luc.fleet.where("shop.db") != "h1":
+            made.root.call(requests.Migrate("shop.db", "h1"))
+        target, state = TargetRecord("nas", TargetAccess("/mnt/nas", "key")), State("nas", "shop", 60.0)
+        for key, value in {
+            NAMES + "h2": Named("", "127.0.0.2"),
+            target.key: target,
+            state.key: state,
+        }.items():
+            made.luc.registry.records[key] = Record(key, msgspec.json.encode(value), 1)
+        made.luc.simulation.transmit(
+            "h1", "test", address("h1", HOST), Probed((Space(FOLDER, 1 << 40, 2 << 40),))
+        )
+        made.pass_time(5.0)
+        yield made
+
+
+def test_the_rules_are_valid_and_fire_when_they_should():
+    run("promtool", "check", "rules", "--lint-fatal", RULES)
+    run("promtool", "test", "rules", Path(__file__).with_name("rules-test.yml"))
+    used = {*re.findall(r"luc_(\w+)", RULES.read_text() + DASHBOARD.read_text())}
+    assert used <= MEANINGS.keys()
+
+
+def test_prometheus_scrapes_all_metrics_and_answers_the_dashboard(luc, tmp_path):
+    assert [luc.http("", path).status for path in ("/metrics", "/metrics/targets")] == [401, 401]
+    assert not run("promtool", "check", "metrics", input=luc.root.call(requests.Metrics()))
+    (tmp_path / "luc-token").write_text(luc.token("prometheus") + "\n")
+    (tmp_path / "luc-ca.pem").write_bytes(luc.ca.read_bytes())
+    job = re.findall(r"```yaml\n(.*?)```", (INTEGRATIONS.parent / "docs/metrics.md").read_text(), re.DOTALL)[
+        0
+    ]
+    job = job.replace("/etc/prometheus", str(tmp_path)).replace("https://192.0.2.1:7443", luc.url)
+    file, port = tmp_path / "prometheus.yml", free_port()
+    file.write_text(f"global: {{scrape_interval: 5s, evaluation_interval: 5s}}\nrule_files: [{RULES}]\n{job}")
+    run("promtool", "check", "config", file)
+
+    def ask(query):
+        with suppress(ConnectionError), closing(http.client.HTTPConnection(LOOPBACK, port)) as server:
+            server.request("GET", f"/api/v1/query?{urlencode({'query': query})}")
+            with server.getresponse() as answer:
+                if answer.status != 503:  # it starts
+                    return json.load(answer)["data"]["result"]
+        return []
+
+    def answered(query):
+        wait_until(lambda: bool(ask(query)), PATIENCE_S, query, 1.0)
+        return ask(query)
+
+    data, listen = f"--storage.tsdb.path={tmp_path / 'data'}", f"--web.listen-address={LOOPBACK}:{port}"
+    with running("prometheus", f"--config.file={file}", data, listen):
+        scraped = answered('{__name__=~"luc_.+",instance="h1"}')
+        assert {each["metric"]["__name__"] for each in scraped} == {f"luc_{name}" for name in MEANINGS}
+        assert answered("luc_host_drive_free_bytes")[0]["metric"]["folder"] == FOLDER
+        assert answered('ALERTS{alertname="LucHostDown"}')[0]["metric"]["instance"] == "h2"
+        for panel in json.loads(DASHBOARD.read_text())["panels"]:
+            answered(
+                re.sub(r"\$(host|ve)", ".*", panel["targets"][0]["expr"].replace("$__rate_interval", "5m"))
+            )
