@@ -1,5 +1,6 @@
 """Test helpers live in tests/support. What tests of several folders need is made here, once."""
 
+import os
 import signal
 import sys
 from contextlib import closing
@@ -13,8 +14,11 @@ from lucos.images.mini import install_mini
 
 sys.path.insert(0, str(Path(__file__).parent))
 
+# No test may reach the LUC that its user is logged in to.
+os.environ["LUC_LOGIN"] = os.path.join(os.devnull, "login.json")
+
 # Each has a command of its own: make test-NAME.
-collect_ignore = ["examples", "guests", "kvm", "servers"]
+collect_ignore = ["examples", "guests", "integrations", "kvm", "servers"]
 
 # A shell that starts the tests with & makes them ignore Ctrl-C, and their processes would inherit that.
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:

@@ -40,6 +40,10 @@ class ErrorKind(StrEnum):
     KERNEL_PANIC = "KernelPanic"
     UNKNOWN_OPERATION = "UnknownOperation"
     UNKNOWN_ARGUMENT = "UnknownArgument"
+    UNAUTHENTICATED = "Unauthenticated"
+    FORBIDDEN = "Forbidden"
+    STALE = "Stale"
+    BUSY = "Busy"
 
     @classmethod
     def _missing_(cls, _value: object) -> ErrorKind:
@@ -109,6 +113,30 @@ class Refused(LucError):
     exit_code = 5
 
 
+class Unauthenticated(Refused):
+    """The token is missing, wrong, withdrawn or too old."""
+
+    cause = ErrorKind.UNAUTHENTICATED
+
+
+class Forbidden(Refused):
+    """The caller lacks a permission."""
+
+    cause = ErrorKind.FORBIDDEN
+
+
+class Stale(Refused):
+    """What was to be changed has another revision by now."""
+
+    cause = ErrorKind.STALE
+
+
+class Busy(Refused):
+    """There are too many requests. The same one may work later."""
+
+    cause = ErrorKind.BUSY
+
+
 class OperationFailed(LucError):
     exit_code = 6
 
@@ -136,7 +164,7 @@ _BY_NAME: dict[str, type[LucError]] = {
 
 def from_wire(kind: str, message: str, hint: str = "") -> LucError:
     """Rebuild an error that crossed a socket; an unknown kind becomes the base class."""
-    return _BY_NAME.get(kind, LucError)(message, hint=hint)
+    return _BY_NAME.get(kind, Stale if kind == ErrorKind.STALE else LucError)(message, hint=hint)
 
 
 def cause_of(told: object, text: str, op: str = "") -> ErrorKind:

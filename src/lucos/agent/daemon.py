@@ -29,6 +29,9 @@ from lucos.actors.real import (
 )
 from lucos.actors.real.policy import PolicyPort
 from lucos.actors.real.tunnel import Tunnel
+from lucos.agent.alerts.alerter import Alerter
+from lucos.agent.alerts.courier import Courier
+from lucos.agent.alerts.messages import ALERTER, COURIER
 from lucos.agent.api_server import Api
 from lucos.agent.backups.messages import BACKUPS
 from lucos.agent.backups.runner import BackupRunner
@@ -58,6 +61,7 @@ from lucos.agent.doctor.messages import DOCTOR
 from lucos.agent.doctor.probes import keep_probing
 from lucos.agent.event_log import COPIED, EVENTS, FOLLOW_LEASE_S, EventLog
 from lucos.agent.file_permissions import keep_private
+from lucos.agent.ganglia import keep_reading
 from lucos.agent.guests.batch_jobs import STEP_S, Jobs
 from lucos.agent.guests.commands import run_in_guest
 from lucos.agent.guests.console import open_line
@@ -72,6 +76,8 @@ from lucos.agent.storage.replica_handover import stay_if_undrained
 from lucos.agent.storage.standby_images import keep_holding
 from lucos.agent.upgrade.installer import Installer
 from lucos.agent.upgrade.messages import INSTALLER
+from lucos.agent.web.messages import WEB
+from lucos.agent.web.service import WebService
 from lucos.environments.luc_rules.keeper import RulesKeeper
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.near.tracker import NearTracker
@@ -140,6 +146,7 @@ class Agent:
         self._following: asyncio.Task[None] | None = None
         self._holding: asyncio.Task[None] | None = None
         self._probing: asyncio.Task[None] | None = None
+        self._ganglia: asyncio.Task[None] | None = None
         state_dir = Path(config.agent.state_dir)
         keep_private(config)
         self.disk_service = DiskService(config)
@@ -228,6 +235,7 @@ class Agent:
         self.journal = Journal(self)
         self._installer = Installer(self)
         self._backups = BackupRunner(self)
+        self._web = WebService(self)
         self._api = Api(self, Path(config.agent.socket))
 
     async def start(self) -> None:
@@ -248,6 +256,8 @@ class Agent:
         runtime.register_port(SOLVER, self._solver.receive)
         runtime.register_port(LINKS, self._links.receive, private=True)
         runtime.register_port(POLICY, self._policy.receive, private=True)
+        courier = Courier(self.node, lambda to, message: runtime.deliver(to, message, COURIER))
+        runtime.register_port(COURIER, courier.receive, private=True)
         runtime.register_port(EVENTS, self.events.receive)
         runtime.register_port(JOBS, self.jobs.receive)
         runtime.register_port(AGENT, self._describe)
@@ -255,6 +265,7 @@ class Agent:
         runtime.register_port(INSTALLER, self._installer.receive)
         runtime.register_port(BACKUPS, self._backups.receive)
         runtime.register_port(JOURNAL, self.journal.receive)
+        runtime.register_port(WEB, self._web.receive)
         self._encryption.start()
         self.keeper.start()
         await self.exclusion.start()
@@ -268,13 +279,18 @@ class Agent:
         runtime.spawn(ENVIRONMENTS, lambda world: Environments(world, self.config.volumes))
         runtime.spawn(NEAR, NearTracker)
         runtime.spawn(RECONCILER, partial(Reconciler, in_turn=True, clock=time.time))
+        runtime.spawn(ALERTER, partial(Alerter, clock=time.time))
         self._following = asyncio.create_task(self._keep_following())
         self._probing = asyncio.create_task(
             keep_probing(self.config, lambda: self._datagrams.heard.ahead_s(time.monotonic()), self._probed)
         )
+        if self.config.ganglia.address:
+            tell = partial(runtime.deliver, HOST, sender=AGENT)
+            self._ganglia = asyncio.create_task(keep_reading(self.config.ganglia, tell))
         if any(url.startswith("luc://") for url in self.config.images.stores):
             self._holding = asyncio.create_task(keep_holding(self, self.disk_service))
         await self._api.start()
+        self._web.start()
         self._backups.start()
         self._note(EventKind.AGENT_STARTED, f"luc {lucos.__version__}")
         self._policy.start(partial(self._note, EventKind.POLICY_FAILED))
@@ -349,13 +365,14 @@ class Agent:
     async def close(self) -> None:
         """Leave the membership and stop. The guests keep running."""
         self._backups.close()
+        await self._web.close()
         await self._api.close()
         self.jobs.close()
         self._installer.close()
         self.join_server.close()
         self.exclusion.close()
         await self.renewer.close()
-        for task in filter(None, (self._following, self._probing, self._holding)):
+        for task in filter(None, (self._following, self._probing, self._holding, self._ganglia)):
             task.cancel()
         if self.failure is None:
             # A refused host does not own its VMs, so it takes no long lease.

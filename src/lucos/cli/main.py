@@ -67,6 +67,8 @@ SECTIONS: dict[str, dict[str, str]] = {
         "node": "hosts.node",
         "rules": "hosts.rules",
         "doctor": "hosts.doctor",
+        "alert": "hosts.alert",
+        "metrics": "hosts.metrics",
         "keys": "hosts.keys",
         "upgrade": "hosts.upgrade",
         "init": "hosts.setup",
@@ -76,6 +78,14 @@ SECTIONS: dict[str, dict[str, str]] = {
         "recover": "hosts.recover",
         "agent": "hosts.setup",
         "driver": "hosts.driver",
+    },
+    "Other people and programs": {
+        "web": "hosts.web",
+        "token": "hosts.web",
+        "user": "hosts.web",
+        "audit": "hosts.web",
+        "login": "hosts.web",
+        "logout": "hosts.web",
     },
     "VMs from elsewhere": {
         "import": "vms.import_vm",

@@ -251,6 +251,7 @@ def test_a_target_stays_append_only_and_takes_its_checkpoints_with_it(host):
 
 def test_another_luc_needs_the_key_and_gets_the_records(host):
     host.do(requests.AddSchedule("prod", Schedule()))
+    receiver = host.do(requests.AddReceiver("chat", "http://127.0.0.1/hook", test=False))
     far = str(host.nas.with_name("far"))
     host.do(requests.AddTarget("far", far, host.key))
     (saved,) = host.do(requests.RunBackup(OF_LUC, "nas"))
@@ -268,6 +269,7 @@ def test_another_luc_needs_the_key_and_gets_the_records(host):
     ]
     assert host.do(requests.Backups(target="nas")) == [replace(row, foreign=True) for row in ours]
     assert [row.tag for row in host.do(requests.Schedules())] == ["", "", "prod"]
+    assert host.do(requests.Receivers()) == [receiver]
 
 
 def test_a_laptop_lists_verifies_and_prunes(host, tmp_path, capsys):

@@ -7,11 +7,13 @@ from pathlib import Path
 import msgspec
 
 from lucos.actors.durable import write_durably
+from lucos.agent.alerts.receivers import RECEIVERS
 from lucos.agent.backups import registry
 from lucos.agent.cluster.authorities import parse_authorities
 from lucos.agent.cluster.join.config_files import CONFIG, unwritable
 from lucos.agent.cluster.join.roster import REMOVED
 from lucos.agent.context import AgentContext
+from lucos.agent.web.records import ACCESS
 from lucos.api.backups import OF_LUC, BackupRow, TargetAccess
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
 from lucos.environments.backups.records import SCHEDULES, TARGETS
@@ -25,7 +27,7 @@ from lucos.images.backups import Repository
 DOCUMENT = "luc"
 FILES = ("ca.key", "ca.pem", "keyring")
 """In the order in which they are read, as the authority may be renewed meanwhile."""
-RECORDS = (RULES, REMOVED, LAST_NUMBER, SCHEDULES, TARGETS)
+RECORDS = (RULES, REMOVED, LAST_NUMBER, ACCESS, RECEIVERS, SCHEDULES, TARGETS)
 """In the order in which they come back. Once a target is there, backups begin."""
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from lucos.actors import address
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import vjobs_of
@@ -24,6 +26,7 @@ from lucos.environments.name_lookup import (
     unknown,
 )
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
+from lucos.environments.records.ves import revision_of
 from lucos.errors import UnknownObject
 from lucos.model import Detail
 from lucos.model.vm.data_disk import OF_DISK
@@ -34,7 +37,8 @@ async def info(context: Context, request: requests.Info) -> Info:
     """A data disk is found by `NAME+disk`, or by a name that nothing else has."""
     name = request.name.removesuffix(OF_DISK)
     try:
-        return await _describe(context, request.name)
+        found = await _describe(context, request.name)
+        return found if context.may(Permission.OPERATE) else _without_secrets(found)
     except UnknownObject:
         known = [record.disk.name for record in await documents_of(context.agent, DISKS, DiskRecord)]
         if name not in known:
@@ -56,6 +60,14 @@ async def info(context: Context, request: requests.Info) -> Info:
     return Info("disk", name, facts=facts)
 
 
+def _without_secrets(found: Info) -> Info:
+    """`user_data` often has passwords, also where it stands in the file. `host_seed` gives ssh host keys.
+
+    The revision is a digest of all these.
+    """
+    return replace(found, spec=found.spec and replace(found.spec, cloud_init=None), file="", revision="")
+
+
 async def _describe(context: Context, name: str) -> Info:
     """A VE, a host, a job or a VM."""
     survey = await survey_of(context.agent)
@@ -70,7 +82,16 @@ async def _describe(context: Context, name: str) -> Info:
         facts = ways_to(ve, context.agent.config.agent.listen)
         if name in nodes:
             facts["also"] = f"a host is called {name}, too: luc info @{name} shows it"
-        return Info("ve", name, row, constraints=ve.constraints, vms=mine, facts=facts, file=ve.source)
+        return Info(
+            "ve",
+            name,
+            row,
+            constraints=ve.constraints,
+            vms=mine,
+            facts=facts,
+            file=ve.source,
+            revision=revision_of(ve),
+        )
     if name in nodes:
         facts = {}
         if name in survey.snapshots:

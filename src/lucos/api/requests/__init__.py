@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from typing import Any
 
+from lucos.api.requests.alerts import *
 from lucos.api.requests.backups import *
 from lucos.api.requests.base import Request as Request
 from lucos.api.requests.checkpoints import *
 from lucos.api.requests.guests import *
 from lucos.api.requests.images import *
 from lucos.api.requests.jobs import *
+from lucos.api.requests.metrics import *
 from lucos.api.requests.nodes import *
 from lucos.api.requests.operations import *
 from lucos.api.requests.rules import *
@@ -21,5 +23,6 @@ from lucos.api.requests.upgrades import *
 from lucos.api.requests.ves import *
 from lucos.api.requests.vms import *
 from lucos.api.requests.volumes import *
+from lucos.api.requests.web import *
 
 REQUESTS: dict[str, type[Request[Any]]] = {kind.__name__.lower(): kind for kind in Request.__subclasses__()}

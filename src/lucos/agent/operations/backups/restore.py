@@ -11,6 +11,7 @@ from hashlib import blake2b
 from msgspec.structs import replace
 
 from lucos.actors.ports import Record
+from lucos.agent.alerts.messages import ALERTER, ReadReceivers
 from lucos.agent.backups import of_luc, registry
 from lucos.agent.backups.targets import hosts_without, in_repository, job, note, probe, store_room
 from lucos.agent.cluster.older_hosts import older_hosts
@@ -19,6 +20,7 @@ from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import check_name
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import managed
+from lucos.agent.queries.description import AGENT
 from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.backups import OF_LUC, BackupRow
@@ -200,7 +202,7 @@ async def _images_for(
     return contents.with_images(ve, names), wanted
 
 
-@operation(requests.RestoreLuc, needs=Permission.GOVERN)
+@operation(requests.RestoreLuc, needs=Permission.GOVERN, local=True)
 async def restore_luc(context: Context, request: requests.RestoreLuc) -> list[str]:
     access = request.access
     saved = await in_repository(access, partial(of_luc.saved_in, backup=request.backup))
@@ -217,6 +219,7 @@ async def restore_luc(context: Context, request: requests.RestoreLuc) -> list[st
         await registry.add(context.agent, key, moved.get(key, value))
     for key in moved:  # else luc doctor would say that no host reaches it
         await registry.lease(context.agent, key, context.agent.node, registry.LEASE_S)
+    context.agent.runtime.deliver(ALERTER, ReadReceivers(), AGENT)
     if context.agent.config.registry.managed:  # the lost hosts have its keys, and valid certificates
         await context.agent.renewer.ask(authority=True)
     return saved.ves
