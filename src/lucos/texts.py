@@ -13,6 +13,7 @@ import tomllib
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
+from unicodedata import normalize
 
 from lucos.errors import InputError
 
@@ -115,6 +116,12 @@ def _check_depth(text: str) -> None:
             what = "lists and tables in each other" if depth > parts else "parts in a key"
             words = f"More than {TOML_DEPTH_MAX} {what}"
             raise ValueError(f"{words} (at line {line}, column {column})")
+
+
+def spelling(name: str) -> str:
+    """What is left of a name without letter case, accents, punctuation and leading zeros."""
+    plain = re.sub(r"(?<=\d)[\W_]+(?=\d)", " ", normalize("NFKD", name).casefold())
+    return re.sub(r"(?<!\d)0+(?=\d)", "", re.sub(r"[^\w ]|_|(?<!\d) | (?!\d)", "", plain)) or name
 
 
 def suggestion(word: str, known: Iterable[str]) -> str:

@@ -66,8 +66,7 @@ class LoadTable(Table, frozen=True):
     csv: `time_s,vm,cpu_pct`. constant: `mean_pct` from the beginning. trace: VMs with times, sizes and loads
     of their own (`traces.columns`); the seed draws `vms.count` of them.
     `trace` is relative to the folder of the scenario's file or to that which LUC_DATA names. `after`
-    their last samples VMs of planetlab and csv want what the last says, nothing, or the same again from the
-    first on.
+    their last samples VMs want what the last says, nothing, or the same again from the first on.
     """
 
     kind: Literal["gaussian", "planetlab", "csv", "constant", "trace"] = "gaussian"

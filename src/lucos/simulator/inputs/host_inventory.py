@@ -10,7 +10,7 @@ from unicodedata import normalize
 import msgspec
 
 from lucos.errors import InputError
-from lucos.simulator.inputs.platform_table import HostKind
+from lucos.simulator.inputs.platform_table import SPEED_MAX, HostKind
 from lucos.spreadsheets import Numbers, read_table
 
 _WANTED = ("cores", "memory")
@@ -38,6 +38,8 @@ _MIBPS = {"mib/s": 1.0, "mibps": 1.0}
 _MIBPS |= dict.fromkeys(("gbit/s", "gbps", "gbe"), 1e9 / 8 / 2**20)
 _MIBPS |= dict.fromkeys(("mbit/s", "mbps"), 1e6 / 8 / 2**20)
 _FACTORS = {"memory": _MIB, "link": _MIBPS, "idle_watts": {"w": 1.0}, "full_watts": {"w": 1.0}}
+_MHZ = {"mhz": 1.0, "ghz": 1000.0}
+_CLOCK = re.compile(r"speed_*[(\[]?([mg]hz)[)\]]?")
 _TOTALS = ("total", "totals", "sum")
 
 
@@ -54,10 +56,13 @@ def read_inventory(path: Path, notes: list[str] | None = None) -> tuple[HostKind
         notes.append(note)
     columns = (*_WANTED, *_OPTIONAL)
     units = {column: _unit_of(title) for column, title in zip(columns, table.titles, strict=True)}
+    rows = [
+        _Row(path, line, dict(zip(columns, cells, strict=True)), units, table.numbers)
+        for line, cells in table.rows
+    ]
     found: list[HostKind] = []
-    for line, cells in table.rows:
-        row = _Row(path, line, dict(zip(columns, cells, strict=True)), units, table.numbers)
-        kind = row.kind()
+    for row, speed in zip(rows, _speeds(rows, path, [] if notes is None else notes), strict=True):
+        kind = row.kind(speed)
         if found and not kind.name and found[-1] == msgspec.structs.replace(kind, number=found[-1].number):
             kind = msgspec.structs.replace(kind, number=found.pop().number + kind.number)
         found.append(kind)
@@ -66,14 +71,36 @@ def read_inventory(path: Path, notes: list[str] | None = None) -> tuple[HostKind
     return tuple(found)
 
 
+def _speeds(rows: list[_Row], path: Path, notes: list[str]) -> list[float]:
+    """Factors as they are; clock rates as parts of the highest."""
+    speeds = [row.speed() for row in rows]
+    clocks_mhz = [speed for speed in speeds if speed > SPEED_MAX]
+    if not clocks_mhz:
+        if speeds and min(speeds) > 1:
+            words = f"a core does {min(speeds):g} times or more what a virtual CPU wants"
+            notes.append(
+                f"{path.name}: speed is a factor: {words}; name the column Speed (GHz) for clock rates"
+            )
+        return speeds
+    for row, speed in zip(rows, speeds, strict=True):
+        if speed <= SPEED_MAX:
+            raise row.wrong("speed", "other hosts have a clock rate, and this one has none", "write 2400 MHz")
+    top_mhz = max(clocks_mhz)
+    notes.append(f"{path.name}: speed is read as MHz: loads are percent of the fastest core, {top_mhz:g} MHz")
+    return [speed / top_mhz for speed in speeds]
+
+
 def _meant(name: str) -> str:
     """The column that a title means: `memory` for `ram_(gb)`."""
+    if _CLOCK.fullmatch(name):
+        return "speed"
     plain = re.sub(rf"{_UNIT.pattern}$", "", name) if name not in _MEANT else name
     return _MEANT.get(plain, plain if plain in (*_WANTED, *_OPTIONAL) else name)
 
 
 def _unit_of(title: str) -> str:
     found = re.search(rf"[\s_-]*{_UNIT.pattern}$", title.lower())
+    found = found or _CLOCK.fullmatch(re.sub(r"[\s-]+", "_", title.lower()))
     return found[1] if found else ""
 
 
@@ -85,25 +112,29 @@ class _Row:
     ) -> None:
         self._path, self._line, self._cells, self._units, self._numbers = path, line, cells, units, numbers
 
-    def kind(self) -> HostKind:
+    def speed(self) -> float:
+        """A factor, or above `SPEED_MAX` a clock rate in MHz."""
+        return self._number("speed") if self._cells["speed"] else 1.0
+
+    def kind(self, speed: float) -> HostKind:
         name, site = (
             re.sub(r"[^\w.-]+", "-", normalize("NFC", self._cells[key])).strip("-.")
             for key in ("name", "site")
         )
         if name.lower() in _TOTALS:
-            raise self._wrong("name", f"{name} is no host", "take the line of totals out")
+            raise self.wrong("name", f"{name} is no host", "take the line of totals out")
         watts = tuple(self._number(key) for key in ("idle_watts", "full_watts") if self._cells[key])
         if len(watts) == 1:
-            raise self._wrong("full_watts", "power is known only with both idle_watts and full_watts")
+            raise self.wrong("full_watts", "power is known only with both idle_watts and full_watts")
         if watts and watts[0] > watts[1]:
             words = f"a host draws {watts[1]:g} W at full load, and {watts[0]:g} W without any"
-            raise self._wrong("full_watts", words, "are the columns the wrong way round?")
+            raise self.wrong("full_watts", words, "are the columns the wrong way round?")
         return HostKind(
             number=self._whole("number") if self._cells["number"] else 1,
             name=name,
             site=site.replace(".", "-"),
             cores=self._whole("cores"),
-            speed=self._number("speed") if self._cells["speed"] else 1.0,
+            speed=speed,
             memory_mib=round(self._number("memory")),
             link_mibps=self._number("link") if self._cells["link"] else 0.0,
             watts=watts,
@@ -112,7 +143,7 @@ class _Row:
     def _whole(self, column: str) -> int:
         value = self._number(column)
         if value != int(value):
-            raise self._wrong(column, f"{self._cells[column]} is no whole number")
+            raise self.wrong(column, f"{self._cells[column]} is no whole number")
         return int(value)
 
     def _number(self, column: str) -> float:
@@ -124,14 +155,18 @@ class _Row:
         try:
             value = self._numbers.read(cell[1] if cell else text)
         except ValueError as error:
-            raise self._wrong(column, str(error)) from None
+            raise self.wrong(column, str(error)) from None
         if not 0 < value < inf:
-            raise self._wrong(column, f"{text} is not possible: it must be above 0")
+            raise self.wrong(column, f"{text} is not possible: it must be above 0")
+        if column == "speed" and unit not in ("", "x"):
+            if unit not in _MHZ or value * _MHZ[unit] <= SPEED_MAX:
+                raise self.wrong(column, f"{text} is no speed", "write a factor such as 0.7, or 2400 MHz")
+            return value * _MHZ[unit]
         if factors and unit not in factors and "w" not in factors:
             words = f"{text} has no unit" if not unit else f"{unit} is no unit of {column}"
             example = "256 GB" if column == "memory" else "10 Gbit/s"
-            raise self._wrong(column, words, f"write {example}, or the unit into the column's name")
+            raise self.wrong(column, words, f"write {example}, or the unit into the column's name")
         return value * factors.get(unit, 1.0)
 
-    def _wrong(self, column: str, what: str, hint: str = "") -> InputError:
+    def wrong(self, column: str, what: str, hint: str = "") -> InputError:
         return InputError(f"{column}: {what}", file=str(self._path), line=self._line, hint=hint)

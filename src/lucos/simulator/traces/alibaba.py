@@ -2,34 +2,51 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from math import inf, nan
 from pathlib import Path
 
-import numpy as np
-
 from lucos.simulator.traces.downloads import rows_in
-from lucos.simulator.traces.recorder import Recorder
+from lucos.simulator.traces.recorder import WITH_ITS_SAMPLES, Recorder
 
+STEP_S = 10.0
 _WRONG = "not a row of cluster-trace-v2018"
+
+
+@dataclass
+class _Container:
+    """Its rows come in any order: each time at which it was `started` or `stopped`, and its largest size."""
+
+    unit: str
+    started_s: tuple[float, ...] = ()
+    stopped_s: tuple[float, ...] = ()
+    cores: float = 0.0
+    memory_share: float = 0.0
+
+    def life(self) -> tuple[float, float]:
+        last_s = max(self.started_s, default=-inf)
+        end_s = min((at_s for at_s in self.stopped_s if at_s > last_s), default=inf)
+        return min(self.started_s, default=WITH_ITS_SAMPLES), end_s
 
 
 def alibaba(path: Path, recorder: Recorder) -> None:
     """100 is a core, and memory is in percent of the largest machine. Owners are deploy units."""
-    begun: dict[str, tuple[str, float, float, float]] = {}
+    recorder.listed_in = "container_meta"
+    known: dict[str, _Container] = {}
     with rows_in(path, r"container_meta\.csv(\.gz)?$", _WRONG) as rows:
         for row in rows:
-            container, _, at_s, unit, _, cpu, _, memory = row[:8]
-            known = begun.get(container, ("", np.inf, 0.0, 0.0))
-            first_s = min(known[1], float(at_s))
-            begun[container] = unit, first_s, float(cpu or 0) / 100, float(memory or 0) / 100
-    for container, (unit, start_s, cores, memory_share) in begun.items():
-        recorder.vm(
-            container, unit, start_s, np.inf, cores, memory_share * recorder.wishes.machine_memory_mib
-        )
+            name, _, at_s, unit, state, cpu, _, memory = row[:8]
+            container = known.setdefault(name, _Container(unit))
+            container.started_s += (float(at_s),) * (state == "started")
+            container.stopped_s += (float(at_s),) * (state == "stopped")
+            container.cores = max(container.cores, float(cpu or 0) / 100)
+            container.memory_share = max(container.memory_share, float(memory or 0) / 100)
+    for name, container in known.items():
+        memory_mib = container.memory_share * recorder.wishes.machine_memory_mib
+        recorder.vm(name, container.unit, *container.life(), container.cores, memory_mib)
     recorder.choose()
     with rows_in(path, r"container_usage\.csv(\.gz)?$", _WRONG) as rows:
         for row in rows:
-            number = recorder.numbers.get(row[0])
-            if number is not None:
-                value_pct = float(row[3] or "nan")
-                # -1 and 101 stand for samples that are missing.
-                recorder.sample(number, float(row[2]), value_pct if value_pct <= 100 else np.nan)
+            value_pct = float(row[3] or "nan")
+            # -1 and 101 stand for samples that are missing.
+            recorder.sample(row[0], float(row[2]), STEP_S, value_pct if value_pct <= 100 else nan)

@@ -15,32 +15,34 @@ _VM_COLUMNS = 11
 _READING_COLUMNS = 5
 # What the last buckets of 2019 are open to: the next sizes.
 _OPEN = {">24": 32.0, ">64": 128.0}
+_OPEN_SIZES = "VMs that were read with >24 cores as 32, or with >64 GB as 128"
+STEP_S = 300.0
 
 
 def azure(path: Path, recorder: Recorder) -> None:
     """Owners are subscriptions, loads the means of five minutes."""
+    recorder.listed_in = "vmtable"
     for name, lines in files_in(path, r"vmtable[^/]*\.csv(\.gz)?$"):
         for line, row in enumerate(csv.reader(lines), 1):
             try:
-                vm, owner, _, created_s, deleted_s, *_, cores, memory_gb = row[:_VM_COLUMNS]
+                vm, owner, _, created_s, deleted_s, _, _, _, _, cores, memory_gb = row[:_VM_COLUMNS]
                 recorder.vm(
                     vm, owner, float(created_s), float(deleted_s), _size(cores), 1024 * _size(memory_gb)
                 )
             except ValueError:
-                if line > 1 or "vmid" not in row:
+                if row and (line > 1 or "vmid" not in row):
                     raise _wrong(name, line, _VM_COLUMNS) from None
+            else:
+                recorder.balance.assumed[_OPEN_SIZES] += ">" in cores + memory_gb
     recorder.choose()
-    numbers, sample = recorder.numbers, recorder.sample
+    sample = recorder.sample
     for name, lines in files_in(path, r"vm_cpu_readings[^/]*\.csv(\.gz)?$"):
-        # There are a thousand million of them: most belong to VMs that were not drawn.
         for line, words in enumerate(lines, 1):
             try:
-                at_s, vm, rest = words.split(",", 2)
-                number = numbers.get(vm)
-                if number is not None:
-                    sample(number, float(at_s), float(rest.split(",")[_READING_COLUMNS - 3]))
+                cells = words.split(",")
+                sample(cells[1], float(cells[0]), STEP_S, float(cells[_READING_COLUMNS - 1]))
             except (ValueError, IndexError):
-                if line > 1 or "vm" not in words.lower():
+                if words.strip() and (line > 1 or "vm" not in words.lower()):
                     raise _wrong(name, line, _READING_COLUMNS) from None
 
 

@@ -5,6 +5,7 @@
 | `vm`, `owner` | each VM | texts: what it and who has it are called |
 | `start_s`, `end_s` | each VM | when it begins and ends; infinite if it goes on |
 | `cpu`, `memory_mib` | each VM | its virtual CPUs, also parts of one, and its memory |
+| `sampled_s` | each VM | when its last sample is over; may be missing |
 | `time_s`, `number`, `cpu_pct` | each change of load | when which VM, counted from 0, wants how much |
 | `notes` | the trace | sentences: what was left out |
 
@@ -44,7 +45,7 @@ class Trace:
                 missing = [name for name in (*VMS, *CHANGES) if name not in file.files]
                 if missing:
                     raise InputError(f"the trace lacks {', '.join(missing)}", file=str(path), hint=_HINT)
-                columns = {name: file[name] for name in VMS}
+                columns = {name: file[name] for name in (*VMS, "sampled_s") if name in file.files}
                 self.notes = [str(note) for note in file["notes"]] if "notes" in file.files else []
         except (OSError, ValueError, BadZipFile, AttributeError) as error:
             raise InputError(f"cannot read the trace: {error}", file=str(path), hint=_HINT) from None
@@ -52,14 +53,15 @@ class Trace:
         self.start_s, self.end_s = columns["start_s"].astype(float), columns["end_s"].astype(float)
         self.cpu, self.memory_mib = columns["cpu"].astype(float), columns["memory_mib"].astype(float)
         self._check(columns)
+        self.sampled_s = columns["sampled_s"].astype(float) if "sampled_s" in columns else None
 
     def _check(self, columns: dict[str, NDArray[Any]]) -> None:
         for name, column in columns.items():
             if column.shape != self.vm.shape or column.ndim != 1 or len(column) > VMS_MAX:
                 words = f"{name} has the shape {column.shape}, and vm {self.vm.shape}"
                 raise InputError(words, file=str(self.path), hint=_HINT)
-            if (column.dtype.kind == "U") != (VMS[name] == "U"):
-                kind = "texts" if VMS[name] == "U" else "numbers"
+            if (column.dtype.kind == "U") != (VMS.get(name) == "U"):
+                kind = "texts" if VMS.get(name) == "U" else "numbers"
                 raise InputError(f"{name} must be {kind}", file=str(self.path), hint=_HINT)
         wrong = ~((self.cpu > 0) & (self.memory_mib >= 1) & (self.end_s >= self.start_s))
         if wrong.any():

@@ -17,8 +17,10 @@ from zipfile import BadZipFile, ZipFile
 import msgspec
 
 from lucos.errors import InputError
+from lucos.simulator.workload.recorded_loads import is_clutter
 
 DOWNLOADS = "the manual has a page on traces, which says what to download"
+_LFS = b"version https://git-lfs"
 _TARS = (".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz")
 
 
@@ -27,11 +29,14 @@ def files_in(path: Path, pattern: str) -> Iterator[tuple[str, Iterator[str]]]:
 
     Raises `InputError` when there is none, and with the file that is damaged or cut off.
     """
-    matches = re.compile(pattern, re.IGNORECASE).search
-    found = False
+    search, found = re.compile(pattern, re.IGNORECASE).search, False
+
+    def matches(name: str) -> bool:
+        return bool(search(name)) and not is_clutter(name)
+
     for file in sorted(path.rglob("*"), key=natural_order) if path.is_dir() else [path]:
-        if file.is_file():
-            inside = file.relative_to(path).as_posix() if path.is_dir() else file.name
+        inside = file.relative_to(path).as_posix() if path.is_dir() else file.name
+        if file.is_file() and not (path.is_dir() and is_clutter(inside)):
             with _reading(file):
                 for name, data in _members(file, inside, matches):
                     found = True
@@ -53,7 +58,8 @@ def rows_in(
         for name, lines in files_in(path, pattern):
             file, line = name, 1
             for row in split(lines):
-                yield row
+                if row and not (isinstance(row, str) and row.isspace()):
+                    yield row
                 line += 1
 
     try:
@@ -79,6 +85,11 @@ def _reading(file: Path) -> Iterator[None]:
 
 def _members(file: Path, inside: str, matches: Callable[[str], object]) -> Iterator[tuple[str, IO[bytes]]]:
     low = file.name.lower()
+    if low.endswith((*_TARS, ".zip")) or matches(inside):
+        with file.open("rb") as start:
+            if start.read(len(_LFS)) == _LFS:
+                hint = "git lfs pull fetches it"
+                raise InputError("Git LFS has left a pointer in place of the file", file=str(file), hint=hint)
     if low.endswith(_TARS):
         with tarfile.open(file) as tar:
             for member in tar:
@@ -107,6 +118,13 @@ def natural_order(path: Path) -> list[tuple[int, str]]:
 
 def _plain(pattern: str) -> str:
     """A pattern as people write it."""
-    for technical, plain in ((r"(\.gz)?", ""), ("$", ""), ("[^/]*", "*"), (r"\d+", "*"), ("\\", "")):
+    for technical, plain in (
+        (r"(\.gz)?", ""),
+        ("$", ""),
+        ("[^/]*", "*"),
+        ("[^/]+", "*"),
+        (r"\d+", "*"),
+        ("\\", ""),
+    ):
         pattern = pattern.replace(technical, plain)
     return pattern

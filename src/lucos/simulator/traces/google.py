@@ -6,16 +6,20 @@ Times are in microseconds, CPU and memory are parts of the largest machine.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import groupby, pairwise
+from math import inf, nan
 from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
-import numpy as np
 
 from lucos.simulator.traces.downloads import rows_in
-from lucos.simulator.traces.recorder import Recorder
+from lucos.simulator.traces.recorder import WITH_ITS_SAMPLES, Recorder
 
 _US = 1e6
+# The time of what happens after the trace is 2**63 - 1.
+_AFTER_US = 2.0**62
 _WRONG = "not a row of Google's trace"
 
 
@@ -32,12 +36,13 @@ class _Event(NamedTuple):
 
 def google_2011(path: Path, recorder: Recorder) -> None:
     """task_events and task_usage of clusterdata-2011-2."""
+    recorder.listed_in = "task_events"
     _tasks(_events_2011(path), recorder)
     with rows_in(path, r"task_usage/part[^/]*\.csv(\.gz)?$", _WRONG) as rows:
         for row in rows:
-            start_us, _, job, index, _, cpu = row[:6]
-            _use(recorder, f"{job}/{index}", float(start_us), float(cpu or "nan"))
-    recorder.cores_to_percent()
+            start_us, end_us, job, index, _, cpu, memory = row[:7]
+            used = float(cpu or "nan"), float(memory or 0)
+            _use(recorder, f"{job}/{index}", float(start_us), float(end_us), *used)
 
 
 def _events_2011(path: Path) -> Iterator[_Event]:
@@ -66,6 +71,7 @@ class _InstanceEvent(msgspec.Struct):
 
 class _InstanceUsage(msgspec.Struct):
     start_time: int = 0
+    end_time: int = 0
     collection_id: int = 0
     instance_index: int = 0
     collection_type: int | None = 0
@@ -74,15 +80,17 @@ class _InstanceUsage(msgspec.Struct):
 
 def google_2019(path: Path, recorder: Recorder) -> None:
     """instance_events and instance_usage of one cell, as JSON lines. Alloc sets only reserve room."""
+    recorder.listed_in = "instance_events"
     _tasks(_events_2019(path), recorder)
     decoder = msgspec.json.Decoder(_InstanceUsage, strict=False)
     with rows_in(path, r"instance_usage[^/]*\.json(\.gz)?$", _WRONG, iter) as lines:
         for said in map(decoder.decode, lines):
-            cpu = said.average_usage.cpus if said.average_usage else None
-            if not said.collection_type:
-                task = f"{said.collection_id}/{said.instance_index}"
-                _use(recorder, task, said.start_time, np.nan if cpu is None else cpu)
-    recorder.cores_to_percent()
+            if said.collection_type:
+                recorder.balance.others["samples of alloc sets"] += 1
+                continue
+            task, used = f"{said.collection_id}/{said.instance_index}", said.average_usage or _Resources()
+            cpu = nan if used.cpus is None else used.cpus
+            _use(recorder, task, said.start_time, said.end_time, cpu, used.memory or 0.0)
 
 
 def _events_2019(path: Path) -> Iterator[_Event]:
@@ -96,30 +104,51 @@ def _events_2019(path: Path) -> Iterator[_Event]:
                 yield _Event(said.time, task, job, said.type == 3, asked.cpus or 0.0, asked.memory or 0.0)
 
 
+@dataclass(slots=True)
+class _Task:
+    """`events` has the time of each, and whether it is a start. Files have them in any order."""
+
+    job: str
+    cpu: float = 0.0
+    memory: float = 0.0
+    events: list[tuple[float, bool]] = field(default_factory=list)
+
+    def runs(self) -> list[list[float]]:
+        """The start and the end of each, in seconds."""
+        runs: list[list[float]] = []
+        for time_us, events in groupby(sorted(self.events), key=lambda event: event[0]):
+            at_s, kinds = time_us / _US if time_us < _AFTER_US else inf, {begins for _, begins in events}
+            if not runs:
+                runs.append([at_s if True in kinds else WITH_ITS_SAMPLES, at_s if False in kinds else inf])
+            elif runs[-1][1] == inf:
+                # What ends and starts at one instant goes on.
+                runs[-1][1] = inf if True in kinds else at_s
+            elif True in kinds:
+                runs.append([at_s, at_s if False in kinds else inf])
+        return runs
+
+
 def _tasks(events: Iterator[_Event], recorder: Recorder) -> None:
-    """A VM for each task, from its first start to its last end; the times between them are not told apart."""
-    tasks: dict[str, list[float]] = {}
-    jobs: dict[str, str] = {}
+    """A VM for each task, from its first start to its last end. Between two runs it wants nothing."""
+    tasks: dict[str, _Task] = {}
     for event in events:
-        task = tasks.setdefault(event.task, [np.inf, -np.inf, 0.0, 0.0])
-        jobs[event.task] = event.job
-        if event.begins:
-            recorder.left_out["pauses between two runs of a task"] += task[1] > -np.inf
-            task[0], task[1] = min(task[0], event.time_us), -np.inf
-        else:
-            task[1] = event.time_us
-        task[2], task[3] = max(task[2], event.cpu), max(task[3], event.memory)
-    wishes = recorder.wishes
-    for name, (start_us, end_us, cpu, memory) in tasks.items():
-        # A task without a start began before the trace.
-        start_s = 0.0 if start_us == np.inf else start_us / _US
-        end_s = np.inf if end_us == -np.inf else max(end_us / _US, start_s)
-        size = cpu * wishes.machine_cores, memory * wishes.machine_memory_mib
-        recorder.vm(name, jobs[name], start_s, end_s, *size)
+        task = tasks.get(event.task) or tasks.setdefault(event.task, _Task(event.job))
+        task.events.append((event.time_us, event.begins))
+        task.cpu, task.memory = max(task.cpu, event.cpu), max(task.memory, event.memory)
+    wishes, pauses = recorder.wishes, []
+    for name, task in tasks.items():
+        runs = task.runs()
+        size = task.cpu * wishes.machine_cores, task.memory * wishes.machine_memory_mib
+        recorder.vm(name, task.job, runs[0][0], runs[-1][1], *size)
+        # An end without a start may be that of a task that waited.
+        pauses += [(name, one[1], other[0]) for one, other in pairwise(runs) if one[0] != WITH_ITS_SAMPLES]
     recorder.choose()
+    recorder.balance.assumed["pauses between two runs of a task, in which its VM is idle"] = len(pauses)
+    for name, from_s, to_s in pauses:
+        recorder.pause(name, from_s, to_s)
 
 
-def _use(recorder: Recorder, task: str, start_us: float, cpu: float) -> None:
-    number = recorder.numbers.get(task)
-    if number is not None:
-        recorder.sample(number, start_us / _US, cpu * recorder.wishes.machine_cores)
+def _use(recorder: Recorder, task: str, start_us: float, end_us: float, cpu: float, memory: float) -> None:
+    wishes = recorder.wishes
+    used = cpu * wishes.machine_cores, memory * wishes.machine_memory_mib
+    recorder.usage(task, start_us / _US, (end_us - start_us) / _US, *used)

@@ -2,20 +2,42 @@
 
 from __future__ import annotations
 
-from math import ceil
-from pathlib import Path
+from collections.abc import Iterator
+from math import ceil, isfinite
+from pathlib import Path, PurePath
 
 from lucos.errors import InputError
 from lucos.simulator.traces.downloads import files_in
-from lucos.simulator.traces.recorder import Recorder
+from lucos.simulator.traces.recorder import OTHER_TIME, TWICE, Recorder
 
 _FIELDS = 18
+# Of a job that was suspended. Another line has the whole job.
+_PARTS = (2, 3, 4)
+# What rounding leaves of a job's processors is no VM.
+_SLACK = 1e-9
 
 
 def swf(path: Path, recorder: Recorder) -> None:
     """A job is the owner of VMs with its processors. They begin when it was submitted."""
-    loads: dict[str, tuple[float, float]] = {}
+    loads: list[tuple[str, float, float, float]] = []
+    seen: set[str] = set()
+    for job, numbers in _jobs(path):
+        if numbers[10] in _PARTS and job in seen:
+            recorder.balance.others["lines for parts of jobs"] += 1
+        else:
+            loads += _vms(job, numbers, recorder, twice=job in seen)
+            seen.add(job)
+    recorder.choose()
+    for load in loads:
+        recorder.sample(*load)
+
+
+def _jobs(path: Path) -> Iterator[tuple[str, list[float]]]:
+    """Each log counts its jobs from 1: those of all but the first have its name, too."""
+    first = ""
     for name, lines in files_in(path, r"\.swf(\.gz)?$"):
+        log = PurePath(name).name.removesuffix(".gz")
+        first = first or log
         for line, words in enumerate(lines, 1):
             fields = words.split()
             if not fields or fields[0].startswith(";"):
@@ -24,25 +46,30 @@ def swf(path: Path, recorder: Recorder) -> None:
                 numbers = [float(field) for field in fields]
             except ValueError:
                 numbers = []
-            if len(numbers) != _FIELDS:
+            if len(numbers) != _FIELDS or not isfinite(sum(numbers)):
                 hint = "is it a file of the Parallel Workloads Archive?"
                 raise InputError(f"not {_FIELDS} numbers", file=name, line=line, hint=hint)
-            _job(fields[0], numbers, recorder, loads)
-    recorder.choose()
-    for vm, number in recorder.numbers.items():
-        recorder.sample(number, *loads[vm])
+            yield fields[0] if log == first else f"{log}/{fields[0]}", numbers
 
 
-def _job(job: str, numbers: list[float], recorder: Recorder, loads: dict[str, tuple[float, float]]) -> None:
-    """-1 stands for what is not known."""
+def _vms(
+    job: str, numbers: list[float], recorder: Recorder, twice: bool
+) -> Iterator[tuple[str, float, float, float]]:
+    """Enters the job's VMs, and yields the sample of each. -1 stands for what is not known."""
     submit_s, run_s, processors, cpu_s, used_kb = (numbers[n] for n in (1, 3, 4, 5, 6))
     processors = processors if processors > 0 else numbers[7]
     if run_s <= 0 or processors <= 0:
-        recorder.left_out["jobs that never ran"] += 1
+        recorder.balance.others["jobs that never ran"] += 1
         return
     memory_kb = used_kb if used_kb > 0 else max(numbers[9], 0.0)
+    load_pct = 100.0 * cpu_s / run_s if cpu_s >= 0 else 100.0
     each = min(recorder.wishes.cpu, processors)
-    for n in range(ceil(processors / each)):
-        vm = f"{job}/{n}"
-        recorder.vm(vm, job, submit_s, submit_s + run_s, each, memory_kb * each / 1024)
-        loads[vm] = (submit_s, min(100.0 * cpu_s / run_s, 100.0) if cpu_s > 0 else 100.0)
+    count = ceil(processors / each - _SLACK)
+    if twice or recorder.is_outside(submit_s, submit_s + run_s):
+        recorder.balance.pass_over(TWICE if twice else OTHER_TIME, count, processors * run_s * load_pct / 100)
+        return
+    recorder.balance.assumed["jobs without a recorded load, which want 100 %"] += cpu_s < 0
+    for n in range(count):
+        cpu = min(each, processors - n * each)
+        recorder.vm(f"{job}/{n}", job, submit_s, submit_s + run_s, cpu, memory_kb * cpu / 1024)
+        yield f"{job}/{n}", submit_s, run_s, load_pct

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from array import array
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import numpy as np
@@ -10,34 +12,61 @@ from lucos.errors import InputError
 from lucos.simulator.inputs.timestamps import Moments
 from lucos.simulator.traces.recorder import Recorder
 from lucos.simulator.workload.recorded_loads import COLUMNS, Rows
+from lucos.simulator.workload.trace_gaps import usual_step_s
 from lucos.spreadsheets import read_table
+from lucos.texts import spelling
 
 _OPTIONAL = ("owner", "cpus", "memory_mib")
+# Of a table whose rows all have one time.
+_STEP_S = 300.0
+_WARNINGS_MAX = 10
 
 
 def table(path: Path, recorder: Recorder) -> None:
-    """A VM begins at its first row, with the owner and the size that this row has, and goes on."""
+    """A VM begins at its earliest row and goes on. It has its largest size, and the cores it used."""
     found = read_table(path, COLUMNS, _OPTIONAL)
     rows = Rows(path, None, found.numbers, Moments(found.text))
-    known: list[tuple[str, float, float]] = []
-    for line, (time, name, demand, owner, *sizes) in found.rows:
+    owners: dict[str, str] = {}
+    cpus, memory_mib = array("d"), array("d")
+    for line, (time, name, demand, owner, cpu, memory) in found.rows:
         rows.add(line, time, name, demand)
-        if len(rows.names) > len(known):
-            cpus, memory_mib = (
-                _size(rows, path, line, *cell) for cell in zip(_OPTIONAL[1:], sizes, strict=True)
-            )
-            known.append((owner, cpus, memory_mib))
+        owners[name] = owners.get(name) or owner
+        cpus.append(_size(rows, path, line, "cpus", cpu))
+        memory_mib.append(_size(rows, path, line, "memory_mib", memory))
+    if not owners:
+        raise InputError("the table has no rows", file=str(path))
     times_s, _ = rows.times()
-    start_s = np.full(len(known), np.inf)
-    np.minimum.at(start_s, np.array(rows.vms, np.int64), times_s)
-    for name, number in rows.names.items():
-        owner, cpus, memory_mib = known[number]
-        recorder.vm(name, owner, float(start_s[number]), np.inf, cpus, memory_mib)
+    order = np.lexsort((np.array(rows.values_pct), times_s, np.array(rows.vms)))
+    owns = np.split(order, np.flatnonzero(np.diff(np.array(rows.vms)[order])) + 1)
+    sizes, memories, values_pct = np.asarray(cpus), np.asarray(memory_mib), np.asarray(rows.values_pct)
+    for name, own in zip(rows.names, owns, strict=True):
+        recorder.vm(name, owners[name], times_s[own[0]], np.inf, sizes[own].max(), memories[own].max())
     recorder.choose()
-    numbers = [recorder.numbers.get(name, -1) for name in rows.names]
-    for time_s, vm, value in zip(times_s.tolist(), rows.vms, rows.values_pct, strict=True):
-        if numbers[vm] >= 0:
-            recorder.sample(numbers[vm], time_s, value)
+    step_s = usual_step_s(times_s, _STEP_S)
+    for name, own in zip(rows.names, owns, strict=True):
+        at_s, stated = times_s[own], np.flatnonzero(sizes[own])
+        shares = np.ones(len(own))
+        if len(stated):
+            # A row without a size has that of the row before it.
+            before = np.maximum(np.searchsorted(stated, np.arange(len(own)), "right") - 1, 0)
+            shares = sizes[own][stated[before]] / sizes[own].max()
+        lasts_s = np.diff(at_s, append=at_s[-1] + step_s)
+        for sample in zip(at_s.tolist(), lasts_s.tolist(), (values_pct[own] * shares).tolist(), strict=True):
+            recorder.sample(name, *sample)
+        recorder.balance.assumed["VMs that were resized, and have their largest size"] += int(
+            shares.min() < 1
+        )
+        recorder.balance.others["rows for the same VM and time as one with more load"] += int(
+            (lasts_s == 0).sum()
+        )
+    recorder.balance.warnings += list(_alike(rows.names))[:_WARNINGS_MAX]
+
+
+def _alike(names: Iterable[str]) -> Iterator[str]:
+    first: dict[str, str] = {}
+    for name in names:
+        if (other := first.setdefault(spelling(name), name)) != name:
+            yield f"{other!r} and {name!r} differ only in spelling, and are two VMs: spell one VM in one way"
 
 
 def _size(rows: Rows, path: Path, line: int, column: str, text: str) -> float:

@@ -16,9 +16,7 @@ from lucos.simulator.vjobs import Job, Task, VjobsSettings
 def recorded_jobs(settings: VjobsSettings) -> list[Job]:
     """The first `vjobs` of the trace, in order of submission; raises `InputError` for one without room."""
     trace = Trace(Path(settings.trace))
-    load_pct = np.full(len(trace), 100.0)
-    for _, vms, values_pct in trace.changes(range(len(trace)), inf):
-        load_pct[vms] = values_pct
+    load_pct = _mean_loads(trace)
     members: dict[str, list[int]] = {}
     for number in np.argsort(trace.start_s, kind="stable").tolist():
         if trace.start_s[number] < trace.end_s[number] < inf:
@@ -30,10 +28,23 @@ def recorded_jobs(settings: VjobsSettings) -> list[Job]:
     return [_job(f"j{n}", vms, trace, load_pct, begin_s, settings) for n, (_, vms) in enumerate(first, 1)]
 
 
+def _mean_loads(trace: Trace) -> np.ndarray:
+    """Of each VM that ends, over its life; 100 % until its first change."""
+    ends_s = np.where(trace.end_s < inf, trace.end_s, trace.start_s)
+    lives_s = np.maximum(ends_s - trace.start_s, 1e-9)
+    mean_pct, last_pct = np.full(len(trace), 100.0), np.full(len(trace), 100.0)
+    for changes in trace.changes(range(len(trace)), inf):
+        for time_s, vm, value_pct in zip(*(column.tolist() for column in changes), strict=True):
+            left = min(max(ends_s[vm] - time_s, 0.0) / lives_s[vm], 1.0)
+            mean_pct[vm] += (value_pct - last_pct[vm]) * left
+            last_pct[vm] = value_pct
+    return mean_pct
+
+
 def _job(
     name: str, vms: list[int], trace: Trace, load_pct: np.ndarray, begin_s: float, settings: VjobsSettings
 ) -> Job:
-    """VMs want the same load for their whole time."""
+    """VMs want their mean load for their whole time."""
     owner, room = trace.owner[vms[0]], settings.capacity
     if max(trace.cpu[vms]) * 100 > room.cpu_pct or max(trace.memory_mib[vms]) > room.memory_mib:
         size = f"{max(trace.cpu[vms]):g} CPUs and {max(trace.memory_mib[vms]):.0f} MiB"

@@ -23,7 +23,7 @@ from lucos.simulator.scenario import LoadTable, Scenario
 from lucos.simulator.traces.columns import Trace
 from lucos.simulator.traces.sample import drawn
 from lucos.simulator.workload.recorded_loads import Changes, Stream, from_csv, planetlab, read_planetlab
-from lucos.simulator.workload.trace_gaps import fill
+from lucos.simulator.workload.trace_gaps import fill, trace_loads
 
 __all__ = ["Changes", "Driver", "Stream", "from_csv", "gaussian", "planetlab", "read_planetlab", "stream_of"]
 
@@ -37,6 +37,8 @@ def stream_of(scenario: Scenario, names: Sequence[str], seed: int, notes: list[s
     """
     load, until_s = scenario.load, scenario.duration_s
     notes = [] if notes is None else notes
+    if load.after != "last" and load.kind in ("gaussian", "constant"):
+        notes.append(f"a load of kind {load.kind} never ends: load.after has no effect")
     match load.kind:
         case "gaussian" if names:
             return gaussian(load, len(names), seed, until_s)
@@ -53,7 +55,7 @@ def stream_of(scenario: Scenario, names: Sequence[str], seed: int, notes: list[s
             table, usual = scenario.vms, VmsTable()
             if not table.kind and (table.cpu, table.memory_mib) != (usual.cpu, usual.memory_mib):
                 notes.append("VMs have the sizes of the trace: vms.cpu and vms.memory_mib have no effect")
-            return trace.changes(drawn(trace, len(names), until_s, seed), until_s, notes)
+            return trace_loads(trace, drawn(trace, len(names), until_s, seed), until_s, load.after, notes)
         case _:
             return iter(())
 
@@ -63,7 +65,7 @@ def _recorded(load: LoadTable, names: Sequence[str], until_s: float, notes: list
     if load.kind == "planetlab":
         yield from planetlab(path, load.interval_s, len(names), until_s, notes, load.after)
     else:
-        for changes in from_csv(path, names, until_s, notes):
+        for changes in from_csv(path, names, until_s, notes, whole=True):
             yield from fill(changes, len(names), until_s, load.after, notes)
 
 

@@ -6,6 +6,7 @@ What a run leaves out of a trace goes into `notes`, a list of sentences.
 from __future__ import annotations
 
 import math
+import re
 import tarfile
 from array import array
 from collections.abc import Iterator, Sequence
@@ -18,7 +19,7 @@ from numpy.typing import NDArray
 from lucos.errors import InputError
 from lucos.simulator.inputs.timestamps import EXCEL_DAYS, Moments, date_of, since_first
 from lucos.spreadsheets import TABLE_BYTES_MAX, Numbers, read_table
-from lucos.texts import decoded, read_bytes, size_of
+from lucos.texts import decoded, read_bytes, size_of, spelling
 
 TRACE_FILES_MAX = 100_000
 COLUMNS = ("time_s", "vm", "cpu_pct")
@@ -27,8 +28,10 @@ _MISSING = "-1, 101 and nan often stand for a sample that is missing: put the on
 _NO_ROW = "leave the row out if the sample is missing: the VM keeps its last load"
 _OF_ALL = "percent are of all virtual CPUs of the VM: 250 % of one core is 62.5 for a VM with 4"
 _AFTER = {"last": "keep their last load", "idle": "want nothing then", "repeat": "begin theirs again"}
-# What file managers leave in folders and archives.
-_CLUTTER = ("thumbs.db", "desktop.ini", ".ds_store")
+# What file managers and Git leave in folders and archives.
+_CLUTTER = re.compile(
+    r"(^|/)(\.(?!\.?/)|__macosx/|(thumbs\.db|desktop\.ini|(readme|licen[sc]e)[^/]*)$)", re.IGNORECASE
+)
 
 
 class Changes(NamedTuple):
@@ -88,7 +91,8 @@ def read_planetlab(path: Path) -> NDArray[np.float64]:
             words = f"{name} has {len(rows[-1])} samples, the files before it {len(rows[0])}"
             raise InputError(words, file=str(path), hint="all files of a trace have equally many lines")
     if not rows:
-        raise InputError("the trace has no files", file=str(path))
+        hint = "name the folder of one day; luc trace import planetlab takes several"
+        raise InputError("the trace has no files", file=str(path), hint=hint)
     return np.array(rows)
 
 
@@ -107,13 +111,13 @@ def _files(path: Path) -> dict[str, bytes]:
     try:
         if path.is_dir():
             for file in path.iterdir():
-                if file.is_file() and not _is_clutter(file.name):
+                if file.is_file() and not is_clutter(file.name):
                     check(file.stat().st_size)
                     texts[file.name] = read_bytes(file, TABLE_BYTES_MAX)
         else:
             with tarfile.open(path) as tar:
                 for member in tar:
-                    if member.isfile() and not _is_clutter(member.name.rpartition("/")[2]):
+                    if member.isfile() and not is_clutter(member.name):
                         check(member.size)
                         content = tar.extractfile(member)
                         texts[member.name] = content.read() if content else b""
@@ -122,8 +126,9 @@ def _files(path: Path) -> dict[str, bytes]:
     return texts
 
 
-def _is_clutter(name: str) -> bool:
-    return name.startswith("._") or name.lower() in _CLUTTER
+def is_clutter(name: str) -> bool:
+    """Whether a path within a folder or an archive is hidden, or only tells of the trace."""
+    return bool(_CLUTTER.search(name))
 
 
 def samples_of(text: str, name: str, path: Path) -> list[float]:
@@ -144,10 +149,12 @@ def samples_of(text: str, name: str, path: Path) -> list[float]:
     return row
 
 
-def from_csv(path: Path, names: Sequence[str], until_s: float, notes: list[str] | None = None) -> Stream:
+def from_csv(
+    path: Path, names: Sequence[str], until_s: float, notes: list[str] | None = None, *, whole: bool = False
+) -> Stream:
     """Rows `time_s,vm,cpu_pct` in any order below a line with these words; `vm` is a name (sim.vm7).
 
-    Unix times and dates are counted from the first in the trace.
+    Unix times and dates are counted from the first in the trace. `whole` gives the rows after `until_s`, too.
     """
     table = read_table(path, COLUMNS)
     rows = Rows(path, names, table.numbers, Moments(table.text))
@@ -162,6 +169,7 @@ def from_csv(path: Path, names: Sequence[str], until_s: float, notes: list[str] 
         if table.lines_above:
             notes.append(f"{table.lines_above} lines above the names of the trace's columns have no effect")
     if len(kept):
+        kept = order if whole else kept
         yield Changes(times_s[kept], np.array(rows.vms)[kept], np.array(rows.values_pct)[kept])
 
 
@@ -209,7 +217,10 @@ class Rows:
             if not name:
                 raise self._wrong(line, "vm", "the cell is empty")
             hint = f"VMs are sim.vm1 to sim.vm{len(self.names)}; luc trace import csv takes any names"
-            raise self._wrong(line, "vm", f"there is no VM {name}", hint)
+            key = spelling(name)
+            alike = next((known for known in self.names if spelling(known) in (key, f"sim{key}")), "")
+            meant = f"; did you mean {alike}?" if alike else ""
+            raise self._wrong(line, "vm", f"there is no VM {name}{meant}", hint)
         return vm
 
     def _time(self, line: int, text: str) -> float:

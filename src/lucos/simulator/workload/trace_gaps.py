@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
 
 from lucos.simulator.scenario import After
+from lucos.simulator.traces.columns import Trace
 from lucos.simulator.workload.recorded_loads import Changes, Stream, filled_note
 
 _CHUNK = 4096
+
+
+def usual_step_s(times_s: NDArray[np.float64], otherwise_s: float) -> float:
+    """How long it usually takes until the next samples."""
+    instants_s = np.unique(times_s)
+    return float(np.median(np.diff(instants_s))) if len(instants_s) > 1 else otherwise_s
 
 
 def fill(changes: Changes, vms: int, until_s: float, after: After, notes: list[str]) -> Stream:
@@ -18,27 +25,57 @@ def fill(changes: Changes, vms: int, until_s: float, after: After, notes: list[s
 
     Samples last as long as it usually takes until the next ones. What was filled is added to `notes`.
     """
+    there = len(np.unique(changes.vms[changes.times_s < until_s]))
+    if there < vms:
+        notes.append(f"{vms - there} of {vms} VMs are not in the trace: they want vms.cpu_pct all the time")
+    ends_s = _ends(changes, vms, until_s)
+    return _filled(changes, ends_s, _over(ends_s, np.full(vms, until_s), after, notes), until_s, after)
+
+
+def trace_loads(
+    trace: Trace, chosen: Sequence[int], until_s: float, after: After, notes: list[str]
+) -> Stream:
+    """The same for the VMs `chosen` of a trace. Only what `after` changes needs the changes in memory."""
+    if after == "last" or not len(chosen):
+        return trace.changes(chosen, until_s, notes)
+    parts = list(trace.changes(chosen, np.inf if trace.sampled_s is None else until_s))
+    if not parts:
+        return iter(())
+    changes, numbers = _joined(parts), np.array(chosen)
+    ends_s = _ends(changes, len(chosen), until_s) if trace.sampled_s is None else trace.sampled_s[numbers]
+    over = _over(ends_s, np.minimum(trace.end_s[numbers], until_s), after, notes)
+    return _filled(changes, ends_s, over, until_s, after)
+
+
+def _ends(changes: Changes, vms: int, until_s: float) -> NDArray[np.float64]:
+    """When the last sample of each VM is over; never for one without any."""
     last_s = np.full(vms, -1.0)
     np.maximum.at(last_s, changes.vms, changes.times_s)
-    there = last_s >= 0
-    if not there.all():
-        notes.append(
-            f"{vms - there.sum()} of {vms} VMs are not in the trace: they want vms.cpu_pct all the time"
-        )
-    instants_s = np.unique(changes.times_s)
-    lasts_s = float(np.median(np.diff(instants_s))) if len(instants_s) > 1 else until_s
-    ends_s = last_s + lasts_s
-    over = np.flatnonzero(there & (ends_s < until_s))
+    return np.where(last_s >= 0, last_s + usual_step_s(changes.times_s, until_s), np.inf)
+
+
+def _over(
+    ends_s: NDArray[np.float64], gone_s: NDArray[np.float64], after: After, notes: list[str]
+) -> NDArray[np.int64]:
+    """The VMs that outlive their samples."""
+    over = np.flatnonzero(ends_s < gone_s)
     if len(over):
-        share = float((until_s - ends_s[over]).sum()) / (vms * until_s)
-        notes.append(filled_note(len(over), vms, share, after))
-        if after == "idle":
-            changes = _joined([changes, Changes(ends_s[over], over, np.zeros(len(over)))])
-        elif after == "repeat":
-            changes = _joined([changes, *_repeated(changes, over, ends_s, until_s)])
+        share = float((gone_s[over] - ends_s[over]).sum() / gone_s.sum())
+        notes.append(filled_note(len(over), len(ends_s), share, after))
+    return over
+
+
+def _filled(
+    changes: Changes, ends_s: NDArray[np.float64], over: NDArray[np.int64], until_s: float, after: After
+) -> Stream:
+    if after == "idle":
+        changes = _joined([changes, Changes(ends_s[over], over, np.zeros(len(over)))])
+    elif after == "repeat":
+        changes = _joined([changes, *_repeated(changes, over, ends_s, until_s)])
     times_s, which, values_pct = changes
-    for begin in range(0, len(times_s), _CHUNK):
-        part = slice(begin, begin + _CHUNK)
+    kept = int(np.searchsorted(times_s, until_s))
+    for begin in range(0, kept, _CHUNK):
+        part = slice(begin, min(begin + _CHUNK, kept))
         yield Changes(times_s[part], which[part], values_pct[part])
 
 
@@ -49,6 +86,8 @@ def _repeated(
     begins = np.searchsorted(changes.vms[by_vm], [over, over + 1])
     for vm, begin, end in zip(over.tolist(), *begins.tolist(), strict=True):
         own = by_vm[begin:end]
+        if not len(own) or ends_s[vm] <= changes.times_s[own[0]]:
+            continue
         first_s = changes.times_s[own[0]]
         period_s = ends_s[vm] - first_s
         rounds = np.arange(1, int(np.ceil((until_s - first_s) / period_s)))

@@ -55,6 +55,7 @@ def import_(
     output: Annotated[Format, typer.Option("--format", help="The output format.")] = Format.TABLE,
 ) -> None:
     """Convert a downloaded public trace, or your own table, into a trace for the simulator."""
+    from lucos.simulator.traces.balance import core_hours
     from lucos.simulator.traces.formats import import_trace
     from lucos.simulator.traces.recorder import ImportOptions
 
@@ -63,7 +64,12 @@ def import_(
     )
     said = import_trace(form, source, file, wishes)
     lines = [
-        f"{file}: {said['vms']:,} VMs, {said['changes']:,} changes of load in {said['duration_s']:,.0f} s",
+        f"read: {said['read_vms']:,} VMs that used {core_hours(said['read_core_h'])}",
         *(f"left out: {note}" for note in said["left_out"]),
+        *(f"filled in: load {when}: {core_hours(core_h)}" for when, core_h in said["filled_core_h"].items()),
+        *(f"assumed: {note}" for note in said["assumed"]),
+        *(f"warning: {note}" for note in said["warnings"]),
+        f"{file}: {said['vms']:,} VMs, {said['changes']:,} changes of load, "
+        f"{core_hours(said['core_h'])} in {said['sampled_s']:,.0f} s",
     ]
     show(said, output, lambda: lines)
