@@ -5,7 +5,7 @@ DEBIAN ?= 13
 # On Debian 13, /tmp is memory, and the tests write gigabytes.
 export TMPDIR ?= /var/tmp
 
-.PHONY: help setup image demo deb check test fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
+.PHONY: help setup image demo deb check test fuzz test-examples test-guests test-network-boot test-servers test-servers-debian test-servers-mixed test-upgrade histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
 
 help:  ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile
@@ -38,6 +38,9 @@ test-examples: image  ## the manual's worked examples on the installed package, 
 
 test-guests: setup  ## Debian by BIOS, UEFI and secure boot, with a TPM, and its installer (as root)
 	@$(BIN)/pytest -q tests/guests </dev/null
+
+test-network-boot: setup  ## a real guest boots from a server on its LAN (as root)
+	@$(BIN)/pytest -q tests/hypervisors/libvirt/network_boot.py </dev/null
 
 test-servers: deb  ## the package on three stock Debian servers, as an administrator uses it (as root); DEBIAN=12: not 13
 	@$(BIN)/pytest -q tests/servers --debian $(DEBIAN) </dev/null

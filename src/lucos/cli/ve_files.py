@@ -11,9 +11,11 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from lucos.api.client import Client
+from lucos.cli.output.render import say
 from lucos.environments.vefile.options import ReadOptions, read_file, reading_of
 from lucos.errors import InputError, Unreachable
 from lucos.model.vefile import VeFile
+from lucos.plain import one_line
 
 if TYPE_CHECKING:
     import pwd
@@ -40,18 +42,21 @@ def packed(path: Path, *, for_all: bool = False) -> Packed:
 
 
 def client_for(file: VeFile | None, socket: str) -> Client:
-    """The agent that checks the file. Where there is none, the file's errors come before that one."""
+    """The agent that checks the file. Where there is none, the file's errors and warnings come first."""
     try:
         return Client(socket)
     except Unreachable:
         if file:
             from lucos.environments.vefile.reader import parse_ve
 
+            reading = reading_of(file)
             try:
-                parse_ve(file.text, file=file.name, reading=reading_of(file, []))
+                parse_ve(file.text, file=file.name, reading=reading)
             except InputError as error:
                 if "undefined variable" not in error.message:  # the rules of the LUC may define it
                     raise
+            for warning in reading.warnings:
+                say(f"warning: {one_line(warning)}")
         raise
 
 

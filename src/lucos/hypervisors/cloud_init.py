@@ -15,6 +15,8 @@ from lucos.hypervisors.ssh_host_keys import host_key
 from lucos.model import Interface, LanLink, VmSpec
 from lucos.model.names import host_name
 
+_METRIC_STEP = 100
+
 
 def seed_files(spec: VmSpec) -> dict[str, str]:
     """The seed files of a VM, or {} without cloud-init. We write JSON, which is also YAML."""
@@ -24,6 +26,8 @@ def seed_files(spec: VmSpec) -> dict[str, str]:
     # The id is stable, so cloud-init does not set the VM up again at each start.
     meta = {"instance-id": spec.id, "local-hostname": host_name(spec.id.partition(".")[2])}
     config: dict[str, Any] = {"user": told.user} if told.user else {}
+    if told.user == "root":  # else cloud-init lets the keys print only that another account is to be used
+        config["disable_root"] = False
     if told.host_seed:
         key = host_key(told.host_seed, spec.id)
         config["ssh_keys"] = {"ed25519_private": key.private, "ed25519_public": key.public}
@@ -43,22 +47,34 @@ def seed_files(spec: VmSpec) -> dict[str, str]:
 
 def _ethernets(spec: VmSpec) -> dict[str, Any]:
     found = {"net0": _ethernet(spec.interface)} if spec.interface else {}
+    # Two default routes need different metrics. A gateway in the file comes before one by DHCP.
+    routed = [link for link in spec.links if link.gateway]
+    routed += [link for link in spec.links if link.lan and not link.address]
     for number, link in enumerate(spec.links):
         if not link.lan:
             continue
-        found[f"lan{number}"] = {**_on_lan(link), "set-name": f"eth{number + bool(spec.interface)}"}
+        metric = _METRIC_STEP * (routed.index(link) + 1) if link in routed[1:] else 0
+        found[f"lan{number}"] = {**_on_lan(link, metric), "set-name": f"eth{number + bool(spec.interface)}"}
         # Outbound traffic prefers the LAN, where the VM has an address of its own.
         for route in found.get("net0", {}).get("routes", ()):
             route["metric"] = 2000
     return found
 
 
-def _on_lan(link: LanLink) -> dict[str, Any]:
+def _on_lan(link: LanLink, metric: int) -> dict[str, Any]:
+    """A `metric` of 0 leaves the guest's default, which is at most one step."""
     found: dict[str, Any] = {"match": {"macaddress": link.mac}}
     if not link.address:
-        return {**found, "dhcp4": True}
+        return {**found, "dhcp4": True} | ({"dhcp4-overrides": {"route-metric": metric}} if metric else {})
     if link.gateway:
-        found["routes"] = [{"to": "0.0.0.0/0", "via": link.gateway}]
+        route: dict[str, Any] = {"to": "0.0.0.0/0", "via": link.gateway} | (
+            {"metric": metric} if metric else {}
+        )
+        found["routes"] = [route]
+        if link.gateway_is_outside:
+            # cloud-init passes on-link only to netplan. Other guests need a route to the gateway.
+            to_gateway = {"to": f"{link.gateway}/32", "via": "0.0.0.0", "scope": "link"}
+            found["routes"] = [to_gateway, {**route, "on-link": True}]
     if resolver := find_resolver():
         found["nameservers"] = {"addresses": [resolver]}
     return {**found, "addresses": [link.address]}

@@ -51,7 +51,12 @@ def test_tags_after_and_the_site_of_a_replica_are_refused(luc: SimulatedLuc, tmp
         for request in (
             *(
                 requests.Run(file=file(f))
-                for f in ('tags = ["a"]', 'after = ["db"]', 'replica = "other-site"')
+                for f in (
+                    'tags = ["a"]',
+                    'after = ["db"]',
+                    'replica = "other-site"',
+                    'network_boot = "first"',
+                )
             ),
             requests.TagVe("shop", ("a",)),
             requests.TagDisk("data", ("a",)),

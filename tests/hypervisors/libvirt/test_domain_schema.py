@@ -129,3 +129,15 @@ def test_cpus_are_sockets_on_an_amd_host_that_cannot_offer_cores() -> None:
     xml = domain_xml(spec, DOMAIN, "kvm", Path("/log"), Path("/socket"), cores=False)
     topology = ElementTree.fromstring(xml).find("cpu/topology")
     assert topology.attrib == {"sockets": "4", "cores": "1", "threads": "1"}
+
+
+def test_the_boot_order_has_the_cards_on_lans(tmp_path: Path) -> None:
+    def order(xml: str) -> list[str]:
+        devices = ElementTree.fromstring(xml).findall("devices/*/boot/..")
+        assert all(device.find("rom") is None for device in devices)
+        devices.sort(key=lambda device: int(device.find("boot").get("order")))
+        return [device.get("device") or device.find("mac").get("address")[-2:] for device in devices]
+
+    domains = [xml_of(f'network_boot = "{when}"', EVERYTHING) for when in ("never", "first", "last")]
+    assert [*map(order, domains)] == [["disk", "cdrom"], ["01", "disk", "cdrom"], ["disk", "cdrom", "01"]]
+    assert faults(tmp_path, domains) == ""

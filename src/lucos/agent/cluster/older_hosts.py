@@ -56,6 +56,8 @@ def lost_on_older_hosts(ve: VirtualEnvironment) -> str:
         "tags": ve.tags,
         "after": ve.after,
         'replica = "other-site"': any(vm.other_site for vm in ve.vms),
+        "network_boot": any(vm.hardware.boots_from_network for vm in ve.vms),
+        "a gateway outside its subnet": any(link.gateway_is_outside for vm in ve.vms for link in vm.links),
     }
     return next((f"{ve.name} cannot have {field}" for field, value in asked.items() if value), "")
 

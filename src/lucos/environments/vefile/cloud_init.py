@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from email import message_from_string
+from base64 import b64decode
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import msgspec
@@ -22,21 +22,11 @@ TOLD_BYTES_SUM_MAX = 512 * 1024
 # Options before a key, as in sshd's authorized_keys: from="192.0.2.10",no-pty
 _OPTION = r'[\w-]++(?:="(?:[^"\\]|\\.)*+")?'
 _OPTIONS = rf"{_OPTION}(?:,{_OPTION})*+[ \t]+"
-_KEY = re.compile(rf"(?:{_OPTIONS})?(?:ssh|ecdsa|sk)-[\w@.-]+[ \t]+[A-Za-z0-9+/=]+(?:[ \t].*)?")
-_USER = re.compile(r"[a-z_][a-z0-9_-]{0,31}")
-# cloud-init recognises the type of user-data by these prefixes, ignoring case and leading empty lines.
-# Source: cloudinit/handlers/__init__.py, INCLUSION_TYPES_MAP.
-_FORMS = (
-    "#!",
-    "#cloud-config",
-    "#cloud-boothook",
-    "#include",
-    "#part-handler",
-    "#upstart-job",
-    "## template: jinja",
+_KEY = re.compile(
+    rf"(?:{_OPTIONS})?(?P<type>(?:ssh|ecdsa|sk)-[\w@.-]+)[ \t]+(?P<data>[A-Za-z0-9+/=]+)(?:[ \t].*)?"
 )
-_NEAR = re.compile(r"^[ \t]*#+[ \t]*cloud[-_ ]?config[ \t]*$", re.IGNORECASE | re.MULTILINE)
-_FIRST_LINE = "cloud-init knows what it is by its first line: #cloud-config, or #! of a script"
+# What useradd takes: lib/chkname.c of shadow.
+_USER = re.compile(r"(?![0-9]+\Z|\.\.?\Z|.{33})[A-Za-z0-9_.][A-Za-z0-9_.-]*\$?")
 
 Wrong = Callable[[str, str, str], InputError]
 
@@ -70,7 +60,8 @@ def read_cloud_init(
             raise wrong(key, str(error), getattr(error, "hint", "")) from None
 
     if table.user and not _USER.fullmatch(table.user):
-        raise wrong("user", f"{table.user!r} is not the name of a user", "")
+        hint = "it has up to 32 letters, digits, dots, _ and -, and does not begin with -"
+        raise wrong("user", f"{table.user!r} is not the name of a user", hint)
     keys = [key for given in table.ssh_keys for key in _keys(given, read, wrong)]
     data, name = table.user_data, ""
     if data and "\n" not in data.strip() and not data.lstrip().startswith("#"):
@@ -78,13 +69,19 @@ def read_cloud_init(
         data, name = read("user_data", data), f"{data} "
     # A script's #! must be on the very first line.
     data = re.sub(r"\A(?:[ \t]*\n)++", "", data)
-    if data:
-        _check_form(data, name, wrong)
     told = CloudInit(data, tuple(keys), table.user)
     size_bytes, most_bytes = len(msgspec.json.encode(told)), min(TOLD_BYTES_MAX, TOLD_BYTES_SUM_MAX // vms)
     if size_bytes > most_bytes:
         why = f"{size_bytes} bytes are too many: with {counted(vms, 'VM')} the limit is {most_bytes}"
         raise wrong("user_data", why, "let the guest download the rest")
+    reading.warnings += [f"cloud-init.ssh_keys: {warning}" for warning in _key_warnings(keys)]
+    if data:
+        from lucos.environments.vefile.user_data import check_user_data  # here, as few files need YAML
+
+        try:
+            reading.warnings += [f"cloud-init.user_data: {each}" for each in check_user_data(told, name)]
+        except InputError as error:
+            raise wrong("user_data", error.message, error.hint) from None
     return told
 
 
@@ -102,46 +99,25 @@ def _keys(given: str, read: Callable[[str, str], str], wrong: Wrong) -> list[str
     return keys
 
 
-def _check_form(data: str, name: str, wrong: Wrong) -> None:
-    """Refuse user-data that cloud-init would silently ignore."""
-    head = data.lstrip().lower()
-    if "mime-version:" in data[:4096].lower():
-        _check_parts(data, wrong)
-    elif head.startswith("content-type: multipart/"):
-        raise wrong("user_data", f"{name}has parts, and no line MIME-Version: 1.0", "add it above the first")
-    elif not head.startswith(_FORMS):
-        near = _NEAR.search(data)
-        hint = _FIRST_LINE
-        if near:
-            line = data.count("\n", 0, near.start()) + 1
-            where = f"make its line {line} the first, written" if line > 1 else "write it without a space:"
-            hint = f"{where} #cloud-config"
-        what = "does not begin with #" if not head.startswith("#") else "begins with a comment"
-        raise wrong("user_data", f"{name or 'the text '}{what}", hint)
-    elif re.match(r"#cloud-config\s", head):
-        _check_yaml(data, "", wrong)
-
-
-def _check_parts(data: str, wrong: Wrong) -> None:
-    message = message_from_string(data)
-    if message.get_content_maintype() == "multipart" and not message.is_multipart():
-        raise wrong("user_data", "the multipart data has no parts", "each begins with -- and the boundary")
-    for number, part in enumerate(message.walk()):
-        if part.get_content_type() == "text/cloud-config":
-            content = part.get_payload(decode=True)
-            text = content.decode(errors="replace") if isinstance(content, bytes) else ""
-            _check_yaml(text, f"part {number}, " if number else "", wrong)
-
-
-def _check_yaml(data: str, where: str, wrong: Wrong) -> None:
-    import yaml  # here, as few files need it
-
+def _is_whole(key: str) -> bool:
+    """A key's data is a row of fields, each after its length. The first is its type (RFC 4253, 6.6)."""
+    found = _KEY.fullmatch(key)
+    assert found
     try:
-        yaml.compose(data, yaml.SafeLoader)
-    except yaml.MarkedYAMLError as error:
-        line = error.problem_mark.line + 1 if error.problem_mark else 1
-        raise wrong("user_data", f"{where}its line {line} is not valid YAML: {error.problem}", "") from None
-    except yaml.YAMLError as error:
-        raise wrong("user_data", f"{where}not valid YAML: {error}", "") from None
-    except RecursionError:
-        raise wrong("user_data", f"{where}not valid YAML: too many lists in each other", "") from None
+        data = b64decode(found["data"])
+    except ValueError:
+        return False
+    fields, end = [], 0
+    while end < len(data):
+        start = end + 4
+        end = start + int.from_bytes(data[end:start])
+        fields.append(data[start:end])
+    return end == len(data) and len(fields) > 1 and fields[0] == found["type"].encode()
+
+
+def _key_warnings(keys: Sequence[str]) -> Iterator[str]:
+    for number, key in enumerate(keys, 1):
+        if "-cert-" in key.partition(" AAAA")[0]:
+            yield f"key {number} is a certificate, which opens no account; name the key itself"
+        elif not _is_whole(key):
+            yield f"key {number} is cut short or damaged, and opens no account; copy it again"

@@ -6,7 +6,6 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface
-from typing import Annotated
 
 import msgspec
 
@@ -15,9 +14,10 @@ from lucos.model import LanLink
 from lucos.model.safe_strings import LanName
 from lucos.tomlfile import Places
 
-CARDS_MAX = 8
+CARDS_MAX = 10
 # VE networks use the first prefix for their VMs. libvirt uses the second for the host's end of a card.
 RESERVED_MACS = ("02:00:", "fe:")
+_BROADCAST = IPv4Address("255.255.255.255")
 
 Fault = Callable[[str, str, str], InputError]
 """Builds an error from a field, a reason and a hint."""
@@ -28,9 +28,6 @@ class CardTable(msgspec.Struct, forbid_unknown_fields=True):
     address: str = ""
     gateway: str = ""
     mac: str = ""
-
-
-FurtherCards = Annotated[list[CardTable], msgspec.Meta(max_length=CARDS_MAX)]
 
 
 class Cards:
@@ -56,6 +53,9 @@ class Cards:
 
         for number, (group, *further) in enumerate(groups):
             fault = partial(fault_at, "vm", number)
+            if (cards := network + bool(group.lan) + len(further)) > CARDS_MAX:
+                why = f"{members[number][0]} has {cards} network cards, and a VM may have {CARDS_MAX}"
+                raise fault("card", why, "that in the VE's network and that on its lan count, too")
             _check_gateway(group, fault)
             if group.lan:
                 self.lan |= self._links(group, members[number], fault)
@@ -78,7 +78,9 @@ class Cards:
         first, found = _address(card, fault), {}
         for turn, vm in enumerate(vms):
             address, hosts = first.ip + turn, first.network
-            if address not in hosts or address in (hosts.network_address, hosts.broadcast_address):
+            # RFC 3021: a /31 has no addresses for the network and for broadcasts.
+            reserved = (hosts.network_address, hosts.broadcast_address) if hosts.num_addresses > 2 else ()
+            if address not in hosts or address in reserved:
                 raise fault("address", f"{address}, for {vm}, is no address of a machine in {hosts}", "")
             self._take("address", lan, str(address), vm, fault)
             found[vm] = LanLink(lan, f"{address}/{hosts.prefixlen}", card.gateway, mac)
@@ -129,10 +131,18 @@ def _check_gateway(card: CardTable, fault: Fault) -> None:
     if not (card.lan and card.address):
         hint = "DHCP, or network.uplink, gives another"
         raise fault("gateway", "gateway needs lan and address", hint)
-    hosts = _address(card, fault).network
+    own = _address(card, fault)
     try:
-        known = IPv4Address(card.gateway) in hosts
+        gateway = IPv4Address(card.gateway)
     except ValueError:
-        known = False
-    if not known:
-        raise fault("gateway", f"{card.gateway!r} is no address in {hosts}", "")
+        raise fault("gateway", f"{card.gateway!r} is no IPv4 address", "") from None
+    if own.network.num_addresses == 1:
+        if gateway == own.ip or not _is_unicast(gateway):
+            raise fault("gateway", f"{gateway} cannot be the router of {own}", "")
+    elif gateway not in own.network:
+        hint = f'if it is on the LAN all the same, as with some hosters, write address = "{own.ip}/32"'
+        raise fault("gateway", f"{card.gateway!r} is no address in {own.network}", hint)
+
+
+def _is_unicast(address: IPv4Address) -> bool:
+    return not (address.is_unspecified or address.is_multicast or address == _BROADCAST)

@@ -24,7 +24,7 @@ class ReadOptions(msgspec.Struct):
     `texts` has those that were read, by their names in the VE file. They are not read again.
     `files` lists the files whose contents the VMs get, `notes` the warnings about rules, and `inputs` a batch
     job's input paths. `tables` replaces the parsed text when an experiment has filled in its parameters.
-    `names` are the variables of the LUC's rules.
+    `names` are the variables of the LUC's rules. `warnings` name other settings that will have no effect.
     """
 
     read: Callable[[Path], str] = read_file
@@ -35,11 +35,12 @@ class ReadOptions(msgspec.Struct):
     inputs: list[str] = []
     texts: dict[str, str] = {}
     names: dict[str, Any] = {}
+    warnings: list[str] = []
 
 
-def reading_of(file: VeFile, notes: list[str], names: dict[str, Any] | None = None) -> ReadOptions:
+def reading_of(file: VeFile, names: dict[str, Any] | None = None) -> ReadOptions:
     """For a file that a client sent. Nothing is read from this machine."""
-    return ReadOptions(_not_sent, file.rules_for_all, notes=notes, texts=dict(file.files), names=names or {})
+    return ReadOptions(_not_sent, file.rules_for_all, texts=dict(file.files), names=names or {})
 
 
 def _not_sent(path: Path) -> str:

@@ -25,7 +25,7 @@ from lucos.environments.vefile.network import (
     with_lan_rules,
     with_rules,
 )
-from lucos.environments.vefile.network_cards import Cards, CardTable, FurtherCards
+from lucos.environments.vefile.network_cards import Cards, CardTable
 from lucos.environments.vefile.options import ReadOptions
 from lucos.errors import InputError
 from lucos.model import (
@@ -127,7 +127,7 @@ class _Group(VmTable, frozen=True, forbid_unknown_fields=True):
     cdrom: Cd | list[Cd] = []
     mac: str = ""
     uuid: Uuid = ""
-    card: FurtherCards = []
+    card: list[CardTable] = []
     limits: _Limits = _Limits()
 
     def cards(self) -> list[CardTable]:
@@ -203,7 +203,7 @@ def parse_vjobs(text: str, *, file: str, name: str, only: Sequence[int], reading
         raise InputError(f"--only {beyond[0]}: {vjob.name} {has}", file=file)
     if (total := len(only or indexes) * len(vjob.vms)) > VMS_MAX:
         raise InputError(f"{total:,} VMs: the jobs of an array may have {VMS_MAX:,}", file=file)
-    quiet = replace(reading, notes=[], files=[])
+    quiet = replace(reading, notes=[], warnings=[], files=[])
     jobs = [
         replace(parse_vjob(text, file=file, name=f"{vjob.name}-{n}", reading=quiet), array=vjob.name, index=n)
         for n in sorted({*only}) or indexes
@@ -282,6 +282,11 @@ def _described(
     cards = Cards([group.cards() for group in content.vm], ids, places, network=table is not None)
     disks = _data_disks(content, ids, places)
     machines = [_machine(content, number, places) for number in range(len(content.vm))]
+    reading.warnings += [
+        f"network_boot of {group.name} has no effect: only a LAN can have a boot server; give it a lan"
+        for group, (hardware, _) in zip(content.vm, machines, strict=True)
+        if hardware.boots_from_network and not any(card.lan for card in group.cards())
+    ]
     durabilities = [_durability(content, number, places) for number in range(len(content.vm))]
     specs = []
     waits = content.reliability.restart is not Restart.NEVER and content.reliability.restart_from is None
@@ -392,12 +397,13 @@ def _machine(content: _File, number: int, places: Places) -> tuple[Hardware, tup
     if len(cds) > CD_DRIVES:
         raise places.error(f"{len(cds)} CDs are too many: a VM has {CD_DRIVES} drives", "vm", number, "cdrom")
     if not (group.image or content.ve.image):
-        if not cds:
+        if not cds and not hardware.boots_from_network:
             hint = f'write image = "NAME", or give {group.name} a cdrom and disk_gib'
             raise places.error("[ve] lacks image", "ve", hint=hint)
         if not group.disk_gib:
             hint = "disk_gib = 20 gives it an empty one"
-            raise places.error(f"{group.name} has a CD but no disk", "vm", number, "cdrom", hint=hint)
+            what, key = ("has a CD but", "cdrom") if cds else ("boots from the network but has", "name")
+            raise places.error(f"{group.name} {what} no disk", "vm", number, key, hint=hint)
     return hardware, (*cds, *[""] * (CD_DRIVES - len(cds))) if cds else ()
 
 

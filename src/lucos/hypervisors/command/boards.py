@@ -16,8 +16,8 @@ from lucos.model import Hardware, VmSpec
 from lucos.model.platform import split_machine
 from lucos.model.vm.features import MIGRATION, features_of, hardware_feature
 
-# The disk service keeps UEFI variables and TPMs only where libvirt has them.
-_NVRAM = ("firmware", "tpm")
+# The disk service keeps UEFI variables and TPMs only where libvirt has them. A board has no boot order.
+_LIBVIRT_ONLY = ("firmware", "tpm", "network_boot")
 
 
 def check_buildable(spec: VmSpec, hardware: Hardware, program: Described) -> None:
@@ -31,7 +31,7 @@ def check_buildable(spec: VmSpec, hardware: Hardware, program: Described) -> Non
 
 
 def features_in(program: Described) -> tuple[str, ...]:
-    offered = ((name, values) for name, values in program.hardware.items() if name not in _NVRAM)
+    offered = ((name, values) for name, values in program.hardware.items() if name not in _LIBVIRT_ONLY)
     hardware = (hardware_feature(name, value) for name, values in offered for value in values)
     return (*hardware, *[MIGRATION] * ("memory" in program.abilities))
 
@@ -43,7 +43,7 @@ def board_of(spec: VmSpec, disk: str, program: Described) -> Board:
         spec.memory_mib,
         spec.cpu_model,
         split_machine(spec.machine)[1] or program.machine_type,
-        {name: value for name, value in hardware.items() if name not in _NVRAM},
+        {name: value for name, value in hardware.items() if name not in _LIBVIRT_ONLY},
         spec.uuid or disk,
         " ".join(words_of(spec)),
         disks_of(spec, disk),

@@ -127,7 +127,7 @@ class Hotplug(SpecChanges):
         for drive, image in enumerate(wanted.cdroms[: len(cds)] or [""] * len(cds)):
             if (cd := self._disks.cd(image)) != cds[drive]:
                 domain = domains.running(vm, "CDs change while a VM runs or is stopped")
-                domain.updateDeviceFlags(cdrom_xml(drive, cd, self._socket), flags)
+                domain.updateDeviceFlags(cdrom_xml(domains.spec_of(vm), drive, cd, self._socket), flags)
                 cds[drive] = cd
                 domains.amend(vm, cdroms=tuple(cds))
         return domains.spec_of(vm)

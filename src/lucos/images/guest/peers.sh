@@ -38,6 +38,7 @@ END
     if [ "$lan" = dhcp ]; then udhcpc -i $device -s /run/dhcp -A 2 -f >/dev/null 2>&1 &
     else
         ip address add "${lan%,*}" dev $device
+        case $lan in */32,?*) ip route replace "${lan#*,}" dev $device ;; esac
         [ -z "${lan#*,}" ] || ip route replace default via "${lan#*,}" dev $device
     fi
 fi

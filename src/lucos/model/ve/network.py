@@ -86,6 +86,11 @@ class LanLink(msgspec.Struct, frozen=True, omit_defaults=True):
     gateway: Address = ""
     mac: MacOrNothing = ""
 
+    @property
+    def gateway_is_outside(self) -> bool:
+        """Whether the guest must be told that its gateway is on the link. Hosters give addresses so."""
+        return bool(self.gateway) and self.address.endswith("/32")
+
     def __str__(self) -> str:
         return f"{self.lan} ({self.address or 'DHCP'})" if self.lan else "no LAN"
 

@@ -15,6 +15,7 @@ DiskBus = Literal["virtio", "scsi", "sata"]
 CardModel = Literal["virtio", "e1000e"]
 Clock = Literal["utc", "local"]
 System = Literal["windows", "other"]
+NetworkBoot = Literal["never", "first", "last"]
 Parts = Annotated[int, msgspec.Meta(ge=1, le=255)]
 WINDOWS = {"os": "windows", "disk_bus": "sata", "card_model": "e1000e", "clock": "local"}
 """What Windows gets unless its file says otherwise. It comes without virtio drivers."""
@@ -36,6 +37,11 @@ class Hardware(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     os: System | None = None
     sockets: Parts | None = None
     threads: Parts | None = None
+    network_boot: NetworkBoot | None = None
+
+    @property
+    def boots_from_network(self) -> bool:
+        return self.network_boot in ("first", "last")
 
     @property
     def has_nvram(self) -> bool:
@@ -67,6 +73,7 @@ class Hardware(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
             os=wanted.os or "other",
             sockets=wanted.sockets or 1,
             threads=wanted.threads or 1,
+            network_boot=wanted.network_boot or "never",
         )
 
 

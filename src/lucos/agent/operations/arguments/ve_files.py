@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -39,6 +39,16 @@ _PARSER = ThreadPoolExecutor(1, "ve-files")
 _HOST_SETS = re.compile(r"\$(site\.|ALL_NODES)", re.IGNORECASE)
 
 
+class _Said(NamedTuple):
+    """Collects the notes and warnings of `ReadOptions` for all files of a request."""
+
+    notes: list[str]
+    warnings: list[str]
+
+    def reading(self, file: VeFile, names: dict[str, Any]) -> ReadOptions:
+        return replace(reading_of(file, names), notes=self.notes, warnings=self.warnings)
+
+
 async def ve_from(
     context: Context,
     record: VirtualEnvironment | None,
@@ -50,9 +60,9 @@ async def ve_from(
     """The VE of a request, which has one of the two."""
     names, first = await _names_for(context, [file] if file else [])
 
-    def read(notes: list[str]) -> VirtualEnvironment:
+    def read(said: _Said) -> VirtualEnvironment:
         if file and not record:
-            reading = reading_of(file, notes if warn else [], names)
+            reading = said.reading(file, names) if warn else reading_of(file, names)
             return _allowed(context, parse_ve(file.text, file=file.name, reading=reading))
         if record and not file:
             return _allowed(context, checked_ve(record))
@@ -71,8 +81,8 @@ async def fleet_from(context: Context, record: Fleet | None, file: VeFile | None
         return Fleet(ve, record.rollout if record else Rollout())
     names, first = await _names_for(context, [file])
 
-    def read(notes: list[str]) -> Fleet:
-        fleet = parse_fleet(file.text, file=file.name, reading=reading_of(file, notes, names), count=count)
+    def read(said: _Said) -> Fleet:
+        fleet = parse_fleet(file.text, file=file.name, reading=said.reading(file, names), count=count)
         return replace(fleet, ve=_allowed(context, fleet.ve))
 
     fleet = await _off_loop(context, read)
@@ -84,11 +94,11 @@ async def fleet_from(context: Context, record: Fleet | None, file: VeFile | None
 async def vjobs_from(context: Context, request: requests.Submit) -> list[Vjob]:
     names, _ = await _names_for(context, (job.file for job in request.files))
 
-    def read(notes: list[str]) -> list[Vjob]:
+    def read(said: _Said) -> list[Vjob]:
         vjobs = [*map(checked_vjob, request.vjobs)]
         room_bytes = REQUEST_BYTES_MAX
         for job in request.files:
-            more = _vjobs_of(job, reading_of(job.file, notes, names))
+            more = _vjobs_of(job, said.reading(job.file, names))
             room_bytes = _room_after("the batch jobs", (vm for each in more for vm in each.vms), room_bytes)
             vjobs += more
         for vjob in vjobs:
@@ -141,8 +151,11 @@ async def launched(context: Context, request: requests.Launch) -> VirtualEnviron
     def no_key(name: object) -> str:
         raise InputError(f"{str(name)[:40]!r} is not a public key", hint="take that line out of ~/.ssh")
 
+    def read(said: _Said) -> VirtualEnvironment:
+        return parse_ve(text, reading=ReadOptions(no_key, warnings=said.warnings))
+
     try:
-        return await _off_loop(context, lambda _: parse_ve(text, reading=ReadOptions(no_key)))
+        return await _off_loop(context, read)
     except InputError as error:  # there is no file in which to look for a line
         raise InputError(re.sub(r"^\d+:\d+: ", "", error.message), hint=error.hint) from None
 
@@ -178,12 +191,14 @@ def _is_port(text: str) -> bool:
     return text.isdecimal() and len(text) < 10 and 0 < int(text) < 65536
 
 
-async def _off_loop(context: Context, read: Callable[[list[str]], T]) -> T:
-    """Run `read` in the parser's thread, and pass on its notes about rules."""
-    notes: list[str] = []
-    found = await asyncio.get_running_loop().run_in_executor(_PARSER, read, notes)
-    for note in notes:
+async def _off_loop(context: Context, read: Callable[[_Said], T]) -> T:
+    """Run `read` in the parser's thread, and pass on its warnings."""
+    said = _Said([], [])
+    found = await asyncio.get_running_loop().run_in_executor(_PARSER, read, said)
+    for note in said.notes:
         await context.warn("rules", f"{note}; --rules-for-all has it bind them")
+    for warning in said.warnings:
+        await context.warn("file", warning)
     return found
 
 

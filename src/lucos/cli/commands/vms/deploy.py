@@ -58,9 +58,9 @@ def deploy(
             from lucos.environments.vefile.reader import parse_fleet
             from lucos.simulator.fleets import deploy_simulated, simulated_hosts, unplugged
 
-            reading = reading_of(described, [])
+            reading = reading_of(described)
             fleet = parse_fleet(described.text, file=described.name, reading=reading, count=count or 0)
-            for note in reading.notes:
+            for note in (*reading.notes, *reading.warnings):
                 say(one_line(note))
             luc = simulated_hosts(hosts or -(-len(fleet.ve.vms) // 20), cores or 8, memory_mib or 32768)
             outcomes = deploy_simulated(luc, unplugged(fleet), tell)

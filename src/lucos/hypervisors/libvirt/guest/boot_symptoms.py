@@ -18,6 +18,8 @@ _PANIC = re.compile(r"Kernel panic - not syncing: (.*)")
 _TAIL_MAX, _WHY_MAX = 4096, 200
 # Linux may print log lines after a prompt.
 _LOG = r"(\s*\[ *\d+\.\d+\].*+)*"
+ASKS_NETWORK = ">>Start "
+"""How UEFI begins the line that it shows while it waits for a boot server."""
 _BEFORE_SYSTEM = {
     "refused by secure boot": r"failed to load .*: Access Denied(\s+BdsDxe.*+)*\s+BdsDxe: Press any key.*",
     NO_BOOT_DEVICE: r"No bootable device\..*|No bootable option or device was found\.(\s+BdsDxe.*)?"

@@ -23,6 +23,7 @@ from lucos.hypervisors.common.machines import Reading
 from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.hypervisors.libvirt.domains import Call, Domains
 from lucos.hypervisors.libvirt.guest.boot_symptoms import (
+    ASKS_NETWORK,
     LOADER,
     PANIC,
     Symptom,
@@ -100,8 +101,9 @@ class Watch:
             return
         picture = self._shot(domains)
         shown = picture.text() if picture else ""
-        self.booted |= has_booted(printed, shown, cloud_init=domains.spec_of(self.vm).cloud_init is not None)
-        symptom = self._lasting(domain, printed, shown)
+        spec = domains.spec_of(self.vm)
+        self.booted |= has_booted(printed, shown, cloud_init=spec.cloud_init is not None)
+        symptom = self._lasting(domain, printed, shown, asks_network=spec.hardware.boots_from_network)
         if len(self._panics) == PANICS_MAX and time.monotonic() < self._next_panic_by_s:
             symptom = self._panics[-1]
         if picture and symptom and str(symptom) != self.trouble:
@@ -119,9 +121,11 @@ class Watch:
         registers, late = _registers(domain), time.monotonic() > self.began_s + UNSEEN_S
         return "HLT=0" not in registers and (late or runs_no_system(registers))
 
-    def _lasting(self, domain: Any, printed: str, shown: str) -> Symptom | None:
+    def _lasting(self, domain: Any, printed: str, shown: str, *, asks_network: bool) -> Symptom | None:
         """The symptom of a guest that has made no progress since the last look."""
         found = symptoms(printed, shown)
+        if asks_network:  # the firmware says so when it has tried all devices
+            found = [each for each in found if not each.words.startswith(ASKS_NETWORK)]
         registers = _registers(domain) if found else ""
         found = [each for each in found if each.before_system == runs_no_system(registers)]
         if not found:

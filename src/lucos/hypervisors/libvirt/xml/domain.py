@@ -51,6 +51,7 @@ _DISK_RETURNS_S = 300
 FIRST_DISK = "vda"
 _FURTHER = [f"vd{letter}" for letter in ascii_lowercase if letter not in "abef"]
 """The letter is the place on the bus: b is for the disk that cloud-init reads, e and f are for CDs."""
+_CD_DRIVES = ("sde", "sdf")
 
 # How often guests report their memory.
 BALLOON_PERIOD_S = 10
@@ -103,11 +104,12 @@ _CDROM = """\
       <driver name='qemu' type='raw'/>{source}<target dev='{device}' bus='sata'/><readonly/>{boot}
     </disk>
 """
-# The card's boot ROM is off, as it would slow every boot.
+# The boot ROM of a card would slow every boot.
+_NO_ROM = "<rom enabled='no'/>"
 _INTERFACE = """\
     <interface type='bridge'>
       <source bridge='{bridge}'/><target dev='{tap}'/><mac address='{mac}'/>{mtu}
-      <model type='{model}'/>{queues}<rom enabled='no'/>
+      <model type='{model}'/>{queues}{boot}
     </interface>
 """
 _UNPLUGGED = """\
@@ -127,7 +129,7 @@ def domain_xml(
     kvm, hardware, cpus = accel == "kvm", spec.hardware.settled(), max(spec.cpu, spec.cpu_max)
     if not cores:
         hardware = msgspec.structs.replace(hardware, sockets=cpus, threads=1)
-    disks = [_disk_xml(uuid, FIRST_DISK, hardware.disk_bus, disks_socket, "<boot order='1'/>")]
+    disks = [_disk_xml(uuid, FIRST_DISK, hardware.disk_bus, disks_socket, _boot_xml(spec, FIRST_DISK))]
     machine = machine_type(hardware, spec.machine)
     spec = msgspec.structs.replace(spec, machine=spec.machine and machine, leases=())  # DHCP will run again
     if spec.cloud_init:
@@ -135,7 +137,7 @@ def domain_xml(
         disks.append(_disk_xml(f"{uuid}{SEED}", "vdb", "virtio", disks_socket, "<readonly/>"))
     for data, device in zip(spec.disks, _FURTHER, strict=False):
         disks.append(data_disk_xml(data, device, disks_socket, hardware.disk_bus))
-    cds = [cdrom_xml(drive, image, disks_socket) for drive, image in enumerate(spec.cdroms)]
+    cds = [cdrom_xml(spec, drive, image, disks_socket) for drive, image in enumerate(spec.cdroms)]
     cards = list(_interfaces(spec, hardware, cpus))
     xml = _DOMAIN.format(
         type=quoteattr("kvm" if kvm else "qemu"),
@@ -167,14 +169,21 @@ def data_disk_xml(disk: DataDisk, device: str, disks_socket: Path, bus: str | No
     return _disk_xml(disk.life, device, bus, disks_socket, f"<serial>{escape(disk.seen_as)}</serial>")
 
 
-def cdrom_xml(drive: int, image: str, disks_socket: Path) -> str:
+def cdrom_xml(spec: VmSpec, drive: int, image: str, disks_socket: Path) -> str:
     """Drive 0 or 1. The firmware boots from the first when the disk has no system."""
     return _CDROM.format(
         kind="network" if image else "file",
         source=_source_xml(CD_EXPORT + image, disks_socket) if image else "",
-        device=("sde", "sdf")[drive],
-        boot="" if drive else "<boot order='2'/>",
+        device=_CD_DRIVES[drive],
+        boot=_boot_xml(spec, _CD_DRIVES[drive]),
     )
+
+
+def _boot_xml(spec: VmSpec, device: str) -> str:
+    """The place of a drive, or of the card with that MAC address, in the boot order; "" if it has none."""
+    drives, cards = [FIRST_DISK, _CD_DRIVES[0]], [link.mac for link in spec.links if link.lan]
+    order = {"first": cards + drives, "last": drives + cards}.get(spec.hardware.network_boot or "", drives)
+    return f"<boot order='{order.index(device) + 1}'/>" if device in order else ""
 
 
 def _disk_xml(export: str, device: str, bus: str | None, socket: Path, more: str) -> str:
@@ -219,10 +228,13 @@ def _interfaces(spec: VmSpec, hardware: Hardware, cpus: int) -> Iterator[str]:
     card = partial(_INTERFACE.format, model=model, queues=queues_xml(hardware, cpus))
     if link := spec.interface:
         mtu = f"<mtu size='{link.mtu}'/>"
-        yield card(bridge=bridge_of(link.network), tap=ve_tap(link.mac), mac=link.card_mac, mtu=mtu)
+        yield card(
+            bridge=bridge_of(link.network), tap=ve_tap(link.mac), mac=link.card_mac, mtu=mtu, boot=_NO_ROM
+        )
     for lan in spec.links:
         if lan.lan:
-            yield card(bridge=lan_bridge(lan.lan), tap=lan_tap(lan.mac), mac=lan.mac, mtu="")
+            boot = _boot_xml(spec, lan.mac) or _NO_ROM
+            yield card(bridge=lan_bridge(lan.lan), tap=lan_tap(lan.mac), mac=lan.mac, mtu="", boot=boot)
         else:
             yield _UNPLUGGED.format(mac=lan.mac, model=model)
 
