@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from hashlib import sha256
 from itertools import count
 from typing import NamedTuple
 
-from lucos.environments.vefile.network_cards import is_assignable, parse_mac
+from lucos.environments.vefile.network_cards import CARDS_MAX, is_assignable, parse_mac
 from lucos.environments.vefile.writer import Rows, Table, toml_of
 from lucos.errors import InputError
-from lucos.images.machines.machine import Machine
+from lucos.images.machines.boot import network_boot
+from lucos.images.machines.machine import Disk, Machine
 from lucos.model import HOST_CPU
+from lucos.model.vm.data_disk import DISKS_MAX
 from lucos.plain import one_line
 
 # Guests of other controllers may have no virtio drivers, and nearly all have one for SATA.
@@ -38,7 +40,14 @@ def convert(
     for network in lans.keys() - {"", *networks}:
         hint = f"its cards are on: {', '.join(networks) or 'nothing'}"
         raise InputError(f"--lan: the VM has no card on {network!r}", hint=hint)
-    first = next(disk for disk in machine.disks if disk.source)
+    for what, has, most in (
+        ("network cards", len(machine.cards), CARDS_MAX),
+        ("disks", len(machine.disks), DISKS_MAX + 1),
+    ):
+        if has > most:
+            why = f"it has {has} {what}, and a VM of LUC OS may have {most}"
+            raise InputError(why, file=source, hint="take some out of a copy of the file, and import that")
+    first = machine.system_disk or next(iter(machine.disks), Disk("", "sata"))
     bus = _BUSES.get(first.bus, "sata")
     moved = dict.fromkeys(disk.bus for disk in machine.disks if _BUSES.get(disk.bus) != bus)
     changed = [f"disks on {old} are now on {bus}" for old in moved] + machine.changed
@@ -62,12 +71,15 @@ def convert(
         "uuid": machine.uuid or None,
         **{f"limits.{field}": amount for field, amount in machine.limits.items() if amount},
     }
-    tables: list[Table] = [("[ve]", {"name": name, "image": name}), ("[[vm]]", vm)]
-    tables += _cards(machine, vm, lans, changed)
-    tables += _data_disks(machine, name)
+    left_out = list(dict.fromkeys(machine.left_out))
+    plugged = [lans.get(card.network, lans.get("")) if card.connected else None for card in machine.cards]
+    vm["network_boot"] = network_boot(machine, [*map(bool, plugged)], changed, left_out) or None
+    _add_first_disk(machine, first, vm, changed)
+    tables: list[Table] = [("[ve]", {"name": name, "image": name if first.source else None}), ("[[vm]]", vm)]
+    tables += _cards(machine, vm, plugged, changed)
+    tables += _data_disks(machine, first, name, changed)
     if restart:
         tables.append(("[reliability]", {"restart": restart}))
-    left_out = list(dict.fromkeys(machine.left_out))
     if machine.firmware in ("uefi", "secure-boot"):
         left_out.append("UEFI variables (boot entries, own keys)")
     if machine.tpm:
@@ -84,22 +96,43 @@ def _comment(lines: list[str]) -> str:
     return "".join(f"# {line}\n" for line in lines)
 
 
-def _cards(machine: Machine, vm: Rows, lans: Mapping[str, str], changed: list[str]) -> list[Table]:
-    """The tables for the cards. The first card is described in `vm`."""
+def _add_first_disk(machine: Machine, first: Disk, vm: Rows, changed: list[str]) -> None:
+    if first.transient:
+        vm["disk"] = "fresh"
+    if machine.disks and first is not machine.disks[0]:
+        changed.append(f"an empty disk came before {first.source}, which is now the first")
+    if first.source:
+        return
+    vm["disk_gib"] = _gib(first)
+    if not machine.disks:
+        changed.append("it had no disk, and gets an empty one")
+    if machine.cds or not vm["network_boot"]:
+        vm["cdrom"] = ""
+        changed.append("its CD drive is empty: luc image import an ISO file, and write its name in cdrom")
+
+
+def _gib(disk: Disk) -> int:
+    return max(1, -(-disk.size_bytes // 2**30))
+
+
+def _cards(machine: Machine, vm: Rows, lans: Sequence[str | None], changed: list[str]) -> list[Table]:
+    """The tables for the cards, whose LANs are `lans`. The first card is described in `vm`."""
     if not machine.cards:
         return []
     model = "virtio" if any("virtio" in card.model for card in machine.cards) else "e1000e"
     vm["card_model"] = model
     further: list[Table] = []
     network: list[Table] = []
-    for number, card in enumerate(machine.cards, 1):
-        lan = lans.get(card.network, lans.get("")) if card.connected else None
-        rows: Rows = {"mac": mac if is_assignable(mac := parse_mac(card.mac)) else None, "lan": lan}
+    macs = [parse_mac(card.mac) for card in machine.cards]
+    for number, (card, mac, lan) in enumerate(zip(machine.cards, macs, lans, strict=True), 1):
+        repeated = bool(mac) and mac in macs[: number - 1]
+        rows: Rows = {"mac": mac if is_assignable(mac) and not repeated else None, "lan": lan}
         was = f"card {number} was on {card.network or 'a network'}"
         if model not in card.model:
             changed.append(f"card {number} is now {model}, not {card.model or 'the default model'}")
         if not rows["mac"]:
             why = f"{card.mac!r} is reserved or not valid" if card.mac else "the description has none"
+            why = f"card {macs.index(mac) + 1} has the same" if repeated else why
             changed.append(f"card {number} gets a new MAC address: {why}")
         if number == 1 and card.connected:
             vm |= rows
@@ -117,14 +150,16 @@ def _cards(machine: Machine, vm: Rows, lans: Mapping[str, str], changed: list[st
     return further + network
 
 
-def _data_disks(machine: Machine, name: str) -> Iterator[Table]:
-    first, images = next(disk for disk in machine.disks if disk.source), count(2)
+def _data_disks(machine: Machine, first: Disk, name: str, changed: list[str]) -> Iterator[Table]:
+    images = count(2)
     for number, disk in enumerate((disk for disk in machine.disks if disk is not first), 2):
         rows: Rows = {"name": _disk_name(name, number), "vm": name}
         if disk.source:
             rows["image"] = f"{name}-{next(images)}"
         else:
-            rows["size_gib"] = -(-disk.size_bytes // 2**30)
+            rows["size_gib"] = _gib(disk)
+        if disk.transient:
+            changed.append(f"the disk {rows['name']} forgot at power-off what was written, and now keeps it")
         yield "[[disk]]", rows
 
 

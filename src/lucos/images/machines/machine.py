@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from uuid import UUID
 
 from lucos.errors import InputError
 
 MIB = 2**20
+DISK, CD, NETWORK, OTHER = "disk", "cd", "network", "other"
+"""In a boot order: the first disk, a CD drive, all cards, and a device that VMs of LUC OS lack."""
+_UTC = re.compile(r"(etc/)?(utc|uct|gmt[+-]?0?|greenwich|universal|zulu)", re.IGNORECASE)
 
 
-@dataclass
+@dataclass(eq=False)
 class Disk:
     """`source` is what the description calls it; an empty disk has only `size_bytes`.
 
     `bus` is virtio, virtio-scsi, scsi (any other controller), sata, or the other program's word. `paths` are
-    the places where its file may be, if `source` is no path.
+    the places where its file may be, if `source` is no path. A `transient` disk forgets what was written
+    when the VM is powered off.
     """
 
     source: str
@@ -25,9 +29,10 @@ class Disk:
     format: str = ""
     size_bytes: int = 0
     paths: tuple[str, ...] = ()
+    transient: bool = False
 
 
-@dataclass
+@dataclass(eq=False)
 class Card:
     model: str
     mac: str = ""
@@ -35,10 +40,15 @@ class Card:
     connected: bool = True
 
 
+Boot = Disk | Card | str
+"""An entry of a boot order."""
+
+
 @dataclass
 class Machine:
-    """The VM boots from the first of `disks`. `firmware` and `chipset` are empty where the file does not say.
+    """A reader accounts for each setting of its file: in a field here, or in one of the last three lists.
 
+    `boot`, `firmware` and `chipset` are empty where the file does not say. `cds` has what its drives hold.
     `uuid` is the SMBIOS UUID as the guest reads it. `limits` has fields of `Limits`.
     `left_out` names devices and state without a counterpart, `unused` all other settings that were not read.
     """
@@ -58,9 +68,58 @@ class Machine:
     limits: dict[str, int] = field(default_factory=dict)
     disks: list[Disk] = field(default_factory=list)
     cards: list[Card] = field(default_factory=list)
+    cds: list[str] = field(default_factory=list)
+    boot: list[Boot] = field(default_factory=list)
     changed: list[str] = field(default_factory=list)
     left_out: list[str] = field(default_factory=list)
     unused: list[str] = field(default_factory=list)
+
+    @property
+    def system_disk(self) -> Disk | None:
+        """The first disk with data, from which it boots."""
+        return next((disk for disk in self.disks if disk.source), None)
+
+    def boot_from(self, order: Iterable[Boot], disks: Sequence[Disk] = ()) -> None:
+        """Take this boot order, if it has entries other than "". `disks` are those that DISK stands for."""
+        entries = [*filter(None, order)] or [DISK] * bool(disks)
+        if not entries:
+            return
+        self.boot = [
+            e for each in dict.fromkeys(entries) for e in (disks if each == DISK and disks else [each])
+        ]
+        first = next((each for each in (*self.boot, *disks) if isinstance(each, Disk) and each.source), None)
+        if first and first is not self.system_disk:
+            self.changed.append(f"it boots from {first.source}, which is now its first disk")
+            self.disks.sort(key=lambda disk: disk is not first)
+
+    def add_cd(self, medium: str) -> str:
+        """Returns what it is in a boot order."""
+        self.leave_out("CD drive", medium)
+        self.cds.append(medium)
+        return CD
+
+    def add_tpm(self, version: str = "") -> None:
+        self.tpm = True
+        if "1.2" in version:
+            self.changed.append("its TPM is now of version 2.0, not 1.2")
+
+    def doubt_secure_boot(self) -> None:
+        self.changed.append(
+            'secure boot is off; if its UEFI variables had it on, write firmware = "secure-boot"'
+        )
+
+    def follow_zone(self, zone: str) -> None:
+        self.local_time = not _UTC.fullmatch(zone)
+        if self.local_time:
+            self.changed.append(f"its clock followed {zone}, and now follows the time zone of its host")
+
+    def shift_clock(self, amount: str, unit: str) -> None:
+        if amount.strip().strip("+-0"):
+            self.changed.append(f"its clock is no longer shifted by {amount} {unit}")
+
+    def start_clock(self, time: str) -> None:
+        if time:
+            self.changed.append(f"its clock began at {time} at each start, and now has the true time")
 
     def arrange(self, cores: int, threads: int = 1) -> None:
         """Put its CPUs into sockets of so many cores. Sockets for CPUs that were never added are left out."""
@@ -110,18 +169,14 @@ def check_architecture(name: str) -> None:
         raise InputError(f"the VM is for {name} processors, and LUC OS runs x86 guests")
 
 
-def settings(lines: Iterable[str], form: re.Pattern[str], example: str) -> dict[str, str]:
-    """The key, in small letters, and the value of each line. The last group that matches is the value."""
-    found: dict[str, str] = {}
+def settings(lines: Iterable[str], form: re.Pattern[str], example: str) -> Iterator[tuple[int, str, str]]:
+    """The number, key and value of each line. The last group that matches is the value."""
     for index, line in enumerate(map(str.strip, lines), 1):
         if not line or line.startswith("#"):
             continue
         if not (match := form.fullmatch(line)):
             raise InputError(f"line {index} is not a setting such as {example}: {line[:60]!r}")
-        key, value = match[1].lower(), match[match.lastindex or 0].strip()
-        if found.setdefault(key, value).lower() != value.lower():
-            raise InputError(f"line {index} gives {match[1]} a second value", hint="remove one of the lines")
-    return found
+        yield index, match[1].strip(), match[match.lastindex or 0].strip()
 
 
 def in_order(names: Iterable[str]) -> list[str]:

@@ -8,7 +8,12 @@ from math import ceil
 
 from lucos.errors import InputError
 from lucos.images.machines.machine import (
+    CD,
+    DISK,
     MIB,
+    NETWORK,
+    OTHER,
+    Boot,
     Card,
     Disk,
     Machine,
@@ -21,10 +26,11 @@ from lucos.images.machines.machine import (
     uuid_of,
 )
 
-_LINE = re.compile(r"([A-Za-z][\w-]*)\s*:(.*)")
+_LINE = re.compile(r"([A-Za-z][\w.-]*)\s*:(.*)")
 _SECTION = re.compile(r"^[ \t]*\[(.+)\][ \t]*$", re.MULTILINE)
 _DRIVE = re.compile(r"(ide|scsi|virtio|sata)\d+")
 _BOOT_ORDER = ("ide", "scsi", "virtio", "sata")
+_LEGACY_BOOT = {"c": DISK, "d": CD, "n": NETWORK}
 _MODEL = re.compile(r"virtio|e1000.*|i8255.*|ne2k_.*|pcnet|rtl8139|vmxnet3")
 _DEVICE = re.compile(
     r"(hostpci|usb|audio|parallel|virtiofs|unused|ipconfig)\d+|serial[1-9]"
@@ -34,8 +40,16 @@ _DEVICE = re.compile(
 
 def read_proxmox(text: str) -> Machine:
     present, *sections = _SECTION.split(text)
-    conf = settings(present.split("\n"), _LINE, "memory: 2048")
-    conf = {key: re.split(r"\s#", value)[0].strip("\"' \t") for key, value in conf.items()}
+    conf: dict[str, str] = {}
+    overridden = []
+    for _, name, value in settings(present.split("\n"), _LINE, "memory: 2048"):
+        key, value = (
+            "ide2" if name.lower() == "cdrom" else name.lower(),
+            re.split(r"\s#", value)[0].strip("\"' \t"),
+        )
+        if conf.get(key, value) != value and key != "description":
+            overridden.append(key)
+        conf[key] = f"{value},media=cdrom" if name.lower() == "cdrom" else value
     if "rootfs" in conf:
         raise InputError("it describes a container, and LUC OS runs VMs")
     check_architecture(conf.pop("arch", ""))
@@ -47,8 +61,15 @@ def read_proxmox(text: str) -> Machine:
         return options.pop(option, "") or options.pop("", "") or default
 
     windows = take("ostype").lower().startswith("w")
-    cores, sockets = (number(take(key, default="1"), key) for key in ("cores", "sockets"))
-    keys = is_on(parts.pop("efidisk0", {}).get("pre-enrolled-keys", ""), "pre-enrolled-keys")
+    cores = number(take("cores", default="1"), "cores")
+    sockets = number(take("sockets") or take("smp", default="1"), "sockets")
+    # Only the firmware of 4 MiB comes with keys.
+    efi = parts.get("efidisk0", {})
+    keys = efi.pop("efitype", "").lower() == "4m" and is_on(
+        efi.pop("pre-enrolled-keys", ""), "pre-enrolled-keys"
+    )
+    for option in ("", "file", "size", "format"):
+        efi.pop(option, "")
     if (bios := take("bios", default="seabios").lower()) not in ("seabios", "ovmf"):
         raise InputError(f"bios must be seabios or ovmf, not {bios[:40]!r}")
     model = take("cpu", "cputype")
@@ -60,11 +81,16 @@ def read_proxmox(text: str) -> Machine:
         memory_mib=number(take("memory", "current", "512"), "memory"),
         firmware=firmware(uefi=bios == "ovmf", secure=keys),
         chipset="q35" if "q35" in take("machine", "type").lower() else "pc",
-        tpm=bool(take("tpmstate0", "file")),
         local_time=is_on(take("localtime", default=str(windows)), "localtime"),
         windows=windows,
     )
     machine.arrange(cores)
+    if take("tpmstate0", "file"):
+        machine.add_tpm(take("tpmstate0", "version", "v1.2"))
+    if (start := take("startdate")) != "now":
+        machine.start_clock(start)
+    for key in dict.fromkeys(overridden):
+        machine.leave_out(f"all lines with {key} but the last, as in Proxmox VE")
     if model and not machine.host_cpu:
         machine.leave_out("CPU model", model)
     if take("cpulimit"):  # its whole text, or 0,5 would count as 5
@@ -74,21 +100,29 @@ def read_proxmox(text: str) -> Machine:
     disks: dict[str, dict[str, str]] = {}
     cards: dict[str, dict[str, str]] = {}
     scsi = "virtio-scsi" if take("scsihw").lower().startswith("virtio") else "scsi"
-    drives = [key for bus in _BOOT_ORDER for key in in_order(conf) if key.startswith(bus)]
-    for key in dict.fromkeys([*take("boot", "order").lower().split(";"), take("bootdisk").lower(), *drives]):
-        if key in conf and (drive := _DRIVE.fullmatch(key)):
+    made: dict[str, Boot] = {}
+    for key in (key for bus in _BOOT_ORDER for key in in_order(conf) if key.startswith(bus)):
+        if drive := _DRIVE.fullmatch(key):
             volume = take(key, "file") or take(key, "volume", key)
-            _add_drive(machine, volume, scsi if drive[1] == "scsi" else drive[1], parts[key])
-            if len(machine.disks) > len(disks):
+            made[key] = _add_drive(machine, key, volume, scsi if drive[1] == "scsi" else drive[1], parts[key])
+            if isinstance(made[key], Disk):
                 disks[key] = parts[key]
     for key in in_order(conf):
         if re.fullmatch(r"net\d+", key):
             _add_card(machine, key, parts[key])
+            made[key] = machine.cards[-1]
             if machine.cards[-1].connected:
                 cards[key] = parts[key]
         elif _DEVICE.fullmatch(key):
             machine.leave_out(key, conf[key])
+            made[key] = OTHER
             del parts[key]
+    if order := parts.get("boot", {}).pop("order", ""):
+        machine.boot_from(made.get(key, "") for key in re.split(r"[;\s]+", order.lower()))
+    else:
+        first = made.get(take("bootdisk").lower())
+        kinds = (_LEGACY_BOOT.get(letter, "") for letter in take("boot", "legacy", "cdn").lower())
+        machine.boot_from(kinds, [first] if isinstance(first, Disk) else [])
     _add_limit(machine, "disk_iops", "iops", disks)
     _add_limit(machine, "disk_mibps", "mbps", disks)
     _add_limit(machine, "network_mbps", "rate", cards)
@@ -97,7 +131,7 @@ def read_proxmox(text: str) -> Machine:
             machine.leave_out("pending changes" if name.upper() == "PENDING" else f"snapshot {name}")
     for key, options in parts.items():
         # Other values may be free text, such as a password.
-        named = _DRIVE.fullmatch(key) or re.fullmatch(r"net\d+|cpu|machine|tpmstate0|smbios1", key)
+        named = _DRIVE.fullmatch(key) or re.fullmatch(r"net\d+|cpu|machine|efidisk0|tpmstate0|smbios1", key)
         machine.unused += [f"{key}.{option}" if named else key for option in options]
     return machine
 
@@ -128,11 +162,15 @@ def _add_limit(machine: Machine, field: str, option: str, devices: dict[str, dic
         machine.changed.append(f"{option} of {limited} is now one setting, limits.{field} = {ceil(most)}")
 
 
-def _add_drive(machine: Machine, volume: str, bus: str, options: dict[str, str]) -> None:
+def _add_drive(machine: Machine, key: str, volume: str, bus: str, options: dict[str, str]) -> Boot:
+    """Returns what it is in a boot order."""
     options.pop("size", "")
-    if options.pop("media", "").lower() == "cdrom" or volume.lower().endswith(".iso"):
-        machine.leave_out("cloud-init drive" if "cloudinit" in volume else "CD drive", volume)
-        return
+    is_cd = options.pop("media", "").lower() == "cdrom" or volume.lower().endswith(".iso")
+    if re.search(r"[:/](vm-\d+-)?cloudinit(\.\w+)?$", volume):
+        machine.leave_out("cloud-init drive", volume)
+        return ""
+    if is_cd or volume in ("none", "cdrom"):
+        return machine.add_cd("" if volume == "none" else volume)
     storage, _, name = ("", "", volume) if volume.startswith("/") else volume.partition(":")
     last = name.rpartition("/")[2]
     # Where the installer of Proxmox VE puts its storages, and where it mounts others.
@@ -144,7 +182,12 @@ def _add_drive(machine: Machine, volume: str, bus: str, options: dict[str, str])
     }.get(storage, f"/mnt/pve/{storage}/images/{name}")
     copies = () if "." in last else (f"{last}.{ending}" for ending in ("raw", "img"))
     format = options.pop("format", "" if last.endswith((".qcow2", ".vmdk")) else "raw")
-    machine.disks.append(Disk(volume, bus, format, paths=(usual, *copies)))
+    transient = is_on(options.pop("snapshot", ""), f"snapshot of {key}")
+    machine.disks.append(Disk(volume, bus, format, paths=(usual, *copies), transient=transient))
+    if is_on(options.pop("ro", ""), f"ro of {key}"):
+        machine.leave_out(f"readonly of disk {key}")
+    machine.left_out += [f"{name} of disk {key}" for name in ("serial", "wwn") if options.pop(name, "")]
+    return machine.disks[-1]
 
 
 def _add_card(machine: Machine, key: str, options: dict[str, str]) -> None:
@@ -156,3 +199,5 @@ def _add_card(machine: Machine, key: str, options: dict[str, str]) -> None:
     )
     if is_on(options.pop("firewall", ""), "firewall"):
         machine.leave_out("firewall rules", key)
+    if trunks := options.pop("trunks", ""):
+        machine.leave_out(f"further VLANs of {key}", trunks)

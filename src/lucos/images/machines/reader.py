@@ -21,8 +21,8 @@ from lucos.images.machines.vmx import read_vmx
 from lucos.texts import TEXT_BYTES_MAX, read_bytes
 
 _ENDINGS = (".vmx", ".ovf", ".ova", ".xml", ".conf")
-_VMX = re.compile(r"(?im)^[ \t]*(\.encoding|config\.version|virtualhw\.version|memsize)\s*=")
-_PROXMOX = re.compile(r"(?im)^[ \t]*(ostype|smbios1|cores|(ide|sata|scsi|virtio|net)\d+)\s*:")
+_VMX = re.compile(r"(?im)^[ \t]*(\.encoding|config\.version|virtualhw\.version|memsize|guestos)\s*=")
+_PROXMOX = re.compile(r"(?im)^[ \t]*(ostype|smbios1|cores|cdrom|(ide|sata|scsi|virtio|net)\d+)\s*:")
 _XML_READERS = {"Envelope": read_envelope, "domain": read_domain}
 
 
@@ -52,15 +52,14 @@ def _beginning(path: Path) -> bytes:
 
 
 def read_machine(path: Path) -> Machine:
-    """The content decides what a file is. Raises `InputError`, also for a VM without memory or disk."""
+    """The content decides what a file is. Raises `InputError`, also for a VM without memory."""
     read = _reader(path)
     try:
         machine = read()
         if not machine.memory_mib:
             raise InputError("it does not say how much memory the VM has")
-        if not any(disk.source and not disk.source.lower().endswith(".iso") for disk in machine.disks):
-            hint = "to install from an ISO file, luc image import it, and name it as cdrom in a VE file"
-            raise InputError("the VM has no disk with data", hint=hint)
+        if not (machine.disks or machine.cds or machine.cards):
+            raise InputError("the VM has no disk, no CD drive and no network card, so it cannot boot")
     except InputError as error:
         raise InputError(error.message, file=str(path), hint=error.hint) from None
     return machine

@@ -61,6 +61,13 @@ def test_a_vm_is_imported_whole(kind: str, luc: Luc, described: Described) -> No
         assert Path(f"{image}.img").read_bytes().startswith(content)
 
 
+def test_a_vm_without_a_disk_gets_a_file_and_no_image(luc: Luc, described: Described) -> None:
+    ran = luc("import", described("conf", "virtio.: .*", ""), "--lan", "office")
+    assert "it had no disk, and gets an empty one" in ran.out
+    assert 'network_boot = "first"' in Path("web.luc").read_text()
+    assert "no image" in luc("image", "ls").out
+
+
 def test_an_imported_vm_restarts_if_asked_to(luc: Luc, described: Described) -> None:
     file = described("xml")
     assert "reliability" not in tomllib.loads(luc("import", file, "--dry-run").out)
@@ -90,7 +97,7 @@ BOX = "<Machine><Hardware><Firmware type='EFI'/><Network><Adapter enabled='true'
         (
             "conf",
             "novelty: 1",
-            "bios: ovmf\nefidisk0: local:1,pre-enrolled-keys=1",
+            "bios: ovmf\nefidisk0: local:1,efitype=4m,pre-enrolled-keys=1",
             SECURE | {"machine": "q35"},
         ),
         ("conf", "novelty: 1", "bios: ovmf # new\ntpmstate0: local:2", {"firmware": "uefi", "tpm": True}),
@@ -135,7 +142,7 @@ def test_a_folder_from_windows(encoding: str, luc: Luc, described: Described) ->
     [
         ("vmx", "(?s).+", "Dear Anna", "not an OVA, OVF, .vmx"),
         ("vmx", "data.vmdk", "gone.vmdk", "its disk gone.vmdk is missing"),
-        ("vmx", r"scsi0:.*", "", "no disk with data"),
+        ("vmx", r"(scsi0:|ide|ethernet).*", "", "no disk, no CD drive and no network card"),
         ("vmx", '"2"', '"512"', "cannot run this VM: vm.cpu"),
         ("vmx", '"256"', '"1,5"', "memsize must be a whole number"),
         ("vmx", "novelty", "memsize", "line 30 gives memsize a second value"),
@@ -143,7 +150,7 @@ def test_a_folder_from_windows(encoding: str, luc: Luc, described: Described) ->
         ("conf", "novelty: 1", "smbios1: uuid=12", "smbios1 must be a UUID"),
         ("conf", "novelty", "rootfs", "a container"),
         ("xml", "x86_64", "aarch64", "for aarch64 processors"),
-        ("xml", r"\.vmdk", ".iso", "no disk with data"),
+        ("ovf", r"\.vmdk", ".iso", "its disk system.iso is a CD"),
         ("xml", "vms/data", "other/system", "would both be old/system.vmdk"),
         ("ovf", "(?=</Envelope)", "<VirtualSystem/>", "describes 2 VMs"),
         ("ovf", 'o:id="f1"', "", "no file for its disk d1"),

@@ -82,7 +82,7 @@ def import_(
         _check_free(images, vm, target)
         with byte_bar(file.name) as progress, _new_file(target, text):
             disks = _opened(file, files, progress)
-            added = images.import_disks(request, disks, progress)
+            added = images.import_disks(request, disks, progress) if disks else []
     sources = (each.source for each in machine.disks if each.source)
     for image, read, source in zip(added, disks, sources, strict=False):
         print(one_line(f"imported {image.name}: {size(read.size_bytes)}, from {source}"))
@@ -125,7 +125,7 @@ def _files(machine: Machine, file: Path, pairs: Sequence[str], yes: bool) -> dic
     if is_archive(file):
         if pairs:
             raise InputError("--disk: an OVA has its disks in it", hint="unpack it, and import its .ovf")
-        return {file: ""}
+        return {file: ""} if machine.system_disk else {}
     given = {}
     for pair in pairs:
         source, _, path = pair.partition("=")
