@@ -192,6 +192,11 @@ def test_sizes_come_from_properties() -> None:
         imported("ovf", *edits)
 
 
+def test_an_item_alone_may_describe_an_empty_disk() -> None:
+    empty = item(17, Parent=3, AddressOnParent=2, VirtualQuantity=3072, AllocationUnits="byte*1024*1024")
+    assert imported("ovf", hardware(empty)).data_disks[1]["size_gib"] == 3
+
+
 def test_the_snapshots_of_ovirt_are_no_further_disks() -> None:
     assert imported("ovf", ('(?<=diskId="d2")', ' o:parentRef="f1"')).sources == ["system"]
 

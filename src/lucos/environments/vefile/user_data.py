@@ -164,8 +164,11 @@ class _Loader(yaml.SafeLoader):
         if self.merged > _MERGED_MAX:
             raise _Unloadable(f"it merges more than {_MERGED_MAX:,} keys")
 
+    def construct_text(self, node: Any) -> object:
+        return self.construct_scalar(node)
 
-_Loader.add_constructor("tag:yaml.org,2002:python/unicode", _Loader.construct_scalar)
+
+_Loader.add_constructor("tag:yaml.org,2002:python/unicode", _Loader.construct_text)
 
 
 def _load(part: _Part, shape: type, warnings: list[str], *, alone: bool) -> tuple[Any, list[str]] | None:

@@ -81,12 +81,15 @@ class Machine:
 
     def boot_from(self, order: Iterable[Boot], disks: Sequence[Disk] = ()) -> None:
         """Take this boot order, if it has entries other than "". `disks` are those that DISK stands for."""
-        entries = [*filter(None, order)] or [DISK] * bool(disks)
+        entries: list[Boot] = [entry for entry in order if entry] or [DISK] * bool(disks)
         if not entries:
             return
-        self.boot = [
-            e for each in dict.fromkeys(entries) for e in (disks if each == DISK and disks else [each])
-        ]
+        self.boot = []
+        for entry in dict.fromkeys(entries):
+            if entry == DISK and disks:
+                self.boot += disks
+            else:
+                self.boot.append(entry)
         first = next((each for each in (*self.boot, *disks) if isinstance(each, Disk) and each.source), None)
         if first and first is not self.system_disk:
             self.changed.append(f"it boots from {first.source}, which is now its first disk")

@@ -216,6 +216,9 @@ class _Envelope:
                 xml.attribute(drive.file, key)
             for key in ("fileRef", "format", "populatedSize"):
                 xml.attribute(drive.disk, key)
+        elif not resource_of(item) and text(item, "VirtualQuantity"):  # only the item describes it
+            amount = self._number(xml.field(item, "VirtualQuantity"), f"the capacity of {name}")
+            disk = Disk("", bus, size_bytes=amount * _bytes(xml.field(item, "AllocationUnits") or "byte"))
         elif drive.disk is None or attribute(drive.disk, "fileRef"):
             raise InputError(f"it names no file for its disk {name}")
         else:

@@ -58,8 +58,6 @@ def read_machine(path: Path) -> Machine:
         machine = read()
         if not machine.memory_mib:
             raise InputError("it does not say how much memory the VM has")
-        if not (machine.disks or machine.cds or machine.cards):
-            raise InputError("the VM has no disk, no CD drive and no network card, so it cannot boot")
     except InputError as error:
         raise InputError(error.message, file=str(path), hint=error.hint) from None
     return machine
