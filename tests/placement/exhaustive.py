@@ -113,6 +113,8 @@ class _Search:
         name, need = world.vm_names[vm], world.need[vm]
         for node in self.options[vm]:
             load = worth.load[node]
+            if world.too_wide(vm, node):
+                continue
             if any(u + n > c for u, n, c in zip(load, need, world.capacity[node], strict=True)):
                 continue
             self.hosts[name] = world.single[node]

@@ -138,6 +138,14 @@ class Static:
             offered.append(math.floor(physical * min(ratios) + 1e-6) if ratios else physical)
         return offered
 
+    def too_wide(self, vm: int, node: int) -> bool:
+        """Overbooking lets no VM enter a node that really has less than the VM alone needs."""
+        if self.vms[vm].state in HOLDING and self.host[vm] == node:
+            return False
+        has, name = self.nodes[node].capacity, self.node_names[node]
+        shared = (r for r in self.resources if (name, r) in self.origin.ratios)
+        return any(self.need_named[vm][r] > has.get(r, 0) + 1e-6 for r in shared)
+
     def _need(self, vm: int) -> list[float]:
         need = list(self.use[vm])
         for rule in self.problem.constraints:
@@ -249,6 +257,8 @@ class Now:
             return not self.moment.guests(name) and node not in self.images.values()
         if kind in ("boot", "resume", "migrate"):
             if name not in self.usable or (kind == "resume" and world.node_names[source] not in self.usable):
+                return False
+            if world.too_wide(vm, node):
                 return False
             self._add(vm, node, world.need[vm])
             self._hold(vm, node)

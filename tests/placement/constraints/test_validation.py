@@ -194,4 +194,5 @@ def test_equal_names_are_known_as_vms_or_as_nodes_not_as_both() -> None:
     found = faults(
         Problem(WORLD, (Constraint("spread", names), Constraint("drain", nodes=names, continuous=False)))
     )
-    assert [line.partition(": ")[2] for line in found] == ["there is no node A", "there is no node B"]
+    said = [f"there is no node {name}; there are N1, N2, off" for name in "AB"]
+    assert [line.partition(": ")[2] for line in found] == said

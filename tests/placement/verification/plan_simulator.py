@@ -328,7 +328,21 @@ def first_fault_s(problem: Problem, plan: Plan) -> float | None:
             break
     if wrong_at_last(problem, situation(problem, steps, last_s), first):
         wrong_s.append(last_s)
+    wrong_s += [step.start_s for step in steps if too_wide(problem, steps, step, first)]
     return min(wrong_s, default=None)
+
+
+def too_wide(problem: Problem, steps: list[PlannedAction], step: PlannedAction, first: Now) -> bool:
+    """Whether a VM enters an overbooked node that really has less than the VM alone takes."""
+    action = step.action
+    if type(action).__name__ not in ("Boot", "Resume", "Migrate"):
+        return False
+    node = action.destination if isinstance(action, Migrate) else action.node
+    if action.vm in first.guests(node) or not any(rule.kind == "overbook" for rule in problem.constraints):
+        return False
+    has = problem.cluster.nodes[node].capacity
+    share = situation(problem, steps[: steps.index(step) + 1], step.end_s).share[action.vm]
+    return any(has.get(r, 0) + 1e-6 < amount <= room(problem, node, r) + 1e-6 for r, amount in share.items())
 
 
 def unread(steps: list[PlannedAction], now: Now, at_s: float) -> bool:

@@ -5,6 +5,9 @@ Most VMs do not use all they are allocated: a ratio of 1.5 sells half as much ag
 Continuous and discrete are the same here: as for any capacity, use may not grow above it at any instant, nor
 exceed it in the result. Of several ratios for one node and resource the smallest counts.
 
+VMs share what is overbooked, but one VM does not get more than its node has: a VM of 12 CPUs enters no
+node of 4. One that is there already may stay.
+
 Tip: overbook CPU rather than memory: a host short of CPU is slow, a host short of memory kills.
 """
 
@@ -18,8 +21,11 @@ from lucos.placement.cluster import Cluster, amount_text
 from lucos.placement.constraints.amounts import virtual
 from lucos.placement.constraints.base import Breach, Example, Kind
 from lucos.placement.constraints.examples import cluster
+from lucos.placement.constraints.lowered import nodes_of
 from lucos.placement.moment import Moment
-from lucos.placement.numeric.arrays import Arrays
+from lucos.placement.numeric.arrays import NOWHERE, Arrays
+from lucos.placement.numeric.lazy_numpy import np
+from lucos.placement.primitives import Allow, AnyPrimitive, ints
 from lucos.placement.problem import Problem
 
 _RULE = Constraint("overbook", nodes=("N1",), resource="memory", amount=1.5)
@@ -48,6 +54,11 @@ class Overbook(Kind):
             if moment.units.exceeds(used, offered, rule.resource):
                 text = f"{node} is used {amount_text(used, rule.resource)}, more than {offered:g}"
                 return Breach(text, (node,), guests)
+            for vm in guests:
+                if text := too_wide(
+                    moment, vm, node, rule.resource, moment.allocated(vm, rule.resource, node)
+                ):
+                    return Breach(text, (node,), (vm,))
         return None
 
     def prepare(self, rule: Constraint, number: int, arrays: Arrays) -> None:
@@ -60,6 +71,30 @@ class Overbook(Kind):
             if known is None or capacity < arrays.capacity[node, resource]:
                 arrays.capacity[node, resource] = capacity
                 arrays.capacity_rules[node, resource] = [number]
+            arrays.physical[node, resource] = arrays.units.most(physical, rule.resource)
+
+    def lower(self, rule: Constraint, number: int, arrays: Arrays) -> Iterable[AnyPrimitive]:
+        resource, named = arrays.resource_of(rule.resource), nodes_of(arrays, rule.nodes)
+        if rule.amount <= 1 or not rule.nodes:
+            return
+        has = np.full(len(arrays.nodes), np.iinfo(np.int64).max)
+        has[named] = [arrays.physical[node, resource] for node in np.flatnonzero(named).tolist()]
+        alike: dict[tuple[int, int], list[int]] = {}
+        homes, needs = arrays.place_now, arrays.need[:, resource]
+        for vm in np.flatnonzero(needs > has.min()).tolist():
+            stays = homes[vm] != NOWHERE and needs[vm] > has[homes[vm]]
+            alike.setdefault((int(needs[vm]), int(homes[vm]) if stays else NOWHERE), []).append(vm)
+        for (need, home), vms in alike.items():
+            nodes = (has >= need) | (np.arange(len(has)) == home)
+            yield Allow(rule=number, continuous=True, vms=ints(vms), nodes=nodes)
+
+
+def too_wide(moment: Moment, vm: str, node: str, resource: str, amount: float) -> str:
+    """Why a VM with so much of a resource may not enter an overbooked node; "" if it may."""
+    has = moment.cluster.nodes[node].capacity.get(resource, 0.0)
+    if node in moment.origin.of(vm) or not moment.units.exceeds(amount, has, resource):
+        return ""
+    return f"{vm} needs {amount_text(amount, resource)}, and {node} has {has:.10g} in all"
 
 
 def overbooking(rules: Iterable[Constraint]) -> dict[tuple[str, str], Constraint]:

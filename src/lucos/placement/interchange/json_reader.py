@@ -7,9 +7,10 @@ import gzip
 import json
 import re
 import zlib
+from enum import Enum
 from io import BytesIO
 from types import UnionType
-from typing import Any, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -115,10 +116,29 @@ def _located(message: str, raw: bytes, kind: Any, at: str) -> tuple[str, str, st
         at += exact
         if "unknown field" in text:
             hint = f"there are {', '.join(_hints(inner))}"
+        elif text.startswith("Invalid") and "value" in text:
+            value = msgspec.json.decode(raw)
+            values = _values(inner) or _tags(_exact(path.rpartition(".")[0], value, kind)[1])
+            hint = f"there are {', '.join(values)}" if values else ""
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, LookupError, TypeError):
         # What comes after the first fault may be no JSON, or repeat a key.
         at += path[1:]
     return at, f"key: {text}" if key else text, hint
+
+
+def _values(kind: Any) -> list[str]:
+    """Those of an enumeration or a literal, also among other types."""
+    if isinstance(kind, type) and issubclass(kind, Enum):
+        return [str(member.value) for member in kind]
+    if get_origin(kind) is Literal:
+        return [str(value) for value in get_args(kind)]
+    return [value for part in get_args(kind) for value in _values(part)]
+
+
+def _tags(kind: Any) -> list[str]:
+    """The tags that tell the structs of a union apart."""
+    structs = (one for one in get_args(kind) if isinstance(one, type) and issubclass(one, msgspec.Struct))
+    return [str(one.__struct_config__.tag) for one in structs]
 
 
 def _exact(path: str, value: Any, kind: Any) -> tuple[str, Any]:

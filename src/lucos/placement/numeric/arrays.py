@@ -67,6 +67,7 @@ class Arrays(msgspec.Struct, eq=False):
     need_rules: dict[tuple[int, int], list[int]] = {}  # (VM, resource) ->
     node_rules: dict[int, list[int]] = {}  # node: online, offline, drained ->
     capacity_rules: dict[tuple[int, int], list[int]] = {}  # (node, resource): overbooked ->
+    physical: dict[tuple[int, int], int] = {}  # (node, resource): overbooked -> what it really has
     clashes: list[tuple[int, ...]] = []  # rules that contradict each other outright
     # In-flight actions hold their source until then: (node, VM, ticks).
     leaving: list[tuple[int, int, int]] = []

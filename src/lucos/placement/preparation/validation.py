@@ -19,7 +19,8 @@ from lucos.placement.cluster import Cluster, Node, Vm
 from lucos.placement.constraints import KINDS
 from lucos.placement.preparation.contradictions import contradictions, named
 from lucos.placement.problem import Problem
-from lucos.plain import one_line
+from lucos.plain import listed, one_line
+from lucos.texts import suggestion
 
 __all__ = ["contradictions", "validate"]
 
@@ -122,7 +123,8 @@ def _vms(cluster: Cluster) -> Iterator[str]:
         if not vm.demand.keys() <= offered:
             for resource in vm.demand.keys() - offered:
                 if vm.demand[resource] > 0:
-                    yield f"VM {name} demands {resource}, which no node offers"
+                    others = _suggestion(resource, sorted(offered))
+                    yield f"VM {name} demands {resource}, which no node offers{others}"
         if vm.durations_s and _bad(vm.durations_s.values()):
             yield from _wrong(f"durations of VM {name}", vm.durations_s)
         if _bad((vm.memory_used_mib, vm.hot_dirty_mib, vm.hot_dirty_s, vm.cold_dirty_mibps)):
@@ -163,7 +165,8 @@ def _network(cluster: Cluster) -> Iterator[str]:
         if _bad((link.capacity_mbps,)) or link.capacity_mbps == 0:
             yield f"link {link.name}: its capacity is {link.capacity_mbps:g}"
         if link.switch not in switches:
-            yield f"link {link.name}: there is no switch {link.switch}{_suggestion(link.switch, switches)}"
+            others = _suggestion(link.switch, sorted(switches))
+            yield f"link {link.name}: there is no switch {link.switch}{others}"
         ends = cluster.nodes if link.end_is_node else switches
         if link.end not in ends:
             what = "node" if link.end_is_node else "switch"
@@ -188,9 +191,15 @@ def _ongoing(problem: Problem) -> Iterator[str]:
             yield f"ongoing action on {action.vm}: it ends at {step.end_s:g} s: it would be over"
 
 
-def _suggestion(word: str, known: Iterable[str]) -> str:
+def _suggestion(word: str, known: Collection[str]) -> str:
     close = difflib.get_close_matches(word, list(islice(known, 2000)), n=1)
-    return f"; did you mean {close[0]}?" if close else ""
+    return (
+        f"; did you mean {close[0]}?"
+        if close
+        else f"; there are {listed(islice(known, 8))}{', ...' * (len(known) > 8)}"
+        if known
+        else ""
+    )
 
 
 class _Rules:
@@ -213,7 +222,7 @@ class _Rules:
     def _of(self, rule: Constraint) -> Iterator[str]:
         kind = KINDS.get(rule.kind)
         if kind is None:
-            close = _suggestion(rule.kind, KINDS)
+            close = suggestion(rule.kind, KINDS)
             yield f"there is no constraint {rule.kind}{close or '; known are ' + ', '.join(KINDS)}"
             return
         shape = (
@@ -269,7 +278,7 @@ class _Rules:
                 yield from faults
                 self._remember(many, what, not faults)
         if rule.resource and rule.resource not in self._resources:
-            yield f"there is no resource {rule.resource}{_suggestion(rule.resource, self._resources)}"
+            yield f"there is no resource {rule.resource}{_suggestion(rule.resource, sorted(self._resources))}"
 
     def _each(
         self, names: tuple[str, ...], known: dict[str, Vm] | dict[str, Node], what: str

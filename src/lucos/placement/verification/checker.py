@@ -11,8 +11,9 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby
 from operator import attrgetter
 
-from lucos.model import Plan, Resume
+from lucos.model import Boot, Migrate, Plan, Resume
 from lucos.placement.constraints.base import Kind
+from lucos.placement.constraints.overbook import too_wide
 from lucos.placement.problem import Problem
 from lucos.placement.verification.common import (
     Capacities,
@@ -99,6 +100,12 @@ class _Nodes:
             action = step.planned.action
             if begins and isinstance(action, Resume) and action.source and action.source not in replay.usable:
                 yield off(action.source, [step.vm], at_s, "is not online, it has the image of")
+            if begins and replay.ratios and step.after and isinstance(action, Boot | Resume | Migrate):
+                entered = action.destination if isinstance(action, Migrate) else action.node
+                for resource, amount in step.after.amounts.items():
+                    shared = replay.ratios.get((entered, resource), 1.0) > 1
+                    if shared and (text := too_wide(replay, step.vm, entered, resource, amount)):
+                        yield Fault(at_s, text, nodes=(entered,), vms=(step.vm,))
         for node in touched:
             if node not in replay.usable:
                 guests, images = replay.guests(node), list(replay.images.get(node, ()))

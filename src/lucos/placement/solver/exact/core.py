@@ -147,14 +147,25 @@ def _shortage(arrays: Arrays) -> Shortage | None:
         if short.any():
             resource = int(np.argmax(short))
         else:
-            largest = offered.max(axis=0, initial=0)
-            tall = needed > largest
+            # A VM may stay on an overbooked node that it could not enter.
+            home = arrays.place_now[vms]
+            stays = ((home >= 0) & nodes[home])[:, None]
+            entered = _for_one(arrays)[nodes].max(axis=0, initial=0)
+            tall = needed > np.where(stays, offered.max(axis=0, initial=0), entered)
             if not tall.any():
                 continue
             row, resource = (int(i) for i in np.argwhere(tall)[0])
             vms = vms[row : row + 1]
         return Shortage(vms, nodes, resource, _rules_behind(arrays, vms, nodes, resource, allows))
     return None
+
+
+def _for_one(arrays: Arrays) -> Amounts:
+    """[N, R] what one VM that enters a node may have."""
+    most = arrays.capacity.copy() if arrays.physical else arrays.capacity
+    for key, amount in arrays.physical.items():
+        most[key] = amount
+    return most
 
 
 def _fragmented(needed: Amounts, offered: Amounts) -> Mask:
@@ -169,6 +180,9 @@ def _bound_groups(arrays: Arrays, runs: Ints, usable: Mask) -> list[Group]:
     """All VMs with all usable nodes; then VMs with the same nodes left to them by hard Allow rules."""
     found: list[Group] = [(runs, usable, [])]
     allows: list[Allow] = [p for p in arrays.primitives if isinstance(p, Allow) and not p.weight]
+    # What overbooking forbids is part of the capacities, not a rule of a core.
+    rules = arrays.problem.constraints
+    allows = [allow for allow in allows if allow.rule < 0 or not meaning_of(rules[allow.rule]).overbooks]
     of_vm: dict[int, list[int]] = {}
     wanted = arrays.runs
     for number, allow in enumerate(allows):
@@ -275,7 +289,8 @@ def _shortage_text(arrays: Arrays, found: Shortage) -> str:
     if not len(offers):
         return f"{listed(arrays.vms[v] for v in found.vms)} must run, and no node is left for that"
     if len(needs) == 1:
-        most = told(int(offers.max()))
+        wide = needs[0] <= offers.max()
+        most = told(int((_for_one(arrays)[found.nodes, found.resource] if wide else offers).max()))
         name, need = arrays.vms[found.vms[0]], told(int(needs[0]))
         return (
             f"{name} of {need} must run, and {where} {have} {most} {'at most' * (len(offers) > 1)}".rstrip()
