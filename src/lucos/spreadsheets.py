@@ -15,6 +15,8 @@ from lucos.texts import read_text
 TABLE_BYTES_MAX = 512 * 1024 * 1024
 TITLE_LINES_MAX = 50
 """So many lines may be above the names of the columns."""
+TOTALS = ("total", "totals", "sum")
+"""What the last line of a table may be called."""
 _SEPARATORS = ",;\t|"
 _SHOWN = 60
 
@@ -102,8 +104,10 @@ def table_in(
     wanted: Sequence[str],
     optional: Sequence[str] = (),
     meant: Callable[[str], str] = lambda name: name,
+    *,
+    whole_numbers: bool = False,
 ) -> Table:
-    """As `read_table`, for the text of that file."""
+    """As `read_table`, for the text of that file. With `whole_numbers`, no decimal mark is looked for."""
     lacking = list(wanted)
     for number, line in enumerate(islice(_lines(text), TITLE_LINES_MAX)):
         for separator in _SEPARATORS:
@@ -119,7 +123,7 @@ def table_in(
         if twice:
             raise InputError(f"two columns are named {twice}", file=str(path), line=number + 1)
         try:
-            numbers = Numbers(text, separator)
+            numbers = Numbers("" if whole_numbers else text, separator)
         except ValueError as error:
             raise InputError(str(error), file=str(path), hint="write all numbers in one way") from None
         places = [names.index(name) if name in names else -1 for name in columns]

@@ -111,6 +111,7 @@ ANSWERS: dict[str, Any] = {
     "connect": None,
     "ping": {"node": "h1", "version": __version__, "pid": 1},
     "doctor": [],
+    "exposure": {"cluster": ""},
 }
 
 Asked = TypeVar("Asked", bound=Request[Any])

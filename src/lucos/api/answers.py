@@ -15,6 +15,7 @@ from lucos.model.conditions import Condition
 from lucos.model.events import EventKind
 from lucos.model.ready import ready
 from lucos.model.ve.proposal import Proposal as Proposal
+from lucos.model.vm.exposure import Exposure as Exposure
 
 
 @ready

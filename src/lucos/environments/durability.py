@@ -66,6 +66,16 @@ def holder(vm: VmSpec, lineages: Mapping[str, Lineage], absent: Container[str]) 
     return max(unsaved_bytes, key=unsaved_bytes.__getitem__, default="")
 
 
+def copies_of(vm: VmSpec, lineages: Mapping[str, Lineage]) -> tuple[tuple[str, ...], ...]:
+    """For each volume of a VM that needs it, the hosts of which one must answer for its newest data."""
+    volumes = (lineages[name].current for name in volumes_of([vm]) if name in lineages)
+    return tuple(
+        (*volume.hosts, *[volume.replica] * bool(volume.replicated and volume.replica))
+        for volume in volumes
+        if volume and volume.hosts and not (volume.fresh or volume.asleep)
+    )
+
+
 def out_of_reach(vm: VmSpec, lineages: Mapping[str, Lineage], absent: Container[str]) -> str:
     """Why the newest data of a VM that runs nowhere cannot be had while these hosts are `absent`; or "".
 

@@ -89,14 +89,15 @@ def compile_module(
     templates: Mapping[str, Template] | None = None,
     load: Load | None = None,
     contradictions: Callable[[Sequence[Constraint]], list[str]] | None = None,
+    names: Mapping[str, Any] | None = None,
 ) -> Module:
     """A script that stands alone, with all it imports. VMs that it declares are called `namespace.vm`.
 
     `vms` and `nodes` are known to all scripts as they are; without `nodes` any name may be one, without
-    `templates` any template. Raises `PlasmaErrors` with the problems of all scripts, and `InputError` as
-    `compile_script` does.
+    `templates` any template. `names` are variables that all scripts have. Raises `PlasmaErrors` with the
+    problems of all scripts, and `InputError` as `compile_script` does.
     """
-    session = _Session(Language(signatures, resources, templates, declares=True), vms, nodes, load)
+    session = _Session(Language(signatures, resources, templates, declares=True), vms, nodes, load, names)
     module = session.module(Source(source) if isinstance(source, str) else source)
     session.end()
     imports = tuple(session.modules.values())
@@ -140,8 +141,14 @@ class _Session:
     """Compiles a script and those it imports, each once."""
 
     def __init__(
-        self, language: Language, vms: Collection[str], nodes: Collection[str] | None, load: Load | None
+        self,
+        language: Language,
+        vms: Collection[str],
+        nodes: Collection[str] | None,
+        load: Load | None,
+        names: Mapping[str, Any] | None = None,
     ) -> None:
+        self._names = names
         self._language = language
         self._vms = frozenset(vms)
         self._nodes = nodes
@@ -172,7 +179,7 @@ class _Session:
         namespace = str(first.children[0]) if first is not None and first.data == "namespace" else expected
         source = msgspec.structs.replace(source, namespace=namespace)
         where = f" in namespace {namespace}" if namespace else ""
-        scope = Scope(namespace, known_vms=self._vms, known_nodes=self._nodes, where=where)
+        scope = Scope(namespace, known_vms=self._vms, known_nodes=self._nodes, where=where, given=self._names)
         if expected and namespace != expected:
             wrong = f"this script was imported as {expected}: its namespace should say so"
             script.problems.append(Problem(0, len(namespace), wrong))

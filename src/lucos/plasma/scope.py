@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
+from lucos.plain import listed
 from lucos.plasma.values import Group, Name, Value, WorkLimit, group_of
 
 
@@ -81,6 +82,8 @@ class Scope:
     def why_not_given(self, variable: str) -> str:
         """Ends the message about an undefined variable, if it is meant to be a site or a tag."""
         kind, _, word = variable.lower().partition(".")
+        if word and self.known_vms and self.given:  # a cluster on paper
+            return f"; there are {listed(sorted(self.given), 20)}"
         if kind == "$tag" and word:
             return "; no host has that tag: luc node tag HOST TAG gives one"
         if kind == "$site" and word and self.given:

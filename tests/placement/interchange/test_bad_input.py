@@ -218,7 +218,7 @@ def test_files_are_named(tmp_path: Path) -> None:
     file.write_bytes(b"{")
     with pytest.raises(InputError, match=r"a\.json: \$: it ends before it is complete"):
         load(file)
-    with pytest.raises(InputError, match="cannot read: Is a directory"):
+    with pytest.raises(InputError, match="this folder has no export"):
         load(tmp_path)
 
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 import lucos
 from lucos.actors.ports import HYPERVISOR, AbortMigration
+from lucos.agent.cluster.etcd import known
 from lucos.agent.cluster.join.server import VALID_S
 from lucos.agent.config import TRANSPORT_PORT
 from lucos.agent.disks import shares_images
@@ -33,12 +34,14 @@ from lucos.agent.storage.replica_handover import FORCE, check_primaries, hand_re
 from lucos.api import requests
 from lucos.api.answers import (
     DrainReport,
+    Exposure,
     Finding,
     Invitation,
     KeyState,
     NodeRow,
     Outcome,
 )
+from lucos.environments.exposure import exposure_of
 from lucos.environments.messages import (
     ENVIRONMENTS,
     EmptyHost,
@@ -78,6 +81,17 @@ async def ping(context: Context, _: requests.Ping) -> dict[str, Any]:
 @operation(requests.Doctor, needs=Permission.GOVERN, recorded=False)
 async def doctor(context: Context, request: requests.Doctor) -> list[Finding]:
     return await context.agent.doctor.examine(request.everyone)
+
+
+@operation(requests.Exposure, needs=Permission.LOOK)
+async def exposure(context: Context, request: requests.Exposure) -> Exposure:
+    agent = context.agent
+    survey = await survey_of(agent)
+    restarts = any(vm.leased for ve in survey.ves for vm in ve.on)
+    if request.restarting and not (restarts and len(survey.snapshots) > 1):
+        return Exposure("")
+    keepers = tuple(known(agent.config).members) if agent.config.registry.managed else ()
+    return await asyncio.to_thread(exposure_of, survey, await lineages_of(agent), keepers)
 
 
 @operation(requests.Nodes, needs=Permission.LOOK)

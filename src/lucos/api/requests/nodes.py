@@ -21,6 +21,12 @@ class Doctor(Request[list[Finding]], frozen=True):
     everyone: bool = False
 
 
+class Exposure(Request[answers.Exposure], frozen=True):
+    """`restarting`: answer with an empty `cluster` if no VM asks for a restart, or there is only one host."""
+
+    restarting: bool = False
+
+
 class Nodes(Request[list[NodeRow]], frozen=True):
     quick: bool = False
 

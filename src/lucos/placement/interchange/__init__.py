@@ -1,6 +1,6 @@
 """Problems and plans as files: BtrPlace's JSON and our own, read with one clear error for whatever is wrong.
 
-`load` takes either, gzipped or not; `load_plan` likewise.
+`load` takes either, gzipped or not, and the files of `exports`; `load_plan` takes either.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import msgspec
 
 from lucos.errors import InputError
 from lucos.model import Plan
+from lucos.placement.exports.files import read_export
 from lucos.placement.interchange import btrplace, btrplace_plan, native
 from lucos.placement.interchange.json_reader import SIZE_MAX, decoded, unpacked
 from lucos.placement.interchange.numbers import Numbered
@@ -29,7 +30,9 @@ def load(source: Path | str | bytes, *, validated: bool = True) -> Problem:
 
     `solve` validates, too, so its callers may skip that here.
     """
-    return _of(source, lambda data: _problem(data, validated))
+    if isinstance(source, bytes) or (export := read_export(Path(source))) is None:
+        return _of(source, lambda data: _problem(data, validated))
+    return export.problem()
 
 
 def load_plan(source: Path | str | bytes, problem: Problem) -> Plan:

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import re
-from math import inf
+from math import ceil, inf
 from pathlib import Path
 from unicodedata import normalize
 
 import msgspec
 
 from lucos.errors import InputError
+from lucos.placement.exports.files import read_export
+from lucos.placement.exports.inventory import Inventory
+from lucos.plain import counted, listed
 from lucos.simulator.inputs.platform_table import SPEED_MAX, HostKind
-from lucos.spreadsheets import Numbers, read_table
+from lucos.spreadsheets import TOTALS, Numbers, read_table
 
 _WANTED = ("cores", "memory")
 _OPTIONAL = ("name", "site", "number", "speed", "link", "idle_watts", "full_watts")
@@ -40,7 +43,6 @@ _MIBPS |= dict.fromkeys(("mbit/s", "mbps"), 1e6 / 8 / 2**20)
 _FACTORS = {"memory": _MIB, "link": _MIBPS, "idle_watts": {"w": 1.0}, "full_watts": {"w": 1.0}}
 _MHZ = {"mhz": 1.0, "ghz": 1000.0}
 _CLOCK = re.compile(r"speed_*[(\[]?([mg]hz)[)\]]?")
-_TOTALS = ("total", "totals", "sum")
 
 
 def read_inventory(path: Path, notes: list[str] | None = None) -> tuple[HostKind, ...]:
@@ -48,6 +50,8 @@ def read_inventory(path: Path, notes: list[str] | None = None) -> tuple[HostKind
 
     `notes` gets a sentence if columns have no effect.
     """
+    if (export := read_export(path, guests=False)) is not None:
+        return _exported(export, path, [] if notes is None else notes)
     table = read_table(path, _WANTED, _OPTIONAL, _meant)
     if table.others and notes is not None:
         note = f"{path.name}: columns without effect: {', '.join(table.others)}"
@@ -69,6 +73,35 @@ def read_inventory(path: Path, notes: list[str] | None = None) -> tuple[HostKind
     if not found:
         raise InputError("the table has no hosts", file=str(path), hint="write a line for each host")
     return tuple(found)
+
+
+def _exported(export: Inventory, path: Path, notes: list[str]) -> tuple[HostKind, ...]:
+    """The hosts of RVTools or Proxmox VE that can run VMs."""
+    hosts = [host for host in export.hosts if not (host.down or host.maintenance)]
+    if not hosts:
+        raise InputError("all hosts of the export are down or in maintenance", file=str(path))
+    notes.append(f"{path.name}: {counted(len(hosts), 'host')} of {export.source}; its VMs are not used")
+    if absent := [host.name for host in export.hosts if host.down or host.maintenance]:
+        notes.append(f"{path.name}: left out, as down or in maintenance: {listed(absent)}")
+    if (clusters := len({host.cluster for host in hosts})) > 1:
+        notes.append(f"{path.name}: its {clusters} clusters are one LUC here")
+    if top_mhz := max(host.speed_mhz for host in hosts):
+        notes.append(f"{path.name}: loads are percent of the fastest core, {top_mhz:g} MHz")
+    sited = any(host.site for host in hosts)
+    return tuple(
+        HostKind(
+            name=_word(host.name),
+            site=_word(host.site).replace(".", "-") or "none" * sited,
+            cores=ceil(host.cpus),
+            speed=host.speed_mhz / top_mhz if host.speed_mhz else 1.0,
+            memory_mib=int(host.memory_mib),
+        )
+        for host in hosts
+    )
+
+
+def _word(name: str) -> str:
+    return re.sub(r"[^\w.-]+", "-", normalize("NFC", name)).strip("-.")
 
 
 def _speeds(rows: list[_Row], path: Path, notes: list[str]) -> list[float]:
@@ -117,11 +150,8 @@ class _Row:
         return self._number("speed") if self._cells["speed"] else 1.0
 
     def kind(self, speed: float) -> HostKind:
-        name, site = (
-            re.sub(r"[^\w.-]+", "-", normalize("NFC", self._cells[key])).strip("-.")
-            for key in ("name", "site")
-        )
-        if name.lower() in _TOTALS:
+        name, site = _word(self._cells["name"]), _word(self._cells["site"])
+        if name.lower() in TOTALS:
             raise self.wrong("name", f"{name} is no host", "take the line of totals out")
         watts = tuple(self._number(key) for key in ("idle_watts", "full_watts") if self._cells[key])
         if len(watts) == 1:

@@ -16,6 +16,7 @@ from lucos.agent import admin
 from lucos.api import requests
 from lucos.api.answers import Finding, Status
 from lucos.api.client import Client
+from lucos.cli.commands.placement.losses import examine_losses
 from lucos.cli.options import CONFIG, Format, Output, Socket, examples
 from lucos.cli.output.render import paint, say, show
 from lucos.errors import LucError, OperationFailed
@@ -66,7 +67,11 @@ def examine(config: Path, socket: str = "", *, everyone: bool = False) -> list[F
             raise
         return admin.examine(config)
     agent = admin.judge_version(str(running["version"]), __version__)
-    return [msgspec.structs.replace(agent, node=str(running["node"]), check="agent"), *found]
+    return [
+        msgspec.structs.replace(agent, node=str(running["node"]), check="agent"),
+        *found,
+        *examine_losses(client, str(running["node"])),
+    ]
 
 
 def lines(findings: Sequence[Finding]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Commands that place VMs on paper: solve, check, explain. They read files and ask no agent."""
+"""Commands that place VMs on paper: solve, check, explain. Only `check --lose` may ask an agent."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ import msgspec
 import typer
 from typer.core import TyperCommand
 
-from lucos.cli.options import examples
+from lucos.cli.options import Socket, examples
 from lucos.cli.output.render import Column, colours_on, rows_for_people, width_of, working
 from lucos.errors import InputError, LucError
 from lucos.model import Event, Plan
-from lucos.plain import one_line
+from lucos.plain import counted, listed, one_line
 from lucos.usage import peak_rss_mb
 
 if TYPE_CHECKING:
@@ -66,7 +66,8 @@ def _bad_input(error: LucError) -> LucError:
     return error
 
 
-Instance = Annotated[Path, typer.Argument(help="The problem: JSON of LUC OS or BtrPlace, gzipped or not.")]
+_FORMATS = "JSON of LUC OS or BtrPlace, or an export of RVTools or Proxmox VE"
+Instance = Annotated[Path, typer.Argument(help=f"The cluster: {_FORMATS}.")]
 Rules = Annotated[
     Path | None, typer.Option(help="A Plasma script with more rules for the instance.", show_default=False)
 ]
@@ -77,6 +78,7 @@ Rules = Annotated[
     epilog=examples(
         "luc solve cluster.json -o plan.json",
         "luc solve cluster.json.gz --objective migrations,makespan --budget 10 --format gantt",
+        "luc solve RVTools_export.xlsx --rules drain.plasma",
         "luc solve cluster.json --rules site.plasma -o plan.svg --json",
     ),
 )
@@ -125,11 +127,20 @@ def solve(
         print(_document(problem, solution).decode())
     else:
         lines = _lines(problem, solution, said, form)
+        if typed := _commands(problem, solution.plan):
+            lines += ["", "on Proxmox VE, each after the one before it has ended:", *typed]
         if OUT_OF_BUDGET in solution.reasons:
             lines.append(one_line(f"to search longer: {_longer(instance, rules, objective, budget, seed)}"))
         print("\n".join(lines))
     if not solution.solved:
         raise typer.Exit(INFEASIBLE if solution.status == "infeasible" else UNKNOWN)
+
+
+def _commands(problem: Problem, plan: Plan) -> list[str]:
+    from lucos.placement.exports.inventory import Exported
+    from lucos.placement.exports.proxmox import commands
+
+    return commands(problem, plan) if isinstance(problem, Exported) else []
 
 
 def _longer(instance: Path, rules: Path | None, objective: str, budget: float | None, seed: int) -> str:
@@ -141,10 +152,18 @@ def _longer(instance: Path, rules: Path | None, objective: str, budget: float | 
 
 
 @app.command(
-    cls=_Command, epilog=examples("luc check cluster.json", "luc check cluster.json plan.json --orders")
+    cls=_Command,
+    epilog=examples(
+        "luc check cluster.json",
+        "luc check cluster.json plan.json --orders",
+        "luc check cluster.json --lose 1",
+        "luc check --lose site",
+    ),
 )
 def check(
-    instance: Instance,
+    instance: Annotated[
+        Path | None, typer.Argument(help=f"The cluster: {_FORMATS}. With --lose and none, the running LUC.")
+    ] = None,
     plan: Annotated[
         Path | None, typer.Argument(help="A plan for it; without one, the cluster as it is.")
     ] = None,
@@ -153,11 +172,29 @@ def check(
     ] = False,
     json: Annotated[bool, typer.Option("--json", help="Print one object instead.")] = False,
     rules: Rules = None,
+    lose: Annotated[
+        str,
+        typer.Option(
+            metavar="1|2|site|NAMES",
+            help="Whether all VMs can restart after the loss of so many hosts, of a site, or of these.",
+            show_default=False,
+        ),
+    ] = "",
+    socket: Socket = "",
 ) -> None:
-    """Check a plan at every instant, or a cluster as it is, without the solver's code.
+    """Check a plan at every instant, or a cluster as it is, or which hosts it can lose.
 
-    Exits with 0 when everything holds, 1 for bad input, 4 when something is broken.
+    Exits with 0 when everything holds, 1 for bad input, 3 when not known, 4 when something is broken.
     """
+    if lose and (plan or orders or (rules and not instance)):
+        raise InputError(
+            "--lose takes no plan, and --rules only with a file", hint="luc check cluster.json --lose 1"
+        )
+    if lose:
+        _check_losses(instance, rules, lose, json, socket)
+        return
+    if instance is None:
+        raise InputError("name the file of a cluster", hint="luc check --lose 1 asks the running LUC")
     from lucos.placement.interchange import tells_orders
     from lucos.placement.verification.checker import check as checked
     from lucos.placement.verification.checker import check_orders
@@ -179,6 +216,41 @@ def check(
         print("\n".join(lines or [f"everything holds: {counts}"]))
     if faults:
         raise typer.Exit(BROKEN)
+
+
+def _check_losses(instance: Path | None, rules: Path | None, lose: str, json: bool, socket: str) -> None:
+    from lucos.api import requests
+    from lucos.api.client import Client
+    from lucos.cli.commands.placement.losses import lines_of
+    from lucos.placement.losses.live import live_losses
+    from lucos.placement.losses.survival import cases_of, losses
+    from lucos.placement.verification.checker import check as checked
+
+    if instance is None:
+        exposure = Client(socket).call(requests.Exposure())
+        if exposure.absent:
+            _note(f"no answer from {', '.join(exposure.absent)}: their room and their VMs are not counted")
+        answers = live_losses(exposure, lose)
+    else:
+        problem, nothing = _judged(instance, rules, None)
+        if faults := [
+            f for f in checked(problem, nothing) if not f.constraint or f.constraint.kind != "running"
+        ]:
+            _note(f"{counted(len(faults), 'fault')} now, which moves mend too: {faults[0].text}")
+        answers = losses(problem, cases_of(problem.cluster, lose))
+    with working("checking"):
+        found = list(answers)
+    bad = [loss for loss in found if loss.stranded]
+    if json:
+        print(msgspec.json.encode({"holds": not bad, "losses": found}).decode())
+    else:
+        print("\n".join(map(one_line, lines_of(found))))
+    if bad:
+        raise typer.Exit(BROKEN if any(loss.proved for loss in bad) else UNKNOWN)
+
+
+def _note(text: str) -> None:
+    print(f"note: {one_line(text)}", file=sys.stderr)
 
 
 @app.command(cls=_Command, epilog=examples("luc explain cluster.json plan.json web1"))
@@ -223,7 +295,9 @@ def _about(file: Path) -> Iterator[None]:
 
 def _loaded(instance: Path, rules: Path | None, objective: str = "") -> Problem:
     """The problem in a file, with the rules of a script and other objectives, if any."""
+    from lucos.placement.exports.inventory import Exported
     from lucos.placement.interchange import load
+    from lucos.placement.losses.outage import after_loss, victims
 
     if instance.suffix.lower() == ".luc":
         hint = f"luc plan {quote(str(instance))} checks it, and plans it for the hosts of a LUC"
@@ -237,6 +311,12 @@ def _loaded(instance: Path, rules: Path | None, objective: str = "") -> Problem:
         from lucos.placement.interchange.scripts import with_rules
 
         problem = with_rules(problem, rules)
+    for note in problem.notes if isinstance(problem, Exported) else ():
+        _note(note)
+    if down := victims(problem):
+        for node, vms in down.items():
+            _note(f"{node} is down, so these are off, and to boot elsewhere if they ran: {listed(vms)}")
+        problem = after_loss(problem, down)
     return msgspec.structs.replace(problem, objective=_objectives(objective)) if objective else problem
 
 

@@ -1,0 +1,68 @@
+"""`luc check --lose` and its warning in `luc doctor`: how losses of hosts are told."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from lucos.api import requests
+from lucos.api.answers import Finding, Status
+from lucos.api.client import Client
+from lucos.errors import LucError
+from lucos.plain import counted, listed
+
+if TYPE_CHECKING:
+    from lucos.placement.losses.survival import Loss
+
+LOSSES_SHOWN_MAX, VMS_SHOWN_MAX = 20, 5
+DOCTOR_S = 5.0
+
+
+def lines_of(losses: Sequence[Loss]) -> list[str]:
+    """What cannot be borne, each with its VMs and moves, and then what can."""
+    bad, good = (
+        [loss for loss in losses if loss.stranded],
+        [loss.name for loss in losses if not loss.stranded],
+    )
+    lines = [line for loss in bad[:LOSSES_SHOWN_MAX] for line in _told(loss)]
+    if len(bad) > LOSSES_SHOWN_MAX:
+        lines.append(f"... {len(bad) - LOSSES_SHOWN_MAX} more (--json has them all)")
+    if good:
+        lines.append(
+            f"can be lost: {'; '.join(good[:LOSSES_SHOWN_MAX])}{'; ...' * (len(good) > LOSSES_SHOWN_MAX)}"
+        )
+    return [*lines, f"{len(good)} of {len(losses)} {'loss' if len(losses) == 1 else 'losses'} can be borne"]
+
+
+def _told(loss: Loss) -> Iterator[str]:
+    verb = "cannot restart" if loss.proved else "found no place, but that is not proved"
+    yield f"without {loss.name}: {listed(loss.stranded, VMS_SHOWN_MAX)} {verb}"
+    for vm, why in list(loss.stranded.items())[:VMS_SHOWN_MAX]:
+        yield f"  {vm}: {why}"
+    if loss.moves:
+        moves = ", ".join(f"{move.vm} {move.source} -> {move.destination}" for move in loss.moves)
+        how_few = "the fewest possible" if loss.fewest else "the fewest found"
+        yield f"  to make room, {counted(len(loss.moves), 'move')} ({how_few}): {moves}"
+    if loss.remark:
+        yield f"  {loss.remark}"
+
+
+def examine_losses(client: Client, node: str) -> list[Finding]:
+    """A warning if VMs that ask for a restart cannot have one. Nothing if the agent cannot say so at once."""
+    try:
+        exposure = client.call(requests.Exposure(restarting=True), answer_timeout_s=DOCTOR_S)
+        if not exposure.cluster:
+            return []
+        from lucos.placement.losses.live import live_losses
+
+        bad = [loss for loss in live_losses(exposure, "1", all_vms=False, advised=0) if loss.stranded]
+    except LucError:
+        return []
+    if not bad:
+        return [Finding(node, "losses", Status.OK, "VMs with a restart outlive the loss of any one host")]
+    vm, why = next(iter(bad[0].stranded.items()))
+    hosts = listed([loss.name for loss in bad], 3)
+    text = f"not all VMs could restart after the loss of {'one of ' * (len(bad) > 1)}{hosts}; {vm}: {why}"
+    return [
+        Finding(node, "losses", Status.WARNING, text, "luc check --lose 1 names the VMs, and moves that help")
+    ]

@@ -1,0 +1,66 @@
+"""A survey as the question of which hosts can be lost. It follows what `workflows.restart` does."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from lucos.environments.durability import copies_of, may_go_back
+from lucos.environments.machine_state import cold
+from lucos.environments.messages import Surveyed
+from lucos.model import Configuration, Constraint, Resources, VmState
+from lucos.model.vm.exposure import Exposure
+from lucos.placement.interchange.native import write_problem
+from lucos.placement.live import LACKS, NO_DRIVE, problem_of
+from lucos.placement.problem import Problem
+from lucos.volumes.lineage import Lineage
+
+
+def exposure_of(survey: Surveyed, lineages: Mapping[str, Lineage], keepers: tuple[str, ...]) -> Exposure:
+    """VMs restart also where that overloads CPUs, so only memory, drives and rules count."""
+    nodes, snapshots = {}, survey.snapshots
+    for name, snapshot in sorted(snapshots.items()):
+        room = snapshot.node.capacity - snapshot.reserved
+        nodes[name] = replace(
+            snapshot.node, capacity=Resources(max(room.cpu_pct, 0), max(room.memory_mib, 0))
+        )
+    instances = {vm.spec.id: vm for name in nodes for vm in snapshots[name].instances}
+    rules = [rule for vm in instances.values() for rule in vm.spec.constraints]
+    problem = problem_of(Configuration(nodes, instances), rules, overload=True)
+    # A VM that boots may have another processor than one that moves.
+    booting = {
+        name: replace(vm, spec=cold(vm.spec), node=None, state=VmState.READY, disk_mib=0)
+        for name, vm in instances.items()
+    }
+    moving, at_boot = _unfit(problem), _unfit(problem_of(Configuration(nodes, booting), ()))
+    others = (rule for rule in problem.constraints if not _is_unfit(rule))
+    at_boot = tuple(
+        replace(rule, vms=vms)
+        for rule in at_boot
+        if (vms := tuple(vm for vm in rule.vms if instances[vm].node not in rule.nodes))
+    )
+    copies = {
+        vm.id: copies_of(vm, lineages)
+        for ve in survey.ves
+        for vm in ve.vms
+        if vm.leased and not may_go_back(ve, vm)
+    }
+    return Exposure(
+        write_problem(replace(problem, constraints=(*others, *at_boot))).decode(),
+        moving,
+        tuple(name for name, vm in instances.items() if not vm.spec.leased),
+        copies,
+        keepers,
+        tuple(
+            sorted({*survey.silent, *survey.lost, *keepers, *(n for n, _ in survey.away.values())} - {*nodes})
+        ),
+    )
+
+
+def _is_unfit(rule: Constraint) -> bool:
+    return rule.kind == "ban" and LACKS in rule.label and NO_DRIVE not in rule.label
+
+
+def _unfit(problem: Problem) -> tuple[Constraint, ...]:
+    return tuple(filter(_is_unfit, problem.constraints))

@@ -1,0 +1,1 @@
+"""Clusters as other tools export them: RVTools for vSphere, and `pvesh` for Proxmox VE."""

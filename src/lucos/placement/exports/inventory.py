@@ -1,0 +1,168 @@
+"""What an export says of hosts and guests, and the problem that this is."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from dataclasses import dataclass, field
+from math import ceil, floor
+
+from lucos.model import Constraint, VmState
+from lucos.placement.cluster import Cluster, Node, Vm
+from lucos.placement.durations import Durations, Linear
+from lucos.placement.problem import Objective, Problem
+from lucos.plain import counted, listed
+
+CPU, MEMORY = "cpu", "memory_mib"
+HOSTS_MAX, GUESTS_MAX = 10_000, 200_000
+CPU_RATIO = 4.0
+"""Virtual CPUs for each CPU of a host, where no host of its cluster has more already."""
+# Memory moves at 1 GiB/s, as over 10 Gbit/s.
+_DURATIONS = Durations({"migrate": Linear(2.0, 1 / 1024), "boot": Linear(30.0)}, memory=MEMORY, tick_s=0.1)
+
+
+@dataclass
+class Host:
+    name: str
+    cpus: float
+    memory_mib: float
+    cluster: str = ""
+    site: str = ""
+    down: bool = False
+    maintenance: bool = False
+    speed_mhz: float = 0.0
+
+
+@dataclass
+class Guest:
+    """`key` is its id on its platform, and `kind` is `qemu`, `lxc` or "". It is in the `sets`."""
+
+    name: str
+    key: str
+    host: str
+    cpus: float
+    memory_mib: float
+    state: VmState
+    kind: str = ""
+    sets: tuple[str, ...] = ()
+
+
+class Exported(Problem, frozen=True):
+    """A problem from an export. `notes` say how it was read, and the sets are variables for scripts.
+
+    `proxmox` has the type and number of each guest of Proxmox VE.
+    """
+
+    notes: tuple[str, ...] = ()
+    vm_sets: dict[str, tuple[str, ...]] = {}
+    node_sets: dict[str, tuple[str, ...]] = {}
+    proxmox: dict[str, tuple[str, str]] = {}
+    assumed: tuple[Constraint, ...] = ()
+    """Ratios of overbooking, which give way to those of a script."""
+
+
+@dataclass
+class Inventory:
+    source: str
+    hosts: list[Host] = field(default_factory=list)
+    guests: list[Guest] = field(default_factory=list)
+    rules: list[Constraint] = field(default_factory=list)
+    left_out: Counter[str] = field(default_factory=Counter)
+    notes: list[str] = field(default_factory=list)
+
+    def name_apart(self) -> None:
+        """Guests of one name get their keys behind it. Do this before rules name them."""
+        times = Counter(guest.name for guest in self.guests)
+        taken = {name for name, count in times.items() if count == 1}
+        renamed = [guest for guest in self.guests if times[guest.name] > 1]
+        tries = Counter[str]()
+        for guest in renamed:
+            name = base = f"{guest.name}-{guest.key}" if guest.key else guest.name
+            while name in taken:
+                tries[base] += 1
+                name = f"{base}-{tries[base] + 1}"
+            taken.add(name)
+            guest.name = name
+        if renamed:
+            self.notes.append(f"names that repeat are told apart: {listed([g.name for g in renamed], 6)}")
+
+    def problem(self) -> Exported:
+        """Guests stay in their cluster, and hosts in maintenance are drained."""
+        nodes = [
+            Node(h.name, {CPU: h.cpus, MEMORY: floor(h.memory_mib)}, not h.down, h.site) for h in self.hosts
+        ]
+        vms = [Vm(g.name, {CPU: g.cpus, MEMORY: ceil(g.memory_mib)}, g.host, g.state) for g in self.guests]
+        clusters, sites, sets = (dict[str, list[str]]() for _ in range(3))
+        for host in self.hosts:
+            clusters.setdefault(host.cluster, []).append(host.name)
+            sites.setdefault(host.site, []).append(host.name)
+        cluster_of = {host.name: host.cluster for host in self.hosts}
+        members: dict[str, list[str]] = {}
+        for guest in self.guests:
+            members.setdefault(cluster_of[guest.host], []).append(guest.name)
+            for name in guest.sets:
+                sets.setdefault(variable(name), []).append(guest.name)
+        rules = list(self.rules)
+        for cluster, names in members.items() if len(clusters) > 1 else ():
+            rules.append(
+                Constraint("fence", tuple(names), tuple(clusters[cluster]), label=f"cluster {cluster}")
+            )
+        down = tuple(host.name for host in self.hosts if host.down)
+        drained = tuple(host.name for host in self.hosts if host.maintenance and not host.down)
+        for kind, hosts, why in (("offline", down, "down"), ("drain", drained, "in maintenance")):
+            rules += [Constraint(kind, nodes=hosts, continuous=False, label=why)] * bool(hosts)
+        ratios, told = self._ratios(clusters)
+        running = sum(guest.state is not VmState.READY for guest in self.guests)
+        counts = (
+            f"{counted(len(nodes), 'host')}, {counted(len(vms), 'VM')} of which {len(vms) - running} are off"
+        )
+        notes = [f"{self.source}: {counts}; {counted(len(clusters), 'cluster')}"]
+        notes += [f"left out: {what}: {count}" for what, count in sorted(self.left_out.items())]
+        notes += [
+            f"{why}: {listed(hosts)}" for why, hosts in (("down", down), ("in maintenance", drained)) if hosts
+        ]
+        node_sets: dict[str, tuple[str, ...]] = {}
+        for kind, groups in (("cluster", clusters), ("site", sites)):
+            for name in filter(None, groups):
+                key = variable(f"{kind}.{name}")
+                node_sets[key] = (*node_sets.get(key, ()), *groups[name])
+        return Exported(
+            Cluster.of(nodes, vms),
+            (*rules, *ratios),
+            (Objective.MIGRATIONS,),
+            _DURATIONS,
+            notes=(*notes, *self.notes, *told),
+            vm_sets={name: tuple(dict.fromkeys(names)) for name, names in sets.items()},
+            node_sets=node_sets,
+            proxmox={guest.name: (guest.kind, guest.key) for guest in self.guests if guest.kind},
+            assumed=tuple(ratios),
+        )
+
+    def _ratios(self, clusters: dict[str, list[str]]) -> tuple[list[Constraint], list[str]]:
+        """Exports do not say how far CPUs may be overbooked: at least as far as they are."""
+        cpus = Counter[str]()
+        for guest in self.guests:
+            cpus[guest.host] += ceil(guest.cpus) * (guest.state is not VmState.READY)
+        now = {host.name: cpus[host.name] / host.cpus for host in self.hosts if host.cpus and not host.down}
+        rules = [
+            Constraint(
+                "overbook",
+                nodes=tuple(names),
+                resource=CPU,
+                amount=float(max(CPU_RATIO, *(ceil(now.get(name, 0)) for name in names))),
+                label="assumed",
+            )
+            for names in clusters.values()
+        ]
+        amounts = " to ".join(
+            dict.fromkeys(f"{pick(rule.amount for rule in rules):g}" for pick in (min, max))
+        )
+        return rules, [
+            f"assumed: {amounts} virtual CPUs for each of a host; overbook in --rules sets other ratios"
+        ]
+
+
+def variable(name: str) -> str:
+    """`$tag.web_1` for `tag.Web-1`."""
+    kind, _, word = name.partition(".")
+    return f"${kind}.{re.sub(r'[^a-z0-9_]+', '_', word.lower())}"

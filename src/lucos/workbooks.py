@@ -1,0 +1,74 @@
+"""Sheets of Excel's workbooks, as the text of tables. It takes the extra `xlsx`."""
+
+from __future__ import annotations
+
+import csv
+import io
+import warnings
+from collections.abc import Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+from zipfile import BadZipFile, ZipFile
+
+from lucos.errors import EnvironmentMissing, InputError
+from lucos.texts import size_of
+
+ROWS_MAX = 1_048_576
+"""As in Excel."""
+COLUMNS_MAX = 1000
+
+
+def sheets_of(path: Path, names: Sequence[str], most_bytes: int) -> dict[str, str]:
+    """These sheets, with commas between cells; raises `InputError`. `most_bytes` limits the unpacked file."""
+    try:
+        with ZipFile(path) as archive:
+            size_bytes = sum(member.file_size for member in archive.infolist())
+    except OSError as error:
+        raise InputError(f"cannot read: {error.strerror}", file=str(path)) from None
+    except BadZipFile:
+        hint = "it may be cut off, have a password, or be an old .xls: save it as .xlsx, or export CSV files"
+        raise InputError("this is no workbook of Excel 2007 or later", file=str(path), hint=hint) from None
+    if size_bytes > most_bytes:
+        words = f"too large: it may have {size_of(most_bytes)}, unpacked"
+        raise InputError(words, file=str(path), hint=f"keep only the sheets {' and '.join(names)}")
+    try:
+        from openpyxl import load_workbook
+    except ImportError:
+        hint = "pip install 'lucos[xlsx]', or save the sheets as CSV files"
+        raise EnvironmentMissing(f"{path}: reading a workbook takes openpyxl", hint=hint) from None
+    try:
+        # It warns of styles and extensions, which do not matter here.
+        with warnings.catch_warnings(action="ignore"), path.open("rb") as file:  # noqa: SIM117
+            with closing(load_workbook(file, read_only=True, data_only=True)) as book:
+                return {name: _text(book[_title(name, book.sheetnames, path)], path) for name in names}
+    except InputError:
+        raise
+    except Exception as error:  # of zip, XML or openpyxl, which names none
+        raise InputError(f"cannot read the workbook: {error}", file=str(path), hint="save it again") from None
+
+
+def _title(name: str, titles: list[str], path: Path) -> str:
+    for title in titles:
+        if title.strip().lower() in (name.lower(), f"tab{name.lower()}", f"rvtools_tab{name.lower()}"):
+            return title
+    raise InputError(f"there is no sheet {name}", file=str(path), hint=f"there are {', '.join(titles)}")
+
+
+def _text(sheet: Any, path: Path) -> str:
+    text = io.StringIO()
+    writer = csv.writer(text, lineterminator="\n")
+    # Some programs write a size that is too small.
+    sheet.reset_dimensions()
+    for line, row in enumerate(sheet.iter_rows(values_only=True)):
+        if line >= ROWS_MAX:
+            raise InputError(f"too large: a sheet may have {ROWS_MAX:,} rows", file=str(path))
+        writer.writerow(map(_cell, row[:COLUMNS_MAX]))
+    return text.getvalue()
+
+
+def _cell(value: object) -> str:
+    """Each row stays one line, so that errors name it."""
+    if isinstance(value, float) and value.is_integer():
+        return str(int(value))
+    return "" if value is None else "; ".join(str(value).splitlines())

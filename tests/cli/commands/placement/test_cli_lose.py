@@ -1,0 +1,86 @@
+"""luc check --lose, for a file and over simulated hosts, and its warning for luc doctor."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lucos.api.answers import Status
+from lucos.api.client import Client
+from lucos.cli.commands.placement.losses import examine_losses
+from lucos.model import Resources
+from lucos.placement import Cluster, Node, Problem, Vm, write_problem
+from lucos.resources.schedulers.strategies import SchedulerSettings
+from lucos.simulator import SimulatedLuc
+from lucos.simulator.platform import HostPlan, Platform, SitePlan
+from support.simulated_agent import SimulatedAgent
+
+Luc = Callable[..., Any]
+
+
+def cluster(file: Path, down: str = "") -> Path:
+    nodes = [Node(name, {"memory": 10}, name != down) for name in ("n1", "n2", "n3")]
+    vms = [Vm("db", {"memory": 8}, "n1"), Vm("x", {"memory": 3}, "n2"), Vm("y", {"memory": 3}, "n3")]
+    file.write_bytes(write_problem(Problem(Cluster.of(nodes, vms))))
+    return file
+
+
+def test_each_loss_of_a_file_is_told(luc: Luc, tmp_path: Path) -> None:
+    ran = luc("check", cluster(tmp_path / "c.json"), "--lose", "1")
+    assert ran.code == 4
+    assert ran.out.startswith("without n1: db cannot restart\n")
+    assert "to make room, 1 move (the fewest possible): " in ran.out
+    assert "can be lost: n2; n3\n" in ran.out
+    assert json.loads(luc("check", tmp_path / "c.json", "--lose", "n2", "--json").out)["holds"]
+    assert luc("check", tmp_path / "c.json", "--lose", "4").code == luc("check").code == 1
+
+
+def test_the_vms_of_a_host_that_is_down_boot_elsewhere(luc: Luc, tmp_path: Path) -> None:
+    file, plan = cluster(tmp_path / "c.json", down="n1"), tmp_path / "plan.json"
+    ran = luc("solve", file, "-o", plan)
+    assert "n1 is down" in ran.err
+    assert "1 boot, 1 migrate" in ran.out
+    assert (luc("check", file).code, luc("check", file, plan).code) == (4, 0)
+
+
+def test_a_running_luc_says_which_hosts_it_can_lose(
+    luc: Luc, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    socket = tmp_path / "agent.sock"
+    monkeypatch.setenv("LUC_SOCKET", str(socket))
+    plans = tuple(HostPlan(f"h{n}", "s", Resources(400.0, 4096.0)) for n in (1, 2, 3))
+    world = SimulatedLuc(
+        1, Platform((SitePlan("s"),), plans), scheduler=SchedulerSettings(strategy="none"), overlay="oracle"
+    )
+
+    def run(name: str, memory_mib: int, host: str, more: str = "") -> None:
+        text = (
+            f'[ve]\nname = "{name}"\nimage = "mini"\n[[vm]]\nname = "vm"\nmemory_mib = {memory_mib}\n{more}\n'
+        )
+        (tmp_path / "ve.luc").write_text(text + f'[constraints]\nplasma = "fence(vm, {host});"\n')
+        ran = luc("run", tmp_path / "ve.luc")
+        assert ran.code == 0, ran.err
+        world.simulation.run(world.simulation.now_s + 120)
+
+    def stranded() -> dict[str, str]:
+        found = json.loads(luc("check", "--lose", "1", "--json").out)["losses"]
+        return {vm: why for loss in found for vm, why in loss["stranded"].items()}
+
+    with closing(SimulatedAgent(socket, world.scheduler, luc=world)):
+        world.simulation.run(10.0)
+        run("plain", 256, "@h3")
+        assert "has no restart" in stranded()["plain.vm"]
+        assert examine_losses(Client(socket), "h1") == []
+        run("shop", 3000, "{@h1, @h2}", '[reliability]\nrestart = "on-failure"')
+        assert [*stranded()] == ["plain.vm"]
+        assert [finding.status for finding in examine_losses(Client(socket), "h1")] == [Status.OK]
+        run("hog", 3000, "{@h1, @h2}")
+        assert "fence" in stranded()["shop.vm"]
+        (finding,) = examine_losses(Client(socket), "h1")
+        assert finding.status is Status.WARNING
+        assert "shop.vm" in finding.text

@@ -1,0 +1,201 @@
+"""Exports of RVTools and Proxmox VE become the cluster that they describe."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from openpyxl import Workbook
+
+from lucos.errors import InputError
+from lucos.model import Migrate, VmState
+from lucos.placement import Problem, load, solve, with_rules
+from lucos.placement.exports import rvtools
+from lucos.placement.exports.inventory import Exported
+from lucos.placement.exports.proxmox import commands
+from lucos.simulator.inputs.host_inventory import read_inventory
+
+GIB = 2**30
+VHOST: list[list[Any]] = [
+    ["Host", "Datacenter", "Cluster", "in Maintenance Mode", "Speed", "# Cores", "# Memory"],
+    ["esx1", "North", "Gold", False, 3000, 8, 65536],
+    ["esx2", "North", "Gold", False, 3000, 8, 65536],
+    ["esx3", "North", "Gold", False, 1500, 8, 65536],
+    ["esx4", "North", "Gold", True, 3000, 8, 65536],
+    ["esx5", "South", "Gold", False, 3000, 8, 65536],
+]
+VINFO: list[list[Any]] = [
+    [
+        "VM",
+        "Powerstate",
+        "Template",
+        "CPUs",
+        "Memory",
+        "Host",
+        "VM ID",
+        "Cluster rule(s)",
+        "Cluster rule name(s)",
+    ],
+    ["Mail (old)", "poweredOn", False, 2, 4096, "esx1", "vm-1", "Anti Affinity", "apart"],
+    ["dc", "poweredOn", False, 2, 2048, "ESX2", "vm-2", "Anti Affinity", "apart"],
+    ["big", "poweredOn", False, 8, 32768, "esx3", "vm-3", None, None],
+    ["dc", "poweredOff", False, 2, 2048, "esx1", "vm-4", None, None],
+    ["base", "poweredOff", True, 2, 2048, "esx1", "vm-5", None, None],
+]
+
+
+def as_csv(folder: Path, vinfo: list[list[Any]] = VINFO, separator: str = ",") -> Path:
+    for sheet, rows in (("vInfo", vinfo), ("vHost", VHOST)):
+        lines = (separator.join("" if cell is None else str(cell) for cell in row) for row in rows)
+        (folder / f"RVTools_tab{sheet}.csv").write_text("\r\n".join(lines))
+    return folder
+
+
+def as_workbook(folder: Path) -> Path:
+    book = Workbook()
+    for sheet, rows in (("vInfo", VINFO), ("vHost", VHOST)):
+        made = book.create_sheet(sheet)
+        for row in rows:
+            made.append(row)
+    book.save(folder / "all.xlsx")
+    return folder / "all.xlsx"
+
+
+def ruled(source: Path, script: str) -> Problem:
+    rules = source.parent / "rules.plasma"
+    rules.write_text(script)
+    return with_rules(load(source), rules)
+
+
+def test_workbook_and_csv_files_are_the_same_cluster(tmp_path: Path) -> None:
+    problem = load(as_workbook(tmp_path))
+    assert problem == load(as_csv(tmp_path)) == load(as_csv(tmp_path, separator=";") / "RVTools_tabvHost.csv")
+    vms = problem.cluster.vms
+    assert {name: (vm.node, vm.state) for name, vm in vms.items()} == {
+        "Mail (old)": ("esx1", VmState.RUNNING),
+        "dc-vm-2": ("esx2", VmState.RUNNING),
+        "big": ("esx3", VmState.RUNNING),
+        "dc-vm-4": ("esx1", VmState.READY),
+    }
+    assert vms["big"].demand == {"cpu": 8, "memory_mib": 32768}
+    assert isinstance(problem, Exported)
+    assert "left out: templates: 1" in problem.notes
+
+
+def test_a_plan_minds_clusters_maintenance_and_drs_rules(tmp_path: Path) -> None:
+    """esx3 is the fullest, and the only one that is allowed."""
+    source = as_workbook(tmp_path)
+    for script in ("drain(@esx1);", "ban(Mail-old, @esx1);"):
+        (step,) = solve(ruled(source, script)).plan.actions
+        assert step.action == Migrate("Mail (old)", "esx1", "esx3")
+    problem = ruled(source, "overbook($cluster.north_gold, cpu, 6);")
+    assert {r.amount for r in problem.constraints if r.kind == "overbook" and "esx1" in r.nodes} == {6}
+
+
+@pytest.mark.parametrize(
+    ("column", "value", "said"),
+    [
+        (1, "on", "no state"),
+        (2, "maybe", "neither True nor False"),
+        (4, "8.5", "whole"),
+        (5, "esx9", "vHost lacks"),
+    ],
+)
+def test_a_cell_that_cannot_be_meant_is_refused(tmp_path: Path, column: int, value: str, said: str) -> None:
+    row = [value if n == column else cell for n, cell in enumerate(VINFO[1])]
+    with pytest.raises(InputError, match=f"tabvInfo.csv:2: .*{said}"):
+        load(as_csv(tmp_path, [VINFO[0], row]))
+
+
+def test_thousands_are_read_and_limits_hold(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    row = [*VINFO[3][:4], "32.768", *VINFO[3][5:]]
+    assert load(as_csv(tmp_path, [VINFO[0], row], ";")).cluster.vms["big"].demand["memory_mib"] == 32768
+    monkeypatch.setattr(rvtools, "BYTES_MAX", 1000)
+    with pytest.raises(InputError, match="too large"):
+        load(as_workbook(tmp_path))
+
+
+def test_a_cluster_in_two_spellings_and_a_line_of_totals_are_told(tmp_path: Path) -> None:
+    hosts = as_csv(tmp_path) / "RVTools_tabvHost.csv"
+    hosts.write_text(hosts.read_text().replace("Gold", "GOLD", 1))
+    problem = load(tmp_path)
+    assert isinstance(problem, Exported)
+    assert "'GOLD' and 'Gold' differ only in spelling, and are two clusters" in problem.notes
+    hosts.write_text(hosts.read_text() + "\nTotal,,,,,40,327680")
+    with pytest.raises(InputError, match="Total is no host"):
+        load(tmp_path)
+
+
+def node(name: str, **more: Any) -> dict[str, Any]:
+    return {"type": "node", "node": name, "status": "online", "maxcpu": 8, "maxmem": 32 * GIB} | more
+
+
+def guest(vmid: int, name: str, host: str, **more: Any) -> dict[str, Any]:
+    sizes = {"maxcpu": 2, "maxmem": 4 * GIB}
+    return {"type": "qemu", "vmid": vmid, "name": name, "node": host, "status": "running"} | sizes | more
+
+
+RESOURCES = [
+    *(node("p1"), node("p2"), node("p3"), node("p4", hastate="maintenance")),
+    {"type": "node", "node": "p5", "status": "offline"},
+    {"type": "storage", "node": "p1", "storage": "local"},
+    guest(101, "web", "p1", tags="prod;eu-west"),
+    guest(102, "web", "p2", tags="prod"),
+    guest(103, "dns", "p1", type="lxc"),
+    guest(104, "base", "p1", status="stopped", template=1),
+    guest(105, "idle", "p1", status="stopped"),
+    {"type": "qemu", "vmid": 106, "node": "p5", "status": "unknown"},
+]
+APART = {"rule": "apart", "type": "resource-affinity", "affinity": "negative", "resources": "vm:101,vm:102"}
+PINNED = {"rule": "pin", "type": "node-affinity", "resources": "ct:103", "nodes": "p1:2,p2", "strict": 1}
+GROUPS = (
+    [{"group": "g", "type": "group", "nodes": "p1,p2", "restricted": 1}],
+    [{"sid": "ct:103", "type": "ct", "group": "g"}],
+)
+
+
+@pytest.mark.parametrize("ha", [([APART, PINNED],), ([APART], *GROUPS)])
+def test_a_plan_for_proxmox_keeps_ha_rules_and_has_its_commands(tmp_path: Path, ha: tuple[Any, ...]) -> None:
+    (tmp_path / "pve.json").write_text("\n".join(map(json.dumps, (RESOURCES, *ha))))
+    problem = ruled(tmp_path / "pve.json", "drain(@p1);")
+    assert isinstance(problem, Exported)
+    assert sorted(commands(problem, solve(problem).plan)) == [
+        "pvesh create /nodes/p1/lxc/103/migrate --target p2 --restart 1  # a container stops to move",
+        "pvesh create /nodes/p1/qemu/101/migrate --target p3 --online 1 --with-local-disks 1",
+    ]
+    assert any("guests of p5 whose size is not known" in note for note in problem.notes)
+
+
+def test_tags_are_sets_of_vms(tmp_path: Path) -> None:
+    (tmp_path / "pve.json").write_text(json.dumps({"data": RESOURCES}), "utf-16")
+    rule = ruled(tmp_path / "pve.json", "spread($tag.prod + $tag.eu_west);").constraints[-1]
+    assert rule.vms == ("web-101", "web-102")
+    with pytest.raises(InputError, match=r"there are \$tag.eu_west, \$tag.prod"):
+        ruled(tmp_path / "pve.json", "spread($tag.somethingelse);")
+
+
+@pytest.mark.parametrize(
+    ("entries", "said"),
+    [
+        ([guest(1, "a", "p1")], "has no nodes"),
+        ([{"type": "node", "node": "p1", "status": "online"}], "has no maxcpu"),
+        ([node("p1"), node("p1")], "there twice"),
+        ([node("p1"), guest(1, "a", "p1", maxmem="much")], "maxmem"),
+    ],
+)
+def test_an_export_that_lacks_something_is_refused(tmp_path: Path, entries: list[Any], said: str) -> None:
+    (tmp_path / "pve.json").write_text(json.dumps(entries))
+    with pytest.raises(InputError, match=f"pve.json: .*{said}"):
+        load(tmp_path / "pve.json")
+
+
+def test_the_simulator_takes_the_hosts_that_can_run_vms(tmp_path: Path) -> None:
+    hosts = read_inventory(as_workbook(tmp_path))
+    assert [(h.name, h.site, h.cores, h.speed, h.memory_mib) for h in hosts[2:]] == [
+        ("esx3", "North", 8, 0.5, 65536),
+        ("esx5", "South", 8, 1, 65536),
+    ]
+    (tmp_path / "pve.json").write_text(json.dumps(RESOURCES))
+    assert [host.name for host in read_inventory(tmp_path / "pve.json")] == ["p1", "p2", "p3"]
