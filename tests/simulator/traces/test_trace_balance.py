@@ -257,7 +257,7 @@ def test_a_cloned_folder_is_read_without_what_git_keeps(tmp_path: Path) -> None:
     assert imported(tmp_path, "planetlab", files | {"__MACOSX/vm": ["?"]})[1].vm.tolist() == ["vm"]
     assert read_planetlab(tmp_path / "in").tolist() == [[5]]
     with pytest.raises(InputError, match="Git LFS has left a pointer"):
-        imported(tmp_path, "swf", {"log.swf.gz": ["version https://git-lfs.github.com/spec/v1"]})
+        imported(tmp_path, "swf", {"log.swf.gz": ["version https://git-lfs.example/spec/v1"]})
 
 
 def test_a_trace_without_load_names_the_cause(tmp_path: Path) -> None:
