@@ -44,20 +44,28 @@ def packed(path: Path, *, for_all: bool = False) -> Packed:
 def client_for(file: VeFile | None, socket: str) -> Client:
     """The agent that checks the file. Where there is none, the file's errors and warnings come first."""
     try:
-        return Client(socket)
+        client = Client(socket)
     except Unreachable:
-        if file:
-            from lucos.environments.vefile.reader import parse_ve
-
-            reading = reading_of(file)
-            try:
-                parse_ve(file.text, file=file.name, reading=reading)
-            except InputError as error:
-                if "undefined variable" not in error.message:  # the rules of the LUC may define it
-                    raise
-            for warning in reading.warnings:
-                say(f"warning: {one_line(warning)}")
+        _check_without_agent(file)
         raise
+    if not os.path.exists(client.path):  # its first call says so
+        _check_without_agent(file)
+    return client
+
+
+def _check_without_agent(file: VeFile | None) -> None:
+    if not file:
+        return
+    from lucos.environments.vefile.reader import parse_ve
+
+    reading = reading_of(file)
+    try:
+        parse_ve(file.text, file=file.name, reading=reading)
+    except InputError as error:
+        if "undefined variable" not in error.message:  # the rules of the LUC may define it
+            raise
+    for warning in reading.warnings:
+        say(f"warning: {one_line(warning)}")
 
 
 def read_as_typed(path: Path) -> str:

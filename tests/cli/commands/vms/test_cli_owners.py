@@ -288,3 +288,17 @@ def test_an_agent_of_an_earlier_release_is_named_as_the_cause(agent: FakeAgent, 
 def test_a_program_of_an_earlier_release_runs_its_record(host: SimulatedAgent, file: Path) -> None:
     Client().call(requests.Run(parse_ve(file.read_text())))
     assert [*host.luc.fleet.running()] == ["shop.db"]
+
+
+def test_what_cloud_init_ignores_is_said_once_with_or_without_an_agent(
+    host: SimulatedAgent, luc: Luc, tmp_path: Path
+) -> None:
+    (file := tmp_path / "site.luc").write_text(
+        '[ve]\nname = "site"\nimage = "mini"\n[[vm]]\nname = "a"\n'
+        '[cloud-init]\nuser_data = "#cloud-config\\nnetwork: {}"\n'
+    )
+    said = "warning: cloud-init.user_data: cloud-init ignores network"
+    assert luc("plan", file, "--socket", tmp_path / "none.sock").err.count(said) == 1
+    ran = luc("apply", file, "--yes")
+    assert (ran.code, ran.err.count(said)) == (0, 1)
+    assert record(host, "site").vms
