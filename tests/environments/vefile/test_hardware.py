@@ -20,7 +20,18 @@ def shop(vm: str, ve: str = 'image = "mini"') -> VirtualEnvironment:
 def test_the_vm_overrides_its_ve_which_overrides_the_image() -> None:
     (vm,) = shop("tpm = false", 'image = "win"\ntpm = true\ndisk_bus = "scsi"').vms
     found = vm.hardware.settled({"firmware": "uefi", "tpm": "true", "disk_bus": "sata", "of": "vm"})
-    assert [*found.chosen().values()] == ["uefi", False, "q35", "scsi", "virtio", "utc", "other", 1, 1]
+    assert (*found.chosen().values(),) == (
+        "uefi",
+        False,
+        "q35",
+        "scsi",
+        "virtio",
+        "utc",
+        "other",
+        1,
+        1,
+        "never",
+    )
 
 
 @pytest.mark.parametrize(
