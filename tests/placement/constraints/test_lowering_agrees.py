@@ -133,5 +133,7 @@ def test_a_rule_binds_every_instant_if_it_is_continuous_hard_and_holds(
     arrays = arrays_of(Problem(cluster, (rule,)))
     holds_now = KINDS[kind].broken(rule, beginning(cluster)) is None
     own = [primitive for primitive in arrays.primitives if primitive.rule == 0]
-    assert {p.continuous for p in own} <= {rule.continuous and not rule.weight and holds_now}
+    # Overbooking is part of a capacity, which binds every instant in either mode.
+    lasting = KINDS[kind].overbooks or (rule.continuous and not rule.weight and holds_now)
+    assert {p.continuous for p in own} <= {lasting}
     assert {p.weight for p in own} <= {rule.weight}

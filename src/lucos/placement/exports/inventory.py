@@ -113,9 +113,7 @@ class Inventory:
             rules += [Constraint(kind, nodes=hosts, continuous=False, label=why)] * bool(hosts)
         ratios, told = self._ratios(clusters)
         running = sum(guest.state is not VmState.READY for guest in self.guests)
-        counts = (
-            f"{counted(len(nodes), 'host')}, {counted(len(vms), 'VM')} of which {len(vms) - running} are off"
-        )
+        counts = f"{counted(len(nodes), 'host')}, {counted(len(vms), 'VM')} ({len(vms) - running} off)"
         notes = [f"{self.source}: {counts}; {counted(len(clusters), 'cluster')}"]
         notes += [f"left out: {what}: {count}" for what, count in sorted(self.left_out.items())]
         notes += [

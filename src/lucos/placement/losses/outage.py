@@ -37,7 +37,9 @@ def after_loss(problem: Problem, nodes: Collection[str], without: Container[str]
         if vm.place in nodes:
             vms[name] = replace(vm, node=None, state=VmState.READY)
             if vm.state in HOLDING and name not in without and name not in asked[Role.VMS]:
-                rules.append(Constraint("running", (name,), continuous=False, label=f"it ran on {vm.node}"))
+                rules.append(
+                    Constraint("running", (name,), continuous=False, label=f"after {vm.node} failed")
+                )
     if kept_off := tuple(node for node in nodes if node not in asked[Role.NODES]):
         rules.append(Constraint("offline", nodes=kept_off, continuous=False, label="down"))
     hosts = cluster.nodes | {name: replace(cluster.nodes[name], online=False) for name in nodes}
