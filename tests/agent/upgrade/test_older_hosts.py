@@ -57,6 +57,7 @@ def test_settings_that_they_would_drop_are_refused(luc: SimulatedLuc, tmp_path: 
                     'replica = "other-site"',
                     'os = "windows"',
                     "threads = 1",
+                    'network_boot = "first"',
                 )
             ),
             requests.TagVe("shop", ("a",)),

@@ -61,6 +61,8 @@ def lost_on_older_hosts(ve: VirtualEnvironment) -> str:
         **{
             field: any(getattr(vm.hardware, field) for vm in ve.vms) for field in ("os", "sockets", "threads")
         },
+        "network_boot": any(vm.hardware.boots_from_network for vm in ve.vms),
+        "a gateway outside its subnet": any(link.gateway_is_outside for vm in ve.vms for link in vm.links),
     }
     return next((f"{ve.name} cannot have {field}" for field, value in asked.items() if value), "")
 
