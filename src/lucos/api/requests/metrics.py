@@ -8,6 +8,7 @@ from msgspec import Meta
 
 from lucos.api.metrics import ScrapeTarget
 from lucos.api.requests.base import Request
+from lucos.api.web import WEB_PORT
 
 
 class Metrics(Request[str], frozen=True):
@@ -17,4 +18,4 @@ class Metrics(Request[str], frozen=True):
 class ScrapeTargets(Request[list[ScrapeTarget]], frozen=True):
     """All hosts that joined and were not removed, also those that are down."""
 
-    port: Annotated[int, Meta(ge=1, le=65535)] = 7443
+    port: Annotated[int, Meta(ge=1, le=65535)] = WEB_PORT
