@@ -33,7 +33,7 @@ fuzz: setup  ## random input for what reads other hosts' data and for the solver
 deb: setup  ## dist/luc_VERSION_amd64.deb, for servers with Debian 12 or 13
 	@scripts/build-deb.sh
 
-test-openapi: setup  ## schemathesis against the HTTPS API and its document; it gets a Python of its own in build/
+test-openapi: setup  ## schemathesis against the HTTPS API and its document; OPTIONS="--phases coverage,fuzzing -n 50": more
 	@$(BIN)/python -m venv build/schemathesis
 	@build/schemathesis/bin/pip install -q --disable-pip-version-check schemathesis==4.32.5 </dev/null
 	@SCHEMATHESIS=$(CURDIR)/build/schemathesis/bin/schemathesis $(BIN)/pytest -q -s tests/web/against_openapi.py </dev/null

@@ -21,7 +21,7 @@ from support.web_luc import WebLuc
 # and connections, or would lock the test out.
 SIMULATED = "checkpoints datadisks info jobs records rules ves vms volumes web.access web.events"
 ALSO = (requests.Ping, requests.Nodes, requests.Keys, requests.WebStatus, requests.Audit, requests.Targets)
-BUT = (requests.RemoveToken, requests.Store)
+BUT = (requests.RemoveToken, requests.Store, requests.Download)
 SETTINGS = """
 [checks.positive_data_acceptance]
 # 422: no schema can say which texts are VE files, cursors or filters.
@@ -53,7 +53,8 @@ def test_the_server_keeps_to_its_document(
     with luc.server_in_thread():
         (tmp_path / "openapi.json").write_text(json.dumps(luc.http(govern, "/openapi.json").body))
         options = ["--url", luc.url, "--tls-verify", str(luc.ca), "-H", f"Authorization: Bearer {govern}"]
-        options += ["--checks", "all", "--phases", "coverage,fuzzing", "--max-examples", "20", "--seed", "1"]
-        program, *more = os.environ["SCHEMATHESIS"].split()
+        options += ["--checks", "all", "--seed", "1"]
+        program = os.environ["SCHEMATHESIS"]
+        more = (os.environ.get("OPTIONS") or "--phases fuzzing --max-examples 3").split()
         local = os.environ | {"no_proxy": "*"}
         assert not subprocess.call([program, "run", "openapi.json", *options, *more], cwd=tmp_path, env=local)

@@ -103,6 +103,9 @@ def test_an_edit_of_rules_that_have_changed_is_refused(luc: WebLuc, govern: str)
         ("/v1/kill", b"{", 400, "truncated"),
         ("/v1/kill", b'{"target": "\xff"}', 400, "kill"),
         ("/v1/kill", {"targets": "shop"}, 400, "unknown field"),
+        ("/v1/cdrom", {"vm": "nothing", "drive": 1.0}, 404, "nothing"),
+        ("/v1/cdrom", {"vm": "nothing", "drive": 1.5}, 400, "drive"),
+        ("/v1/launch", b'{"timeout_s": 1e999}', 400, "too large a number"),
         ("/v1/enableweb", {"certificate": "/no/such.pem", "key": "/no/such.key"}, 422, "no file"),
     ],
 )

@@ -35,9 +35,10 @@ async def from_body(http: HttpRequest, endpoint: Endpoint) -> Request[Any]:
     _check_known(http, set())
     body = await _body(http) or b"{}"
     try:
+        args = msgspec.json.Decoder(dict[str, Any], float_hook=_number).decode(body)
         if (tag := http.headers.get("If-Match")) is not None:
-            body = _with_revision(body, endpoint, tag)
-        request: Request[Any] = msgspec.json.decode(body, type=endpoint.kind)
+            args["revision"] = _revision(args, endpoint, tag)
+        request: Request[Any] = msgspec.json.decode(msgspec.json.encode(args), type=endpoint.kind)
         return request
     except (ValueError, RecursionError) as error:
         raise Problem.bad(f"{endpoint.offer.op}: {str(error)[:500]}") from None
@@ -98,7 +99,14 @@ async def _body(http: HttpRequest) -> bytes:
     return bytes(body)
 
 
-def _with_revision(body: bytes, endpoint: Endpoint, tag: str) -> bytes:
+def _number(text: str) -> float:
+    """For JSON Schema, 2.0 is an integer."""
+    if not math.isfinite(number := float(text)):
+        raise ValueError(f"{text[:40]} is too large a number")
+    return int(number) if number.is_integer() else number
+
+
+def _revision(args: dict[str, Any], endpoint: Endpoint, tag: str) -> int | str:
     if not endpoint.takes_revision:
         raise Problem.bad(f"{endpoint.offer.op} cannot check If-Match, so nothing was done")
     if not (found := re.fullmatch(ETAG, tag)):
@@ -107,7 +115,6 @@ def _with_revision(body: bytes, endpoint: Endpoint, tag: str) -> bytes:
     if any(f.name == "revision" and f.type is int for f in msgspec.structs.fields(endpoint.kind)):
         revision = int(found[1]) if found[1].isdecimal() else -1
     # A `revision` in the body is that of the plan, and the ETag may be older: both must hold.
-    args = msgspec.json.decode(body, type=dict[str, Any])
     if args.get("revision", "") not in ("", revision):
         raise Problem.bad("If-Match and `revision` differ", "read it again, and make a new plan", 412)
-    return msgspec.json.encode(args | {"revision": revision})
+    return revision

@@ -28,7 +28,7 @@ from lucos.model.host_port import at_port
 LOOK_S = 30.0
 """Between two reads of the settings. The host that changes them tells all that it reaches at once."""
 RETRY_S = 2.0
-START_S = 120.0
+START_S = 90.0
 STOP_S = 3.0
 
 log = logging.getLogger("lucos.web")

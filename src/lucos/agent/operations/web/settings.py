@@ -23,7 +23,8 @@ from lucos.api.web import AuditRow, WebHost, WebSettings, WebState
 from lucos.errors import InputError, Unreachable
 from lucos.hostnet.firewall.host_rules import HOST_PORTS
 
-ANSWER_S = 30.0
+ANSWER_S = 100.0
+"""A host answers when its server has started, or has failed to."""
 AT_ONCE = 256
 
 
