@@ -96,6 +96,7 @@ def test_an_edit_of_rules_that_have_changed_is_refused(luc: WebLuc, govern: str)
         ("/v1/ps?filter=colour=red", None, 422, "not a filter"),
         ("/v1/ps?page_token=WzFd0", None, 422, "no page token"),
         ("/v1/readevents?since_s=nan", None, 400, "finite"),
+        ("/v1/audit?until_s=null", None, 400, "cannot be null"),
         ("/v1/readevents?cursor=x", None, 422, "not a cursor"),
         ("/v1/info?name=nothing", None, 404, "nothing"),
         ("/v1/kill", None, 405, "GET"),

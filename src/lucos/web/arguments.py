@@ -19,7 +19,7 @@ from lucos.web.problems import Problem
 
 KEY_MAX = 200
 WAIT_S, WAIT_MAX_S = 1, 60
-ETAG = r'^"([0-9a-z]{1,18})"$'
+ETAG = r'^"?([0-9a-z]{1,18})"?$'  # a shell easily eats the quotes
 
 S = TypeVar("S", bound=msgspec.Struct)
 
@@ -79,7 +79,9 @@ def _converted(http: HttpRequest, kind: type[S]) -> S:
     except msgspec.ValidationError as error:
         raise Problem.bad(str(error)[:500]) from None
     for name in values:
-        if isinstance(value := getattr(found, name), float) and not math.isfinite(value):
+        if (value := getattr(found, name)) is None:
+            raise Problem.bad(f"the parameter {name} cannot be null", "leave it out")
+        if isinstance(value, float) and not math.isfinite(value):
             raise Problem.bad(f"the parameter {name} is not a finite number")
     return found
 
@@ -110,7 +112,7 @@ def _revision(args: dict[str, Any], endpoint: Endpoint, tag: str) -> int | str:
     if not endpoint.takes_revision:
         raise Problem.bad(f"{endpoint.offer.op} cannot check If-Match, so nothing was done")
     if not (found := re.fullmatch(ETAG, tag)):
-        raise Problem.bad("If-Match takes one ETag", "send it as it came, with its quotes")
+        raise Problem.bad("If-Match takes one ETag", "send it as it came")
     revision: int | str = found[1]
     if any(f.name == "revision" and f.type is int for f in msgspec.structs.fields(endpoint.kind)):
         revision = int(found[1]) if found[1].isdecimal() else -1
