@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from lucos.errors import InputError
-from lucos.model import Constraint
+from lucos.model import Constraint, VmState
 from lucos.model.vm.exposure import Exposure
 from lucos.placement import Cluster, Node, Problem, Vm, write_problem
 from lucos.placement.losses.live import live_losses
@@ -163,3 +163,22 @@ def test_a_running_luc_needs_data_and_its_registry() -> None:
     assert found == {"a1": ["alone"], "a2": [], "b1": ["plain"]}
     assert not next(live_losses(exposure, "b1", all_vms=False)).stranded
     assert "loses its majority" in next(live_losses(exposure, "a2,b1")).stranded["safe"]
+
+
+@pytest.mark.parametrize(
+    ("memory", "why"), [(5, {}), (7, {"x": "it needs 7 memory, and b has the most left, 6"})]
+)
+def test_a_paused_vm_restarts_and_keeps_its_room(memory: int, why: dict[str, str]) -> None:
+    nodes = [Node(name, {"memory": 10}) for name in "ab"]
+    vms = [Vm("x", {"memory": memory}, "a", VmState.PAUSED), Vm("y", {"memory": 4}, "b", VmState.PAUSED)]
+    problem = Problem(Cluster.of(nodes, vms))
+    (loss,) = losses(problem, cases_of(problem.cluster, "a"), advised=0)
+    assert loss.stranded == why
+
+
+def test_a_fence_that_leaves_no_host_is_blamed_alone() -> None:
+    rules = Constraint("spread", ("x", "y")), Constraint("fence", ("x",), ("a1",))
+    problem = small(*rules, x=("a1", 1), y=("a2", 1))
+    (loss,) = losses(problem, cases_of(problem.cluster, "a1"), advised=0)
+    assert "fence" in loss.stranded["x"]
+    assert "spread" not in loss.stranded["x"]

@@ -11,11 +11,12 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
+from lucos.model import VmState
 from lucos.model.signature import Modes
 from lucos.placement.cluster import amount_text
 from lucos.placement.constraints import meaning_of
 from lucos.placement.numeric.arrays import NOWHERE
-from lucos.placement.primitives import Ints
+from lucos.placement.primitives import Allow, Ints
 from lucos.placement.problem import Problem
 from lucos.placement.solver.heuristics.assignment import Assignment
 from lucos.placement.solver.lowering import arrays_of
@@ -48,7 +49,13 @@ class Restarts:
             for rule in problem.constraints
             if not (kind := meaning_of(rule)).pins
         )
-        self._arrays = arrays = arrays_of(replace(problem, constraints=rules))
+        # A plan does not move a paused VM, but after a loss it boots like any other.
+        vms = {
+            name: replace(vm, state=VmState.RUNNING) if vm.state is VmState.PAUSED else vm
+            for name, vm in problem.cluster.vms.items()
+        }
+        cluster = replace(problem.cluster, vms=vms)
+        self._arrays = arrays = arrays_of(replace(problem, cluster=cluster, constraints=rules))
         self._state = Assignment(arrays)
         self._waiting: list[int] = np.flatnonzero(arrays.runs & (self._state.place == NOWHERE)).tolist()
         self._size = (arrays.need / arrays.capacity.max(axis=0, initial=1)).max(axis=1, initial=0.0).tolist()
@@ -152,7 +159,9 @@ class Restarts:
         if not left.any():
             return "no host is left"
         if (left & room.all(axis=1)).any() or not allowed.any():
-            rules = {rule.rule: None for rule in (*state.rules_of[vm], *state.totals) if rule.rule >= 0}
+            own = state.rules_of[vm]
+            alone = [rule for rule in own if isinstance(rule, Allow) and not (rule.nodes & left).any()]
+            rules = {rule.rule: None for rule in alone or (*own, *state.totals) if rule.rule >= 0}
             names = [name_of(arrays.problem.constraints[rule]) for rule in rules]
             return f"no host{' with room' * bool(allowed.any())} is allowed by {listed(names, 3)}"
         for r in np.flatnonzero(~room[allowed].any(axis=0)).tolist():
