@@ -199,3 +199,11 @@ def test_the_simulator_takes_the_hosts_that_can_run_vms(tmp_path: Path) -> None:
     ]
     (tmp_path / "pve.json").write_text(json.dumps(RESOURCES))
     assert [host.name for host in read_inventory(tmp_path / "pve.json")] == ["p1", "p2", "p3"]
+
+
+def test_a_note_names_the_paused_guests(tmp_path: Path) -> None:
+    guests = [guest(n, f"g{n}", "p1", status=s) for n, s in enumerate(("running", "paused", "io-error"))]
+    (tmp_path / "pve.json").write_text(json.dumps([node("p1"), *guests]))
+    problem = load(tmp_path / "pve.json")
+    assert isinstance(problem, Exported)
+    assert [note.split(": ")[1] for note in problem.notes if note.startswith("paused")] == ["g1, g2"]

@@ -108,6 +108,10 @@ def read_proxmox(entries: Sequence[dict[str, Any]]) -> Inventory:
     if locked := tuple(made.name for made, guest in pinned if guest.lock and made.state is not VmState.READY):
         found.rules.append(Constraint("root", locked, label="locked"))
         found.notes.append(f"locked, and so not moved: {listed(locked)}")
+    if paused := [made.name for made in found.guests if made.state is VmState.PAUSED]:
+        found.notes.append(
+            f"paused, and so not moved until you resume them and export again: {listed(paused)}"
+        )
     rules = [_typed(entry, _HaRule) for entry in kinds.pop("rule", ())]
     rules += _of_groups(
         [_typed(entry, _HaGroup) for entry in kinds.pop("group", ())], kinds.pop("sid", []), found
