@@ -84,3 +84,9 @@ def test_a_running_luc_says_which_hosts_it_can_lose(
         (finding,) = examine_losses(Client(socket), "h1")
         assert finding.status is Status.WARNING
         assert "shop.vm" in finding.text
+
+
+def test_a_fault_of_now_names_its_rule(luc: Luc, tmp_path: Path) -> None:
+    (tmp_path / "r.plasma").write_text("drain(@n2);")
+    ran = luc("check", cluster(tmp_path / "c.json"), "--rules", tmp_path / "r.plasma", "--lose", "n2")
+    assert "drain({n2}): x on n2\n" in ran.err

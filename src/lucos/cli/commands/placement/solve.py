@@ -236,7 +236,10 @@ def _check_losses(instance: Path | None, rules: Path | None, lose: str, json: bo
         if faults := [
             f for f in checked(problem, nothing) if not f.constraint or f.constraint.kind != "running"
         ]:
-            _note(f"{counted(len(faults), 'fault')} now, which moves mend too: {faults[0].text}")
+            first = faults[0]
+            rule = f"{first.constraint}: " if first.constraint else ""
+            text = rule + first.text.removesuffix(" in the result")
+            _note(f"{counted(len(faults), 'fault')} now, which moves mend too: {text}")
         answers = losses(problem, cases_of(problem.cluster, lose))
     with working("checking"):
         found = list(answers)
