@@ -6,6 +6,7 @@ import msgspec
 import pytest
 from ve_stories import Story, environment
 
+from lucos.environments.messages import ENVIRONMENTS, PlanVe
 from lucos.environments.vefile.reader import parse_ve
 from lucos.errors import InputError
 from lucos.model import LanLink, Platform, VirtualEnvironment
@@ -107,6 +108,13 @@ def test_a_vm_keeps_its_mac_address_and_nobody_else_gets_its_address(offices: St
     assert mac() == before
     refused = offices.run(on("office", "other", "a", address="192.0.2.50/24"))
     assert refused.error == "other.a cannot have 192.0.2.50: shop.a has it"
+
+
+def test_a_vm_does_not_go_on_booting_from_the_network_unnoticed(offices: Story) -> None:
+    plain = '[ve]\nname = "shop"\nimage = "mini"\n[[vm]]\nname = "a"\nlan = "office"\n'
+    assert not offices.run(parse_ve(plain + 'network_boot = "first"')).error
+    planned = offices.client.ask("h1", ENVIRONMENTS, lambda call: PlanVe(call, parse_ve(plain)))
+    assert planned.error == "shop.a runs with network_boot first, and the file says never"
 
 
 ROUTER = """

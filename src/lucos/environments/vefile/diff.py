@@ -188,6 +188,9 @@ def _set_at_start(old: VmSpec, new: VmSpec) -> Iterator[tuple[str, object, objec
             yield field, getattr(old, field), getattr(new, field)
     for field, wanted in new.hardware.chosen().items():
         yield field, getattr(old.hardware.settled(), field), wanted
+    # No image chooses this. A guest that went on asking could be installed anew when it reboots.
+    if old.hardware.boots_from_network and old.lan_names and not new.hardware.network_boot:
+        yield "network_boot", old.hardware.network_boot, "never"
     if old.hardware.settled().disk_bus == "sata":
         had, wants = (tuple(sorted(disk.name for disk in vm.disks)) for vm in (old, new))
         yield "the SATA disks", had, wants
