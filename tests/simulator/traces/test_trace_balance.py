@@ -24,6 +24,7 @@ from lucos.simulator.traces.recorder import ImportOptions
 from lucos.simulator.traces.vjobs import recorded_jobs
 from lucos.simulator.vjobs import VjobsSettings
 from lucos.simulator.workload.recorded_loads import from_csv, read_planetlab
+from lucos.simulator.workload.trace_gaps import trace_loads
 
 Files = dict[str, list[str]]
 Source = tuple[Files, int, float]
@@ -310,3 +311,24 @@ def test_clock_rates_are_no_factors(tmp_path: Path, title: str, cells: tuple[str
     path.write_text("Name,Cores,RAM (GB),Speed\na,8,64,3000\nb,8,64,\n")
     with pytest.raises(InputError, match="this one has none"):
         read_inventory(path)
+
+
+def test_loads_repeat_only_while_their_vm_lives(tmp_path: Path) -> None:
+    files = {
+        "vmtable.csv": ["a,s,d,0,1500,1,1,1,Unknown,1,1"],
+        "vm_cpu_readings.csv": ["0,a,0,0,80", "300,a,0,0,20"],
+    }
+    trace = imported(tmp_path, "azure-2017", files)[1]
+    (changes,) = trace_loads(trace, [0], 86_400.0, "repeat", [])
+    assert changes.times_s.tolist() == [0, 300, 600, 900, 1200]
+
+
+def test_a_vm_may_be_a_license_server(tmp_path: Path) -> None:
+    files = {"license-server": ["5"], "LICENSE": ["MIT"], "web": ["7"]}
+    assert imported(tmp_path, "planetlab", files)[1].vm.tolist() == ["license-server", "web"]
+    assert read_planetlab(tmp_path / "in").tolist() == [[5], [7]]
+
+
+def test_a_title_in_brackets_makes_no_export_of_an_inventory(tmp_path: Path) -> None:
+    (tmp_path / "hosts.csv").write_text("[Internal] Our servers\nName,Cores,RAM (GB)\na,8,64\n")
+    assert [kind.cores for kind in read_inventory(tmp_path / "hosts.csv")] == [8]

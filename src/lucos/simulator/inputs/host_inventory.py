@@ -12,6 +12,7 @@ import msgspec
 from lucos.errors import InputError
 from lucos.placement.exports.files import read_export
 from lucos.placement.exports.inventory import Inventory
+from lucos.placement.exports.rvtools import is_rvtools
 from lucos.plain import counted, listed
 from lucos.simulator.inputs.platform_table import SPEED_MAX, HostKind
 from lucos.spreadsheets import TOTALS, Numbers, read_table
@@ -50,7 +51,9 @@ def read_inventory(path: Path, notes: list[str] | None = None) -> tuple[HostKind
 
     `notes` gets a sentence if columns have no effect.
     """
-    if (export := read_export(path, guests=False)) is not None:
+    # A title above a table may begin as JSON does.
+    own = path.suffix.lower() in (".csv", ".tsv") and not is_rvtools(path)
+    if not own and (export := read_export(path, guests=False)) is not None:
         return _exported(export, path, [] if notes is None else notes)
     table = read_table(path, _WANTED, _OPTIONAL, _meant)
     if table.others and notes is not None:

@@ -28,10 +28,10 @@ _MISSING = "-1, 101 and nan often stand for a sample that is missing: put the on
 _NO_ROW = "leave the row out if the sample is missing: the VM keeps its last load"
 _OF_ALL = "percent are of all virtual CPUs of the VM: 250 % of one core is 62.5 for a VM with 4"
 _AFTER = {"last": "keep their last load", "idle": "want nothing then", "repeat": "begin theirs again"}
+# A VM may be called license-server.
+_ABOUT = r"(readme|licen[sc]e)(\.(md|txt|rst|html?|pdf))?"
 # What file managers and Git leave in folders and archives.
-_CLUTTER = re.compile(
-    r"(^|/)(\.(?!\.?/)|__macosx/|(thumbs\.db|desktop\.ini|(readme|licen[sc]e)[^/]*)$)", re.IGNORECASE
-)
+_CLUTTER = re.compile(rf"(^|/)(\.(?!\.?/)|__macosx/|(thumbs\.db|desktop\.ini|{_ABOUT})$)", re.IGNORECASE)
 
 
 class Changes(NamedTuple):

@@ -28,8 +28,8 @@ def fill(changes: Changes, vms: int, until_s: float, after: After, notes: list[s
     there = len(np.unique(changes.vms[changes.times_s < until_s]))
     if there < vms:
         notes.append(f"{vms - there} of {vms} VMs are not in the trace: they want vms.cpu_pct all the time")
-    ends_s = _ends(changes, vms, until_s)
-    return _filled(changes, ends_s, _over(ends_s, np.full(vms, until_s), after, notes), until_s, after)
+    ends_s, gone_s = _ends(changes, vms, until_s), np.full(vms, until_s)
+    return _filled(changes, ends_s, gone_s, _over(ends_s, gone_s, after, notes), until_s, after)
 
 
 def trace_loads(
@@ -43,8 +43,8 @@ def trace_loads(
         return iter(())
     changes, numbers = _joined(parts), np.array(chosen)
     ends_s = _ends(changes, len(chosen), until_s) if trace.sampled_s is None else trace.sampled_s[numbers]
-    over = _over(ends_s, np.minimum(trace.end_s[numbers], until_s), after, notes)
-    return _filled(changes, ends_s, over, until_s, after)
+    gone_s = np.minimum(trace.end_s[numbers], until_s)
+    return _filled(changes, ends_s, gone_s, _over(ends_s, gone_s, after, notes), until_s, after)
 
 
 def _ends(changes: Changes, vms: int, until_s: float) -> NDArray[np.float64]:
@@ -66,12 +66,17 @@ def _over(
 
 
 def _filled(
-    changes: Changes, ends_s: NDArray[np.float64], over: NDArray[np.int64], until_s: float, after: After
+    changes: Changes,
+    ends_s: NDArray[np.float64],
+    gone_s: NDArray[np.float64],
+    over: NDArray[np.int64],
+    until_s: float,
+    after: After,
 ) -> Stream:
     if after == "idle":
         changes = _joined([changes, Changes(ends_s[over], over, np.zeros(len(over)))])
     elif after == "repeat":
-        changes = _joined([changes, *_repeated(changes, over, ends_s, until_s)])
+        changes = _joined([changes, *_repeated(changes, over, ends_s, gone_s)])
     times_s, which, values_pct = changes
     kept = int(np.searchsorted(times_s, until_s))
     for begin in range(0, kept, _CHUNK):
@@ -80,8 +85,9 @@ def _filled(
 
 
 def _repeated(
-    changes: Changes, over: NDArray[np.int64], ends_s: NDArray[np.float64], until_s: float
+    changes: Changes, over: NDArray[np.int64], ends_s: NDArray[np.float64], gone_s: NDArray[np.float64]
 ) -> Iterator[Changes]:
+    """The samples of each VM again and again, until it is gone."""
     by_vm = np.argsort(changes.vms, kind="stable")
     begins = np.searchsorted(changes.vms[by_vm], [over, over + 1])
     for vm, begin, end in zip(over.tolist(), *begins.tolist(), strict=True):
@@ -90,10 +96,10 @@ def _repeated(
             continue
         first_s = changes.times_s[own[0]]
         period_s = ends_s[vm] - first_s
-        rounds = np.arange(1, int(np.ceil((until_s - first_s) / period_s)))
+        rounds = np.arange(1, int(np.ceil((gone_s[vm] - first_s) / period_s)))
         times_s = (changes.times_s[own] + period_s * rounds[:, None]).ravel()
         values_pct = np.tile(changes.values_pct[own], len(rounds))
-        kept = times_s < until_s
+        kept = times_s < gone_s[vm]
         yield Changes(times_s[kept], np.full(int(kept.sum()), vm), values_pct[kept])
 
 
