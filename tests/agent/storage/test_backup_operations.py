@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
-from lucos.agent.backups import health, of_luc, runner, targets
+from lucos.agent.backups import health, of_luc, runner, service
 from lucos.agent.operations import Context
 from lucos.agent.operations.backups import restore, settings, upkeep
 from lucos.api import requests
@@ -107,8 +107,8 @@ def following():
 
 @pytest.fixture
 def host(tmp_path, monkeypatch, following):
-    monkeypatch.setattr(targets, "in_thread", at_once)
-    monkeypatch.setattr(targets, "ask_service", partial(disk_service, following))
+    monkeypatch.setattr(service, "in_thread", at_once)
+    monkeypatch.setattr(service, "ask_service", partial(disk_service, following))
     for module in (settings, restore):
         monkeypatch.setattr(module, "hosts_without", nobody)
     host = Host(tmp_path / "nas")

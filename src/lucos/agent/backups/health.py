@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from lucos.agent.backups import registry
-from lucos.agent.backups.targets import restores
+from lucos.agent.backups.service import restores
 from lucos.agent.context import AgentContext
 from lucos.agent.queries.trackers import documents_of
 from lucos.api.answers import Finding, Status

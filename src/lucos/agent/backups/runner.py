@@ -23,7 +23,8 @@ from lucos.agent.backups import registry
 from lucos.agent.backups.health import overview
 from lucos.agent.backups.messages import BACKUPS, AbortBackups, AskBackups, BackupsTold, ProbeTarget
 from lucos.agent.backups.of_luc import has_authority
-from lucos.agent.backups.targets import hand_over, in_repository, note, probe
+from lucos.agent.backups.service import hand_over
+from lucos.agent.backups.targets import in_repository, note, probe
 from lucos.agent.components import AgentComponents
 from lucos.agent.operations import Caller, Context, Permission
 from lucos.agent.operations.backups.boot_test import discard_test

@@ -6,24 +6,20 @@ import asyncio
 import secrets
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
-from concurrent.futures import Future
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from threading import Thread
 from typing import TypeVar
 
 from lucos.actors import address
+from lucos.agent.backups import service
 from lucos.agent.backups.messages import BACKUPS, BackupsTold, ProbeTarget
 from lucos.agent.components import AgentComponents
-from lucos.agent.context import AgentContext
-from lucos.agent.disks import disks_dir
 from lucos.agent.queries.trackers import all_hosts
 from lucos.api.backups import TargetAccess
-from lucos.errors import LucError, OperationFailed, Refused, Unreachable
+from lucos.errors import LucError, OperationFailed, Unreachable
 from lucos.images.backup_rows import target_of
 from lucos.images.backups import Repository
-from lucos.images.backups.store.restores import Following
 from lucos.images.service import control, protocol
 from lucos.model import Detail, Event
 from lucos.model.events import EventKind
@@ -39,21 +35,6 @@ T = TypeVar("T")
 _calls = Counter[str]()
 
 
-def in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
-    """Unlike a thread of the loop, it keeps neither the calls for disks nor the agent's end waiting."""
-    done: Future[T] = Future()
-    done.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            done.set_result(work())
-        except BaseException as error:
-            done.set_exception(error)
-
-    Thread(target=run, name="backups", daemon=True).start()
-    return asyncio.wrap_future(done)
-
-
 async def at_address(where: str, work: Callable[[], T]) -> T:
     if _calls[where] >= CALLS_MAX:
         raise _silent(where)
@@ -63,7 +44,7 @@ async def at_address(where: str, work: Callable[[], T]) -> T:
         call.exception()  # nobody may wait for it any more
 
     _calls[where] += 1
-    (call := in_thread(work)).add_done_callback(ended)
+    (call := service.in_thread(work)).add_done_callback(ended)
     return await asyncio.shield(call)
 
 
@@ -105,46 +86,16 @@ async def hosts_without(agent: AgentComponents, target: str) -> dict[str, str]:
     return {node: why for node, why in found if why} | dict.fromkeys(unknown, "unknown")
 
 
-async def ask_service(agent: AgentContext, request: control.Request[T], silence_s: float | None = None) -> T:
-    try:
-        return await in_thread(partial(control.ask, disks_dir(agent.config), request, silence_s))
-    except control.Unsupported:
-        why = f"the disk service of {agent.node} is of an earlier release, which has no backups"
-        raise Refused(
-            why, hint="systemctl restart luc-disks; guests wait for their disks meanwhile"
-        ) from None
-    except control.NoAnswer:
-        why = f"the disk service of {agent.node} has ended, or does not answer"
-        raise OperationFailed(
-            why, hint="try again; what has arrived at the target is not sent twice"
-        ) from None
-
-
-async def hand_over(agent: AgentComponents, targets: Iterable[TargetAccess]) -> None:
-    """Give this host's disk service what it needs to read restored disks."""
-    await ask_service(agent, protocol.UseTargets([*map(target_of, targets)]), PROBE_S)
-
-
-async def restores(agent: AgentContext, silence_s: float = PROBE_S) -> list[Following]:
-    """The restored disks of the whole LUC whose data is not all in the store."""
-    return await ask_service(agent, protocol.Restores(), silence_s)
-
-
-async def store_room(agent: AgentComponents) -> int | None:
-    """How many bytes more restores may bring. None if there is no limit."""
-    return await ask_service(agent, protocol.RestoreRoom())
-
-
 async def job(agent: AgentComponents, subject: str, request: Callable[[str], control.Request[T]]) -> T:
     """The result of a job of the disk service, whose id `request` gets. To cancel this ends the job."""
     name = secrets.token_hex(6)
-    work = asyncio.ensure_future(ask_service(agent, request(name)))
+    work = asyncio.ensure_future(service.ask_service(agent, request(name)))
     try:
         while not (await asyncio.wait([work], timeout=PROGRESS_S))[0]:
             with suppress(LucError, KeyError):
-                step, done_bytes, total_bytes = (await ask_service(agent, protocol.BackupJobs(), PROBE_S))[
-                    name
-                ]
+                step, done_bytes, total_bytes = (
+                    await service.ask_service(agent, protocol.BackupJobs(), PROBE_S)
+                )[name]
                 text = f"{step}: {amount(done_bytes)} of {amount(total_bytes)}" if total_bytes else step
                 note(agent, EventKind.VM_PROGRESS, subject, text)
         return work.result()
@@ -153,7 +104,7 @@ async def job(agent: AgentComponents, subject: str, request: Callable[[str], con
     except asyncio.CancelledError:
         work.cancel()
         with suppress(LucError):
-            await ask_service(agent, protocol.CancelBackupJob(name), PROBE_S)
+            await service.ask_service(agent, protocol.CancelBackupJob(name), PROBE_S)
         raise
 
 

@@ -12,7 +12,8 @@ from msgspec.structs import replace
 
 from lucos.actors.ports import Record
 from lucos.agent.backups import of_luc, registry
-from lucos.agent.backups.targets import hosts_without, in_repository, job, note, probe, store_room
+from lucos.agent.backups.service import store_room
+from lucos.agent.backups.targets import hosts_without, in_repository, job, note, probe
 from lucos.agent.cluster.older_hosts import older_hosts
 from lucos.agent.operations.backups.relay import at_target, quiet, rows_at
 from lucos.agent.operations.context import Context, Permission

@@ -11,7 +11,8 @@ from urllib.parse import unquote
 
 from lucos.agent.backups import registry
 from lucos.agent.backups.health import overview
-from lucos.agent.backups.targets import at_address, hosts_without, note, probe, restores
+from lucos.agent.backups.service import restores
+from lucos.agent.backups.targets import at_address, hosts_without, note, probe
 from lucos.agent.disks import TEMPORARY, UNIT_VARIABLE
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
