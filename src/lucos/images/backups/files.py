@@ -27,6 +27,7 @@ from lucos.errors import (
 from lucos.images.backups.manifests import Stream
 from lucos.images.backups.pages import Pages, sound
 from lucos.images.disk import Disk, Extent
+from lucos.images.formats import qemu
 from lucos.images.service.nbd.server import Export, NbdServer
 
 CHUNKS_CACHED = 64
@@ -67,12 +68,15 @@ def open_files(pages: Pages, stream: Stream, volume: str = "") -> Iterator[DiskF
         work, disk = Path(stack.enter_context(tempfile.TemporaryDirectory())), _StreamDisk(pages, stream)
         address = f"unix:{work}/disk.sock"
         stack.enter_context(closing(NbdServer([Export("", cast(Disk, disk), read_only=True)], address)))
+        # Writes go there, so journals are replayed as the guest would. libguestfs could make it, but holds
+        # Python's lock meanwhile, which the server needs.
+        overlay = str(work / "overlay.qcow2")
+        qemu.run("create", "-f", "qcow2", "-F", "raw", "-b", f"nbd:{address}", overlay)
         vm = stack.enter_context(closing(guestfs.GuestFS(python_return_dict=True)))
         files = DiskFiles(vm, disk, work)
         with files.failures("libguestfs cannot start its VM", "libguestfs-test-tool says why"):
             vm.set_backend("direct")
-            # Its writes go to an overlay, so it replays journals as the guest would.
-            vm.add_drive_opts("", format="raw", protocol="nbd", server=[address], readonly=True)
+            vm.add_drive_opts(overlay, format="qcow2", cachemode="unsafe")
             vm.launch()
         with files.failures("the disk cannot be read", _WHOLE):
             files.mount(volume)
