@@ -162,8 +162,8 @@ class DiskFiles:
     def _find(self, path: str) -> str:
         try:
             return str(self._vm.realpath("/" + path.lstrip("/")))
-        except RuntimeError:
-            if self._vm.last_errno() not in (errno.ENOENT, errno.ENOTDIR):
+        except RuntimeError as error:  # Python's bindings give no errno
+            if not str(error).endswith(("No such file or directory", "Not a directory")):
                 raise
         raise UnknownObject(f"the disk has no {path}", hint="list the folder above it")
 
