@@ -368,6 +368,8 @@ class Host(Actor):
                 self._claimed(settled, sender, partial(self._perform, settled, sender, timeout_s, None))
 
             if isinstance(order.action, Boot) and order.spec is not None:
+                if not order.spec.adopted:
+                    self._inventory.loading[vm] = order.spec
                 self._platforms.settle(order.spec, claim)
             else:
                 claim(order.spec)

@@ -58,7 +58,7 @@ class Inventory:
         self.overloaded_s = 0.0  # infinite if memory is short: that cannot wait
         self.evicts = False  # a VM here that the terms bar is a violation
         self.reservations: dict[str, Reservation] = {}
-        self.loading: dict[str, VmSpec] = {}  # VMs that resume: they look suspended until their memory is in
+        self.loading: dict[str, VmSpec] = {}  # VMs that boot or resume, and are not yet read as running
         self._samples: dict[str, VmSample] = {}
         self._learnt_s: dict[str, float] = {}
         # Cached result of `load`. Only exact demands are cached, not measured ones.
@@ -149,7 +149,7 @@ class Inventory:
         return {vm: each.disk_mib for vm, each in self.reservations.items() if each.disk_mib}
 
     def _coming(self) -> dict[str, Reservation]:
-        """The reservations, and the memory of the VMs that are being resumed."""
+        """The reservations, and the memory of the VMs that are being started or resumed."""
         coming = self.reservations
         for vm, spec in self.loading.items():
             if vm not in self._samples or self._samples[vm].state not in _HOLDING:
