@@ -18,9 +18,9 @@ from lucos.environments.messages import ENVIRONMENTS, Evacuate, ManageVms, Switc
 from lucos.errors import Refused
 from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.hypervisors.timeouts import STANDSTILL_S
-from lucos.model import Resources, Restart
+from lucos.model import Boot, Resources, Restart
 from lucos.overlay import MembershipSettings
-from lucos.resources.messages import HOST
+from lucos.resources.messages import HOST, Execute
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
@@ -124,6 +124,15 @@ def test_nobody_gets_the_memory_of_a_guest_that_is_being_resumed() -> None:
     story.pass_time(60.0)
     assert story.run(environment("other", "db", memory_mib=LARGE_MIB + 1)).error
     assert not story.run(environment("other", "db", memory_mib=LARGE_MIB)).error
+
+
+def test_guests_that_start_at_one_moment_do_not_get_the_same_memory() -> None:
+    story = Servers(nodes=1)
+    specs = [environment(name, "db", memory_mib=LARGE_MIB, restart=Restart.ALWAYS).vms[0] for name in "ab"]
+    orders = [partial(Execute, action=Boot(spec.id, "h1"), cause="", spec=spec) for spec in specs]
+    first, second = map(story.client.wait, [story.client.tell("h1", HOST, order) for order in orders])
+    assert first.ok
+    assert second.error.startswith("h1 has no room")
 
 
 def test_a_suspend_that_stalls_fails_with_its_reason_and_the_guest_stays() -> None:
