@@ -33,15 +33,19 @@ QUICK = QueueSettings(
 class QueueLuc:
     """`nodes` hosts of two cores and 4 GiB."""
 
-    def __init__(self, nodes: int, settings: QueueSettings = QUICK, seed: int = 1) -> None:
+    def __init__(
+        self, nodes: int, settings: QueueSettings = QUICK, seed: int = 1, overlay: str = "full"
+    ) -> None:
         self.luc = SimulatedLuc.small(
             seed,
             nodes,
             capacity=Resources(200.0, 4096.0),
             scheduler=SchedulerSettings("queue", queue=settings),
             host=HostSettings(Resources(), notices=True),
+            overlay=overlay,
         )
-        self.luc.settle()
+        if overlay == "full":
+            self.luc.settle()
         self.simulation = self.luc.simulation
         self.client = Client(self.luc)
 

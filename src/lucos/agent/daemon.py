@@ -472,7 +472,8 @@ class Agent:
             tags[STORAGE_TAG] = storage
         member = Member(self.node, me.listen, me.transport_port, me.membership_port, me.site, tags=tags)
         seeds = tuple(seed.replace("[", "").replace("]", "") for seed in me.seeds)
-        self._membership = Membership(world, MembershipSettings(), member, seeds)
+        settings = self.config.scheduler.membership(MembershipSettings())
+        self._membership = Membership(world, settings, member, seeds)
         return self._membership
 
     def _make_networks(self, world: World) -> Networks:

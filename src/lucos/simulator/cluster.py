@@ -95,7 +95,7 @@ class SimulatedLuc:
         self.scheduler = scheduler or SchedulerSettings()
         self.policies = SimulatedPolicies(self.scheduler.own_policy, self.scheduler.policy, seed)
         self._host = host or HostSettings(Resources())
-        self._membership = membership or MembershipSettings()
+        self._membership = self.scheduler.membership(membership or MembershipSettings())
         self.volumes = volumes or VolumeSettings()
         self._solver = solver or SolverCost()
         self._environments, self._forwarding = environments, forwarding
@@ -182,7 +182,8 @@ class SimulatedLuc:
             )
             for plan in self.platform.hosts
         }
-        return OraclePlatform(members, draw_detection_s, tell, seed, self.simulation.network)
+        whole = len(members) <= self.scheduler.view_min
+        return OraclePlatform(members, draw_detection_s, tell, seed, self.simulation.network, whole=whole)
 
     def _boot(self, node: SimulatedNode) -> None:
         plan = self._hosts[node.name]

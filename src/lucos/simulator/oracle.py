@@ -67,6 +67,8 @@ class OraclePlatform:
         tell: Callable[[str, float, Message], None],
         seed: int,
         network: Network,
+        *,
+        whole: bool = False,
     ) -> None:
         self.members = members
         self._network = network
@@ -75,6 +77,7 @@ class OraclePlatform:
         self._tell = tell
         self._down: dict[str, Status] = {}
         self._cut_off: dict[str, None] = {}
+        self._whole = whole
         self._views: dict[str, list[str]] = {}
         self._attended: dict[str, tuple[str, ...]] = {}
         self._order = Ring(members)
@@ -96,7 +99,7 @@ class OraclePlatform:
         return tuple(self.members[name] for name in islice(up, HOLDERS))
 
     def view_of(self, node: str) -> list[str]:
-        """The nodes that `node` knows: bounded, the same each time."""
+        """The nodes that `node` knows: bounded unless views are `whole`, and the same each time."""
         if node in self._views:
             return self._views[node]
         count, rank = len(self._ring), self._rank[node]
@@ -105,6 +108,7 @@ class OraclePlatform:
         view.update(dict.fromkeys(self._by_place.nearest(node, NEAREST)))
         chance = Random(f"view/{node}")
         view.update(dict.fromkeys(chance.choice(self._ring) for _ in range(RANDOM)))
+        view.update(dict.fromkeys(self._ring if self._whole else ()))
         view.pop(node, None)
         return self._views.setdefault(node, list(view))
 

@@ -25,6 +25,7 @@ import msgspec
 
 from lucos.actors import Actor, World
 from lucos.errors import InputError
+from lucos.overlay import MembershipSettings
 from lucos.policies.settings import FORMS, OwnPolicySettings, is_policy
 from lucos.resources.schedulers.dvms import Dvms, DvmsSettings
 from lucos.resources.schedulers.entropy import Entropy, EntropySettings
@@ -33,6 +34,8 @@ from lucos.resources.schedulers.none import Nobody
 from lucos.resources.schedulers.queue import Queue, QueueSettings
 from lucos.resources.schedulers.snooze import Snooze, SnoozeSettings
 from lucos.resources.schedulers.threshold import Threshold, ThresholdSettings
+
+QUEUE_HOSTS_MAX = 1000
 
 
 class SchedulerSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -61,6 +64,14 @@ class SchedulerSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
         """The name of the administrator's own policy; empty if none is in use."""
         name = self.queue.policy.policy if self.strategy == "queue" else self.strategy
         return name if is_policy(name) else ""
+
+    @property
+    def view_min(self) -> int:
+        """For how many hosts each view needs room. The leader of the queue asks only those in its view."""
+        return QUEUE_HOSTS_MAX if self.strategy == "queue" else 0
+
+    def membership(self, usual: MembershipSettings) -> MembershipSettings:
+        return msgspec.structs.replace(usual, view_max=max(usual.view_max, self.view_min))
 
     def __post_init__(self) -> None:
         if self.strategy not in STRATEGIES and not is_policy(self.strategy):

@@ -154,3 +154,11 @@ def test_a_vjob_cancelled_in_mid_switch_leaves_nothing() -> None:
     assert not story.luc.fleet.running()
     assert not story.luc.fleet.asleep()
     story.check()
+
+
+def test_jobs_get_more_hosts_than_a_usual_view_has() -> None:
+    story = QueueLuc(90, overlay="oracle")
+    for number in range(10):
+        story.submit(f"job{number}", *[((10.0, 1000.0),)] * 9, memory_mib=3072)
+    story.until(lambda: len(story.luc.fleet.running()) == 90, 120.0)
+    story.check()
