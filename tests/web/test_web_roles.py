@@ -30,9 +30,9 @@ from support.web_luc import WebLuc
 
 # Written out, so that a new operation reaches this role only on purpose.
 OF_LOOK = """
-    backups checkpoints diffimages disks events findimage history imageinfo images imageversions info keys
-    losses near nodes operations orphans ping planprune ps queue readevents releases schedules showoperation
-    showrules targets ves waitoperation whoami alerts receivers metrics scrapetargets
+    backups checkpoints diffimages disks events exposure findimage history imageinfo images imageversions info
+    keys losses near nodes operations orphans ping planprune ps queue readevents releases schedules
+    showoperation showrules targets ves waitoperation whoami alerts receivers metrics scrapetargets
 """.split()  # noqa: SIM905
 OF_HOSTS = "depart evacuate installpackage leadupgrade leave reboothost restoreluc sendpackage".split()  # noqa: SIM905
 REACHED = "the handler was reached"

@@ -249,9 +249,12 @@ def test_a_registry_that_is_full_makes_room_by_itself(
                 version += 1
         assert version < 40, "it was never full"
         await until(lambda: any("full" in news for news in h1.news), "room")
-        reply = await h1.put("ve/web", b"small", version)
-        # etcd may carry out the very write for which it answers that it is full.
-        assert reply.ok or (await h1.put("ve/web", b"small", version + 1)).ok
+        try:
+            await h1.put("ve/new", b"small")
+        except AssertionError:  # etcd raises its alarm after it refuses a write, so also after the relief
+            await until(lambda: sum("full" in news for news in h1.news) > 1, "room again")
+            await h1.put("ve/new", b"small")
+        assert await h1.get("ve/new") == b"small"
         found = await asyncio.to_thread(etcd.health, h1.config)
         assert found.works
         assert found.members[0].size_mib < 16
