@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from lucos.api.client import Client
+from lucos.api.login import SCHEME
 from lucos.cli.output.render import say
 from lucos.environments.vefile.options import ReadOptions, read_file, reading_of
 from lucos.errors import InputError, Unreachable
@@ -48,7 +49,7 @@ def client_for(file: VeFile | None, socket: str) -> Client:
     except Unreachable:
         _check_without_agent(file)
         raise
-    if not os.path.exists(client.path):  # its first call says so
+    if not (client.path.startswith(SCHEME) or os.path.exists(client.path)):  # its first call says so
         _check_without_agent(file)
     return client
 
