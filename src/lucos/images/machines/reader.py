@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path, PurePosixPath
@@ -101,8 +102,14 @@ def find_disks(machine: Machine, description: Path, given: Mapping[str, Path]) -
         path = given.get(disk.source) or given.get(file_name(disk.source)) or _find(disk, description)
         if (other := found.setdefault(path, disk)) is not disk:
             why = f"its disks {other.source} and {disk.source} would both be {path}"
-            raise InputError(why, file=str(description), hint="--disk NAME=FILE says where each is")
+            raise InputError(
+                why, file=str(description), hint=f"say where each is: {_option(other)} {_option(disk)}"
+            )
     return found
+
+
+def _option(disk: Disk) -> str:
+    return f"--disk {shlex.quote(disk.source)}=FILE"
 
 
 def _find(disk: Disk, description: Path) -> Path:
@@ -120,5 +127,5 @@ def _find(disk: Disk, description: Path) -> Path:
     for place in places:
         if os.path.exists(place) and (place.is_file() or place.is_block_device()):
             return place
-    hint = f"copy {names[0]} into the same folder, or say where it is: --disk NAME=FILE"
+    hint = f"copy {names[0]} into the same folder, or say where it is: {_option(disk)}"
     raise InputError(f"its disk {disk.source} is missing", file=str(description), hint=hint)

@@ -142,6 +142,7 @@ def test_a_folder_from_windows(encoding: str, luc: Luc, described: Described) ->
     [
         ("vmx", "(?s).+", "Dear Anna", "not an OVA, OVF, .vmx"),
         ("vmx", "data.vmdk", "gone.vmdk", "its disk gone.vmdk is missing"),
+        ("vmx", "data.vmdk", "my disk.vmdk", "--disk 'my disk.vmdk'=FILE"),
         ("vmx", '"2"', '"512"', "cannot run this VM: vm.cpu"),
         ("vmx", '"256"', '"1,5"', "memsize must be a whole number"),
         ("vmx", "novelty", "memsize", "line 30 gives memsize a second value"),
