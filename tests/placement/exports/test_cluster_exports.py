@@ -207,3 +207,24 @@ def test_a_note_names_the_paused_guests(tmp_path: Path) -> None:
     problem = load(tmp_path / "pve.json")
     assert isinstance(problem, Exported)
     assert [note.split(": ")[1] for note in problem.notes if note.startswith("paused")] == ["g1, g2"]
+
+
+def test_hyperthreads_are_cpus_but_no_cores(tmp_path: Path) -> None:
+    hosts = as_csv(tmp_path, [VINFO[0], ["wide", "poweredOn", False, 48, 4096, "a"]]) / "RVTools_tabvHost.csv"
+    rows = (f"{name},c,{active},32,65536\n" for name, active in zip("abc", (True, False, True), strict=True))
+    hosts.write_text("Host,Cluster,HT Active,# Cores,# Memory\n" + "".join(rows))
+    (step,) = solve(ruled(hosts, "drain(@a);")).plan.actions
+    assert step.action == Migrate("wide", "a", "c")
+    assert [host.cores for host in read_inventory(hosts)] == [32, 32, 32]
+
+
+@pytest.mark.parametrize("name", ["kvhost.csv", "vinfo.csv"])
+def test_an_own_inventory_may_be_named_like_a_sheet(tmp_path: Path, name: str) -> None:
+    (tmp_path / name).write_text("Name,Cores,RAM (GB)\na,8,64\n")
+    assert [(host.name, host.cores) for host in read_inventory(tmp_path / name)] == [("a", 8)]
+
+
+def test_names_without_ascii_letters_are_numbered(tmp_path: Path) -> None:
+    guests = [guest(n, chr(0x4E00 + n), "p1", status="stopped") for n in range(300)]
+    (tmp_path / "pve.json").write_text(json.dumps([node("p1"), *guests]))
+    assert ruled(tmp_path / "pve.json", "root(_300);").constraints[-1].vms == (chr(0x4E00 + 299),)

@@ -332,3 +332,18 @@ def test_a_vm_may_be_a_license_server(tmp_path: Path) -> None:
 def test_a_title_in_brackets_makes_no_export_of_an_inventory(tmp_path: Path) -> None:
     (tmp_path / "hosts.csv").write_text("[Internal] Our servers\nName,Cores,RAM (GB)\na,8,64\n")
     assert [kind.cores for kind in read_inventory(tmp_path / "hosts.csv")] == [8]
+
+
+def test_a_window_that_outlasts_the_samples_is_told(tmp_path: Path) -> None:
+    files = {"load.csv": ["time_s,vm,cpu_pct", "0,a,5", "1800,a,9", "3600,a,5"]}
+    assert imported(tmp_path, "csv", files, duration_s=9000)[0]["warnings"] == [
+        "--duration-s asks for 9,000 s, but the samples end after 5,400 s"
+    ]
+    assert not imported(tmp_path, "csv", files, duration_s=5400)[0]["warnings"]
+
+
+def test_a_speed_in_a_scenario_is_a_factor_however_high(tmp_path: Path) -> None:
+    (tmp_path / "s.toml").write_text(
+        'name = "s"\n[[platform.host]]\nnumber = 2\nspeed = 25\n[vms]\ncount = 1\n'
+    )
+    assert load_scenario(tmp_path / "s.toml").platform.host[0].speed == 25

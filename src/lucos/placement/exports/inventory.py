@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from math import ceil, floor
+from typing import NamedTuple
 
 from lucos.model import Constraint, VmState
 from lucos.placement.cluster import Cluster, Node, Vm
@@ -23,6 +25,8 @@ _DURATIONS = Durations({"migrate": Linear(2.0, 1 / 1024), "boot": Linear(30.0)},
 
 @dataclass
 class Host:
+    """`cpus` are logical ones: each thread of a core counts."""
+
     name: str
     cpus: float
     memory_mib: float
@@ -31,6 +35,7 @@ class Host:
     down: bool = False
     maintenance: bool = False
     speed_mhz: float = 0.0
+    threads_per_core: int = 1
 
 
 @dataclass
@@ -47,6 +52,26 @@ class Guest:
     sets: tuple[str, ...] = ()
 
 
+class LocalDisks(NamedTuple):
+    """The `guests` that run on a host without shared storage. With `zfs`, they may have replicas."""
+
+    guests: tuple[str, ...]
+    zfs: bool
+
+
+class Risks(NamedTuple):
+    """What decides about a loss of hosts besides room and rules.
+
+    With `quorum`, a majority of the hosts must be left. `local` is by host. The `uncounted` guests may run,
+    but are left out. `unchecked` is what the export cannot tell.
+    """
+
+    quorum: bool = False
+    local: Mapping[str, LocalDisks] = {}
+    uncounted: Sequence[str] = ()
+    unchecked: Sequence[str] = ()
+
+
 class Exported(Problem, frozen=True):
     """A problem from an export. `notes` say how it was read, and the sets are variables for scripts.
 
@@ -59,6 +84,7 @@ class Exported(Problem, frozen=True):
     proxmox: dict[str, tuple[str, str]] = {}
     assumed: tuple[Constraint, ...] = ()
     """Ratios of overbooking, which give way to those of a script."""
+    risks: Risks = Risks()
 
 
 @dataclass
@@ -69,6 +95,8 @@ class Inventory:
     rules: list[Constraint] = field(default_factory=list)
     left_out: Counter[str] = field(default_factory=Counter)
     notes: list[str] = field(default_factory=list)
+    uncounted: list[str] = field(default_factory=list)
+    risks: Risks = field(default_factory=Risks)
 
     def name_apart(self) -> None:
         """Guests of one name get their keys behind it. Do this before rules name them."""
@@ -134,6 +162,7 @@ class Inventory:
             node_sets=node_sets,
             proxmox={guest.name: (guest.kind, guest.key) for guest in self.guests if guest.kind},
             assumed=tuple(ratios),
+            risks=self.risks,
         )
 
     def _ratios(self, clusters: dict[str, list[str]]) -> tuple[list[Constraint], list[str]]:

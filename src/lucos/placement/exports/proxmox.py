@@ -16,7 +16,16 @@ import msgspec
 
 from lucos.errors import InputError
 from lucos.model import Boot, Constraint, Migrate, Plan, Shutdown, VmState
-from lucos.placement.exports.inventory import GUESTS_MAX, HOSTS_MAX, Exported, Guest, Host, Inventory
+from lucos.placement.exports.inventory import (
+    GUESTS_MAX,
+    HOSTS_MAX,
+    Exported,
+    Guest,
+    Host,
+    Inventory,
+    LocalDisks,
+    Risks,
+)
 from lucos.plain import listed, one_line
 
 BYTES_MAX = 64 * 2**20
@@ -27,6 +36,11 @@ _OFF = ("stopped", "shutdown")
 # In which HA wants a guest to run.
 _HA_RUNS = ("started", "fence", "recovery", "migrate", "relocate", "freeze", "request_start")
 _OTHERS = ("storage", "pool", "sdn", "network")
+_UNCHECKED = (
+    "whether each guest has all its disks on shared storage, and whether that outlives the loss",
+    "whether guests are under HA, without which you restart them by hand",
+    "votes other than one for each node, networks and passed-through devices",
+)
 _SPACE = re.compile(r"\s*")
 
 T = TypeVar("T")
@@ -47,6 +61,13 @@ class _Resource(msgspec.Struct):
     pool: str | int = ""
     tags: str | int = ""
     host_arch: str = msgspec.field(default="x86_64", name="host-arch")
+
+
+class _Storage(msgspec.Struct):
+    node: str = ""
+    shared: int | bool | None = None
+    content: str = "images"
+    plugintype: str = ""
 
 
 class _HaRule(msgspec.Struct):
@@ -119,9 +140,23 @@ def read_proxmox(entries: Sequence[dict[str, Any]]) -> Inventory:
     _add_rules(rules, found)
     if not rules and any(guest.hastate for guest in guests):
         found.notes.append("guests are under HA, and no HA rules were given: the manual says how to add them")
+    local = _local_disks([_typed(entry, _Storage) for entry in kinds.get("storage", ())], found.guests)
+    found.risks = Risks(True, local, found.uncounted, _UNCHECKED)
     for kind in kinds.keys() - _OTHERS:
         found.left_out[f"entries of type {kind}"] = len(kinds[kind])
     return found
+
+
+def _local_disks(storages: list[_Storage], guests: list[Guest]) -> dict[str, LocalDisks]:
+    """For the nodes of which the export shows that no storage for disks is shared."""
+    for_disks = [each for each in storages if {"images", "rootdir"} & {*_listed(each.content)}]
+    sharing = {each.node for each in for_disks if each.shared != 0}
+    zfs = {each.node for each in for_disks if each.plugintype == "zfspool"}
+    alone: dict[str, list[str]] = {each.node: [] for each in storages if each.node not in sharing}
+    for guest in guests:
+        if guest.host in alone and guest.state is not VmState.READY:
+            alone[guest.host].append(guest.name)
+    return {node: LocalDisks(tuple(names), node in zfs) for node, names in alone.items() if names}
 
 
 def _typed(entry: dict[str, Any], kind: type[T]) -> T:
@@ -167,6 +202,7 @@ def _guest(guest: _Resource, hosts: dict[str, Host], found: Inventory) -> Guest 
         if not (unknown or hosts[guest.node].down):
             raise InputError(f"{name} is {guest.status}, and has no maxcpu or maxmem", hint=f"save {_EXPORT}")
         found.left_out[f"guests of {guest.node} whose size is not known, and for which no room is kept"] += 1
+        found.uncounted.append(name)
         return None
     sets = [f"tag.{tag}" for tag in _listed(str(guest.tags))] + [f"pool.{guest.pool}"] * bool(guest.pool)
     sets.append(f"type.{guest.type}")

@@ -10,7 +10,7 @@ from unicodedata import normalize
 
 from lucos.errors import InputError
 from lucos.model import Constraint, VmState
-from lucos.placement.exports.inventory import GUESTS_MAX, HOSTS_MAX, Guest, Host, Inventory
+from lucos.placement.exports.inventory import GUESTS_MAX, HOSTS_MAX, Guest, Host, Inventory, Risks
 from lucos.plain import listed
 from lucos.spreadsheets import TOTALS, Table, table_in
 from lucos.texts import decoded, read_bytes, spelling
@@ -40,6 +40,7 @@ _COLUMNS = {
             "config_status",
             "memory_usage_%",
             "speed",
+            "ht_active",
             "vi_sdk_server",
         ),
     ),
@@ -49,6 +50,11 @@ _STATES = {"poweredon": VmState.RUNNING, "poweredoff": VmState.READY, "suspended
 _TRUE = ("true", "1", "yes", "wahr", "vrai", "verdadero", "vero", "waar", "verdadeiro")
 _FALSE = ("false", "0", "no", "", "falsch", "faux", "falso", "onwaar")
 _RULES = {"antiaffinity": "spread", "affinity": "gather"}
+_UNCHECKED = (
+    "whether the other hosts reach each VM's datastores, networks and devices",
+    "whether vSphere HA is on",
+)
+_TITLES = {HOSTS: re.compile(rb"#[\s_-]*(cores|memory)", re.I), VMS: re.compile(rb"powerstate", re.I)}
 _MIB = re.compile(r"_*\(?mi?b\)?$")
 _THOUSANDS = re.compile(r"[1-9]\d{0,2}([,.' \u00a0\u202f])\d{3}(?:\1\d{3})*")
 
@@ -68,6 +74,17 @@ def is_rvtools(path: Path) -> bool:
     if path.is_dir():
         return any(sheet_files(path, sheet) for sheet in _COLUMNS)
     return path.suffix.lower() in (".xlsx", ".xlsm", ".xls") or bool(_sheet_of(path))
+
+
+def is_sheet(file: Path) -> bool:
+    """Whether a CSV file has both the name of a sheet and a title of a column that is RVTools' own."""
+    if not (sheet := _sheet_of(file)):
+        return False
+    try:
+        with file.open("rb") as opened:
+            return bool(_TITLES[sheet].search(opened.read(2**16).replace(b"\0", b"")))
+    except OSError:
+        return False
 
 
 def read_rvtools(path: Path, *, guests: bool = True) -> Inventory:
@@ -91,6 +108,8 @@ def read_rvtools(path: Path, *, guests: bool = True) -> Inventory:
         hosts[key] = _host(row, ".".join(filter(None, (row["host"], key[1]))), homes[row["cluster"]] > 1)
     found.hosts = list(hosts.values())
     found.notes += _doubts(host_rows)
+    if not any(row["ht_active"] for row in host_rows):
+        found.notes.append(f"{HOSTS} has no column HT Active, so hyperthreads are not counted")
     kept = []
     for row in _bounded(rows[VMS], GUESTS_MAX) if guests else ():
         name = row["host"].lower()
@@ -102,6 +121,7 @@ def read_rvtools(path: Path, *, guests: bool = True) -> Inventory:
     found.guests = [guest for guest, _, _ in kept]
     found.name_apart()
     _add_rules(kept, found)
+    found.risks = Risks(uncounted=found.uncounted, unchecked=_UNCHECKED)
     return found
 
 
@@ -199,8 +219,9 @@ def _host(row: _Row, name: str, repeated: bool) -> Host:
     silent = row["config_status"].lower() == "gray" and row["memory_usage_%"] in ("", "0")
     down = silent or not (cores and memory_mib)
     speed_mhz = row.count("speed") if row["speed"] else 0.0
+    threads, maintenance = 2 if row.flag("ht_active") else 1, row.flag("in_maintenance_mode")
     return Host(
-        name, cores, memory_mib, cluster, row["datacenter"], down, row.flag("in_maintenance_mode"), speed_mhz
+        name, cores * threads, memory_mib, cluster, row["datacenter"], down, maintenance, speed_mhz, threads
     )
 
 
@@ -218,6 +239,7 @@ def _guest(row: _Row, host: Host | None, found: Inventory) -> Guest | None:
         return None
     if not row["host"]:
         found.left_out["VMs that run and name no host, for which no room is kept"] += 1
+        found.uncounted.append(row["vm"])
         return None
     if host is None:
         hint = f"export both sheets at one time; hosts are {listed([host.name for host in found.hosts])}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
@@ -59,12 +60,13 @@ def with_rules(problem: Problem, path: Path | str) -> Problem:
 
 def _typed(names: Collection[str]) -> dict[str, str]:
     """For the names that a script cannot spell, those that it uses: `Shop-front` for `Shop (front)`."""
-    found, taken = {}, set(names)
+    found, taken, tries = {}, set(names), Counter[str]()
     for name in names:
         if not _WORD.fullmatch(name):
-            word = "-".join(re.findall(r"\w+(?:\.\w+)*", name, re.ASCII))
+            word = stem = "-".join(re.findall(r"\w+(?:\.\w+)*", name, re.ASCII))
             while not _WORD.fullmatch(word) or word in taken:
-                word += "_"
+                tries[stem] += 1
+                word = f"{stem}_{tries[stem]}"
             taken.add(word)
             found[name] = word
     return found

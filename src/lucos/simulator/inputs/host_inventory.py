@@ -12,11 +12,13 @@ import msgspec
 from lucos.errors import InputError
 from lucos.placement.exports.files import read_export
 from lucos.placement.exports.inventory import Inventory
-from lucos.placement.exports.rvtools import is_rvtools
+from lucos.placement.exports.rvtools import is_sheet
 from lucos.plain import counted, listed
-from lucos.simulator.inputs.platform_table import SPEED_MAX, HostKind
+from lucos.simulator.inputs.platform_table import HostKind
 from lucos.spreadsheets import TOTALS, Numbers, read_table
 
+SPEED_MAX = 20.0
+"""In a table, a higher speed is a clock rate."""
 _WANTED = ("cores", "memory")
 _OPTIONAL = ("name", "site", "number", "speed", "link", "idle_watts", "full_watts")
 # What else these columns are called, without units.
@@ -52,7 +54,7 @@ def read_inventory(path: Path, notes: list[str] | None = None) -> tuple[HostKind
     `notes` gets a sentence if columns have no effect.
     """
     # A title above a table may begin as JSON does.
-    own = path.suffix.lower() in (".csv", ".tsv") and not is_rvtools(path)
+    own = path.suffix.lower() in (".csv", ".tsv") and not is_sheet(path)
     if not own and (export := read_export(path, guests=False)) is not None:
         return _exported(export, path, [] if notes is None else notes)
     table = read_table(path, _WANTED, _OPTIONAL, _meant)
@@ -95,7 +97,7 @@ def _exported(export: Inventory, path: Path, notes: list[str]) -> tuple[HostKind
         HostKind(
             name=_word(host.name),
             site=_word(host.site).replace(".", "-") or "none" * sited,
-            cores=ceil(host.cpus),
+            cores=ceil(host.cpus / host.threads_per_core),
             speed=host.speed_mhz / top_mhz if host.speed_mhz else 1.0,
             memory_mib=int(host.memory_mib),
         )

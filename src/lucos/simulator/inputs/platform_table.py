@@ -12,8 +12,6 @@ from lucos.model.names import VeName
 from lucos.simulator.inputs.fields import AtLeastOne, Count, NotNegative, Positive, Share, Table
 from lucos.simulator.platform import HostPlan, SitePlan
 
-SPEED_MAX = 20.0
-"""No core does more times what another does: a higher speed is a clock rate."""
 _NAME = r"^(\w[\w.-]*)?\Z"
 HostName = Annotated[
     str,

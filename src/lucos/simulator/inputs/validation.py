@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from lucos.errors import InputError
 from lucos.model.signature import Role
 from lucos.placement.constraints import SIGNATURES
-from lucos.simulator.inputs.platform_table import SPEED_MAX, host_plans
+from lucos.simulator.inputs.platform_table import host_plans
 from lucos.simulator.inputs.rules_table import rules_of
 from lucos.simulator.inputs.users_table import users_problems
 from lucos.simulator.inputs.vms_table import sizes_of
@@ -44,13 +44,6 @@ def _platform_problems(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
         if kind.site and kind.site not in names:
             words = f"there is no site {kind.site}{suggestion(kind.site, names)}"
             yield f"platform.host.{n}.site", words, f"sites are {', '.join(names)}"
-        if kind.speed > SPEED_MAX:
-            words = f"speed is a factor: {kind.speed:g} would make each core do the work of {kind.speed:g}"
-            yield (
-                f"platform.host.{n}.speed",
-                words,
-                "divide the MHz by those of the core that loads are percent of",
-            )
         if len(kind.watts) == 1:
             yield f"platform.host.{n}.watts", *_WATTS
     if table.host and any(site.hosts for site in table.site):

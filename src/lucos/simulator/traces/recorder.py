@@ -214,6 +214,9 @@ class Recorder:
         self._account(samples, start_s, end_s, until_s)
         kept = np.unique(samples.vms)
         self._count(kept, *unsized)
+        if until_s < self.wishes.end_s < inf:
+            asked = f"--duration-s asks for {self.wishes.duration_s:,.0f} s"
+            self.balance.warnings.append(f"{asked}, but the samples end after {until_s - begin_s:,.0f} s")
         sampled_s = np.zeros(len(cpu))
         np.maximum.at(sampled_s, samples.vms, samples.to_s - begin_s)
         names = list(self._numbers)
