@@ -12,13 +12,13 @@ from lucos.environments.messages import Surveyed
 from lucos.model import Configuration, Constraint, Resources, VmState
 from lucos.model.vm.exposure import Exposure
 from lucos.placement.interchange.native import write_problem
-from lucos.placement.live import LACKS, NO_DRIVE, problem_of
+from lucos.placement.live import LACKS, problem_of
 from lucos.placement.problem import Problem
 from lucos.volumes.lineage import Lineage
 
 
 def exposure_of(survey: Surveyed, lineages: Mapping[str, Lineage], keepers: tuple[str, ...]) -> Exposure:
-    """VMs restart also where that overloads CPUs, so only memory, drives and rules count."""
+    """VMs restart also where that overloads CPUs, and their disks fill later: memory and rules count."""
     nodes, snapshots = {}, survey.snapshots
     for name, snapshot in sorted(snapshots.items()):
         room = snapshot.node.capacity - snapshot.reserved
@@ -27,13 +27,15 @@ def exposure_of(survey: Surveyed, lineages: Mapping[str, Lineage], keepers: tupl
         )
     instances = {vm.spec.id: vm for name in nodes for vm in snapshots[name].instances}
     rules = [rule for vm in instances.values() for rule in vm.spec.constraints]
-    problem = problem_of(Configuration(nodes, instances), rules, overload=True)
+    diskless = {name: replace(vm, disk_mib=0) for name, vm in instances.items()}
+    problem = problem_of(Configuration(nodes, diskless), rules, overload=True)
     # A VM that boots may have another processor than one that moves.
     booting = {
         name: replace(vm, spec=cold(vm.spec), node=None, state=VmState.READY, disk_mib=0)
         for name, vm in instances.items()
     }
-    moving, at_boot = _unfit(problem), _unfit(problem_of(Configuration(nodes, booting), ()))
+    # Only one that moves needs room for its whole disks.
+    moving, at_boot = (_unfit(problem_of(Configuration(nodes, vms), ())) for vms in (instances, booting))
     others = (rule for rule in problem.constraints if not _is_unfit(rule))
     at_boot = tuple(
         replace(rule, vms=vms)
@@ -59,7 +61,7 @@ def exposure_of(survey: Surveyed, lineages: Mapping[str, Lineage], keepers: tupl
 
 
 def _is_unfit(rule: Constraint) -> bool:
-    return rule.kind == "ban" and LACKS in rule.label and NO_DRIVE not in rule.label
+    return rule.kind == "ban" and LACKS in rule.label
 
 
 def _unfit(problem: Problem) -> tuple[Constraint, ...]:

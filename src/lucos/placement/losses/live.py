@@ -12,6 +12,12 @@ from lucos.plain import listed
 NO_RESTART = "its VE file has no restart, so it waits for its host"
 
 
+def unchecked(exposure: Exposure) -> list[str]:
+    """What `live_losses` does not judge."""
+    silent = [f"the VMs of hosts that do not answer ({listed(exposure.absent)})"] * bool(exposure.absent)
+    return ["the store's images", *silent]
+
+
 def live_losses(
     exposure: Exposure, what: str, *, all_vms: bool = True, advised: int = ADVISED_MAX
 ) -> Iterator[Loss]:

@@ -48,6 +48,7 @@ class Loss(msgspec.Struct, frozen=True):
 
     Unless that is `proved`, there may be places for them that were not found. After the `moves`, in their
     order, all have room. They are the `fewest` possible, or the fewest found. `remark` says more.
+    With `doubts`, the loss may not be borne even if no VM is stranded.
     """
 
     name: str
@@ -58,6 +59,11 @@ class Loss(msgspec.Struct, frozen=True):
     moves: tuple[Move, ...] = ()
     fewest: bool = False
     remark: str = ""
+    doubts: tuple[str, ...] = ()
+
+    @property
+    def borne(self) -> bool:
+        return not (self.stranded or self.doubts)
 
 
 Obstacles = Callable[[tuple[str, ...]], Mapping[str, str]]

@@ -13,8 +13,13 @@ import pytest
 from lucos.api.answers import Status
 from lucos.api.client import Client
 from lucos.cli.commands.placement.losses import examine_losses
-from lucos.model import Resources
+from lucos.environments.exposure import exposure_of
+from lucos.environments.messages import Surveyed
+from lucos.model import Instance, Resources, VmSpec, VmState
+from lucos.model import Node as Host
 from lucos.placement import Cluster, Node, Problem, Vm, write_problem
+from lucos.placement.losses.live import live_losses, unchecked
+from lucos.resources.messages import Snapshot, VmView
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
@@ -78,7 +83,9 @@ def test_a_running_luc_says_which_hosts_it_can_lose(
         assert examine_losses(Client(socket), "h1") == []
         run("shop", 3000, "{@h1, @h2}", '[reliability]\nrestart = "on-failure"')
         assert [*stranded()] == ["plain.vm"]
-        assert [finding.status for finding in examine_losses(Client(socket), "h1")] == [Status.OK]
+        (finding,) = examine_losses(Client(socket), "h1")
+        assert finding.status is Status.OK
+        assert finding.text.endswith("not checked: the store's images")
         run("hog", 3000, "{@h1, @h2}")
         assert "fence" in stranded()["shop.vm"]
         (finding,) = examine_losses(Client(socket), "h1")
@@ -90,3 +97,60 @@ def test_a_fault_of_now_names_its_rule(luc: Luc, tmp_path: Path) -> None:
     (tmp_path / "r.plasma").write_text("drain(@n2);")
     ran = luc("check", cluster(tmp_path / "c.json"), "--rules", tmp_path / "r.plasma", "--lose", "n2")
     assert "drain({n2}): x on n2\n" in ran.err
+
+
+LOCAL, SHARED = {"shared": 0, "content": "rootdir,images"}, {"shared": 1, "content": "images"}
+UNSIZED = [
+    {"type": "node", "node": "down", "status": "offline"},
+    {"type": "qemu", "vmid": 9, "node": "down", "status": "unknown"},
+]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "storages", "more", "lose", "code", "said"),
+    [
+        (2, [LOCAL], [], "1", 4, "its disks are on p0, which has no shared storage"),
+        (2, [SHARED], [], "1", 3, "with 1 of 2 nodes the cluster loses its quorum, unless"),
+        (3, [SHARED], [], "2", 4, "g0: with 1 of 3 nodes the cluster loses its quorum\n"),
+        (3, [LOCAL, SHARED | {"content": "backup"}], [], "1", 4, "no shared storage"),
+        (3, [LOCAL | {"plugintype": "zfspool"}], [], "1", 3, "whether ZFS replicates"),
+        (4, [SHARED], UNSIZED, "1", 3, "no room is kept for qemu/9"),
+        (3, [LOCAL, SHARED], [], "1", 0, "not checked: whether each guest has all its disks on shared"),
+        (3, [], [], "1", 0, "not checked: whether each guest has all its disks on shared"),
+    ],
+)
+def test_proxmox_needs_its_quorum_its_disks_and_all_sizes(
+    luc: Luc,
+    tmp_path: Path,
+    nodes: int,
+    storages: list[Any],
+    more: list[Any],
+    lose: str,
+    code: int,
+    said: str,
+) -> None:
+    entries = [*more]
+    for n in range(nodes):
+        here = {"node": f"p{n}", "maxcpu": 4}
+        entries.append(here | {"type": "node", "status": "online", "maxmem": 2**35})
+        entries.append(
+            here | {"type": "qemu", "vmid": n, "name": f"g{n}", "status": "running", "maxmem": 2**30}
+        )
+        entries += [here | {"type": "storage"} | storage for storage in storages]
+    (tmp_path / "pve.json").write_text(json.dumps(entries))
+    ran = luc("check", tmp_path / "pve.json", "--lose", lose)
+    assert (ran.code, "can be lost" in ran.out) == (code, not code)
+    assert said in ran.out
+
+
+def test_only_a_move_needs_room_for_a_whole_disk() -> None:
+    spec = VmSpec("a.db", "a", "mini", leased=True)
+    view = VmView(Instance(spec, "h1", VmState.RUNNING, Resources(10, 512), disk_mib=2**20), 10, "")
+    snapshots = {
+        name: Snapshot(0, Host(name, Resources(400, 4096), drive_mib=1024), vms, Resources(), 0, "")
+        for name, vms in (("h1", (view,)), ("h2", ()))
+    }
+    exposure = exposure_of(Surveyed(0, snapshots, ("h3",), ()), {}, ())
+    assert next(live_losses(exposure, "h1")).borne
+    assert [(rule.vms, rule.nodes) for rule in exposure.moving] == [(("a.db",), ("h2",))]
+    assert "the VMs of hosts that do not answer (h3)" in unchecked(exposure)

@@ -21,8 +21,8 @@ DOCTOR_S = 5.0
 def lines_of(losses: Sequence[Loss]) -> list[str]:
     """What cannot be borne, each with its VMs and moves, and then what can."""
     bad, good = (
-        [loss for loss in losses if loss.stranded],
-        [loss.name for loss in losses if not loss.stranded],
+        [loss for loss in losses if not loss.borne],
+        [loss.name for loss in losses if loss.borne],
     )
     lines = [line for loss in bad[:LOSSES_SHOWN_MAX] for line in _told(loss)]
     if len(bad) > LOSSES_SHOWN_MAX:
@@ -36,9 +36,11 @@ def lines_of(losses: Sequence[Loss]) -> list[str]:
 
 def _told(loss: Loss) -> Iterator[str]:
     verb = "cannot restart" if loss.proved else "found no place, but that is not proved"
-    yield f"without {loss.name}: {listed(loss.stranded, VMS_SHOWN_MAX)} {verb}"
+    verdict = f"{listed(loss.stranded, VMS_SHOWN_MAX)} {verb}" if loss.stranded else "not known"
+    yield f"without {loss.name}: {verdict}"
     for vm, why in list(loss.stranded.items())[:VMS_SHOWN_MAX]:
         yield f"  {vm}: {why}"
+    yield from (f"  {doubt}" for doubt in loss.doubts if doubt not in loss.stranded.values())
     if loss.moves:
         moves = ", ".join(f"{move.vm} {move.source} -> {move.destination}" for move in loss.moves)
         how_few = "the fewest possible" if loss.fewest else "the fewest found"
@@ -53,13 +55,15 @@ def examine_losses(client: Client, node: str) -> list[Finding]:
         exposure = client.call(requests.Exposure(restarting=True), answer_timeout_s=DOCTOR_S)
         if not exposure.cluster:
             return []
-        from lucos.placement.losses.live import live_losses
+        from lucos.placement.losses.live import live_losses, unchecked
 
         bad = [loss for loss in live_losses(exposure, "1", all_vms=False, advised=0) if loss.stranded]
     except LucError:
         return []
     if not bad:
-        return [Finding(node, "losses", Status.OK, "VMs with a restart outlive the loss of any one host")]
+        untold = ", ".join(unchecked(exposure))
+        text = f"VMs with a restart have a place after the loss of any one host; not checked: {untold}"
+        return [Finding(node, "losses", Status.OK, text)]
     vm, why = next(iter(bad[0].stranded.items()))
     hosts = listed([loss.name for loss in bad], 3)
     text = f"not all VMs could restart after the loss of {'one of ' * (len(bad) > 1)}{hosts}; {vm}: {why}"

@@ -222,7 +222,9 @@ def _check_losses(instance: Path | None, rules: Path | None, lose: str, json: bo
     from lucos.api import requests
     from lucos.api.client import Client
     from lucos.cli.commands.placement.losses import lines_of
-    from lucos.placement.losses.live import live_losses
+    from lucos.placement.exports.inventory import Exported
+    from lucos.placement.losses.exported import exported_losses
+    from lucos.placement.losses.live import live_losses, unchecked
     from lucos.placement.losses.survival import cases_of, losses
     from lucos.placement.verification.checker import check as checked
 
@@ -230,7 +232,7 @@ def _check_losses(instance: Path | None, rules: Path | None, lose: str, json: bo
         exposure = Client(socket).call(requests.Exposure())
         if exposure.absent:
             _note(f"no answer from {', '.join(exposure.absent)}: their room and their VMs are not counted")
-        answers = live_losses(exposure, lose)
+        answers, untold = live_losses(exposure, lose), unchecked(exposure)
     else:
         problem, nothing = _judged(instance, rules, None)
         if faults := [
@@ -240,16 +242,19 @@ def _check_losses(instance: Path | None, rules: Path | None, lose: str, json: bo
             rule = f"{first.constraint}: " if first.constraint else ""
             text = rule + first.text.removesuffix(" in the result")
             _note(f"{counted(len(faults), 'fault')} now, which moves mend too: {text}")
-        answers = losses(problem, cases_of(problem.cluster, lose))
+        if isinstance(problem, Exported):
+            answers, untold = exported_losses(problem, lose), [*problem.risks.unchecked]
+        else:
+            answers, untold = losses(problem, cases_of(problem.cluster, lose)), []
     with working("checking"):
         found = list(answers)
-    bad = [loss for loss in found if loss.stranded]
+    bad = [loss for loss in found if not loss.borne]
     if json:
-        print(msgspec.json.encode({"holds": not bad, "losses": found}).decode())
+        print(msgspec.json.encode({"holds": not bad, "losses": found, "unchecked": untold}).decode())
     else:
-        print("\n".join(map(one_line, lines_of(found))))
+        print("\n".join(map(one_line, [*lines_of(found), *(f"not checked: {each}" for each in untold)])))
     if bad:
-        raise typer.Exit(BROKEN if any(loss.proved for loss in bad) else UNKNOWN)
+        raise typer.Exit(BROKEN if any(loss.stranded and loss.proved for loss in bad) else UNKNOWN)
 
 
 def _note(text: str) -> None:
