@@ -336,6 +336,7 @@ def test_every_field_of_a_ve_changes_live_or_needs_a_restart(story: Story) -> No
         "publish": (Publish(8080, ("shop.a",), 80),),
         "publish_udp": (Publish(53, ("shop.a",), 53, "udp", protocol="udp"),),
         "tags": ("prod",),
+        "after": ("db",),
     }
     restart = {"network": Network(uplink=True)}
     not_settings = {"name", "source", "state", "settled", "leaving", "life", "restored", "sleep", "off"}
