@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import signal
 import subprocess
 import time
@@ -14,7 +13,7 @@ import pytest
 from live_luc import LiveLuc, figure
 
 from lucos.api import requests
-from lucos.api.answers import Outcome, VmRow
+from lucos.api.answers import VmRow
 from lucos.errors import Refused
 from lucos.hypervisors.watchdog import is_frozen
 from lucos.lab import (
@@ -130,14 +129,6 @@ def test_vms_run_on_while_their_agent_is_stopped_for_longer_than_its_lease(
     assert last.boot == before.boot
 
 
-def resumed_on(luc: LiveLuc, vm: str) -> str:
-    """The host of its last resume. Hosts that are off have their events, too."""
-    files = (host.root_dir / "var/lib/luc/events.jsonl" for host in read_record(luc.name).hosts)
-    lines = (line for file in files for line in file.read_text().splitlines() if '"vm.resume"' in line)
-    events = (event for event in map(json.loads, lines) if event["subject"] == vm)
-    return max(events, key=lambda event: event["time_s"])["node"]
-
-
 def sleep_and_wake(luc: LiveLuc, kept: Observer, *, lost: bool) -> None:
     """Suspend and resume VMs that talk to each other over TCP, and notice nothing; one's host may be lost."""
     talks = dict(zip(VMS, ("talk:vm2", "talk:vm1"), strict=True))
@@ -153,14 +144,7 @@ def sleep_and_wake(luc: LiveLuc, kept: Observer, *, lost: bool) -> None:
     wait_until(lambda: talked(5, {}), PATIENCE_S, "answers", poll_s=0.2)
     lives = {vm: kept.last(vm) for vm in VMS}
     began_s = time.monotonic()
-    asleep: list[Outcome] = []
-
-    def suspended() -> bool:
-        with suppress(Refused):  # on a busy machine the scheduler may just move one
-            asleep.extend(luc.client().call(requests.Suspend(ve="kept"), answer_timeout_s=PATIENCE_S))
-        return bool(asleep)
-
-    wait_until(suspended, PATIENCE_S, "the suspend", poll_s=1.0)
+    asleep = luc.client().call(requests.Suspend(ve="kept"), answer_timeout_s=PATIENCE_S)
     figure(f"asleep, and kept in the store, {time.monotonic() - began_s:.1f} s later")
     assert [(outcome.ok, outcome.state) for outcome in asleep] == [(True, "sleeping")] * 2
     assert {row.state for row in rows(luc, "h2").values()} == {"sleeping"}
@@ -173,13 +157,12 @@ def sleep_and_wake(luc: LiveLuc, kept: Observer, *, lost: bool) -> None:
         luc.client(at).call(requests.Resume(target="kept"), answer_timeout_s=PATIENCE_S)
     wait_until(lambda: awake(luc, at), PATIENCE_S, "all awake")
     figure(f"awake {time.monotonic() - began_s:.1f} s later")
-    # Not where it is now: the scheduler may have moved it since.
-    node = resumed_on(luc, "kept.vm1")
+    node = rows(luc, at)["kept.vm1"].node
     assert (node == home) is not lost
     lab_revive(luc.name, home)
     memory = read_record(luc.name).host(home).root_dir / "var/lib/luc/saved/kept.vm1.save"
     wait_until(
-        lambda: not memory.exists() and luc.ps()["kept.vm1"].state == "running",
+        lambda: not memory.exists() and luc.where()["kept.vm1"] == node,
         PATIENCE_S,
         "the end of what slept there",
     )
