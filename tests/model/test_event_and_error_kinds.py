@@ -54,8 +54,12 @@ def test_each_class_of_errors_has_its_kind() -> None:
     classes = [
         each for each in vars(errors).values() if isinstance(each, type) and issubclass(each, LucError)
     ]
-    assert {each("").kind for each in classes} == set(ErrorKind) - {ErrorKind.NONE, *CAUSES}
-    assert all(type(from_wire(each("").kind, "")) is each for each in classes)
+    # Earlier releases must see these as refusals, so only their cause tells them apart.
+    refusals = [each for each in classes if each.__base__ is errors.Refused]
+    assert {each("").kind for each in refusals} == {ErrorKind.REFUSED}
+    causes = {*CAUSES, *(each("").cause for each in refusals)}
+    assert {each("").kind for each in classes} == set(ErrorKind) - {ErrorKind.NONE, *causes}
+    assert all(type(from_wire(each("").kind, "")) is each for each in classes if each not in refusals)
 
 
 def executed(**fields: str) -> Executed:
