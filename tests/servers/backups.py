@@ -137,8 +137,6 @@ def test_guests_write_data(servers: Servers) -> None:
     write(servers, "first")
     guest(servers, "vault.db", SEAL)
     assert "the LUC has no target" in sh(servers, "h1", "luc ps")
-    for machine in servers.machines.values():
-        wait_until((machine.root / "etc/luc/ca.key").exists, PATIENCE_S, "the authority's key")
 
 
 def test_a_folder_that_one_host_has_gets_backups_by_schedule_and_by_hand(servers: Servers) -> None:

@@ -212,7 +212,6 @@ def test_the_trail_is_bounded_and_survives_half_a_line(
 
 
 def test_users_and_tokens_are_in_the_backup_of_the_luc(luc: WebLuc, look: str) -> None:
-    (luc.folder / "keyring").touch()
     found = []
 
     async def collect() -> None:

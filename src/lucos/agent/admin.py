@@ -100,7 +100,7 @@ def init(directory: Path, options: HostOptions, say: Say) -> str:
 
 
 def put_authority(directory: Path, access: TargetAccess, backup: str) -> BackupRow:
-    """Before `init`: give this host the authority of the LUC in a backup, the newest if none is named."""
+    """Before `init`: give this host an authority for the LUC in a backup, the newest if none is named."""
     from lucos.agent.backups import of_luc
     from lucos.agent.cluster.join.host_detection import check_root
 

@@ -1,6 +1,7 @@
 """The operations on backups, on a simulated host with a real target. Its disks have no data to send."""
 
 import asyncio
+import base64
 import shutil
 from functools import partial
 
@@ -112,9 +113,17 @@ def host(tmp_path, monkeypatch, following):
     for module in (settings, restore):
         monkeypatch.setattr(module, "hosts_without", nobody)
     host = Host(tmp_path / "nas")
-    for name in of_luc.FILES:
-        (tmp_path / name).write_text(name)
+    for name in ("ca.pem", "ca.key", "keyring"):
+        (tmp_path / name).write_text(f"the {name}")
     return host
+
+
+def test_the_backup_of_the_luc_gives_a_stolen_host_no_key(host):
+    (made,) = host.do(requests.RunBackup(OF_LUC))
+    with host.open() as repository:
+        document = repository.document(repository.backup(made.image), of_luc.DOCUMENT)
+    for name, saved in (("ca.pem", True), ("ca.key", False), ("keyring", False)):
+        assert (base64.b64encode(f"the {name}".encode()) in document) == saved
 
 
 def test_a_schedule_runs_once_also_over_a_restart_and_prunes(host):

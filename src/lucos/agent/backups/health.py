@@ -131,7 +131,6 @@ def _judge(seen: Overview, now_s: float) -> Iterator[tuple[Status, str, str]]:
             fix = f"luc backup prune --target {target}; if it cannot delete, add it again with --append-only"
             yield Status.WARNING, why, fix
         elif name == OF_LUC:
-            fix = f"on a host that has ca.key and reaches it: luc backup run --luc --target {target}"
-            yield status, f"{said(name)}: {why}", fix
+            yield status, f"{said(name)}: {why}", f"luc backup run --luc --target {target}"
         else:
             yield status, f"{name}: {why}", f"luc backup run {name} --target {target}"

@@ -1,4 +1,7 @@
-"""The backup of the LUC itself: its authority, and those records that mean something without its hosts."""
+"""The backup of the LUC itself: who it is, and those records that mean something without its hosts.
+
+It has no key by which hosts know each other: a stolen host has the target's key, and may still read there.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +12,11 @@ import msgspec
 from lucos.actors.durable import write_durably
 from lucos.agent.alerts.receivers import RECEIVERS
 from lucos.agent.backups import registry
-from lucos.agent.cluster.authorities import parse_authorities
-from lucos.agent.cluster.join.config_files import CONFIG, unwritable
+from lucos.agent.cluster import pki
+from lucos.agent.cluster.authorities import Authorities, parse_authorities, read_authorities
+from lucos.agent.cluster.join.config_files import CONFIG, OURS, unwritable
 from lucos.agent.cluster.join.roster import REMOVED
+from lucos.agent.cluster.join.token import fingerprint
 from lucos.agent.context import AgentContext
 from lucos.agent.web.records import ACCESS
 from lucos.api.backups import OF_LUC, BackupRow, TargetAccess
@@ -25,34 +30,26 @@ from lucos.images.backup_rows import rows_of, target_of
 from lucos.images.backups import Repository
 
 DOCUMENT = "luc"
-FILES = ("ca.key", "ca.pem", "keyring")
-"""In the order in which they are read, as the authority may be renewed meanwhile."""
 RECORDS = (RULES, REMOVED, LAST_NUMBER, ACCESS, RECEIVERS, SCHEDULES, TARGETS)
 """In the order in which they come back. Once a target is there, backups begin."""
 
 
 class Saved(msgspec.Struct, frozen=True):
-    """`ves` are names. A VE comes back from a backup of its own."""
+    """`authorities` is ca.pem. `ves` are names: a VE comes back from a backup of its own."""
 
-    files: dict[str, bytes]
+    authorities: bytes
     records: dict[str, bytes]
     ves: list[str]
 
 
-def has_authority(agent: AgentContext) -> bool:
-    return Path(agent.config.security.ca).with_name("ca.key").exists()
-
-
 async def collect(agent: AgentContext) -> bytes:
-    security = agent.config.security
-    paths = (Path(security.ca).with_name("ca.key"), Path(security.ca), Path(security.keyring))
     try:
-        files = {name: path.read_bytes() for name, path in zip(FILES, paths, strict=True)}
+        authorities = Path(agent.config.security.ca).read_bytes()
     except OSError as error:
         raise EnvironmentMissing(f"cannot read {error.filename}: {error.strerror}") from None
     records = {record.key: record.value for each in RECORDS for record in await registry.read(agent, each)}
     ves = [record.key.removeprefix(VES) for record in await registry.read(agent, VES)]
-    return msgspec.json.encode(Saved(files, records, ves))
+    return msgspec.json.encode(Saved(authorities, records, ves))
 
 
 def saved_in(repository: Repository, backup: str) -> Saved:
@@ -63,31 +60,34 @@ def saved_in(repository: Repository, backup: str) -> Saved:
         raise OperationFailed(f"the backup {backup} cannot be read: {error}", hint=hint) from None
 
 
-def _same_luc(ours: bytes, theirs: bytes) -> bool:
-    """Also after a change of the authority."""
+def _authorities_in(directory: Path) -> Authorities | None:
     try:
-        return parse_authorities(ours).luc == parse_authorities(theirs).luc
-    except ValueError:
-        return False
+        return read_authorities(directory / "ca.pem")
+    except (OSError, ValueError):
+        return None
 
 
 def put_authority(directory: Path, access: TargetAccess, backup: str) -> BackupRow:
-    """Write the files with which `luc init` begins the LUC of a backup. It may be repeated."""
+    """Write a successor of the backup's authority, with which `luc init` begins. It may be repeated."""
     with Repository.open(target_of(access)) as repository:
         row = choose(rows_of(repository), OF_LUC, backup)
-        files = saved_in(repository, row.id).files
-    there = {name: (directory / name).read_bytes() for name in FILES if (directory / name).exists()}
-    if (directory / CONFIG).exists() and _same_luc(there.get("ca.pem", b""), files["ca.pem"]):
-        return row
-    if (directory / CONFIG).exists():
+        old = parse_authorities(saved_in(repository, row.id).authorities)
+    own = _authorities_in(directory)
+    begun = own is not None and own.luc == old.luc and not old.has_or_had(bytes.fromhex(own.used))
+    there = [name for name in OURS if (directory / name).exists()]
+    if CONFIG in there and not begun:
         hint = "luc leave takes it out; to restore only VEs here, use luc backup target add"
         raise Refused("this host is a member of a LUC already", hint=hint)
-    for name in (name for name in there if there[name] != files[name]):
-        raise Refused(f"{directory / name} belongs to another LUC", hint="move it away")
+    if there and not begun:
+        raise Refused(f"{directory / there[0]} is there already", hint="move it away")
+    if CONFIG in there or "ca.key" in there:
+        return row
+    new = pki.next_authority(old.certificates[old.used])
+    text = old.with_new(new.certificate).text([fingerprint(new.certificate).hex()])
     try:
         directory.mkdir(mode=0o711, parents=True, exist_ok=True)
-        for name in FILES:
-            write_durably(directory / name, files[name])
+        write_durably(directory / "ca.pem", text)
+        write_durably(directory / "ca.key", pki.key_text(new.key))
     except OSError as error:
         raise unwritable(error) from None
     return row

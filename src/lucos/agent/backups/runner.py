@@ -22,7 +22,6 @@ from lucos.agent import operations
 from lucos.agent.backups import registry
 from lucos.agent.backups.health import overview
 from lucos.agent.backups.messages import BACKUPS, AbortBackups, AskBackups, BackupsTold, ProbeTarget
-from lucos.agent.backups.of_luc import has_authority
 from lucos.agent.backups.service import hand_over
 from lucos.agent.backups.targets import in_repository, note, probe
 from lucos.agent.components import AgentComponents
@@ -120,30 +119,24 @@ class BackupRunner:
 
     async def _look(self, known: registry.Known) -> None:
         agent, name = self._agent, known.record.name
-        runs = await self._is_runner(known)
-        if not (runs or has_authority(agent)):
+        if not await self._is_runner(known):
             return
-        seen = await overview(agent, None if runs else ())
+        seen = await overview(agent)
         waiting = [
-            duty
-            for duty in due(seen.duties, name, time.time())
-            if (has_authority(agent) if duty.state.name == OF_LUC else runs)
-            if (name, duty.state.name) not in self._tasks
+            duty for duty in due(seen.duties, name, time.time()) if (name, duty.state.name) not in self._tasks
         ]
         room = max(AT_ONCE - sum(target == name and ve not in _BESIDE for target, ve in self._tasks), 0)
         if waiting:  # also without room: the backups under way may hang
             try:
                 await probe(known.record.access)
             except LucError as error:
-                if runs:
-                    note(agent, EventKind.BACKUP_FAILED, name, f"{error.message}; another host may go on")
-                    await registry.lease(agent, known.record.key, agent.node, 0.0)
+                note(agent, EventKind.BACKUP_FAILED, name, f"{error.message}; another host may go on")
+                await registry.lease(agent, known.record.key, agent.node, 0.0)
                 return
         of_ves = [duty for duty in waiting if duty.state.name not in _BESIDE]
         for duty in (*(duty for duty in waiting if duty.state.name in _BESIDE), *of_ves[:room]):
             self._begin((name, duty.state.name), self._do(duty))
-        if runs:
-            await self._tidy(name, seen.gone)
+        await self._tidy(name, seen.gone)
 
     async def _is_runner(self, known: registry.Known) -> bool:
         agent = self._agent

@@ -140,10 +140,7 @@ class RemoveSchedule(Request[None], frozen=True):
 
 
 class RestoreLuc(Request[list[str]], frozen=True):
-    """Adds the records of a `backup` of a LUC that this one lacks, and begins a change of the authority.
-
-    Answers the VEs that it had.
-    """
+    """Adds the records of a `backup` of a LUC that this one lacks. Answers the VEs that it had."""
 
     access: TargetAccess
     backup: str

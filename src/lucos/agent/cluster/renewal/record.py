@@ -55,7 +55,7 @@ async def with_due(agent: AgentContext, read: Read) -> Renewal:
 
 
 def is_settled(removal: Removal, authorities: Authorities, registry_began_s: float) -> bool:
-    """Whether a removal came from a backup of the LUC, which had changed its authority since."""
+    """Whether a removal came from a backup of the LUC, and so from the time of another authority."""
     notice = decode(removal.notice)
     trusted = isinstance(notice, Notice) and signer_of(notice, authorities)
     return removal.time_s < registry_began_s and not trusted

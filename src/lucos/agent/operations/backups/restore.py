@@ -221,6 +221,4 @@ async def restore_luc(context: Context, request: requests.RestoreLuc) -> list[st
     for key in moved:  # else luc doctor would say that no host reaches it
         await registry.lease(context.agent, key, context.agent.node, registry.LEASE_S)
     context.agent.runtime.deliver(ALERTER, ReadReceivers(), AGENT)
-    if context.agent.config.registry.managed:  # the lost hosts have its keys, and valid certificates
-        await context.agent.renewer.ask(authority=True)
     return saved.ves

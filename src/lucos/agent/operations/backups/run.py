@@ -53,9 +53,6 @@ async def run_backup(context: Context, request: requests.RunBackup) -> list[Outc
 async def _back_up(context: Context, target: TargetRecord, name: str, remark: str) -> Outcome:
     agent, by = context.agent, {BY: context.caller.name}
     ve = await _ve_called(context, name) if name != OF_LUC else None
-    if ve is None and not of_luc.has_authority(agent):
-        hint = "type it on a host that keeps the registry and reaches the target"
-        raise Refused(f"{agent.node} does not have the key of the LUC's authority", hint=hint)
     labels = {LUC: await registry.luc_id(agent)} | ({NOTE: remark} if remark else {})
     began_s = asyncio.get_running_loop().time()
     async with registry.attempt(

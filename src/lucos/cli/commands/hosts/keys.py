@@ -101,6 +101,5 @@ def say_what_it_knows(client: Client, host: str) -> None:
             how = f"close {target.address} to it"
         say(one_line(f"  backup target {target.name}: {how}"))
     if targets:
-        say("  do that today: its keys also open later backups, and that of the LUC has the new authority")
-        say("  then luc backup run --luc, as earlier backups of the LUC would bring the old authority back")
+        say("  do that today: its keys also open later backups")
     say("  change the secrets in its VMs and in all user_data, and the credentials of image stores on S3")

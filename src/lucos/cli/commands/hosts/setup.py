@@ -14,7 +14,6 @@ from lucos.api.answers import Invitation
 from lucos.api.client import Client, find_login
 from lucos.cli.backup_access import KeyFile, access_to
 from lucos.cli.commands.hosts.driver import Driver, Program
-from lucos.cli.commands.hosts.keys import follow_change
 from lucos.cli.options import CONFIG, DIRECTORY, Format, Output, Socket, Yes, confirm, examples
 from lucos.cli.output.columns import moment
 from lucos.cli.output.render import say, show
@@ -166,7 +165,6 @@ def _begin_from(address: str, backup: str, key_file: Path | None, options: admin
     socket = admin.init(DIRECTORY, options, print)
     ves = Client(socket).call(requests.RestoreLuc(access, row.id), answer_timeout_s=None)
     print(f"it has the rules, users, tokens, targets and schedules of {moment(row.time_s)}")
-    follow_change(Client(socket))
     print("it has new keys, and accepts none of the old hosts")
     if ves:
         print(one_line(f"it had the VEs {listed(ves, 50)}; luc backup restore VE brings each back"))
