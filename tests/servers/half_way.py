@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import subprocess
+import threading
 import time
 from functools import partial
 from pathlib import Path
@@ -14,6 +15,7 @@ from lucos.simulator.campaign import Kind
 
 ETCD = "var/lib/luc/etcd"
 MEMORY_LEFT_BYTES = 100 << 20
+LINK_HOLDS_S = 10.0
 
 # Linux refuses to remount a file system on which files are open for writing. So read-only views cover it,
 # and those files stay writable. The disks of VMs and the registry have drives of their own.
@@ -94,15 +96,32 @@ def take_memory_away(machine: Machine) -> Mend:
 
 
 def flap_link(machine: Machine) -> Mend:
-    """Losses that membership overlooks, and some for which it declares the host dead."""
-    for down_s in (0.5, 4.0, 1.0, 3.0):
-        machine.plug(False)
-        try:
-            time.sleep(down_s)
-        finally:
-            machine.plug(True)
-        time.sleep(2.0)
-    return lambda: None
+    """Losses that membership overlooks, and some for which it declares the host dead.
+
+    They recur until the repair: an agent that has just started does not know the age of the first ones.
+    """
+    mended = threading.Event()
+
+    def flap() -> None:
+        for down_s in (0.5, 4.0, 1.0, 3.0):
+            machine.plug(False)
+            try:
+                time.sleep(down_s)
+            finally:
+                machine.plug(True)
+            time.sleep(2.0)
+
+    def recur() -> None:
+        while not mended.wait(LINK_HOLDS_S):
+            flap()
+
+    def mend() -> None:
+        mended.set()
+        flapping.join()
+
+    flap()
+    (flapping := threading.Thread(target=recur)).start()
+    return mend
 
 
 FAULTS = {
