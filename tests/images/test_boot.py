@@ -16,6 +16,7 @@ from support.images.image_server import serving
 pytestmark = pytest.mark.lab
 
 BOOT_S = 120.0
+BOOTS_MAX = 5
 
 
 @pytest.fixture
@@ -40,17 +41,8 @@ class Guest:
         port = folder / f"guest-{os.urandom(4).hex()}.sock"
         self._qemu = subprocess.Popen(
             [
-                *[
-                    "qemu-system-x86_64",
-                    "-machine",
-                    "pc,accel=tcg",
-                    "-m",
-                    "96",
-                    "-nodefaults",
-                    "-display",
-                    "none",
-                    "-no-reboot",
-                ],
+                *("qemu-system-x86_64", "-machine", "pc,accel=tcg", "-m", "96"),
+                *("-nodefaults", "-display", "none"),
                 *("-smbios", "type=1,serial=luc.name=a luc.workload=idle"),
                 *("-drive", f"file={drive},format=raw,if=virtio,cache=none"),
                 *("-device", "virtio-serial", "-chardev", f"socket,id=port,path={port},server=on,wait=off"),
@@ -74,6 +66,9 @@ class Guest:
             line = self._qemu.stdout.readline()
             assert line, f"the guest did not come up: {said!r}"
             said += line
+            # On a busy machine it may misjudge its clock, and then reboots. After a panic it does so, too.
+            assert b"Kernel panic" not in said, said
+            assert said.count(b"Restarting system") < BOOTS_MAX, said
         self._port = socket.socket(socket.AF_UNIX)
         self._port.settimeout(BOOT_S)
         self._port.connect(str(port))
