@@ -9,9 +9,11 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -26,6 +28,7 @@ from lucos.images.service import control, protocol
 from lucos.images.service.daemon import ServiceSettings
 from lucos.images.stores import FileStore
 from lucos.lab.processes import wait_until
+from lucos.plain import amount
 from support.images.backups import noise
 from support.images.minio import HOSTS, OWNER, Minio, free_port, running_minio
 
@@ -81,6 +84,14 @@ def hosting(folder: Path) -> Iterator[Host]:
             yield host
         finally:
             host.kill()
+
+
+def booted_from(target: Target, backup: protocol.Backup, host: Host, blobs: Blobs) -> Guest:
+    blobs.node = "h2"  # which is away, so no data follows
+    control.ask(host.folder, protocol.UseTargets([target]))
+    restore_disk(blobs, target, backup.id, "disk", "vm")
+    control.ask(host.folder, protocol.Attach("disk1", "vm", "vm"))
+    return Guest(f"nbd+unix:///disk1?socket={host.socket}", host.socket.parent)
 
 
 def test_on_s3_with_credentials_that_cannot_delete(minio: Minio, tmp_path: Path) -> None:
@@ -183,11 +194,7 @@ def test_a_guest_boots_from_its_target(minio: Minio, store: Path, tmp_path: Path
     with hosting(tmp_path) as host:
         backup = host.back_up(target, "mini")
     with hosting(tmp_path / "new") as host, closing(host.settings.open_blobs()) as blobs:
-        blobs.node = "h2"  # which is away, so no data follows
-        control.ask(host.folder, protocol.UseTargets([target]))
-        restore_disk(blobs, target, backup.id, "disk", "vm")
-        control.ask(host.folder, protocol.Attach("disk1", "vm", "vm"))
-        with Guest(f"nbd+unix:///disk1?socket={host.socket}", tmp_path) as guest:
+        with booted_from(target, backup, host, blobs) as guest:
             assert guest.ask("write note restored") == "ok note"
             assert control.ask(host.folder, protocol.Restores())[0].done_bytes == 0
             control.ask(host.folder, protocol.Prepare("disk1", "vm", "vm"))
@@ -197,3 +204,30 @@ def test_a_guest_boots_from_its_target(minio: Minio, store: Path, tmp_path: Path
             wait_until(lambda: not control.ask(host.folder, protocol.Restores()), 300.0, "the data")
         assert Catalogue(blobs).resolve(f"vm@{number}")
         assert not verify(blobs).damages
+
+
+def test_a_guest_fetches_as_little_of_a_large_disk_before_it_answers(
+    minio: Minio, store: Path, tmp_path: Path
+) -> None:
+    """Unlike times, bytes do not depend on the load. Each disk goes to a host with an empty store."""
+    target = Target(minio.address, new_key(), HOSTS)
+    Repository.create(target)
+    subprocess.run(["cp", "-al", store, tmp_path / "store"], check=True)
+    with hosting(tmp_path) as host:
+        mini = host.blobs.open(Catalogue(host.blobs).get("mini").blob)
+        system = ((at, mini.read(at * CHUNK_BYTES, CHUNK_BYTES)) for at in range(mini.version.chunks))
+        data = ((at, noise(at, CHUNK_BYTES)) for at in range(4096, (1 << 40) // CHUNK_BYTES, 4096))
+        with host.blobs.keeping():
+            Catalogue(host.blobs).add("large", host.blobs.create(1 << 40, chunks=chain(system, data)))
+        backups = [host.back_up(target, name) for name in ("mini", "large")]
+    fetched_bytes = []
+    for backup in backups:
+        with hosting(tmp_path / backup.name) as host, closing(host.settings.open_blobs()) as blobs:
+            before_bytes, began_s = minio.sent_bytes(), time.monotonic()
+            with booted_from(target, backup, host, blobs) as guest:
+                assert guest.ask("write note restored") == "ok note"
+                fetched_bytes.append(minio.sent_bytes() - before_bytes)
+                took = f"{time.monotonic() - began_s:.1f} s and {amount(fetched_bytes[-1])}"
+        print(f"{backup.name}: its guest answers after {took} (load {os.getloadavg()[0]:.0f})")
+    small_bytes, large_bytes = fetched_bytes
+    assert 1 << 20 < large_bytes < small_bytes + (4 << 20)

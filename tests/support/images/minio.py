@@ -56,6 +56,10 @@ class Minio:
         with self._process:
             self._process.kill()
 
+    def sent_bytes(self) -> int:
+        """With the little that it writes to its own files."""
+        return int(Path(f"/proc/{self._process.pid}/io").read_text().partition("wchar:")[2].split()[0])
+
     def mc(self, *words: str | Path, check: bool = True, data: bytes = b"") -> int:
         done = subprocess.run(
             [*self._within, "mc", *words], env=self._environment, input=data, check=check, capture_output=True
