@@ -65,6 +65,8 @@ def mounted(below: list[Path], writes: Path) -> Iterator[Path]:
 def layer(name: str, below: list[Path], make: Callable[[Path], None]) -> list[Path]:
     """The layers of a disk with one more on top."""
     made, draft = CACHE / name, CACHE / f"{name}.draft"
+    if made.exists():  # another run may hold the lock for minutes
+        return [made, *below]
     CACHE.mkdir(parents=True, exist_ok=True)
     with (CACHE / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
