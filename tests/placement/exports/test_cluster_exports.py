@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -53,11 +54,16 @@ def as_csv(folder: Path, vinfo: list[list[Any]] = VINFO, separator: str = ",") -
     return folder
 
 
-def as_workbook(folder: Path) -> Path:
+Rows = list[list[Any]]
+
+
+def as_workbook(
+    folder: Path, saved: Callable[[Rows], Rows] = list, named: Callable[[str], str] = str
+) -> Path:
     book = Workbook()
     for sheet, rows in (("vInfo", VINFO), ("vHost", VHOST)):
-        made = book.create_sheet(sheet)
-        for row in rows:
+        made = book.create_sheet(named(sheet))
+        for row in saved(rows):
             made.append(row)
     book.save(folder / "all.xlsx")
     return folder / "all.xlsx"
@@ -84,6 +90,63 @@ def test_workbook_and_csv_files_are_the_same_cluster(tmp_path: Path) -> None:
     assert "left out: templates: 1" in problem.notes
 
 
+def titled(change: Callable[[str], str]) -> Callable[[Rows], Rows]:
+    return lambda rows: [[change(title) for title in rows[0]], *rows[1:]]
+
+
+def with_numbers(change: Callable[[int], Any]) -> Callable[[Rows], Rows]:
+    return lambda rows: [[change(cell) if type(cell) is int else cell for cell in row] for row in rows]
+
+
+SAVED: dict[str, Callable[[Rows], Rows]] = {
+    "title": lambda rows: [["Hosts, VMs and memory"], [], *rows],
+    "empty rows": lambda rows: [each for row in rows for each in (row, [], [" ", None])],
+    "empty first column": lambda rows: [[None, *row] for row in rows],
+    "numbers as text": with_numbers(str),
+    "thousands as text": with_numbers("{:,}".format),
+    "floats": with_numbers(float),
+    "capitals": titled(str.upper),
+    "MB": titled(lambda title: title.replace("Memory", "Memory MB")),
+    "MiB": titled(lambda title: title.replace("Memory", "Memory (MiB)")),
+    "wide brackets": titled(lambda title: title.replace("(s)", "\uff08s\uff09")),
+}
+
+
+@pytest.mark.parametrize("how", SAVED)
+def test_a_workbook_may_be_saved_in_many_ways(tmp_path: Path, how: str) -> None:
+    assert load(as_workbook(tmp_path, SAVED[how])) == load(as_csv(tmp_path))
+
+
+@pytest.mark.parametrize("named", [str.upper, "tab{}".format])
+def test_sheets_may_be_named_in_other_ways(tmp_path: Path, named: Callable[[str], str]) -> None:
+    assert load(as_workbook(tmp_path, named=named)) == load(as_csv(tmp_path))
+
+
+def test_an_export_with_db_column_names_is_the_same_cluster(tmp_path: Path) -> None:
+    hosts = "Name Datacenter Cluster inMaintenanceMode CpuMhz NumCpuCores MemorySize"
+    vms = "VMName Powerstate Template CPUs Memory Host ObjectID ClusterRule ClusterRuleName"
+
+    def saved(rows: Rows) -> Rows:
+        sheet, names = ("vHost", hosts) if rows is VHOST else ("vInfo", vms)
+        return [[sheet + name for name in names.split()], *rows[1:]]
+
+    assert load(as_workbook(tmp_path, saved)) == load(as_csv(tmp_path))
+    (tmp_path / "vhost.csv").write_text("vHostName,vHostNumCpuCores,vHostMemorySize\na,8,65536\n")
+    (tmp_path / "RVTools_tabvHost.csv").unlink()
+    assert [(host.name, host.cores) for host in read_inventory(tmp_path / "vhost.csv")] == [("a", 8)]
+
+
+def test_a_gray_host_without_usage_is_down_however_0_is_written(tmp_path: Path) -> None:
+    rows = [f"h{n},gray,{usage},8,65535.75\n" for n, usage in enumerate(("", "0", "0.0", "0 %", "10", "0.5"))]
+    hosts = as_csv(tmp_path, VINFO[:1]) / "RVTools_tabvHost.csv"
+    hosts.write_text("Host,Config status,Memory usage %,# Cores,# Memory\n" + "".join(rows))
+    found = rvtools.read_rvtools(hosts).hosts
+    assert [(host.name, host.memory_mib) for host in found if not host.down] == [
+        ("h4", 65535.75),
+        ("h5", 65535.75),
+    ]
+
+
 def test_a_plan_minds_clusters_maintenance_and_drs_rules(tmp_path: Path) -> None:
     """esx3 is the fullest, and the only one that is allowed."""
     source = as_workbook(tmp_path)
@@ -100,6 +163,7 @@ def test_a_plan_minds_clusters_maintenance_and_drs_rules(tmp_path: Path) -> None
         (1, "on", "no state"),
         (2, "maybe", "neither True nor False"),
         (4, "8.5", "whole"),
+        (4, "4294967296", "too much for MiB"),
         (5, "esx9", "vHost lacks"),
     ],
 )
@@ -199,6 +263,15 @@ def test_the_simulator_takes_the_hosts_that_can_run_vms(tmp_path: Path) -> None:
     ]
     (tmp_path / "pve.json").write_text(json.dumps(RESOURCES))
     assert [host.name for host in read_inventory(tmp_path / "pve.json")] == ["p1", "p2", "p3"]
+
+
+def test_a_node_without_a_status_is_up_if_it_has_an_uptime(tmp_path: Path) -> None:
+    nodes = [node("p1", status=None, uptime=90), node("p2", status=None), node("p3", status="unknown")]
+    (tmp_path / "pve.json").write_text(json.dumps(nodes))
+    problem = load(tmp_path / "pve.json")
+    assert isinstance(problem, Exported)
+    assert "down: p2, p3" in problem.notes
+    assert any("their guests may run: p3;" in note for note in problem.notes)
 
 
 def test_a_note_names_the_paused_guests(tmp_path: Path) -> None:

@@ -56,6 +56,7 @@ class _Resource(msgspec.Struct):
     template: int | bool = 0
     maxcpu: _Size = 0
     maxmem: _Size = 0
+    uptime: float = 0
     hastate: str = ""
     lock: str = ""
     pool: str | int = ""
@@ -123,6 +124,11 @@ def read_proxmox(entries: Sequence[dict[str, Any]]) -> Inventory:
             raise InputError(f"the {what} {twice} is there twice", hint="give one export of one cluster")
     hosts = {node.node: _host(node, len({n.host_arch for n in nodes}) > 1) for node in nodes}
     found.hosts = list(hosts.values())
+    if silent := [node.node for node in nodes if node.status == "unknown"]:
+        found.notes.append(
+            f"nodes whose status is unknown count as down, but their guests may run: {listed(silent)};"
+            " see to pvestatd there, and export again"
+        )
     pinned = [(made, guest) for guest in guests if (made := _guest(guest, hosts, found))]
     found.guests = [made for made, _ in pinned]
     found.name_apart()
@@ -168,8 +174,8 @@ def _typed(entry: dict[str, Any], kind: type[T]) -> T:
 
 
 def _host(node: _Resource, mixed: bool) -> Host:
-    """Guests do not move between architectures."""
-    down = node.status != "online"
+    """Guests do not move between architectures. Old versions give a node no status, only an uptime."""
+    down = node.status != "online" if node.status else not node.uptime
     if not down and not (node.maxcpu and node.maxmem):
         hint = f"it takes the right Sys.Audit to see them: save {_EXPORT}"
         raise InputError(f"the node {node.node} is online, and has no maxcpu or maxmem", hint=hint)

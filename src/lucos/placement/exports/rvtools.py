@@ -17,6 +17,7 @@ from lucos.texts import decoded, read_bytes, spelling
 from lucos.workbooks import sheets_of
 
 BYTES_MAX = 256 * 2**20
+_MEMORY_MIB_MAX = 2**28
 VMS, HOSTS = "vInfo", "vHost"
 _COLUMNS = {
     VMS: (
@@ -45,6 +46,32 @@ _COLUMNS = {
         ),
     ),
 }
+# With -DBColumnNames, RVTools writes the names that its columns have inside.
+_DB_NAMES = {
+    "vinfovmname": "vm",
+    "vinfopowerstate": "powerstate",
+    "vinfocpus": "cpus",
+    "vinfomemory": "memory",
+    "vinfohost": "host",
+    "vinfotemplate": "template",
+    "vinfosrmplaceholder": "srm_placeholder",
+    "vinfoconnectionstate": "connection_state",
+    "vinfoobjectid": "vm_id",
+    "vinfoclusterrule": "cluster_rule(s)",
+    "vinfoclusterrulename": "cluster_rule_name(s)",
+    "vinfovisdkserver": "vi_sdk_server",
+    "vhostname": "host",
+    "vhostnumcpucores": "#_cores",
+    "vhostmemorysize": "#_memory",
+    "vhostcluster": "cluster",
+    "vhostdatacenter": "datacenter",
+    "vhostinmaintenancemode": "in_maintenance_mode",
+    "vhostconfigstatus": "config_status",
+    "vhostoverallmemoryusage": "memory_usage_%",
+    "vhostcpumhz": "speed",
+    "vhosthtactive": "ht_active",
+    "vhostvisdkserver": "vi_sdk_server",
+}
 _STATES = {"poweredon": VmState.RUNNING, "poweredoff": VmState.READY, "suspended": VmState.READY}
 # As Excel writes them in English, German, French, Spanish, Italian, Dutch and Portuguese.
 _TRUE = ("true", "1", "yes", "wahr", "vrai", "verdadero", "vero", "waar", "verdadeiro")
@@ -54,7 +81,10 @@ _UNCHECKED = (
     "whether the other hosts reach each VM's datastores, networks and devices",
     "whether vSphere HA is on",
 )
-_TITLES = {HOSTS: re.compile(rb"#[\s_-]*(cores|memory)", re.I), VMS: re.compile(rb"powerstate", re.I)}
+_TITLES = {
+    HOSTS: re.compile(rb"#[\s_-]*(cores|memory)|vHostMemorySize", re.I),
+    VMS: re.compile(rb"powerstate", re.I),
+}
 _MIB = re.compile(r"_*\(?mi?b\)?$")
 _THOUSANDS = re.compile(r"[1-9]\d{0,2}([,.' \u00a0\u202f])\d{3}(?:\1\d{3})*")
 
@@ -140,19 +170,27 @@ class _Row:
         return self[column]
 
     def count(self, column: str) -> float:
+        value = self._number(column)
+        if not 0 <= value < 1e12 or value != int(value):
+            raise self.wrong(column, f"{self[column]} is not possible: it must be a whole number, 0 or more")
+        return value
+
+    def memory_mib(self, column: str) -> float:
+        """Scripts that imitate RVTools do not round. A small number with a fraction is in another unit."""
+        value = self._number(column)
+        if value > _MEMORY_MIB_MAX:
+            raise self.wrong(column, f"{self[column]} is too much for MiB", "write memory in MiB")
+        return value if value >= 1024 else self.count(column)
+
+    def _number(self, column: str) -> float:
         """RVTools writes whole numbers, so 8,192 and 8.192 are both eight thousand."""
         text = self.text(column)
+        if _THOUSANDS.fullmatch(text):
+            return float(re.sub(r"\D", "", text))
         try:
-            value = (
-                float(re.sub(r"\D", "", text))
-                if _THOUSANDS.fullmatch(text)
-                else self._table.numbers.read(text)
-            )
+            return self._table.numbers.read(text)
         except ValueError as error:
             raise self.wrong(column, str(error)) from None
-        if not 0 <= value < 1e12 or value != int(value):
-            raise self.wrong(column, f"{text} is not possible: it must be a whole number, 0 or more")
-        return value
 
     def flag(self, column: str) -> bool:
         if self[column].lower() not in (*_TRUE, *_FALSE):
@@ -187,8 +225,13 @@ def _sheets(path: Path, sheets: Sequence[str]) -> dict[str, Iterator[_Row]]:
 def _rows(sheet: str, text: str, file: Path) -> Iterator[_Row]:
     wanted, optional = _COLUMNS[sheet]
     # Other columns, such as notes, may have numbers of any kind.
-    table = table_in(text, file, wanted, optional, lambda title: _MIB.sub("", title), whole_numbers=True)
+    table = table_in(text, file, wanted, optional, _column, whole_numbers=True)
     return (_Row(str(file), line, table, (*wanted, *optional), cells) for line, cells in table.rows)
+
+
+def _column(title: str) -> str:
+    title = normalize("NFKC", title)
+    return _DB_NAMES.get(title) or _MIB.sub("", title)
 
 
 def _bounded(rows: Iterator[_Row], most: int) -> list[_Row]:
@@ -215,8 +258,8 @@ def _host(row: _Row, name: str, repeated: bool) -> Host:
     """A host without a cluster keeps its VMs. One that vCenter cannot reach is gray, and has no usage."""
     place = (row["vi_sdk_server"], row["datacenter"]) if repeated else ()
     cluster = "/".join(filter(None, (*place, row["cluster"]))) if row["cluster"] else name
-    cores, memory_mib = row.count("#_cores"), row.count("#_memory")
-    silent = row["config_status"].lower() == "gray" and row["memory_usage_%"] in ("", "0")
+    cores, memory_mib = row.count("#_cores"), row.memory_mib("#_memory")
+    silent = row["config_status"].lower() == "gray" and not re.search("[1-9]", row["memory_usage_%"])
     down = silent or not (cores and memory_mib)
     speed_mhz = row.count("speed") if row["speed"] else 0.0
     threads, maintenance = 2 if row.flag("ht_active") else 1, row.flag("in_maintenance_mode")
@@ -244,7 +287,7 @@ def _guest(row: _Row, host: Host | None, found: Inventory) -> Guest | None:
     if host is None:
         hint = f"export both sheets at one time; hosts are {listed([host.name for host in found.hosts])}"
         raise row.wrong("host", f"{row['vm']} runs on {row['host']!r}, which {HOSTS} lacks", hint)
-    return Guest(row.text("vm"), row["vm_id"], host.name, row.count("cpus"), row.count("memory"), state)
+    return Guest(row.text("vm"), row["vm_id"], host.name, row.count("cpus"), row.memory_mib("memory"), state)
 
 
 def _add_rules(guests: list[tuple[Guest, _Row, str]], found: Inventory) -> None:
