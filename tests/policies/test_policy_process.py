@@ -53,6 +53,10 @@ def test_a_failure_names_file_and_line(policy, tmp_path, body, told) -> None:
     assert policy(body).ask(STATE, 0.0).error.startswith(f"{tmp_path}/réglé.py:{told}")
 
 
+def test_it_knows_its_file_as_any_module_does(policy, tmp_path) -> None:
+    assert policy("raise ValueError(__file__)").ask(STATE, 0.0).error.endswith(f"Error: {tmp_path}/réglé.py")
+
+
 def test_a_loop_in_native_code_ends_although_it_catches_everything(policy) -> None:
     body = "try:\n    sum(iter(int, 1))\nexcept BaseException:\n    pass"
     assert "réglé.py:5: it took more than 0.5 s" in policy(body, timeout_s=0.5).ask(STATE, 0.0).error

@@ -80,6 +80,7 @@ class _Session:
 def _load(source: Source, options: Mapping[str, object]) -> Callable[[State], object]:
     if source.file:
         module = sys.modules["__policy__"] = ModuleType("__policy__")
+        module.__file__ = source.file
         exec(compile(source.text, source.file, "exec", dont_inherit=True), vars(module))
     else:
         module = import_module(source.module)
