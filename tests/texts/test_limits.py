@@ -7,7 +7,7 @@ import csv
 import pstats
 from pathlib import Path
 
-from lucos import spreadsheets
+from lucos import spreadsheets, workbooks
 from lucos.actors.real.etcd import registry
 from lucos.api import protocol
 from lucos.environments.vefile import cloud_init, reader
@@ -15,8 +15,10 @@ from lucos.environments.vefile.reader import parse_ve
 from lucos.images.formats import ova
 from lucos.images.formats import reader as importing
 from lucos.model.ve import vjob
+from lucos.placement.exports import inventory, proxmox, rvtools
 from lucos.placement.interchange import json_reader
 from lucos.plasma import compiler, modules, syntax, values
+from lucos.simulator.traces import columns, recorder
 from lucos.simulator.workload import recorded_loads
 from lucos.texts import TEXT_BYTES_MAX, TOML_DEPTH_MAX, size_of
 
@@ -36,6 +38,12 @@ def test_the_page_states_the_limits_that_are_kept() -> None:
         "scripts that import": f"{modules.IMPORTS_MAX:,}, and {modules.IMPORT_DEPTH_MAX} deep",
         "queue": f"{vjob.VJOBS_MAX:,} vjobs",
         "cluster or plan": f"{size_of(json_reader.SIZE_MAX)}, unpacked",
+        "[export]": f"{inventory.HOSTS_MAX:,} hosts, {inventory.GUESTS_MAX:,} VMs; "
+        f"{size_of(rvtools.BYTES_MAX)} for an unpacked workbook or a CSV file, "
+        f"{size_of(proxmox.BYTES_MAX)} for a JSON file; "
+        f"the first {workbooks.COLUMNS_MAX:,} columns of a workbook",
+        "trace of VMs": f"{columns.VMS_MAX // 10**6} million VMs, "
+        f"{recorder.CHANGES_MAX // 10**6} million samples",
         "table of loads": f"{size_of(spreadsheets.TABLE_BYTES_MAX)}, "
         f"{csv.field_size_limit():,} characters in a cell, "
         f"{spreadsheets.TITLE_LINES_MAX} lines above the names of its columns",
