@@ -126,6 +126,7 @@ class Campaign:
         self._name = name
         self._busy: dict[str, threading.Thread] = {}
         self._checkpoints: list[str] = []
+        self._read: set[bytes] = set()
         self._ground = ground or LabGround(name, say)
         self.ves = [parse_ve(_VE.format(name=ve, count=count)) for ve, count in (("shop", 3), ("blog", 2))]
         self.vms = [vm.id for ve in self.ves for vm in ve.vms]
@@ -159,16 +160,16 @@ class Campaign:
     def _ps(self) -> list[VmRow]:
         return self._client().call(requests.Ps())
 
-    def _events(self, since_s: float) -> list[Event]:
-        """Read the events from the hosts' files, which works for unreachable hosts too."""
+    def _new_events(self) -> list[Event]:
+        """Those that the hosts' files got since the last call. A wrong clock has dated some in the future."""
         found = []
         for host in self._ground.hosts:
             file = self._ground.state_dir(host) / "events.jsonl"
             for line in file.read_bytes().splitlines() if file.exists() else ():
-                with suppress(msgspec.MsgspecError):  # cut short by a crash
-                    event = msgspec.json.decode(line, type=Event)
-                    if event.time_s >= since_s:
-                        found.append(event)
+                if line not in self._read:
+                    self._read.add(line)
+                    with suppress(msgspec.MsgspecError):  # cut short by a crash
+                        found.append(msgspec.json.decode(line, type=Event))
         return sorted(found, key=lambda event: event.time_s)
 
     # --- a fault ----------------------------------------------------------------------------------------
@@ -185,7 +186,7 @@ class Campaign:
         else:
             hit_s = self._hit(fault.kind, target, before.get(target) if target in meant else None)
         self._calm(f"{fault.kind} ({target}) during {fault.meanwhile}")
-        events = self._events(hit_s)
+        events = [event for event in self._new_events() if hit_s <= event.time_s <= time.time()]
         noticed_s += [event.time_s for event in events if event.kind.startswith(_NOTICED)]
         restarted_s = [0.0]
         for vm, stamp in before.items():
