@@ -21,6 +21,7 @@ from lucos.actors.ports import Checkpoint, Hold
 from lucos.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.common.guest.agent import Guests
 from lucos.hypervisors.common.guest.fsfreeze import Freezes
+from lucos.hypervisors.common.litter import Litter
 from lucos.hypervisors.common.machines import Call, Machines
 from lucos.hypervisors.disk_client import Disks, names_of
 from lucos.model import Pause, Unpause, VmState
@@ -78,6 +79,7 @@ class Checkpoints:
         # These threads only wait. The disk service uploads even while a call is still queued here.
         self._uploads = ThreadPoolExecutor(4, "checkpoint-upload")
         self._held: dict[str, _Held] = {}
+        self._litter = Litter()
         self._concealed: set[str] = set()
         self._ends: set[asyncio.Task[object]] = set()
 
@@ -103,7 +105,7 @@ class Checkpoints:
         for mark in self._folder.glob(f"*{MARK}"):
             self._spawn(self._go_on(mark.name.removesuffix(MARK)))
         for copy in self._folder.glob(f"*{COPY}"):
-            copy.unlink()
+            self._litter.delete(copy)
 
     async def close(self) -> None:
         for vm, held in list(self._held.items()):
@@ -112,6 +114,7 @@ class Checkpoints:
             task.cancel()
         await asyncio.gather(*self._ends, return_exceptions=True)
         self.freezes.close()
+        self._litter.close()
         self._steps.shutdown(wait=False, cancel_futures=True)
         self._uploads.shutdown(wait=False, cancel_futures=True)
 
@@ -189,6 +192,7 @@ class Checkpoints:
         copy = self._folder / f"{vm}{COPY}"
         try:
             try:
+                self._litter.reuse(copy)
                 if not held.prepared:  # or the versions would be those of no image
                     await self._call(vm, lambda d: self._prepare(d, vm), self._steps)
                 memory = await self._call(vm, lambda d: _memory(d, vm, request.memory, copy), self._steps)
@@ -198,7 +202,7 @@ class Checkpoints:
             kept = await self._call(vm, lambda _: self._finish(vm, disks, memory), self._uploads)
             return Kept(*kept, held.unfrozen and f"not frozen: {held.unfrozen}")
         finally:
-            copy.unlink(missing_ok=True)
+            self._litter.delete(copy)
 
     def _mark_disks(self, disks: dict[str, str], note: str) -> None:
         for disk in disks:
@@ -226,7 +230,7 @@ class Checkpoints:
         async with held.turn:
             if held.ending:
                 raise Refused(f"{vm} was released before its guest was frozen", hint="try again")
-            self._mark(vm).write_text(_FROZEN)
+            self._litter.reuse(self._mark(vm)).write_text(_FROZEN)
             return await self.freezes.freeze(vm, lambda: not held.ending)
 
     async def _stop(self, vm: str, held: _Held) -> None:
@@ -234,7 +238,7 @@ class Checkpoints:
             if machines.state(vm) is not VmState.RUNNING:
                 return False
             machines.next_state(Pause(vm, ""))
-            self._mark(vm).touch()
+            self._litter.reuse(self._mark(vm)).touch()
             machines.pause(vm)
             return True
 
@@ -254,7 +258,7 @@ class Checkpoints:
                 machines.unpause(vm)
 
         mark, lapse = self._mark(vm), ""
-        while mark.exists():
+        while mark.exists() and mark not in self._litter:
             frozen = mark.read_text() == _FROZEN
             try:
                 await self._call(vm, go_on, self._quick)
@@ -269,7 +273,7 @@ class Checkpoints:
                 with suppress(LucError):
                     await self._call(vm, lambda d: d.abort(vm), self._quick)
             await asyncio.sleep(_RETRY_S)
-        mark.unlink(missing_ok=True)
+        self._litter.delete(mark)
         return lapse
 
     def _expire(self, vm: str, number: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -11,7 +12,7 @@ from typing import NamedTuple, Protocol, TypeVar
 from msgspec.structs import replace
 
 from lucos.actors.ports import Perform, VmSample
-from lucos.errors import AlreadyExists, InputError, Refused
+from lucos.errors import AlreadyExists, InputError, OperationFailed, Refused
 from lucos.hypervisors.cloud_init import seed_files
 from lucos.hypervisors.common.counters import kernel_mib
 from lucos.hypervisors.common.ledger import Ledger, Left
@@ -279,6 +280,11 @@ class Machines(ABC):
             self._boot_again(left, accel)
             self._drop_saved(vm)
             return
+        try:
+            os.utime(self._saved(vm))
+        except OSError as error:  # memory that outlasts the resume could be resumed again, on a changed disk
+            why = f"{vm} cannot be resumed from {error.filename}: {error.strerror}"
+            raise OperationFailed(why, hint="luc doctor says what is wrong with this host") from None
         self._saving[vm] = self.sleeping[vm]
         try:
             self.restore(self._saved(vm))

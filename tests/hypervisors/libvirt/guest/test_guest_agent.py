@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -206,6 +207,25 @@ def test_a_single_vm_may_be_slow_to_pause(tmp_path: Path) -> None:
     host = Paused(tmp_path, flush_s=200.0)
     assert in_virtual_time(host.checkpoints.take(Checkpoint(1, VM)))[0].images
     assert host.state is VmState.RUNNING
+
+
+def test_a_hold_ends_also_if_the_drive_has_turned_read_only(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def story() -> None:
+        host = Paused(tmp_path)
+        await host.checkpoints.take(Hold(1, VM, 7, 5.0, still=True))
+        with monkeypatch.context() as drive:
+            drive.setattr(Path, "unlink", Mock(side_effect=OSError(errno.EROFS, "Read-only file system")))
+            await host.checkpoints.let_go(VM, 7)
+            assert (host.state, host.checkpoints.holder(VM)) == (VmState.RUNNING, 0)
+            host.pause(VM)  # by its owner, so the marker that is left must not resume it
+            await host.checkpoints.halt(VM)
+            assert host.state is VmState.PAUSED
+        await asyncio.sleep(5.0)
+        assert not [*tmp_path.iterdir()]
+
+    in_virtual_time(story())
 
 
 def test_a_hold_lasts_while_it_is_renewed(tmp_path: Path) -> None:
