@@ -22,7 +22,7 @@ def read(vm):
 
 
 def on(host, line):
-    return sh(f"echo '{line}' | LUC_SOCKET=/run/luc-lab/$LUC_LAB/{host}/luc/agent.sock luc lab shell {host}")
+    return sh(f"echo '{line}' | luc lab shell {host}")
 
 
 def delete_all(ves, disks):

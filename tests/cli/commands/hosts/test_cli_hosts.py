@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -171,8 +172,10 @@ def test_lab_shell_becomes_the_shell(luc: Luc, monkeypatch: pytest.MonkeyPatch) 
     ran: list[Any] = []
     monkeypatch.setattr(lucos.lab, "lab_shell_argv", lambda name, host: ["enter", name, host])
     monkeypatch.setattr("os.execvp", lambda file, argv: ran.append((file, argv)))
+    monkeypatch.setenv("LUC_SOCKET", "/run/luc-lab/lab/h1/luc/agent.sock")
     luc("lab", "shell", "h2")
     assert ran == [("enter", ["enter", "lab", "h2"])]
+    assert "LUC_SOCKET" not in os.environ
 
 
 def test_demo_options(luc: Luc, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -158,6 +158,7 @@ def shell(host: Host, name: Name = "lab") -> None:
     from lucos.lab import lab_shell_argv
 
     argv = lab_shell_argv(name, host)
+    os.environ.pop("LUC_SOCKET", None)  # the host has its own /run, and there its own agent
     os.execvp(argv[0], argv)
 
 
