@@ -193,6 +193,23 @@ def test_no_restore_brings_an_old_schedule_back(host, old):
     assert keeps() == ["30 daily"]
 
 
+def test_a_restore_of_an_older_backup_says_that_later_ones_may_be_pruned(host):
+    def warnings(**how):
+        told = []
+        host.run(lambda agent: agent.call(requests.RestoreBackup("shop", **how), told.append))
+        return " ".join(each.text for each in told if each.kind == "warning")
+
+    host.do(requests.AddSchedule("prod", Schedule(keep_last=1)))
+    older, later = (host.do(requests.RunBackup("shop"))[0].image for _ in range(2))
+    assert not warnings(backup=older, name="test")
+    host.do(requests.Delete("shop"))
+    assert not warnings()
+    host.do(requests.Delete("shop"))
+    assert f"--backup {later} --as NAME" in warnings(backup=older)
+    host.do(requests.RunBackup("shop"))
+    assert later in host.prune().removed
+
+
 def test_a_new_ve_of_an_old_name_prunes_no_backup_of_the_old_one(host):
     host.do(requests.AddSchedule("prod", Schedule(keep_last=1)))
     old = [host.do(requests.RunBackup("shop"))[0].image for _ in range(2)]

@@ -67,6 +67,8 @@ async def restore_backup(context: Context, request: requests.RestoreBackup) -> l
         if newest != row:  # an old [backup] might prune what a later one has kept
             with suppress(Damaged):
                 ve = replace(ve, source=with_schedule_of((await ve_in(target, newest)).source, ve.source))
+            if request.name in ("", ve.name):
+                await context.warn(row.name, _later_ones(row, newest))
         ve = ve if request.network else contents.without_network(ve)
         ve = ve if request.rules else contents.without_rules(ve)
         outcomes = await restore(context, target, row, ve, request.name or ve.name)
@@ -76,6 +78,14 @@ async def restore_backup(context: Context, request: requests.RestoreBackup) -> l
         return outcomes
 
     return await at_target(context, request, request.target, work)
+
+
+def _later_ones(row: BackupRow, newest: BackupRow) -> str:
+    keep = f"luc backup restore {row.name} --backup {newest.id} --as NAME"
+    return (
+        f"{row.name} has later backups than {row.id}. Its next ones count as newer, so a schedule may prune "
+        f"those within a day; {keep} keeps the data of the last"
+    )
 
 
 async def _check_room(context: Context, row: BackupRow) -> None:
