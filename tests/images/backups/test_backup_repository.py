@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import subprocess
 from collections.abc import Callable
@@ -41,12 +42,15 @@ def test_a_key_is_read_as_people_copy_it() -> None:
         f"\ufeff{key}\r\n",
         key.replace("-", " \u2013\n"),
         key.replace("0", "O").replace("1", "l"),
+        f"nas is a target at /mnt/nas/luc\r\nThis is its key.\r\n{key}\r\n",
     ):
         assert check_key(typed) == key
     for typed, why in (
         (key[:-1], "55 characters"),
         ("2" + key[1:], "typing error"),
         (key[:5] + "U" + key[6:], "group 2"),
+        (f"the key of nas\n2{key[1:]}\n", "typing error"),
+        (f"{key}\n{new_key()}\n", "112 characters"),
     ):
         with pytest.raises(InputError, match=why):
             check_key(typed)
@@ -131,6 +135,19 @@ def test_a_mount_point_without_its_drive_is_not_filled(
     assert not os.listdir(point)
     (tmp_path / "MOUNTED").write_text(line)
     Repository.create(target)
+
+
+def test_a_prune_without_any_room_says_what_it_needs(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    def no_room(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with site.open() as repository, monkeypatch.context() as patch:
+        patch.setattr(os, "fsync", no_room)
+        patch.setattr(os, "fdatasync", no_room)
+        with pytest.raises(StoreFailed, match="is full") as full:
+            repository.prune(())
+    assert full.value.hint.startswith("make 32 MiB of room")
+    assert "Delete none of its files" in full.value.hint
 
 
 @pytest.mark.parametrize("fault", ["goes away", "fills"])

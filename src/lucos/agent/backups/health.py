@@ -128,8 +128,8 @@ def _judge(seen: Overview, now_s: float) -> Iterator[tuple[Status, str, str]]:
             abandon = f"luc backup prune --target {target} --abandon {min(duty.state.stuck)}"
             yield Status.WARNING, why, f"if that host is gone for good, or has lost the target: {abandon}"
         elif name == PRUNE:
-            fix = f"luc backup prune --target {target}; if it cannot delete, add it again with --append-only"
-            yield Status.WARNING, why, fix
+            other = "only if its credentials may not delete, add it again with --append-only"
+            yield Status.WARNING, why, f"luc backup prune --target {target}; {other}"
         elif name == OF_LUC:
             yield status, f"{said(name)}: {why}", f"luc backup run --luc --target {target}"
         else:

@@ -45,6 +45,10 @@ def _printed(secret: bytes) -> str:
 
 def _secret(text: str) -> bytes:
     signs = _IGNORED.sub("", text).upper()
+    # People keep the key with the lines that were printed around it.
+    lines = {_IGNORED.sub("", line).upper() for line in text.splitlines()}
+    if len(keys := [line for line in lines if len(line) == _SIGNS and line.isalnum()]) == 1:
+        signs = keys[0]
     hint = f"a key has {_SIGNS // 4} groups of 4 letters and digits; compare it with the one that was printed"
     if len(signs) != _SIGNS:
         raise InputError(f"the key has {len(signs)} characters instead of {_SIGNS}", hint=hint)

@@ -124,7 +124,7 @@ class Objects:
             with self._failures():
                 full = spare and (self._store.free_bytes() or 0) < needed_bytes
             if full:
-                raise self._full()
+                raise self._full("luc backup prune, or make room beside it")
             self.replace(name, data)
         finally:
             with self._lock:
@@ -197,10 +197,9 @@ class Objects:
             raise Refused(f"wrong key: the backups in {self.address} were made with another one", hint=hint)
         return config.id
 
-    def _full(self) -> StoreFailed:
-        return StoreFailed(
-            f"the target {self.address} is full", hint="free some room there, or luc backup prune"
-        )
+    def _full(self, cure: str) -> StoreFailed:
+        hint = f"{cure}. Delete none of its files: backups share them"
+        return StoreFailed(f"the target {self.address} is full", hint=hint)
 
     @contextmanager
     def _failures(self) -> Iterator[None]:
@@ -208,7 +207,8 @@ class Objects:
             yield
         except StoreFailed as error:
             if isinstance(cause := error.__cause__, OSError) and cause.errno in (errno.ENOSPC, errno.EDQUOT):
-                raise self._full() from error
+                cure = f"make {SPARE_BYTES >> 20} MiB of room beside it, which luc backup prune needs"
+                raise self._full(cure) from error
             self.check_there()
             raise _failed(self.address, self._store, error) from error
 
