@@ -331,7 +331,7 @@ class Disks:
         return self._ask(protocol.Unsaved(disks))
 
     def tend(self, machines: Iterable[tuple[str, VmSpec]]) -> None:
-        """Catch up on VMs that arrived while no agent ran. `machines` are those here now."""
+        """Take over the disks of these VMs, which run here; that ends their writes on their former hosts."""
         for disk, spec in machines:
             self.follow(disk, "arrived", spec)
 

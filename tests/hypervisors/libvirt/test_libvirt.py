@@ -17,7 +17,7 @@ from hosts import DISKS_PORT, DISKS_SOCKET, HostUnderTest
 
 from lucos.actors import Message, UnderWay
 from lucos.actors.keeping import CloseDisk, DropDisk, StoreDisk
-from lucos.actors.ports import DomainChanged, Subscribe
+from lucos.actors.ports import AbortMigration, DomainChanged, Subscribe
 from lucos.errors import EnvironmentMissing, Unreachable
 from lucos.hypervisors import HypervisorSettings, LibvirtHypervisor
 from lucos.hypervisors.common.guest.channels import ask_guest
@@ -246,6 +246,24 @@ def test_guests_outlive_their_libvirtd_and_a_crash_is_noticed(play: Play) -> Non
         host.run("kill", "-9", inside, namespace="pid")
         await driver.until(lambda: heard[-1].change == "crashed", "crashed")
         assert await client.sample() == {}
+
+    play(scenario)
+
+
+def test_a_new_agent_at_the_destination_leaves_the_disk_to_the_guest_at_the_source(play: Play) -> None:
+    async def scenario(driver: LibvirtDriver) -> None:
+        client = Client(driver)
+        await client.boot()
+        await driver.guest_up()
+        call_id = client.start(Migrate(VM, "h1", "h2"), bandwidth_mibps=CREEPING_MIBPS)
+        await driver.until(lambda: bool(driver.changes["h2"]), "the destination to receive it")
+        await driver.adapters["h2"].close()
+        await driver.start("h2")
+        assert not driver.adapters["h1"].disks.has_left(*await client.disks("h1"))
+        driver.tell("h1", AbortMigration(VM))
+        assert not (await client.end(call_id)).ok
+        await client.heard(["incoming", "migration-failed"], "h2")
+        assert (await client.checkpoint()).ok
 
     play(scenario)
 

@@ -236,6 +236,13 @@ def test_a_vm_found_at_the_start_is_known() -> None:
     assert told.change("v", 4, 0) == "resumed"
 
 
+@pytest.mark.parametrize(("event", "change"), [((4, 1), "arrived"), ((5, 5), "migration-failed")])
+def test_a_migration_that_began_before_the_start_has_its_end(event: tuple[int, int], change: str) -> None:
+    told = Changes()
+    told.found({"v"}, incoming={"v"})
+    assert told.change("v", *event) == change
+
+
 def test_guest_port(tmp_path: Path) -> None:
     served: list[asyncio.Task[None] | None] = []
 

@@ -23,7 +23,7 @@ from lucos.hypervisors.command.protocol import Described, Progress
 from lucos.hypervisors.command.saved_memory import DRAFT, Head
 from lucos.hypervisors.common.counters import kernel_mib, run_delay_s, usage
 from lucos.hypervisors.common.guest.identity import shown
-from lucos.hypervisors.common.machines import SAVING, Machines, Reading
+from lucos.hypervisors.common.machines import ENDS, SAVING, Machines, Reading
 from lucos.hypervisors.disk_client import Disks
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.timeouts import MigrationProgress
@@ -33,7 +33,7 @@ from lucos.model import AnyAction, Kill, VmSpec, VmState
 
 _PROGRESS_S = 4.0
 _ARRIVING = (Phase.INCOMING, Phase.TAKING)
-_ENDS = ("", "stopped", "crashed", "left", "suspended", "migration-failed")
+_ENDS = ("", *ENDS)
 _IN_DOUBT = "it waits until the host that it moved to says whether it has taken over"
 
 Tell = Callable[[str, VmSpec, str, str], None]

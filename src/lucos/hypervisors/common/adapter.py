@@ -218,11 +218,15 @@ class Adapter(ABC, Generic[M]):
         await self._open()
         self._checkpoints.start()
         here = await self._call("disks", lambda d: d.machines())
-        await self._in(self._actions, lambda: self.disks.tend(here))
+        await self._catch_up()
         self.savings.start()
         for _, spec in here:
             self._checkpoints.freezes.found(spec.id)
         self._spawn(self._bound_logs())
+
+    async def _catch_up(self) -> None:
+        """Take over the disks of VMs that arrived while nobody heard the hypervisor's events."""
+        await self._call("disks", lambda d: self.disks.tend(d.arrived()))
 
     async def _bound_logs(self) -> None:
         folder = self._config.console_dir

@@ -12,7 +12,7 @@ from typing import NamedTuple, Protocol, TypeVar
 from msgspec.structs import replace
 
 from lucos.actors.ports import Perform, VmSample
-from lucos.errors import AlreadyExists, InputError, OperationFailed, Refused
+from lucos.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
 from lucos.hypervisors.cloud_init import seed_files
 from lucos.hypervisors.common.counters import kernel_mib
 from lucos.hypervisors.common.ledger import Ledger, Left
@@ -24,6 +24,8 @@ from lucos.model import AnyAction, BootNode, Kill, ShutdownNode, VmSpec, VmState
 
 SAVING, FETCHED = ".saving", ".partial"
 """Suffixes of a file of memory while a suspend writes it, and of one that came from the store."""
+ENDS = ("stopped", "crashed", "left", "suspended", "migration-failed")
+"""The changes after which a VM has no process on this host."""
 _FROM_BOOT = ("cpu_model", "machine", "hardware", "lan", "cards", "cpu_max", "memory_max_mib", "uuid")
 
 T = TypeVar("T")
@@ -159,7 +161,7 @@ class Machines(ABC):
         """Record in the ledger which VMs run, for recovery after a power cut."""
         if change in ("started", "resumed", "arrived"):
             self._ledger.note(uuid, spec)
-        elif change in ("stopped", "crashed", "left", "suspended") and not spec.adopted:
+        elif change in ENDS and not spec.adopted:
             # An adopted VM stays in the ledger: libvirt stops it at host shutdown, and it must return.
             self._ledger.drop(uuid)
 
@@ -190,6 +192,17 @@ class Machines(ABC):
         """All our VMs on this host, each with the UUID that names its disk."""
         found = self._awake()
         return found + [(self.uuid(vm), spec) for vm, spec in list(self.sleeping.items()) if asleep]
+
+    def arrived(self) -> list[tuple[str, VmSpec]]:
+        """Those that have run here. One whose memory still comes in runs on its source, and writes there."""
+        return [found for found in self._awake() if self._has_arrived(found[1].id)]
+
+    def _has_arrived(self, vm: str) -> bool:
+        try:
+            state, incoming = self._state(vm)
+        except UnknownObject:  # it has just ended
+            return False
+        return state is not None and not incoming
 
     def holders(self) -> list[Machine]:
         """All our VMs that have disks here, also those that are suspended or resumed during this call."""

@@ -6,6 +6,7 @@ import asyncio
 import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import TypeVar
 
 from lucos.actors.ports import (
@@ -20,7 +21,7 @@ from lucos.hypervisors.adapters import Deliver
 from lucos.hypervisors.common import kvm_probe
 from lucos.hypervisors.common.adapter import Adapter
 from lucos.hypervisors.common.guest.channels import open_console
-from lucos.hypervisors.common.machines import Reading
+from lucos.hypervisors.common.machines import ENDS, Reading
 from lucos.hypervisors.libvirt.clones import clone
 from lucos.hypervisors.libvirt.connection import Connection, dotted, explain, libvirt
 from lucos.hypervisors.libvirt.domains import Domains
@@ -96,7 +97,7 @@ class LibvirtHypervisor(Adapter[Domains]):
         except libvirt().libvirtError as error:
             connection.close()
             raise explain(error, "libvirtd") from None
-        self._changes.found(self._machines.found)
+        self._changes.found(self._machines.found, self._machines.incoming)
         self._connection = connection
         for vm in self._machines.outgoing:
             self._loop.call_soon_threadsafe(self._spawn, self._migrations.inherit(vm))
@@ -119,6 +120,8 @@ class LibvirtHypervisor(Adapter[Domains]):
                 delay_s = min(2 * delay_s, _RECONNECT_MAX_S)
             else:
                 self._publish(DomainChanged("", "connection-restored"))
+                with suppress(LucError):  # it is lost again
+                    await self._catch_up()
                 return
 
     async def _call(self, vm: str, call: Callable[[Domains], T], pool: ThreadPoolExecutor | None = None) -> T:
@@ -180,7 +183,7 @@ class LibvirtHypervisor(Adapter[Domains]):
         if (domains := self._machines) is None:
             return
         spec = await self._in(self._event_thread, lambda: domains.specs.by_uuid(uuid))
-        if change in ("stopped", "crashed", "left", "suspended", "migration-failed"):
+        if change in ENDS:
             domains.forget(uuid)
         if spec is None:
             self._power.changed(vm, change)

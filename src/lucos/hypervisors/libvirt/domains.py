@@ -22,7 +22,7 @@ from lucos.hypervisors.common.counters import kernel_mib
 from lucos.hypervisors.common.ledger import Left
 from lucos.hypervisors.common.machines import FETCHED, SAVING, Caller, Machine, Machines, Reading
 from lucos.hypervisors.libvirt.capabilities import offers_cores, platform
-from lucos.hypervisors.libvirt.connection import Connection, libvirt
+from lucos.hypervisors.libvirt.connection import Connection, explain, libvirt
 from lucos.hypervisors.libvirt.metadata import Specs
 from lucos.hypervisors.libvirt.qemu_processes import Processes
 from lucos.hypervisors.libvirt.statistics import memory_used_mib, state_of
@@ -65,6 +65,9 @@ class Domains(Machines):
         ours = [domain for domain in self._raw.listAllDomains() if self.specs.of(domain)]
         self.found = {domain.name() for domain in self._raw.listAllDomains() if domain.isActive()}
         self.outgoing.update(domain.name() for domain in ours if self._is_leaving(domain))
+        # libvirt shows the same state for a VM that is about to leave, or whose memory comes from a file.
+        receiving = {domain.name() for domain in ours if state_of(*domain.state())[1]}
+        self.incoming = receiving - {*self.outgoing, *self.sleeping, *self._saving}
         for domain in ours:
             if domain.name() not in self.outgoing and not self._processes.is_frozen(domain):
                 self.specs.hide(domain.UUIDString())
@@ -108,7 +111,10 @@ class Domains(Machines):
         return [*found, *self._dormant()]
 
     def _state(self, vm: str) -> tuple[VmState | None, bool]:
-        return state_of(*self.find(vm).state())
+        try:
+            return state_of(*self.find(vm).state())
+        except self._lv.libvirtError as error:
+            raise explain(error, vm) from None
 
     def is_frozen(self, vm: str) -> bool:
         return self._processes.is_frozen(self.find(vm))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from lucos.actors.ports import PANIC, SWITCHED_OFF
 
 # libvirt's numbers, stable since they are its ABI: (event, detail) -> change; detail None is any other.
@@ -37,9 +39,9 @@ class Changes:
         self._present: set[str] = set()
         self._incoming: set[str] = set()
 
-    def found(self, vms: set[str]) -> None:
+    def found(self, vms: Iterable[str], incoming: Iterable[str] = ()) -> None:
         """Reset the state to the VMs found on connecting, as events may have been missed."""
-        self._present, self._incoming = set(vms), set()
+        self._present, self._incoming = set(vms), set(incoming)
 
     def change(self, vm: str, event: int, detail: int) -> str:
         """The change for an event, or "" if the event is internal to libvirt."""
