@@ -218,13 +218,13 @@ class Adapter(ABC, Generic[M]):
         await self._open()
         self._checkpoints.start()
         here = await self._call("disks", lambda d: d.machines())
-        await self._catch_up()
+        await self._take_arrived_disks()
         self.savings.start()
         for _, spec in here:
             self._checkpoints.freezes.found(spec.id)
         self._spawn(self._bound_logs())
 
-    async def _catch_up(self) -> None:
+    async def _take_arrived_disks(self) -> None:
         """Take over the disks of VMs that arrived while nobody heard the hypervisor's events."""
         await self._call("disks", lambda d: self.disks.tend(d.arrived()))
 

@@ -10,14 +10,13 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from lucos.errors import InputError, OperationFailed, Refused, UnknownObject, Unreachable
-from lucos.hypervisors.common.machines import Call, Machines
+from lucos.hypervisors.common.machines import ENDS, Call, Machines
 from lucos.hypervisors.disk_client import Disks
 from lucos.hypervisors.timeouts import Step, power_cut, shutting_down
 from lucos.model import Kill, Shutdown, VmSpec
 
 T = TypeVar("T")
 
-_ENDS = ("stopped", "crashed", "left", "suspended", "migration-failed")
 
 _THREADS = 256
 _SECOND_RESET_S = 3.0
@@ -73,7 +72,7 @@ class PowerControl:
 
     def changed(self, vm: str, change: str) -> None:
         """Wake the caller that waits for this VM to end or reboot. `change` is from `DomainChanged`."""
-        if (wait := self._waiting.get(vm)) and (change in _ENDS or (change == "rebooted" and wait.reboot)):
+        if (wait := self._waiting.get(vm)) and (change in ENDS or (change == "rebooted" and wait.reboot)):
             wait.over.set()
 
     def step(self, vm: str) -> Step | None:

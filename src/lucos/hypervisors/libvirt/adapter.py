@@ -121,7 +121,7 @@ class LibvirtHypervisor(Adapter[Domains]):
             else:
                 self._publish(DomainChanged("", "connection-restored"))
                 with suppress(LucError):  # it is lost again
-                    await self._catch_up()
+                    await self._take_arrived_disks()
                 return
 
     async def _call(self, vm: str, call: Callable[[Domains], T], pool: ThreadPoolExecutor | None = None) -> T:
