@@ -215,13 +215,14 @@ class Machine:
         self.cut()
         # What ran there may take a moment to end.
         wait_until(self._unmounted, 30.0, f"the disk of {self.name} free")
-        self._remove_groups()
+        wait_until(self._remove_groups, BOOT_S, f"the end of all processes of {self.name}")
 
-    def _remove_groups(self) -> None:
+    def _remove_groups(self) -> bool:
         for top in self._groups():
             for group, _, _ in os.walk(top, topdown=False):  # it passes over groups that go meanwhile
                 with suppress(OSError):
                     os.rmdir(group)
+        return not any(group.exists() for group in self._groups())
 
 
 class Bed:
