@@ -11,7 +11,7 @@ import shutil
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -98,6 +98,19 @@ def wait_flushed(luc: Servers, *ves: str) -> None:
     wait_until(flushed, PATIENCE_S, f"blocks on all disks of {', '.join(ves)}", poll_s=0.2)
 
 
+def write_blocks(luc: Servers, host: str, ve: str) -> None:
+    """A guest counts before its agent answers."""
+
+    def answers() -> bool:
+        with suppress(RuntimeError):
+            return "up" in luc.luc(host, "exec", ve, "--", "'echo up'")
+        return False
+
+    wait_until(answers, PATIENCE_S, f"an answer of {ve}", poll_s=1.0)
+    luc.luc(host, "exec", ve, "--", WRITE_BLOCKS)
+    wait_flushed(luc, ve)
+
+
 def boot(luc: Servers, host: str, command: str, ve: str) -> None:
     """Type a command after which a guest boots. It then writes blocks, a workload that the release lacks."""
     before = getattr(luc.observer.last(f"{ve}.vm"), "boot", "")
@@ -105,8 +118,7 @@ def boot(luc: Servers, host: str, command: str, ve: str) -> None:
     wait_until(
         lambda: (last := luc.observer.last(f"{ve}.vm")) and last.boot != before, PATIENCE_S, f"{ve} up"
     )
-    luc.luc(host, "exec", ve, "--", WRITE_BLOCKS)
-    wait_flushed(luc, ve)
+    write_blocks(luc, host, ve)
 
 
 def move(luc: Servers, host: str, *ves: str) -> None:

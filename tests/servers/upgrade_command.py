@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 from machines import Bed
-from upgrade import VE, WRITE_BLOCKS, boot, check_nothing_is_lost, move, previous_package, wait_flushed
+from upgrade import VE, boot, check_nothing_is_lost, move, previous_package, wait_flushed, write_blocks
 
 from lucos.lab.processes import PATIENCE_S, wait_until
 from servers import Servers, figures
@@ -208,6 +208,5 @@ def test_after_a_power_cut_ves_come_back_in_order(luc: Servers) -> None:
     assert sorted(began_s, key=began_s.__getitem__) == ["risky.vm", "safe.vm", "plain.vm"]
     assert "waits for safe" in luc.luc("h1", "events", "--limit", "1000")
     for name in VES:
-        luc.luc("h1", "exec", name, "--", WRITE_BLOCKS)
-        wait_flushed(luc, name)
+        write_blocks(luc, "h1", name)
     check_nothing_is_lost(luc)
