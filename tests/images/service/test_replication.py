@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -417,6 +418,27 @@ def test_a_local_disk_is_copied_before_the_switch(vm: VmHistory, sent: list[int]
     move(vm, 2)
     assert sent == [0]
     assert not [path for host in vm.hosts for path in host.folder.glob("replicas/*")]
+
+
+def test_a_replica_gets_what_is_left_of_a_write_that_failed(vm: VmHistory) -> None:
+    disk = vm.host.served(vm.names[ROOT])
+    disk.write(0, memoryview(b"a" * 3 * CHUNK))
+    write = vm.medium._pwrite
+
+    def fill_up(fd, data, offset):
+        if fd != disk.fd:
+            return write(fd, data, offset)
+        if not offset and len(data) == 3 * CHUNK:
+            return write(fd, data[: 2 * CHUNK], offset)
+        raise OSError(errno.ENOSPC, "full")
+
+    with vm.patch.context() as patch, pytest.raises(OSError, match="full"):
+        patch.setattr(vm.medium, "_pwrite", fill_up)
+        disk.write(0, memoryview(b"b" * 3 * CHUNK))
+    vm.models[ROOT].now = [{byte} for byte in read(disk)[::CELL]]
+    assert vm.models[ROOT].now[CHUNK // CELL] == {*b"b"}
+    vm.flush()
+    vm.lose_host(cut_off=False)
 
 
 def test_a_move_that_is_called_off_leaves_no_copy(vm: VmHistory) -> None:

@@ -145,7 +145,11 @@ class LazyDisk(ABC):
                 )
                 or self._changed(first, last)
             ):
-                write_all(self.fd, offset, data)
+                try:
+                    write_all(self.fd, offset, data)
+                except OSError:
+                    self._tell_remains(offset, end)
+                    raise
                 self._note((offset, end))
                 if self._tap:
                     self._tap.write(offset, data)
@@ -153,9 +157,6 @@ class LazyDisk(ABC):
                 if len(self._notes) > NOTES_MAX:
                     self._unflushed.shorten()
                 return
-        except OSError:
-            if not self._tap:  # else it has to hear what is left of the write
-                raise
         finally:
             gate.leave()
         self._write_slowly(offset, data)
@@ -309,19 +310,21 @@ class LazyDisk(ABC):
             try:
                 change(begin, until)
             except OSError:
-                self._tell_remains(chunk, begin, until)
+                self._tell_remains(begin, until)
                 raise
             self._note((begin, until))
             if self._blocks[chunk] != WHOLE:
                 self._local.add(chunk, self._local.covered(chunk, offset, end))
             return True
 
-    def _tell_remains(self, chunk: int, begin: int, end: int) -> None:
+    def _tell_remains(self, begin: int, end: int) -> None:
         """A change has failed, and may have been made in part."""
-        local, start = self._local, chunk << self._shift
-        for at, to in local.runs(chunk, self._blocks[chunk] & local.touched(chunk, begin, end)):
-            if self._tap:
-                self._tap.write(start + at, memoryview(os.pread(self.fd, to - at, start + at)))
+        if (tap := self._tap) is None:
+            return
+        for chunk in range(begin >> self._shift, ((end - 1) >> self._shift) + 1):
+            local, start = self._local, chunk << self._shift
+            for at, to in local.runs(chunk, self._blocks[chunk] & local.touched(chunk, begin, end)):
+                tap.write(start + at, memoryview(os.pread(self.fd, to - at, start + at)))
 
     def _fetch(self, chunk: int, buffer: memoryview) -> bool:
         """Complete a chunk, if it still needs it; whether that took data from elsewhere.
@@ -359,8 +362,10 @@ class LazyDisk(ABC):
 
     def _pieces(self, offset: int, end: int) -> Iterator[Extent]:
         def presence(chunk: int) -> int:
+            # The state first: a chunk that arrives from another host gets its blocks, then its state.
+            coming = self._states[chunk] in (ELSEWHERE, LOST)
             here = self._blocks[chunk]
-            return here if here in (0, WHOLE) and self._states[chunk] not in (ELSEWHERE, LOST) else 1
+            return here if here in (0, WHOLE) and not coming else 1
 
         chunks = range(offset >> self._shift, ((end - 1) >> self._shift) + 1)
         for here, run in groupby(chunks, presence):
