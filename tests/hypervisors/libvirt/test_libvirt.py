@@ -250,7 +250,7 @@ def test_guests_outlive_their_libvirtd_and_a_crash_is_noticed(play: Play) -> Non
     play(scenario)
 
 
-def test_a_new_agent_at_the_destination_leaves_the_disk_to_the_guest_at_the_source(play: Play) -> None:
+def test_a_guest_stays_at_its_source_with_its_disk_or_not_at_all(play: Play) -> None:
     async def scenario(driver: LibvirtDriver) -> None:
         client = Client(driver)
         await client.boot()
@@ -264,6 +264,16 @@ def test_a_new_agent_at_the_destination_leaves_the_disk_to_the_guest_at_the_sour
         assert not (await client.end(call_id)).ok
         await client.heard(["incoming", "migration-failed"], "h2")
         assert (await client.checkpoint()).ok
+
+        # As when the destination has resumed the guest, and its answer is lost.
+        driver.changes["h2"].clear()
+        call_id = client.start(Migrate(VM, "h1", "h2"), bandwidth_mibps=CREEPING_MIBPS)
+        await driver.until(lambda: bool(driver.changes["h2"]), "the destination to receive it")
+        await asyncio.to_thread(driver.adapters["h2"].disks.take, *await client.disks("h1"))
+        driver.tell("h1", AbortMigration(VM))
+        assert "took its disks over" in (await client.end(call_id)).error
+        await driver.until(lambda: driver.changes["h1"][-1].change == "crashed", "its end at the source")
+        assert await client.sample("h1") == {}
 
     play(scenario)
 

@@ -509,6 +509,9 @@ class Adapter(ABC, Generic[M]):
 
     async def _report(self, machines: M, uuid: str, spec: VmSpec, change: str, why: str) -> None:
         """Tell the disk service, the ledger, who waits and the subscribers; see `DomainChanged`."""
+        if change == "stopped" and uuid in self._migrations.dispossessed:
+            self._migrations.dispossessed.discard(uuid)
+            change, why = "crashed", "it ended here, as the destination of its migration has its disks"
         if not spec.adopted and change in ("stopped", "crashed", "arrived"):
             await self._power.in_thread(partial(self.disks.follow, uuid, change, spec))
         if change == "rebooted" and self._power.is_second_reset(spec.id):

@@ -1,4 +1,4 @@
-"""Outgoing live migrations. Each ends in one of two ways: the VM has left, or it still runs here."""
+"""Outgoing live migrations. After each, the VM runs where its disks are, or nowhere."""
 
 from __future__ import annotations
 
@@ -46,6 +46,8 @@ class Migrations:
         self._downtimes: dict[str, asyncio.Future[float]] = {}
         self._aborts: dict[str, asyncio.Future[None]] = {}
         self._cancelled: set[str] = set()
+        self.dispossessed: set[str] = set()
+        """The boot disks of VMs that are being ended here, as their destination has taken a disk over."""
         self.waiting: dict[str, Step] = {}
         """The VMs whose disks are copied before they leave, and how far that is."""
 
@@ -78,11 +80,35 @@ class Migrations:
             done, _ = await asyncio.wait({downtime}, timeout=_STATISTICS_S)
             return downtime.result() if done else 0.0
         except LucError as error:
-            await self._ask(partial(self._disks.keep, disk, address, spec, way))
+            if not await self._has_lost_disk(disk, spec):
+                await self._ask(partial(self._disks.keep, disk, address, spec, way))
+            if not (request.post_copy and pace.wants_post_copy) and await self._has_lost_disk(disk, spec):
+                await self._dispossess(vm, disk, address)
             raise await self._failed(vm, address, error) from None
         finally:
             del self._downtimes[vm]
             self._cancelled.discard(vm)
+
+    async def _has_lost_disk(self, disk: str, spec: VmSpec) -> bool:
+        with suppress(LucError):  # the disk service restarts
+            return await self._ask(lambda: any(map(self._disks.has_left, names_of(disk, spec))))
+        return False
+
+    async def _dispossess(self, vm: str, disk: str, address: str) -> None:
+        """End the guest here, which could never write again, and raise. Returns if it has ended already.
+
+        libvirt resumes a guest at its source when the destination's last answer is lost.
+        """
+        self.dispossessed.add(disk)
+        try:
+            await self._call(vm, lambda d: d.kill(vm), self._quick)
+        except LucError:
+            self.dispossessed.discard(disk)
+            return
+        raise OperationFailed(
+            f"migration of {vm} to {address}: that host took its disks over, and did not confirm the move",
+            hint=f"luc ps shows whether it runs there; if not, luc start {vm} boots it from its disks",
+        )
 
     async def _ask(self, call: Callable[[], T]) -> T:
         """Call the disk service. That works without libvirtd, which may restart during a copy of hours."""

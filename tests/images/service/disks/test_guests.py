@@ -331,6 +331,24 @@ def test_a_migration_that_failed_changes_nothing(hosts: tuple[HostOfDisks, HostO
     assert h2.has("a", 2, 0)
 
 
+def test_a_destination_that_missed_the_end_of_a_migration_cannot_take_the_disk(
+    hosts: tuple[HostOfDisks, HostOfDisks],
+) -> None:
+    """Its memory is older than the disk, as the guest has run on at the source."""
+    h1, h2 = hosts
+    h1.disks.attach("a", "base", "vm")
+    h1.disks.send("a", h2.address, "first")
+    h1.disks.keep("a", h2.address, "unheard")
+    h1.qemu("a", f"write -P 2 0 {CHUNK}")
+    with pytest.raises(OperationFailed, match="the migration was given up"):
+        h2.disks.take("a")
+    h1.qemu("a", f"write -P 3 0 {CHUNK}")
+
+    h1.disks.send("a", h2.address, "second")
+    h2.disks.take("a")
+    assert h2.has("a", 3, 0)
+
+
 def test_a_service_that_starts_again_serves_what_it_served(hosts: tuple[HostOfDisks, HostOfDisks]) -> None:
     h1, _ = hosts
     h1.disks.attach("a", "base", "vm")

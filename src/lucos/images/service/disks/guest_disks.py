@@ -113,6 +113,8 @@ class GuestDisks:
         """Fresh disks that have ended, and of which the store has yet to hear."""
         self._sent: set[str] = set()
         """Disks that were announced to another host, and have not come back since."""
+        self._withdrawn: set[str] = set()
+        """Disks whose VMs stay after all. Their destination may not have heard, and has older memory."""
         self._frozen: dict[str, Parting] = {}
         """What `Primary.hand_over` said of the disks that are left, as its answer may get lost."""
         self._leaving: dict[str, Event] = {}
@@ -359,11 +361,15 @@ class GuestDisks:
             replica,
             mirror.used() if replica else [],
         )
+        self._withdrawn.discard(disk)
         RemoteDisk(self.reach(address), disk).expect(expected)
         self._sent.add(disk)
 
     def keep(self, disk: str, address: str, meeting: str = "") -> None:
-        """The VM did not move after all."""
+        """The VM did not move after all. Unless that host has taken the disk over, it cannot from now on."""
+        with self.locks.held(disk):
+            if disk in self._sent and not self.folder(disk).left:
+                self._withdrawn.add(disk)
         try:
             RemoteDisk(self.reach(address), disk).cancel(meeting)
         finally:
@@ -486,6 +492,8 @@ class GuestDisks:
         """Another host takes the disk over, which may have that `replica`; from now on it alone writes."""
         folder = self.folder(disk)
         with self.locks.held(disk):
+            if disk in self._withdrawn:
+                raise Refused(f"the disk {disk} stays on its host: the migration was given up")
             mirror = self._opened(disk)
             self._leaving.setdefault(disk, Event()).set()  # its guest would wait for a save
             handover = mirror.freeze_unlisted()
@@ -786,6 +794,7 @@ class GuestDisks:
     def _forget(self, folder: DiskFolder) -> None:
         """Remove what is left of a disk that has no mirror."""
         self._sent.discard(folder.name)
+        self._withdrawn.discard(folder.name)
         self._frozen.pop(folder.name, None)
         self._leaving.pop(folder.name, None)
         shutil.rmtree(folder.path, ignore_errors=True)
