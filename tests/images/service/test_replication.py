@@ -432,9 +432,10 @@ def test_a_replica_gets_what_is_left_of_a_write_that_failed(vm: VmHistory) -> No
             return write(fd, data[: 2 * CHUNK], offset)
         raise OSError(errno.ENOSPC, "full")
 
-    with vm.patch.context() as patch, pytest.raises(OSError, match="full"):
-        patch.setattr(vm.medium, "_pwrite", fill_up)
+    vm.medium._pwrite = fill_up
+    with pytest.raises(OSError, match="full"):
         disk.write(0, memoryview(b"b" * 3 * CHUNK))
+    vm.medium._pwrite = write
     vm.models[ROOT].now = [{byte} for byte in read(disk)[::CELL]]
     assert vm.models[ROOT].now[CHUNK // CELL] == {*b"b"}
     vm.flush()
