@@ -5,7 +5,7 @@ DEBIAN ?= 13
 # On Debian 13, /tmp is memory, and the tests write gigabytes.
 export TMPDIR ?= /var/tmp
 
-.PHONY: help setup image demo deb check test fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-upgrade-command test-keys test-backups histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images test-openapi test-integrations test-network-boot clean
+.PHONY: help setup image demo deb check test test-laws fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-upgrade-command test-keys test-backups histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images test-openapi test-integrations test-network-boot clean
 
 help:  ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile
@@ -25,6 +25,10 @@ check: lint  ## lint and the quick tests, for everyday work
 
 test: image  ## every test this machine can run
 	@scripts/run-tests.sh
+
+test-laws: setup  ## the laws with four or five times the seeds of make test; run it when you change what decides
+	@$(BIN)/pytest -q -n auto --maxprocesses 8 --dist worksteal tests/laws \
+		--law-seeds 200 --campaigns 1000 --histories 200 --store-histories 40 --rules-seeds 12 </dev/null
 
 fuzz: setup  ## random input for what reads other hosts' data and for the solver, FUZZ_S=60 seconds a test; SEED=N ONLY=TEST repeats a case
 	@FUZZ_S=$(or $(FUZZ_S),60) SEED=$(SEED) $(BIN)/pytest -q -n auto --maxprocesses 8 $(if $(ONLY),-k $(ONLY)) \

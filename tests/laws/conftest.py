@@ -1,4 +1,5 @@
 """`--law-seed N` replays one seed of the law tests, `--law-seeds N` says how many there are.
+`--campaigns N` says that of the simulated campaigns.
 
 `--explore-path CASE:choices` replays a path that exploration printed; `--explore-long` explores the cases
 that take minutes too.
@@ -18,14 +19,15 @@ from lucos.simulator.explore.cases import LONG, QUICK
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--law-seed", type=int, default=None, help="replay this seed alone")
-    parser.addoption("--law-seeds", type=int, default=200, help="how many seeds to run")
+    parser.addoption("--law-seeds", type=int, default=48, help="how many seeds to run")
+    parser.addoption("--campaigns", type=int, default=200, help="how many simulated campaigns to run")
     parser.addoption("--rules-seed", type=int, default=None, help="replay this life under rules alone")
     parser.addoption("--rules-seeds", type=int, default=3, help="how many lives under rules to run")
     parser.addoption("--explore-path", default=None, help="replay this path alone")
     parser.addoption("--explore-long", action="store_true", help="explore the long cases too")
     parser.addoption("--history-seed", type=int, default=None, help="replay this history alone")
-    parser.addoption("--histories", type=int, default=150, help="how many histories to run")
-    parser.addoption("--store-histories", type=int, default=30, help="how many on the real store")
+    parser.addoption("--histories", type=int, default=45, help="how many histories to run")
+    parser.addoption("--store-histories", type=int, default=10, help="how many on the real store")
     parser.addoption("--history-first", type=int, default=0, help="the seed of the first history")
 
 
@@ -34,6 +36,9 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "law_seed" in metafunc.fixturenames:
         only, count = config.getoption("--law-seed"), config.getoption("--law-seeds")
         metafunc.parametrize("law_seed", [only] if only is not None else range(count))
+    if "campaign_seed" in metafunc.fixturenames:
+        only, count = config.getoption("--law-seed"), config.getoption("--campaigns")
+        metafunc.parametrize("campaign_seed", [only] if only is not None else range(count))
     if "rules_seed" in metafunc.fixturenames:
         only, count = config.getoption("--rules-seed"), config.getoption("--rules-seeds")
         metafunc.parametrize("rules_seed", [only] if only is not None else range(count))

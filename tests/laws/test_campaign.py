@@ -1,20 +1,15 @@
-"""Thousands of faults while VEs run, move and sleep: no VM runs twice, none is lost, all run again."""
+"""Faults while VEs run, move and sleep: no VM runs twice, none is lost, all run again."""
 
 from __future__ import annotations
-
-import pytest
 
 from lucos.simulator.campaign import Kind, draw
 from lucos.simulator.campaign.simulated import SimulatedCampaign
 
-SEEDS, BLOCK, FAULTS = 1000, 20, 3
+FAULTS = 3
 
 
-@pytest.mark.parametrize("first", range(0, SEEDS, BLOCK))
-def test_campaigns(first: int, request: pytest.FixtureRequest) -> None:
-    only = request.config.getoption("--law-seed")
-    for seed in range(first, first + BLOCK) if only is None else [only] * (first == 0):
-        SimulatedCampaign(seed, FAULTS).run()
+def test_campaigns(campaign_seed: int) -> None:
+    SimulatedCampaign(campaign_seed, FAULTS).run()
 
 
 def test_where_a_fault_cannot_be_had_all_others_come_equally_often() -> None:
