@@ -136,6 +136,18 @@ def test_an_agent_that_systemd_has_just_started_is_waited_for(
     assert luc("ps").code == 0
 
 
+def test_an_agent_whose_host_still_boots_is_not_called_stopped(
+    luc: Luc, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    systemctl = tmp_path / "systemctl"
+    systemctl.write_text('#!/bin/sh\n[ "$1" = list-jobs ] && echo 71 luc-agent.service start waiting\n')
+    systemctl.chmod(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(client, "CONFIGURATION", tmp_path)
+    monkeypatch.setattr(client, "START_S", 0.0)
+    assert "if the host has just booted, try again" in luc("ps").err
+
+
 def test_option_before_environment(agent: FakeAgent, luc: Luc, tmp_path: Path) -> None:
     ran = luc("ps", "--socket", tmp_path / "gone.sock")
     assert ran.code == 4

@@ -318,7 +318,8 @@ def _starting_agent() -> str:
             return str(DEFAULT_SOCKET)
         if time.monotonic() > deadline_s:
             raise Unreachable(
-                "the agent of this host does not answer", hint="journalctl -u luc-agent says more"
+                "the agent of this host does not answer",
+                hint="if the host has just booted, try again; else journalctl -u luc-agent says more",
             )
         time.sleep(0.1)
     raise Unreachable(
@@ -327,7 +328,11 @@ def _starting_agent() -> str:
 
 
 def _is_started() -> bool:
+    """Also while the host boots, and the agent's start waits for other services."""
+    jobs = ["systemctl", "list-jobs", "--no-legend", "luc-agent.service"]
     try:
+        if b"start" in subprocess.run(jobs, capture_output=True, check=False).stdout:
+            return True
         return not subprocess.run(["systemctl", "is-active", "--quiet", "luc-agent"], check=False).returncode
     except OSError:
         return False
