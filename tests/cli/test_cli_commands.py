@@ -87,6 +87,12 @@ def test_ps_and_info_show_a_shutdown(agent: FakeAgent, luc: Luc) -> None:
     assert "may take 600 s (shutdown_timeout_s)" in luc("info", "shop.web1").out
 
 
+def test_ps_does_not_promise_saved_memory_of_a_vm_that_waits_for_others(agent: FakeAgent, luc: Luc) -> None:
+    agent.answers["ps"] = [msgspec.structs.replace(WEB1, state="sleeping", trouble="waits for db")]
+    assert "shop.web1  waiting" in luc("ps").out
+    assert '"state": "sleeping"' in luc("ps", "-o", "json").out
+
+
 def test_watch_thins_out_progress_that_only_counts(capsys: pytest.CaptureFixture[str]) -> None:
     tell = event_printer()
     for at_s in range(60):

@@ -96,6 +96,8 @@ def _notes(row: NodeRow) -> list[str]:
 def _transition(row: VmRow) -> str:
     if row.migrating_to:
         return f"migrating to {row.migrating_to}"
+    if row.state == "sleeping" and row.trouble:  # for other VEs; after a power cut it has no saved memory
+        return "waiting"
     return {"shutdown": "shutting down", "reboot": "rebooting"}.get(row.doing, "")
 
 
