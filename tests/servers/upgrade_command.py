@@ -204,9 +204,11 @@ def test_after_a_power_cut_ves_come_back_in_order(luc: Servers) -> None:
     for machine in luc.machines.values():
         machine.start()
     wait_until(lambda: all(luc.boots()[vm] != boots[vm] for vm in boots), LONG_S, "all guests", poll_s=0.5)
-    began_s = {vm: luc.observer.began_s(vm, life) for vm, life in luc.boots().items()}
-    assert sorted(began_s, key=began_s.__getitem__) == ["risky.vm", "safe.vm", "plain.vm"]
-    assert "waits for safe" in luc.luc("h1", "events", "--limit", "1000")
+    # Not by their first ticks: a guest counts as up after a minute, and the next may then overtake it.
+    said = luc.luc("h1", "events", "--limit", "1000")
+    resumed = [line.split()[3] for line in said.splitlines() if line.split()[2:3] == ["vm.resume"]]
+    assert resumed[-3:] == ["risky.vm", "safe.vm", "plain.vm"]
+    assert "waits for safe" in said
     for name in VES:
         write_blocks(luc, "h1", name)
     check_nothing_is_lost(luc)
