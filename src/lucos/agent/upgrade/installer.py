@@ -153,7 +153,9 @@ class Installer:
         return ""
 
     def _unit_state(self) -> str:
-        state = package.run("systemctl", "is-active", UNIT).stdout.strip()
+        # is-active would load a unit that has gone, of which systemd 252 complains in the journal each time.
+        row = package.run("systemctl", "list-units", "--all", "--plain", "--no-legend", "--full", UNIT).stdout
+        state = row.split()[2] if row.strip() else "inactive"
         return "active" if state.endswith("activating") else state
 
     def _write(self, piece: PackagePiece) -> None:
