@@ -178,6 +178,7 @@ def test_a_copy_that_fails_or_stalls_is_cancelled(trouble: Callable[[float], flo
 async def end_a_move(how: str) -> Any:
     """Returns the error of a migration that the method `how` ends while memory is on its way."""
     began, aborted, disks = asyncio.Event(), asyncio.Event(), MagicMock()
+    disks.has_left.return_value = False
     disks.elsewhere_bytes.return_value = disks.precopy.return_value = None
 
     async def migrate(*_: object) -> None:
