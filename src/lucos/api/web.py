@@ -23,6 +23,7 @@ AccessName = Annotated[str, msgspec.Meta(pattern=NAME_PATTERN)]
 
 class Role(StrEnum):
     LOOK = "look"
+    OPERATE = "operate"
     GOVERN = "govern"
 
 

@@ -28,6 +28,7 @@ from lucos.jsonlines import encode_line
 
 PERMISSIONS: dict[str, frozenset[Permission]] = {
     Role.LOOK: frozenset({Permission.LOOK}),
+    Role.OPERATE: frozenset({Permission.LOOK, Permission.OPERATE}),
     Role.GOVERN: frozenset(Permission),
 }
 OPEN_MAX = 64

@@ -22,6 +22,7 @@ SETTINGS = f"{PREFIX}settings"
 ACCESS = f"{PREFIX}access"
 USERS_MAX = 1000
 TOKENS_MAX = 1000
+NO_ROLE = "none"
 
 
 class User(msgspec.Struct, frozen=True):
@@ -35,9 +36,14 @@ class Access(msgspec.Struct, frozen=True):
     tokens: dict[str, TokenRow] = {}
 
     def in_force(self, token: TokenRow) -> TokenRow:
-        """The token with the lesser of its own role and its user's."""
+        """The token with the lesser of its own role and its user's.
+
+        Neither of look and operate is the lesser: one sees all owners, and the other makes changes.
+        """
         role = self.users.get(token.user, User("")).role if token.user else Role.GOVERN
-        return token if role == Role.GOVERN else msgspec.structs.replace(token, role=role)
+        if role in (Role.GOVERN, token.role):
+            return token
+        return msgspec.structs.replace(token, role=role if token.role == Role.GOVERN else NO_ROLE)
 
 
 class Records(NamedTuple):

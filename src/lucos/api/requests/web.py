@@ -59,7 +59,7 @@ class AddUser(Request[UserRow], frozen=True):
     """Add a user, who then needs a token: luc token create NAME --user USER.
 
     `name`: up to 32 small letters, digits, dots and hyphens.
-    `role`: look sees the LUC; govern may do all that root on a host may.
+    `role`: look sees the LUC; operate sees and changes its own VEs; govern may do all that root may.
     """
 
     command: ClassVar = Command("user add", example="anna --role govern")

@@ -103,8 +103,8 @@ async def create_token(context: Context, request: requests.CreateToken) -> NewTo
     def change(access: Access) -> Access:
         nonlocal token
         usual = _user(access, user).role if user else Role.LOOK
-        if user and request.role is Role.GOVERN and usual != Role.GOVERN:
-            raise Refused(f"{user} may only {usual}", hint=f"luc user role {user} govern changes that")
+        if user and request.role and usual not in (Role.GOVERN, request.role):
+            raise Refused(f"{user} may only {usual}", hint=f"luc user role {user} {request.role} changes that")
         if any(each.name == name for each in access.tokens.values()):
             raise AlreadyExists(
                 f"the token {name} exists", hint=f"choose another name, or luc token rm {name}"
