@@ -91,6 +91,8 @@ def _save(
             hspace=0.35,
         )
         paint(*figure.subplots(rows, columns, squeeze=False).flat)
+        for legend in filter(None, (axes.get_legend() for axes in figure.axes)):
+            legend.set_loc("best")  # left to its default, matplotlib warns on a slow machine
         figure.savefig(target, **options)
 
 
