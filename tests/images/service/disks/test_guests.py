@@ -52,11 +52,11 @@ class HostOfDisks:
         folder.mkdir()
         self.start()
 
-    def start(self) -> None:
+    def start(self, port: int = 0) -> None:
         self.nbd = NbdServer([], f"unix:{self.folder}/nbd.sock")
         # Its port is known only when it listens, and its handlers when the disks are there.
         self.handlers: dict[int, Handler] = {}
-        self.server = ChunkServer("127.0.0.1", 0, self.handlers)
+        self.server = ChunkServer("127.0.0.1", port, self.handlers)
         self.address = f"127.0.0.1:{self.server.port}"
         self.disks = GuestDisks(self.folder / "disks", self.blobs, self.nbd, self.address, dial)
         self.handlers.update(disk_handlers(self.disks))
@@ -68,6 +68,12 @@ class HostOfDisks:
         self.server.close()
         self.disks.close()
         self.nbd.close()
+
+    def restart(self) -> None:
+        """At the address that other hosts know."""
+        port = self.server.port
+        self.stop()
+        self.start(port)
 
     def qemu(self, disk: str, *commands: str) -> str:
         """What qemu-io says; its status tells whether every command did well."""
@@ -331,14 +337,19 @@ def test_a_migration_that_failed_changes_nothing(hosts: tuple[HostOfDisks, HostO
     assert h2.has("a", 2, 0)
 
 
+@pytest.mark.parametrize("restart", ["never", "during the migration", "after it"])
 def test_a_destination_that_missed_the_end_of_a_migration_cannot_take_the_disk(
-    hosts: tuple[HostOfDisks, HostOfDisks],
+    hosts: tuple[HostOfDisks, HostOfDisks], restart: str
 ) -> None:
     """Its memory is older than the disk, as the guest has run on at the source."""
     h1, h2 = hosts
     h1.disks.attach("a", "base", "vm")
     h1.disks.send("a", h2.address, "first")
+    if restart == "during the migration":
+        h1.restart()
     h1.disks.keep("a", h2.address, "unheard")
+    if restart == "after it":
+        h1.restart()
     h1.qemu("a", f"write -P 2 0 {CHUNK}")
     with pytest.raises(OperationFailed, match="the migration was given up"):
         h2.disks.take("a")

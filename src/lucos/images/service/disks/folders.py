@@ -23,7 +23,9 @@ REPLICATED = ".replicated"
 """It is replicated. Two lines name its volume and the image that it began with: its *owner*."""
 POLICY = ".policy"
 """Holds the `Policy` by which it chooses the host of its replica."""
-MARKS = (BEGUN, SOURCE, ENDED, LABEL, REPLICATED, POLICY)
+WITHDRAWN = ".withdrawn"
+"""Its last migration was given up. The destination may not have heard, and has older memory."""
+MARKS = (BEGUN, SOURCE, ENDED, LABEL, REPLICATED, POLICY, WITHDRAWN)
 FRESH = " fresh"
 LEFT = "left"
 """A file in the folder of a disk that another host took over: it takes no writes, and goes once copied."""

@@ -40,6 +40,7 @@ from lucos.images.service.disks.folders import (
     POLICY,
     REPLICATED,
     SOURCE,
+    WITHDRAWN,
     DiskFolder,
     Label,
 )
@@ -114,7 +115,7 @@ class GuestDisks:
         self._sent: set[str] = set()
         """Disks that were announced to another host, and have not come back since."""
         self._withdrawn: set[str] = set()
-        """Disks whose VMs stay after all. Their destination may not have heard, and has older memory."""
+        """Disks that are `WITHDRAWN`, also if their drive did not take the mark."""
         self._frozen: dict[str, Parting] = {}
         """What `Primary.hand_over` said of the disks that are left, as its answer may get lost."""
         self._leaving: dict[str, Event] = {}
@@ -361,15 +362,20 @@ class GuestDisks:
             replica,
             mirror.used() if replica else [],
         )
+        if folder.beside(WITHDRAWN).exists():  # a read-only drive refuses to delete even what it lacks
+            folder.unmark(WITHDRAWN)
         self._withdrawn.discard(disk)
         RemoteDisk(self.reach(address), disk).expect(expected)
         self._sent.add(disk)
 
     def keep(self, disk: str, address: str, meeting: str = "") -> None:
         """The VM did not move after all. Unless that host has taken the disk over, it cannot from now on."""
+        folder = self.folder(disk)
         with self.locks.held(disk):
-            if disk in self._sent and not self.folder(disk).left:
+            if folder.exists and not folder.left:
                 self._withdrawn.add(disk)
+                with suppress(OSError):
+                    folder.write(WITHDRAWN, "")
         try:
             RemoteDisk(self.reach(address), disk).cancel(meeting)
         finally:
@@ -492,7 +498,7 @@ class GuestDisks:
         """Another host takes the disk over, which may have that `replica`; from now on it alone writes."""
         folder = self.folder(disk)
         with self.locks.held(disk):
-            if disk in self._withdrawn:
+            if disk in self._withdrawn or folder.beside(WITHDRAWN).exists():
                 raise Refused(f"the disk {disk} stays on its host: the migration was given up")
             mirror = self._opened(disk)
             self._leaving.setdefault(disk, Event()).set()  # its guest would wait for a save
