@@ -33,19 +33,16 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     config = metafunc.config
-    if "law_seed" in metafunc.fixturenames:
-        only, count = config.getoption("--law-seed"), config.getoption("--law-seeds")
-        metafunc.parametrize("law_seed", [only] if only is not None else range(count))
-    if "campaign_seed" in metafunc.fixturenames:
-        only, count = config.getoption("--law-seed"), config.getoption("--campaigns")
-        metafunc.parametrize("campaign_seed", [only] if only is not None else range(count))
-    if "rules_seed" in metafunc.fixturenames:
-        only, count = config.getoption("--rules-seed"), config.getoption("--rules-seeds")
-        metafunc.parametrize("rules_seed", [only] if only is not None else range(count))
-    for name, option in (("history_seed", "--histories"), ("store_history_seed", "--store-histories")):
+    first_history = config.getoption("--history-first")
+    for name, alone, count, first in (
+        ("law_seed", "--law-seed", "--law-seeds", 0),
+        ("campaign_seed", "--law-seed", "--campaigns", 0),
+        ("rules_seed", "--rules-seed", "--rules-seeds", 0),
+        ("history_seed", "--history-seed", "--histories", first_history),
+        ("store_history_seed", "--history-seed", "--store-histories", first_history),
+    ):
         if name in metafunc.fixturenames:
-            only, first = config.getoption("--history-seed"), config.getoption("--history-first")
-            seeds = range(first, first + config.getoption(option))
+            only, seeds = config.getoption(alone), range(first, first + config.getoption(count))
             metafunc.parametrize(name, [only] if only is not None else seeds)
     if "explored_case" in metafunc.fixturenames:
         path = config.getoption("--explore-path")
