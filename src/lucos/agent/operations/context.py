@@ -39,6 +39,12 @@ class Caller:
     token: str = ""
     address: str = ""
 
+    @property
+    def confined_to(self) -> str:
+        """The owner whose objects are all that the caller reaches; "" for who may see the whole LUC."""
+        operates_only = Permission.OPERATE in self.permissions and Permission.GOVERN not in self.permissions
+        return self.name if operates_only else ""
+
     @classmethod
     def local(cls, uid: int, pid: int = 0) -> Caller:
         """A user of this host. Whoever can open the agent's socket has all permissions."""
@@ -64,6 +70,12 @@ class Context:
     connection: ByteStream | None = None
     cancellation: Cancellation = field(default_factory=Cancellation)
     receipt: Receipt = field(default_factory=Receipt)
+    unconfined: AgentComponents | None = None
+
+    @property
+    def whole_agent(self) -> AgentComponents:
+        """For what all callers share. `agent` shows a confined caller only its own VEs."""
+        return self.unconfined or self.agent
 
     @property
     def stream(self) -> ByteStream:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Any, TypeVar
 
 from lucos.agent.operations.context import Context, Permission
@@ -12,6 +13,14 @@ from lucos.errors import Forbidden
 
 T = TypeVar("T")
 Handler = TypeVar("Handler", bound=Callable[[Context, Any], Awaitable[Any]])
+
+
+class ForOwners(Enum):
+    """What an operation does for a caller that is `confined_to` an owner."""
+
+    OPEN = auto()
+    """Its handler tells nothing of other owners, or confines itself."""
+    REFUSED = auto()
 
 
 @dataclass(frozen=True)
@@ -30,6 +39,7 @@ class Entry:
     interruptible: bool
     reads: bool = False
     local: bool = False
+    owners: ForOwners | None = None
 
 
 TABLE: dict[type[Request[Any]], Entry] = {}
@@ -43,13 +53,14 @@ def operation(
     interruptible: bool = False,
     reads: bool = False,
     local: bool = False,
+    owners: ForOwners | None = None,
 ) -> Callable[[Handler], Handler]:
     """Enter a function in the table as the handler of `request`. See `Entry`."""
     reads = reads or needs is Permission.LOOK
 
     def enter(handler: Handler) -> Handler:
         assert request not in TABLE, f"{request.__name__} has two handlers"
-        TABLE[request] = Entry(handler, needs, recorded and not reads, interruptible, reads, local)
+        TABLE[request] = Entry(handler, needs, recorded and not reads, interruptible, reads, local, owners)
         return handler
 
     return enter
