@@ -1,0 +1,42 @@
+"""The VE file that a VE's record came from, as a client can send it again."""
+
+from __future__ import annotations
+
+import msgspec
+
+from lucos.environments.own_rules import own_rules
+from lucos.environments.vefile.cloud_init import CloudInitTable
+from lucos.errors import InputError
+from lucos.model import VirtualEnvironment
+from lucos.model.vefile import VeFile
+from lucos.tomlfile import parse_toml
+
+
+def recorded_file(ve: VirtualEnvironment) -> VeFile:
+    """The record has the text. The files that it names, and `rules_for_all`, follow from their effects."""
+    ids = [vm.id for vm in ve.vms]
+    for_all = any(own_rules([rule], rule.vms or ids, []) != [rule] for rule in ve.constraints)
+    return VeFile(ve.source, files=_named_files(ve), rules_for_all=for_all)
+
+
+def _named_files(ve: VirtualEnvironment) -> dict[str, str]:
+    told = next((vm.cloud_init for vm in ve.vms if vm.cloud_init), None)
+    if told is None:
+        return {}
+    try:
+        table = msgspec.convert(parse_toml(ve.source).get("cloud-init", {}), CloudInitTable)
+    except (InputError, ValueError):  # a program has sent a record with a text of its own
+        return {}
+    files = _key_files(table.ssh_keys, told.ssh_keys)
+    if table.user_data.strip() != told.user_data.strip():
+        files[table.user_data] = told.user_data
+    return files
+
+
+def _key_files(given: list[str], keys: tuple[str, ...]) -> dict[str, str]:
+    """Empty if it is not known which key came from which file: a guess could leave a withdrawn key in."""
+    named = [index for index, each in enumerate(given) if each.strip() not in keys]
+    further = len(keys) - len(given)
+    if further < 0 or (further and len(named) > 1):
+        return {}
+    return {given[index]: "\n".join(keys[index : index + 1 + further]) + "\n" for index in named}
