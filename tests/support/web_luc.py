@@ -22,7 +22,7 @@ from lucos.agent.config import Security
 from lucos.agent.event_log import EVENTS, EventLog
 from lucos.agent.web.messages import WEB
 from lucos.agent.web.service import WebService, offers
-from lucos.api import Client, requests
+from lucos.api import Client, passwords, requests
 from lucos.api.web import Role, ServerTask
 from lucos.errors import Unreachable
 from lucos.lab.processes import PATIENCE_S
@@ -112,6 +112,10 @@ class WebLuc(SimulatedAgent):
     def token(self, name: str, role: Role | None = None, **more: Any) -> str:
         return self.root.call(requests.CreateToken(name, role, **more), answer_timeout_s=None).secret
 
+    def user(self, name: str, role: Role, password: str) -> None:
+        self.root.call(requests.AddUser(name, role), answer_timeout_s=None)
+        self.root.call(requests.SetPassword(name, passwords.hashed(password)), answer_timeout_s=None)
+
     def connect(self, source: str = LOOPBACK) -> http.client.HTTPSConnection:
         return http.client.HTTPSConnection(
             LOOPBACK, self.port, context=self.tls, timeout=PATIENCE_S, source_address=(source, 0)
@@ -134,7 +138,8 @@ class WebLuc(SimulatedAgent):
         with closing(self.connect(source)) as server:
             server.request(method or ("GET" if body is None else "POST"), path, data, sent)
             with server.getresponse() as answer:
-                return Answer(answer.status, answer.headers, json.load(answer))
+                is_json = answer.headers.get_content_type() == "application/json"
+                return Answer(answer.status, answer.headers, json.load(answer) if is_json else answer.read())
 
     async def ask(self, to: str, question: Callable[[int], Message], timeout_s: float) -> Any:
         if not to.endswith((WEB, EVENTS)):
@@ -149,6 +154,8 @@ class WebLuc(SimulatedAgent):
     def deliver(self, to: str, message: Message, sender: str) -> None:
         if to == _ASKER:
             self._answered(to, message)
+        elif to == address("h1", WEB):
+            self.web.receive(message, sender)
         else:
             super().deliver(to, message, sender)
 

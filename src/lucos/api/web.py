@@ -18,6 +18,7 @@ END = "end"
 """The text message by which a client of `/v1/socket` says that it sends no more bytes."""
 
 NAME_PATTERN = r"^[a-z0-9][a-z0-9.-]{0,31}\Z"
+DOMAIN_PATTERN = r"^[a-z0-9-]+(\.[a-z0-9-]+)*\Z"
 AccessName = Annotated[str, msgspec.Meta(pattern=NAME_PATTERN)]
 
 
@@ -37,12 +38,16 @@ class WebSettings(msgspec.Struct, frozen=True):
 
     `all_addresses`: listen on all addresses, not only on that by which other hosts reach a host.
     `certificate`, `key`: PEM files that each host has at these paths; empty for its certificate of the LUC.
+    `domain`: browsers call each host HOST.DOMAIN; empty if they use its address.
+    `names`: the DNS names in that certificate, on the host where it was enabled.
     """
 
     port: int = WEB_PORT
     all_addresses: bool = False
     certificate: str = ""
     key: str = ""
+    domain: str = ""
+    names: tuple[str, ...] = ()
 
 
 class WebHost(msgspec.Struct, frozen=True):
@@ -72,12 +77,15 @@ class WebState(msgspec.Struct, frozen=True):
 class UserRow(msgspec.Struct, frozen=True):
     """A user.
 
-    `tokens`: how many the user has.
+    `tokens`, `sessions`: how many the user has.
+    `login`: `password`, `oidc`, or empty if the user has only tokens.
     """
 
     name: str
     role: str
     tokens: int = 0
+    login: str = ""
+    sessions: int = 0
 
 
 @ready
@@ -111,7 +119,7 @@ class NewToken(msgspec.Struct, frozen=True):
 class Identity(msgspec.Struct, frozen=True):
     """Who asks.
 
-    `token`: the name of the token; empty on the socket.
+    `token`: the name of the token, or `session:ID`; empty on the socket.
     """
 
     name: str

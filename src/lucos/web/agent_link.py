@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any
 
 import msgspec
 
 from lucos.api.protocol import API_VERSION, REQUEST_BYTES_MAX
 from lucos.api.requests import Request
+from lucos.api.sessions import Question, login_socket
 from lucos.api.web import Credentials
 from lucos.errors import Unreachable
 from lucos.jsonlines import LINE_BYTES_MAX, Failure, encode_line
@@ -100,14 +101,26 @@ class AgentLink:
 @asynccontextmanager
 async def linked(path: str, credentials: Credentials) -> AsyncIterator[AgentLink]:
     """A link on which the agent has accepted the token. Raises `Problem`."""
+    with _connected(path) as link:
+        await link.write(encode_line(credentials))
+        await link.answer()
+        yield link
+
+
+async def ask_without_token(path: str, question: Question) -> msgspec.Raw:
+    """Raises `Problem`."""
+    with _connected(str(login_socket(path))) as link:
+        await link.write(encode_line(question))
+        return await link.answer()
+
+
+@contextmanager
+def _connected(path: str) -> Iterator[AgentLink]:
     with socket.socket(socket.AF_UNIX) as connection:
         connection.setblocking(False)
         if connection.connect_ex(path):
             raise _ended("")
-        link = AgentLink(connection)
-        await link.write(encode_line(credentials))
-        await link.answer()
-        yield link
+        yield AgentLink(connection)
 
 
 def _ended(operation: str) -> Problem:

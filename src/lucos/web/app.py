@@ -6,9 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from email.utils import formatdate
 from functools import cache, partial
-from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
@@ -19,43 +17,44 @@ from starlette.requests import ClientDisconnect, HTTPConnection
 from starlette.requests import Request as HttpRequest
 from starlette.responses import Response
 from starlette.routing import Route, WebSocketRoute
-from starlette.types import ASGIApp, Message, Receive, Scope, Send
+from starlette.types import ASGIApp
 from starlette.websockets import WebSocket
 
 from lucos.api.metrics import CONTENT_TYPE
 from lucos.api.requests import Metrics, Request, ScrapeTargets
-from lucos.api.web import TOKEN_LENGTH_MAX, Credentials, ServerTask
-from lucos.errors import Busy, LucError, Unauthenticated
+from lucos.api.web import ServerTask
+from lucos.errors import LucError
 from lucos.jsonlines import Failure
 from lucos.web import arguments, limits
 from lucos.web.agent_link import AgentLink, linked
+from lucos.web.clients import client_of, credentials_of
 from lucos.web.endpoints import Endpoint, endpoints_of
+from lucos.web.guard import guarded
+from lucos.web.logins.routes import LoginRoute, LoginRoutes
 from lucos.web.openapi import document
+from lucos.web.origins import Origins
 from lucos.web.pages import Paging, page_of
 from lucos.web.problems import Problem, json_response
+from lucos.web.static_files import file_response
 from lucos.web.tunnel import carry
 
 Handler = Callable[[HttpRequest, AgentLink], Awaitable[Response]]
 
-_HEADERS = [
-    (b"cache-control", b"no-store"),
-    (b"x-content-type-options", b"nosniff"),
-    (b"content-security-policy", b"default-src 'none'; frame-ancestors 'none'"),
-]
-
 
 def make_app(task: ServerTask) -> ASGIApp:
     rates, endpoints = limits.Rates(), endpoints_of(task.offers)
+    origins = Origins(task.socket)
+    logins = LoginRoutes(task.socket, rates, origins).routes
 
     @asynccontextmanager
     async def admitted(http: HTTPConnection) -> AsyncIterator[AgentLink]:
         """Nothing of a request is read before the agent has accepted its token."""
         try:
-            async with linked(task.socket, _credentials(http)) as link:
+            async with linked(task.socket, credentials_of(http)) as link:
                 yield link
         except Problem as problem:
             if problem.status == 401:
-                rates.charge(_client(http.scope), time.monotonic(), limits.BAD_TOKEN_COST)
+                rates.charge(client_of(http), time.monotonic(), limits.BAD_TOKEN_COST)
             raise
 
     def route(path: str, handler: Handler, method: str = "GET") -> Route:
@@ -72,7 +71,7 @@ def make_app(task: ServerTask) -> ASGIApp:
         except Problem as problem:
             await client.send_denial_response(problem.response())
 
-    described = cache(partial(document, endpoints))
+    described = cache(partial(document, endpoints, logins))
 
     async def openapi(*_: object) -> Response:
         return json_response(described())
@@ -81,7 +80,20 @@ def make_app(task: ServerTask) -> ASGIApp:
         pem = Path(task.ca).read_bytes()
         return Response(pem, headers={"Connection": "close"}, media_type="application/x-pem-file")
 
+    async def page(http: HttpRequest) -> Response:
+        response = file_response(http, "index.html")
+        response.headers["Content-Security-Policy"] = await origins.page_policy()
+        return response
+
+    def login_route(login: LoginRoute) -> Route:
+        if login.needs_token:
+            return route(login.path, partial(_log_in, login), login.method)
+        return Route(login.path, partial(_log_in, login), methods=[login.method])
+
     routes = [
+        Route("/", page),
+        Route("/static/{name:path}", _static_file),
+        *map(login_route, logins),
         Route("/ca.pem", authority),
         route("/openapi.json", openapi),
         route("/metrics", _metrics),
@@ -92,49 +104,7 @@ def make_app(task: ServerTask) -> ASGIApp:
     handlers = dict.fromkeys((Problem, HTTPException, LucError, ClientDisconnect), _refuse)
     app = Starlette(routes=routes, exception_handlers=handlers)
     app.router.redirect_slashes = False
-    return _guarded(app, rates)
-
-
-def _guarded(app: ASGIApp, rates: limits.Rates) -> ASGIApp:
-    async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
-        async def send_with_headers(message: Message) -> None:
-            if message["type"] == "http.response.start":
-                message["headers"] = [
-                    *message["headers"],
-                    *_HEADERS,
-                    (b"date", formatdate(usegmt=True).encode()),
-                ]
-            await send(message)
-
-        if sum(len(name) + len(value) for name, value in scope["headers"]) > limits.HEAD_BYTES_MAX:
-            why = f"the head of a request may have {limits.HEAD_BYTES_MAX >> 10} KiB"
-            answer: ASGIApp = Problem.bad(why, "send fewer headers", 431).response()
-        elif rates.allows(_client(scope), time.monotonic()):
-            answer = app
-        else:
-            why = "too many requests, or too many bad tokens, have come from this address"
-            hint = f"send at most {limits.REQUESTS_PER_S:g} requests a second"
-            answer = Problem.of(Failure.of(Busy(why, hint=hint))).response()
-        await answer(scope, receive, send_with_headers)
-
-    return guarded
-
-
-def _address(scope: Scope) -> str:
-    found = ip_address(scope["client"][0] if scope.get("client") else "::")
-    return str(getattr(found, "ipv4_mapped", None) or found)
-
-
-def _client(scope: Scope) -> str:
-    return limits.client_of(_address(scope))
-
-
-def _credentials(http: HTTPConnection) -> Credentials:
-    scheme, _, token = http.headers.get("Authorization", "").partition(" ")
-    if scheme.lower() != "bearer" or not 0 < len(token := token.strip()) <= TOKEN_LENGTH_MAX:
-        hint = 'send "Authorization: Bearer TOKEN"; luc token create makes one'
-        raise Problem.of(Failure.of(Unauthenticated("the request has no token", hint=hint)))
-    return Credentials(token, _address(http.scope))
+    return guarded(app, rates, origins)
 
 
 async def _refuse(http: HttpRequest, error: Exception) -> Response:
@@ -148,6 +118,16 @@ async def _refuse(http: HttpRequest, error: Exception) -> Response:
             return Problem.of(Failure.of(error)).response()
         case _:
             return Problem.bad("the client has gone").response()
+
+
+async def _static_file(http: HttpRequest) -> Response:
+    return file_response(http, http.path_params["name"])
+
+
+async def _log_in(login: LoginRoute, http: HttpRequest, *link: AgentLink) -> Response:
+    arguments.check_known(http, set())
+    form = [await arguments.form_of(http, login.form)] if login.form else []
+    return json_response({"result": await login.handler(http, *form, *link), "warnings": []})
 
 
 async def _metrics(_: HttpRequest, link: AgentLink) -> Response:

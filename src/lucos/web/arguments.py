@@ -26,13 +26,13 @@ S = TypeVar("S", bound=msgspec.Struct)
 
 def from_query(http: HttpRequest, endpoint: Endpoint) -> tuple[Request[Any], Paging]:
     known = {*endpoint.kind.__struct_fields__, *(Paging.__struct_fields__ if endpoint.listing else ())}
-    _check_known(http, known)
+    check_known(http, known)
     return _converted(http, endpoint.kind), _converted(http, Paging) if endpoint.listing else Paging()
 
 
 async def from_body(http: HttpRequest, endpoint: Endpoint) -> Request[Any]:
     """The body is JSON whatever its Content-Type: a browser cannot add the token for another site."""
-    _check_known(http, set())
+    check_known(http, set())
     body = await _body(http) or b"{}"
     try:
         args = msgspec.json.Decoder(dict[str, Any], float_hook=_number).decode(body)
@@ -42,6 +42,13 @@ async def from_body(http: HttpRequest, endpoint: Endpoint) -> Request[Any]:
         return request
     except (ValueError, RecursionError) as error:
         raise Problem.bad(f"{endpoint.offer.op}: {str(error)[:500]}") from None
+
+
+async def form_of(http: HttpRequest, kind: type[S]) -> S:
+    try:
+        return msgspec.json.decode(await _body(http, limits.LOGIN_BYTES_MAX) or b"{}", type=kind)
+    except (ValueError, RecursionError) as error:
+        raise Problem.bad(f"{http.url.path}: {str(error)[:500]}") from None
 
 
 def key_of(http: HttpRequest) -> str:
@@ -56,7 +63,7 @@ def wait_s_of(http: HttpRequest) -> int:
     return min(int(found[1]), WAIT_MAX_S) if found else WAIT_S
 
 
-def _check_known(http: HttpRequest, known: set[str]) -> None:
+def check_known(http: HttpRequest, known: set[str]) -> None:
     """A parameter that is passed over would make a request mean more than it says."""
     if stray := sorted(http.query_params.keys() - known):
         hint = f"it takes: {', '.join(sorted(known)) or 'none'}"
@@ -86,16 +93,16 @@ def _converted(http: HttpRequest, kind: type[S]) -> S:
     return found
 
 
-async def _body(http: HttpRequest) -> bytes:
-    if int(http.headers.get("Content-Length", 0)) > REQUEST_BYTES_MAX:
-        raise Problem.too_large()
+async def _body(http: HttpRequest, bytes_max: int = REQUEST_BYTES_MAX) -> bytes:
+    if int(http.headers.get("Content-Length", 0)) > bytes_max:
+        raise Problem.too_large(bytes_max)
     body = bytearray()
     try:
         async with asyncio.timeout(limits.BODY_S):
             async for piece in http.stream():
                 body += piece
-                if len(body) > REQUEST_BYTES_MAX:
-                    raise Problem.too_large()
+                if len(body) > bytes_max:
+                    raise Problem.too_large(bytes_max)
     except TimeoutError:
         raise Problem.bad(f"the body did not come within {limits.BODY_S:g} s", "send it again", 408) from None
     return bytes(body)

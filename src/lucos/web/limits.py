@@ -15,7 +15,17 @@ STALLED_S = 60
 REQUESTS_PER_S = 50.0
 BURST = 500.0
 BAD_TOKEN_COST = 50.0
+FILE_COST = 0.2
 CLIENTS_MAX = 10_000
+LOGIN_BYTES_MAX = 32 * 1024
+LOGINS_MAX = 64
+LOGINS_OF_ONE_MAX = 4
+HASHES_MAX = 2
+FETCHES_MAX = 8
+WRONG_PASSWORD_S = 1.0
+GUESSES_BURST = 10.0
+GUESS_S = 30.0
+"""After the burst, an address may try one password for a user in this time."""
 
 
 def client_of(address: str) -> str:
@@ -29,13 +39,14 @@ def client_of(address: str) -> str:
 class Rates:
     """A token bucket for each client."""
 
-    def __init__(self) -> None:
+    def __init__(self, per_s_and_burst: tuple[float, float] | None = None) -> None:
+        self._own = per_s_and_burst
         self._buckets: dict[str, tuple[float, float]] = {}
 
-    def allows(self, client: str, now_s: float) -> bool:
-        if self._left(client, now_s) < 1:
+    def allows(self, client: str, now_s: float, cost: float = 1.0) -> bool:
+        if self._left(client, now_s) < cost:
             return False
-        self.charge(client, now_s, 1)
+        self.charge(client, now_s, cost)
         return True
 
     def charge(self, client: str, now_s: float, cost: float) -> None:
@@ -46,5 +57,6 @@ class Rates:
             del self._buckets[next(iter(self._buckets))]
 
     def _left(self, client: str, now_s: float) -> float:
-        left, at_s = self._buckets.get(client, (BURST, now_s))
-        return min(BURST, left + (now_s - at_s) * REQUESTS_PER_S)
+        per_s, burst = self._own or (REQUESTS_PER_S, BURST)
+        left, at_s = self._buckets.get(client, (burst, now_s))
+        return min(burst, left + (now_s - at_s) * per_s)

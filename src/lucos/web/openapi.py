@@ -11,6 +11,7 @@ import msgspec
 import lucos
 from lucos.web import arguments
 from lucos.web.endpoints import Endpoint
+from lucos.web.logins.routes import LoginRoute
 from lucos.web.pages import Paging
 from lucos.web.problems import ErrorAnswer
 
@@ -18,7 +19,7 @@ Json = dict[str, Any]
 
 ERRORS = {
     400: "The request does not have the form that this document describes.",
-    401: "The token is missing, wrong, withdrawn or too old.",
+    401: "The token or the password is missing, wrong, withdrawn or too old.",
     403: "The token's role does not allow this.",
     404: "There is no such object.",
     408: "The body came too slowly.",
@@ -32,22 +33,26 @@ ERRORS = {
     503: "The agent, the registry or another host does not answer.",
 }
 _SCHEMAS = "#/components/schemas/"
+_REFUSALS = {str(code): {"$ref": f"#/components/responses/{code}"} for code in ERRORS}
 _TEXT = {"type": "string"}
 _WARNINGS = {"type": "array", "items": _TEXT, "description": "Such as that a silent host is not in a list."}
 _OPERATION = _TEXT | {"description": "The id of the operation."}
 
 
-def document(endpoints: Sequence[Endpoint]) -> Json:
+def document(endpoints: Sequence[Endpoint], logins: Sequence[LoginRoute] = ()) -> Json:
     kinds = [
         ErrorAnswer,
         Paging,
+        *(kind for each in logins for kind in (each.form, each.result)),
         *(kind for each in endpoints for kind in (each.kind, each.kind.result_type())),
     ]
     (error, paging, *schemas), components = msgspec.json.schema_components(
         kinds, ref_template=_SCHEMAS + "{name}"
     )
     components = _portable(components)
-    paths = {}
+    paths = {
+        each.path: {each.method.lower(): _login(each, schemas.pop(0), schemas.pop(0))} for each in logins
+    }
     for endpoint, request, result in zip(endpoints, schemas[::2], schemas[1::2], strict=True):
         described = _operation(endpoint, _portable(result))
         if endpoint.method == "GET":
@@ -98,8 +103,20 @@ def _operation(endpoint: Endpoint, result: Json) -> Json:
         "description": f"{about}\n\nIt needs the permission to {offer.needs}.".strip(),
         "x-needs": offer.needs,
         "parameters": parameters,
-        "responses": responses | {str(code): {"$ref": f"#/components/responses/{code}"} for code in ERRORS},
+        "responses": responses | _REFUSALS,
     }
+
+
+def _login(login: LoginRoute, form: Json, result: Json) -> Json:
+    described: Json = {
+        "operationId": login.handler.__name__.replace("_", ""),
+        "tags": ["logins"],
+        "description": inspect.getdoc(login.handler),
+        "responses": {"200": _answer("It is done.", {"result": result, "warnings": _WARNINGS})} | _REFUSALS,
+    }
+    if login.form:
+        described["requestBody"] = {"required": bool(login.form.__struct_fields__), "content": _json(form)}
+    return described if login.needs_token else described | {"security": []}
 
 
 def _answer(description: str, fields: Json) -> Json:

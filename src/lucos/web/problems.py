@@ -57,8 +57,9 @@ class Problem(Exception):
         return cls(status, Failure.of(InputError(message, hint=hint)))
 
     @classmethod
-    def too_large(cls) -> Problem:
-        return cls.bad(f"a request may have {REQUEST_BYTES_MAX >> 20} MiB", "send less at a time", 413)
+    def too_large(cls, bytes_max: int = REQUEST_BYTES_MAX) -> Problem:
+        size = f"{bytes_max >> 20} MiB" if bytes_max >> 20 else f"{bytes_max >> 10} KiB"
+        return cls.bad(f"a request may have {size}", "send less at a time", 413)
 
     def response(self, headers: Mapping[str, str] | None = None) -> Response:
         """It ends the connection, so no stranger keeps one, and no unread body stays on it."""

@@ -9,6 +9,9 @@ from starlette.websockets import WebSocket, WebSocketDisconnect
 
 from lucos.api.web import END
 from lucos.web.agent_link import AgentLink
+from lucos.web.clients import subprotocols_of
+
+SUBPROTOCOL = "luc"
 
 
 async def carry(client: WebSocket, link: AgentLink) -> None:
@@ -27,7 +30,7 @@ async def carry(client: WebSocket, link: AgentLink) -> None:
                 await client.send_bytes(data)
             await client.close()
 
-    await client.accept()
+    await client.accept(SUBPROTOCOL if SUBPROTOCOL in subprotocols_of(client) else None)
     both = [asyncio.create_task(inward()), asyncio.create_task(outward())]
     try:
         await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)

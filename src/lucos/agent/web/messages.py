@@ -20,6 +20,12 @@ class AskAudit(Message, frozen=True):
     request: bytes
 
 
+class AccessChanged(Message, frozen=True):
+    """Users, tokens or sessions have changed. The host that has done it `spreads` the news."""
+
+    spreads: bool = False
+
+
 class WebTold(Message, frozen=True):
     call_id: int
     value: bytes

@@ -12,18 +12,20 @@ from typing import Any
 
 import msgspec
 
-from lucos.actors import Message
+from lucos.actors import Message, address
+from lucos.agent.cluster.older_hosts import older_hosts
 from lucos.agent.components import AgentComponents
 from lucos.agent.operations import TABLE
 from lucos.agent.web import audit
 from lucos.agent.web.gate import Gate
-from lucos.agent.web.messages import WEB, AskAudit, AskWeb, WebTold
+from lucos.agent.web.logins import Logins
+from lucos.agent.web.messages import WEB, AccessChanged, AskAudit, AskWeb, WebTold
 from lucos.agent.web.records import SETTINGS, read_records
+from lucos.agent.web.urls import SPARES_MAX, host_url
 from lucos.api.requests import Audit
 from lucos.api.web import Offer, ServerTask, WebHost, WebSettings
 from lucos.errors import LucError, Unreachable
 from lucos.jsonlines import encode_line
-from lucos.model.host_port import at_port
 
 LOOK_S = 30.0
 """Between two reads of the settings. The host that changes them tells all that it reaches at once."""
@@ -48,9 +50,11 @@ class WebService:
     def __init__(self, agent: AgentComponents) -> None:
         self._agent = agent
         self._gate: Gate | None = None
+        self._logins: Logins | None = None
         self._server: asyncio.subprocess.Process | None = None
         self._settings: WebSettings | None = None
         self._trouble = ""
+        self._is_spare = True
         self._changing = asyncio.Lock()
         self._ended = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -67,6 +71,20 @@ class WebService:
     def receive(self, message: Message, sender: str) -> None:
         if isinstance(message, AskWeb | AskAudit):
             self._spawn(self._answer(message, sender))
+        elif isinstance(message, AccessChanged) and self._gate:
+            self._gate.known.note_change()
+            self._spawn(self._stand_by(spreads=message.spreads))
+
+    async def _stand_by(self, *, spreads: bool = False) -> None:
+        """Read now what a page needs when it comes here: its host may take the registry's leader along."""
+        gate, logins, agent = self._gate, self._logins, self._agent
+        if gate and logins:
+            with suppress(Unreachable):
+                self._is_spare = sum(host < agent.node for host in await logins.addresses()) < SPARES_MAX
+                if spreads:
+                    for host in (await logins.spares()).keys() - {agent.node, *await older_hosts(agent)}:
+                        agent.runtime.deliver(address(host, WEB), AccessChanged(), WEB)
+                await gate.known.fresh()
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         self._tasks.add(task := asyncio.create_task(work))
@@ -90,7 +108,7 @@ class WebService:
         if self._settings is None or not self._serves():
             return WebHost(self._agent.node, trouble=self._trouble)
         return WebHost(
-            self._agent.node, f"https://{at_port(self._agent.config.agent.listen, self._settings.port)}"
+            self._agent.node, host_url(self._settings, self._agent.node, self._agent.config.agent.listen)
         )
 
     def _serves(self) -> bool:
@@ -102,6 +120,8 @@ class WebService:
             self._ended.clear()
             try:
                 await self._follow()
+                if self._is_spare:
+                    self._spawn(self._stand_by())
                 pause_s = LOOK_S
             except Unreachable:  # as at the start of a host
                 pause_s = min(2 * pause_s, LOOK_S)
@@ -139,6 +159,10 @@ class WebService:
             gate = Gate(self._agent, Path(task.socket))
             await gate.start()
             self._gate = gate
+            logins = Logins(self._agent, task.socket, settings, gate.known)
+            await logins.start()
+            self._logins = logins
+            self._spawn(self._stand_by())
             # It ends when its standard input does, so also when the agent is killed.
             server = self._server = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-P", "-m", "lucos.web"),
@@ -176,5 +200,8 @@ class WebService:
                 with suppress(ProcessLookupError):
                     server.kill()
                 await server.communicate()
+        if logins := self._logins:
+            self._logins = None
+            await logins.stop()
         if gate:
             await gate.stop()

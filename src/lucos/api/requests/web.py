@@ -7,6 +7,7 @@ from typing import Annotated, ClassVar
 from msgspec import Meta
 
 from lucos.api.requests.base import Command, Request
+from lucos.api.sessions import OidcSettings, PasswordHash
 from lucos.api.web import (
     TOKEN_PREFIX,
     WEB_PORT,
@@ -18,12 +19,14 @@ from lucos.api.web import (
     Role,
     TokenRow,
     UserRow,
+    WebHost,
     WebState,
 )
 
 DAY_S = 86_400
 VALID_MAX_S = 3650 * DAY_S
 CURSOR_MAX = 24_000
+_Word = Annotated[str, Meta(min_length=1, max_length=256)]
 
 
 class EnableWeb(Request[WebState], frozen=True):
@@ -33,6 +36,7 @@ class EnableWeb(Request[WebState], frozen=True):
     all_addresses: bool = False
     certificate: Annotated[str, Meta(max_length=1024)] = ""
     key: Annotated[str, Meta(max_length=1024)] = ""
+    domain: Annotated[str, Meta(max_length=180)] = ""
 
 
 class DisableWeb(Request[WebState], frozen=True):
@@ -41,6 +45,30 @@ class DisableWeb(Request[WebState], frozen=True):
 
 class WebStatus(Request[WebState], frozen=True):
     """Where each host serves HTTPS, or why it does not."""
+
+
+class WebHosts(Request[list[WebHost]], frozen=True):
+    """The URL of each host, whether it runs or not: the asked one, then the others by name."""
+
+
+class EnableOidc(Request[OidcSettings], frozen=True):
+    """Let people log in at a provider of OpenID Connect. See `OidcSettings`. A change ends their sessions."""
+
+    issuer: _Word
+    client_id: _Word
+    roles: Annotated[dict[_Word, Role], Meta(min_length=1, max_length=100)]
+    client_secret: Annotated[str, Meta(max_length=1024)] = ""
+    groups_claim: _Word = "groups"
+    scopes: Annotated[tuple[_Word, ...], Meta(max_length=20)] = ("profile",)
+    ca: Annotated[str, Meta(max_length=32_768)] = ""
+
+
+class DisableOidc(Request[None], frozen=True):
+    """Forget the provider, and end the sessions of its users. They keep their VEs and tokens."""
+
+
+class ShowOidc(Request[OidcSettings | None], frozen=True):
+    """The provider of OpenID Connect, without the client's secret."""
 
 
 class WhoAmI(Request[Identity], frozen=True):
@@ -56,7 +84,7 @@ class Users(Request[list[UserRow]], frozen=True):
 
 
 class AddUser(Request[UserRow], frozen=True):
-    """Add a user, who then needs a token: luc token create NAME --user USER.
+    """Add a user, who then needs a password or a token: luc user password, luc token create.
 
     `name`: up to 32 small letters, digits, dots and hyphens.
     `role`: look sees the LUC; operate sees and changes its own VEs; govern may do all that root may.
@@ -79,8 +107,15 @@ class SetRole(Request[UserRow], frozen=True):
     role: Role
 
 
+class SetPassword(Request[None], frozen=True):
+    """Give a user a password, or none, and end the user's sessions. `lucos.api.passwords` makes the hash."""
+
+    name: str
+    password_hash: PasswordHash | None
+
+
 class RemoveUser(Request[None], frozen=True):
-    """Remove a user, and withdraw all tokens of the user. VEs stay.
+    """Remove a user, and end all tokens and sessions of the user. VEs stay.
 
     `name`: the user.
     """

@@ -6,27 +6,26 @@ import time
 from collections import Counter
 from collections.abc import Callable
 
-from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
-from lucos.agent.cluster.authorities import read_authorities
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.web.trail import also_from_socket
 from lucos.agent.web.records import (
     TOKENS_MAX,
-    USERS_MAX,
     Access,
+    Records,
     User,
     amend_access,
     digest,
     new_secret,
+    new_stamp,
     read_records,
 )
 from lucos.api import requests
-from lucos.api.web import TOKEN_PREFIX, Identity, NewToken, Role, TokenRow, UserRow, authority_mark
+from lucos.api.web import TOKEN_PREFIX, Identity, NewToken, Role, TokenRow, UserRow
 from lucos.environments.name_lookup import unknown
-from lucos.errors import AlreadyExists, EnvironmentMissing, InputError, Refused, UnknownObject
+from lucos.errors import AlreadyExists, InputError, Refused, UnknownObject
 
 
 @operation(requests.WhoAmI, needs=Permission.LOOK)
@@ -37,9 +36,7 @@ async def who_am_i(context: Context, _: requests.WhoAmI) -> Identity:
 
 @operation(requests.Users, needs=Permission.GOVERN, reads=True)
 async def users(context: Context, _: requests.Users) -> list[UserRow]:
-    access = (await read_records(context.agent)).access
-    counts = Counter(token.user for token in access.tokens.values())
-    return [UserRow(name, access.users[name].role, counts[name]) for name in sorted(access.users)]
+    return _rows(await read_records(context.agent))
 
 
 @operation(requests.AddUser, needs=Permission.GOVERN)
@@ -53,25 +50,32 @@ async def add_user(context: Context, request: requests.AddUser) -> UserRow:
             )
         if name in access.users:
             raise AlreadyExists(f"the user {name} exists", hint=f"luc user role {name} ROLE changes the role")
-        if len(access.users) >= USERS_MAX:
-            raise Refused(f"a LUC has at most {USERS_MAX} users", hint="luc user rm removes one")
-        return replace(access, users=access.users | {name: User(request.role)})
+        return access.with_user(name, User(request.role))
 
-    await _change(context, request, change)
+    await change_access(context, request, change)
     return UserRow(name, request.role)
 
 
 @operation(requests.SetRole, needs=Permission.GOVERN)
 async def set_role(context: Context, request: requests.SetRole) -> UserRow:
-    name, count = request.name.lower(), 0
+    name, before = request.name.lower(), await read_records(context.agent)
 
     def change(access: Access) -> Access:
-        nonlocal count
-        count = sum(token.user == name for token in access.tokens.values())
-        return replace(access, users=access.users | {name: replace(_user(access, name), role=request.role)})
+        return access.with_user(name, replace(_local_user(access, name, "role"), role=request.role))
 
-    await _change(context, request, change)
-    return UserRow(name, request.role, count)
+    access = await change_access(context, request, change)
+    return next(row for row in _rows(before._replace(access=access)) if row.name == name)
+
+
+@operation(requests.SetPassword, needs=Permission.GOVERN)
+async def set_password(context: Context, request: requests.SetPassword) -> None:
+    name, new = request.name.lower(), request.password_hash or ""
+
+    def change(access: Access) -> Access:
+        user = _local_user(access, name, "password")
+        return access.with_user(name, replace(user, password_hash=new, stamp=new_stamp()))
+
+    await change_access(context, request, change)
 
 
 @operation(requests.RemoveUser, needs=Permission.GOVERN)
@@ -80,12 +84,13 @@ async def remove_user(context: Context, request: requests.RemoveUser) -> None:
 
     def change(access: Access) -> Access:
         _user(access, name)
-        return Access(
-            {each: user for each, user in access.users.items() if each != name},
-            {each: token for each, token in access.tokens.items() if token.user != name},
+        return replace(
+            access,
+            users={each: user for each, user in access.users.items() if each != name},
+            tokens={each: token for each, token in access.tokens.items() if token.user != name},
         )
 
-    await _change(context, request, change)
+    await change_access(context, request, change)
 
 
 @operation(requests.Tokens, needs=Permission.GOVERN, reads=True)
@@ -97,14 +102,16 @@ async def tokens(context: Context, _: requests.Tokens) -> list[TokenRow]:
 # Not recorded, as the result is a secret.
 @operation(requests.CreateToken, needs=Permission.GOVERN, recorded=False)
 async def create_token(context: Context, request: requests.CreateToken) -> NewToken:
-    secret, name, user, now_s = new_secret(_mark(context)), request.name, request.user.lower(), time.time()
+    secret, name, user, now_s = new_secret(context.agent), request.name, request.user.lower(), time.time()
     token = TokenRow(name, "", user, context.caller.name, now_s, now_s + request.valid_s)
 
     def change(access: Access) -> Access:
         nonlocal token
         usual = _user(access, user).role if user else Role.LOOK
         if user and request.role and usual not in (Role.GOVERN, request.role):
-            raise Refused(f"{user} may only {usual}", hint=f"luc user role {user} {request.role} changes that")
+            raise Refused(
+                f"{user} may only {usual}", hint=f"luc user role {user} {request.role} changes that"
+            )
         if any(each.name == name for each in access.tokens.values()):
             raise AlreadyExists(
                 f"the token {name} exists", hint=f"choose another name, or luc token rm {name}"
@@ -114,7 +121,7 @@ async def create_token(context: Context, request: requests.CreateToken) -> NewTo
         token = replace(token, role=request.role or usual)
         return replace(access, tokens=access.tokens | {digest(secret): token})
 
-    await _change(context, request, change)
+    await change_access(context, request, change)
     return NewToken(token, secret)
 
 
@@ -132,15 +139,15 @@ async def remove_token(context: Context, request: requests.RemoveToken) -> None:
             raise UnknownObject("there is no such token") if secret else unknown("token", name, names)
         return replace(access, tokens={key: it for key, it in access.tokens.items() if it.name != name})
 
-    await _change(context, request, change)
+    await change_access(context, request, change)
 
 
-async def _change(
+async def change_access(
     context: Context, request: requests.Request[object], change: Callable[[Access], Access]
-) -> None:
+) -> Access:
     async with also_from_socket(context, request):
         context.begin_step()
-        await amend_access(context.agent, change)
+        return await amend_access(context.agent, change)
 
 
 def _user(access: Access, name: str) -> User:
@@ -151,10 +158,20 @@ def _user(access: Access, name: str) -> User:
     return access.users[name]
 
 
-def _mark(context: Context) -> str:
-    path = context.agent.config.security.ca
-    try:
-        authorities = read_authorities(path)
-    except (OSError, ValueError) as error:
-        raise EnvironmentMissing(f"cannot read {path}: {error}", hint="luc doctor says more") from None
-    return authority_mark(authorities.certificates[authorities.used].public_bytes(Encoding.DER))
+def _local_user(access: Access, name: str, what: str) -> User:
+    if (user := _user(access, name)).identity:
+        raise Refused(
+            f"the {what} of {name} comes from the provider of OpenID Connect", hint="change it there"
+        )
+    return user
+
+
+def _rows(records: Records) -> list[UserRow]:
+    access, now_s = records.access, time.time()
+    held = Counter(token.user for token in access.tokens.values())
+    live = Counter(it.user for it in records.sessions.values() if it.expires_s > now_s and access.honours(it))
+    rows = []
+    for name, user in sorted(access.users.items()):
+        login = "oidc" if user.identity else "password" if user.password_hash else ""
+        rows.append(UserRow(name, user.role, held[name], login, live[name]))
+    return rows

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
 import msgspec
+from cryptography import x509
 
 from lucos.actors import Message, address
 from lucos.agent.backups import registry
@@ -15,11 +19,12 @@ from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.web.trail import also_from_socket
 from lucos.agent.queries.trackers import all_hosts, warn_of_silent
+from lucos.agent.web import urls
 from lucos.agent.web.messages import WEB, AskAudit, AskWeb, WebTold
 from lucos.agent.web.records import SETTINGS, read_records
 from lucos.api import requests
 from lucos.api.tls import server_context
-from lucos.api.web import AuditRow, WebHost, WebSettings, WebState
+from lucos.api.web import DOMAIN_PATTERN, AuditRow, WebHost, WebSettings, WebState
 from lucos.errors import InputError, Unreachable
 from lucos.hostnet.firewall.host_rules import HOST_PORTS
 
@@ -30,7 +35,13 @@ AT_ONCE = 256
 
 @operation(requests.EnableWeb, needs=Permission.GOVERN)
 async def enable_web(context: Context, request: requests.EnableWeb) -> WebState:
-    settings = WebSettings(request.port, request.all_addresses, request.certificate, request.key)
+    if (domain := request.domain.lower().strip(".")) and not re.match(DOMAIN_PATTERN, domain):
+        raise InputError(f"{request.domain!r} is not a domain", hint="for h1.example.org, write example.org")
+    if domain and not request.certificate:
+        raise InputError(
+            "the LUC's own certificates have no domain", hint="give --certificate and --key, too"
+        )
+    settings = WebSettings(request.port, request.all_addresses, request.certificate, request.key, domain)
     if settings.port in HOST_PORTS:
         raise InputError(f"hosts use the port {settings.port} among each other", hint="choose another --port")
     if settings.certificate or settings.key:
@@ -38,6 +49,7 @@ async def enable_web(context: Context, request: requests.EnableWeb) -> WebState:
             hint = "give --certificate and --key; they may name the same file"
             raise InputError("a certificate and its key need an absolute path each", hint=hint)
         await asyncio.to_thread(server_context, settings.certificate, settings.key)
+        settings = await _with_names(context, settings)
     return await _set(context, request, settings)
 
 
@@ -49,6 +61,12 @@ async def disable_web(context: Context, request: requests.DisableWeb) -> WebStat
 @operation(requests.WebStatus, needs=Permission.GOVERN, reads=True)
 async def web_status(context: Context, _: requests.WebStatus) -> WebState:
     return await _state(context, (await read_records(context.agent, SETTINGS)).settings)
+
+
+@operation(requests.WebHosts, needs=Permission.LOOK)
+async def web_hosts(context: Context, _: requests.WebHosts) -> list[WebHost]:
+    settings = (await read_records(context.agent, SETTINGS)).settings
+    return urls.hosts_of(settings, await urls.read_addresses(context.agent)) if settings else []
 
 
 @operation(requests.Audit, needs=Permission.GOVERN, reads=True)
@@ -63,6 +81,22 @@ async def audit(context: Context, request: requests.Audit) -> list[AuditRow]:
             rows = sorted(rows, key=lambda row: row.time_s)[-request.limit :]
     await warn_of_silent(context.agent, sorted(silent), context.emit)
     return rows
+
+
+async def _with_names(context: Context, settings: WebSettings) -> WebSettings:
+    """With what the certificate says of the hosts' names."""
+    me, valid = context.agent.config.agent, x509.SubjectAlternativeName([])
+    with suppress(OSError, ValueError, x509.ExtensionNotFound):
+        certificate = x509.load_pem_x509_certificate(Path(settings.certificate).read_bytes())
+        valid = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    names = [name.lower() for name in valid.get_values_for_type(x509.DNSName)]
+    node = context.agent.node
+    domain = settings.domain or urls.domain_in(names, node)
+    wanted = [f"{node.lower()}.{domain}", f"*.{domain}"] if domain else [me.listen]
+    if {*names, *map(str, valid.get_values_for_type(x509.IPAddress))}.isdisjoint(wanted):
+        why = f"{settings.certificate} is not valid for {wanted[0]}, so a page cannot go on from {node}"
+        await context.warn(node, f"{why}; use one that has each host's address, or its name in one domain")
+    return msgspec.structs.replace(settings, domain=domain, names=tuple(it for it in names if "*" not in it))
 
 
 async def _set(context: Context, request: requests.Request[object], settings: WebSettings | None) -> WebState:

@@ -52,16 +52,27 @@ async def audited(context: Context, request: Request[object], reads: bool = Fals
     if reads:
         yield context
         return
-    row, receipt, result = _row(agent, caller, request.op, request.subject), Receipt(context.id), ""
+    # Root must be able to withdraw a token on a full drive.
+    async with noted(agent, caller, request.op, request.subject, always=not caller.token) as receipt:
+        receipt.id = context.id
+        yield dataclasses.replace(context, receipt=receipt)
+
+
+@asynccontextmanager
+async def noted(
+    agent: AgentContext, caller: Caller, op: str, subject: str, *, always: bool = False
+) -> AsyncIterator[Receipt]:
+    """With `always`, the work is done even if the trail cannot be written."""
+    row, receipt, result = _row(agent, caller, op, subject), Receipt(), ""
     log.info("%s from %s: %s %r", caller.name, caller.address or "the socket", row.op, row.subject)
     try:
         await _append(agent, audit.ADMITTED, row, durably=True)
     except OSError as error:
-        if caller.token:  # root must be able to withdraw a token on a full drive
+        if not always:
             why = f"nothing was done, as {agent.node} cannot write its audit trail: {error.strerror}"
             raise Unreachable(why, hint="ask another host, or type the command on a host") from None
     try:
-        yield dataclasses.replace(context, receipt=receipt)
+        yield receipt
         result = "failed" if receipt.failed else "done"
     except LucError as error:
         result = error.cause or error.kind

@@ -1,0 +1,38 @@
+"""Hashes of passwords. One takes 64 MiB, so `luc` and the HTTPS server make them, and never the agent."""
+
+from __future__ import annotations
+
+import unicodedata
+
+from argon2 import PasswordHasher
+from argon2.exceptions import InvalidHashError, VerificationError
+
+from lucos.api.sessions import HASH_HEAD, PASSWORD_LENGTH_MAX, PASSWORD_LENGTH_MIN
+from lucos.errors import InputError
+
+_HASHER = PasswordHasher(time_cost=3, memory_cost=65536, parallelism=1)
+_OF_NOBODY = f"{HASH_HEAD}{'A' * 22}${'A' * 43}"
+
+
+def check_new(password: str) -> None:
+    if not PASSWORD_LENGTH_MIN <= len(password) <= PASSWORD_LENGTH_MAX:
+        why = f"a password has {PASSWORD_LENGTH_MIN} to {PASSWORD_LENGTH_MAX} characters, not {len(password)}"
+        raise InputError(why, hint="a few unrelated words make a good one")
+
+
+def hashed(password: str) -> str:
+    check_new(password)
+    return _HASHER.hash(_normal(password))
+
+
+def matches(password: str, password_hash: str) -> bool:
+    """Without a hash it is as much work, so its time does not tell who is a user."""
+    try:
+        return _HASHER.verify(password_hash or _OF_NOBODY, _normal(password))
+    except (VerificationError, InvalidHashError):
+        return False
+
+
+def _normal(password: str) -> str:
+    """Keyboards differ in how they compose a letter with its accent."""
+    return unicodedata.normalize("NFKC", password)

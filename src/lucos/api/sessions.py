@@ -1,0 +1,154 @@
+"""Types of logins: what clients send to `/auth/`, and what the server then asks its agent."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from lucos.api.web import Credentials, Role
+
+PASSWORD_LENGTH_MIN, PASSWORD_LENGTH_MAX = 12, 256
+HASH_HEAD = "$argon2id$v=19$m=65536,t=3,p=1$"
+"""No hash has other costs: they bound the memory of a login, and make all take the same time."""
+_HASH = "^" + HASH_HEAD.replace("$", r"\$") + r"[A-Za-z0-9+/]{22}\$[A-Za-z0-9+/]{43}\Z"
+
+PasswordHash = Annotated[str, Meta(pattern=_HASH)]
+Typed = Annotated[str, Meta(max_length=PASSWORD_LENGTH_MAX)]
+
+
+class Form(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """No arguments."""
+
+
+class PasswordLogin(Form, frozen=True):
+    """`new_password` replaces the password, and ends the user's other sessions."""
+
+    user: Typed
+    password: Typed
+    new_password: Typed | None = None
+
+
+class NewPassword(Form, frozen=True):
+    user: Typed
+    password: Typed
+
+
+class OidcStart(Form, frozen=True):
+    """`redirect_uri`: the address of the page, `https://HOST:PORT/`."""
+
+    redirect_uri: Typed
+
+
+class OidcFinish(OidcStart, frozen=True):
+    """`code` and `state` are those that the provider has added to the `redirect_uri`."""
+
+    verifier: Annotated[str, Meta(min_length=43, max_length=128)]
+    code: Annotated[str, Meta(max_length=4096)]
+    state: Typed
+
+
+class OidcRedirection(msgspec.Struct, frozen=True):
+    """The browser keeps the `verifier` to itself, and goes to the `url`."""
+
+    url: str
+    verifier: str
+
+
+class LoginMethods(msgspec.Struct, frozen=True):
+    """`oidc`: the host name of the provider; empty if there is none."""
+
+    oidc: str
+
+
+class Session(msgspec.Struct, frozen=True):
+    """Its `secret` works as a token on all hosts until `expires_s` (Unix time)."""
+
+    secret: str
+    user: str
+    role: str
+    expires_s: float
+
+
+class OidcSettings(msgspec.Struct, frozen=True):
+    """A provider of OpenID Connect.
+
+    `roles`: the role of each group.
+    `groups_claim`: the claim that lists a user's groups.
+    `scopes`: asked for besides `openid`.
+    `ca`: the authority of the provider's certificate as PEM text; empty for those of the system.
+    """
+
+    issuer: str
+    client_id: str
+    roles: dict[str, Role]
+    groups_claim: str
+    scopes: tuple[str, ...]
+    ca: str
+
+
+class OidcClient(msgspec.Struct, frozen=True):
+    settings: OidcSettings
+    secret: str
+
+
+def login_socket(gate_socket: str | Path) -> Path:
+    return Path(gate_socket).with_suffix(".in")
+
+
+class _Question(msgspec.Struct, frozen=True, tag=True):
+    """One line on the `login_socket`, to which no client's bytes go."""
+
+
+class AskUrls(_Question, frozen=True):
+    """For the URLs from which a page may go on."""
+
+
+class AskOrigin(_Question, frozen=True):
+    """Whether a page of this origin is the LUC's own."""
+
+    origin: str
+
+
+class AskOidc(_Question, frozen=True):
+    """For the `OidcClient`, or null."""
+
+
+class AskHash(_Question, frozen=True):
+    """For the hash of a user's password, or ""."""
+
+    user: str
+
+
+class PasswordProved(_Question, frozen=True):
+    """For a `Session`, if the user still has this hash."""
+
+    address: str
+    user: str
+    password_hash: str
+    new_hash: str
+
+
+class OidcProved(_Question, frozen=True):
+    """For a `Session`, if the LUC still has these settings."""
+
+    address: str
+    settings: OidcSettings
+    subject: str
+    name: str
+    groups: list[str]
+
+
+class LoginFailed(_Question, frozen=True):
+    address: str
+    op: str
+    user: str = ""
+
+
+class EndSession(_Question, frozen=True):
+    credentials: Credentials
+
+
+Question = AskUrls | AskOrigin | AskOidc | AskHash | PasswordProved | OidcProved | LoginFailed | EndSession

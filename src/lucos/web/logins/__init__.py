@@ -1,0 +1,1 @@
+"""The routes below `/auth/`: logins by password and by OpenID Connect."""

@@ -1,0 +1,131 @@
+"""The handlers below `/auth/`. Their docstrings are in the OpenAPI document."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+import msgspec
+from starlette.requests import Request as HttpRequest
+
+from lucos.api import passwords
+from lucos.api import sessions as api
+from lucos.api.requests import SetPassword
+from lucos.errors import Busy, Refused, Unauthenticated
+from lucos.web import limits
+from lucos.web.agent_link import AgentLink, ask_without_token
+from lucos.web.clients import address_of, client_of, credentials_of
+from lucos.web.logins.workers import Workers
+from lucos.web.origins import Origins
+from lucos.web.problems import Problem
+
+
+class LoginRoute(NamedTuple):
+    """The handler gets the request, the `form` of a POST, and a link to the agent if it `needs_token`."""
+
+    path: str
+    handler: Callable[..., Awaitable[object]]
+    form: type[api.Form] | None
+    result: Any
+    needs_token: bool = False
+
+    @property
+    def method(self) -> str:
+        return "POST" if self.form else "GET"
+
+
+class LoginRoutes:
+    def __init__(self, socket: str, rates: limits.Rates, origins: Origins) -> None:
+        self._ask, self._rates, self._origins = partial(ask_without_token, socket), rates, origins
+        self._guesses = limits.Rates((1 / limits.GUESS_S, limits.GUESSES_BURST))
+        self._hashing, self._fetching = Workers(limits.HASHES_MAX), Workers(limits.FETCHES_MAX)
+        self.routes = [
+            LoginRoute("/auth/methods", self.login_methods, None, api.LoginMethods),
+            LoginRoute("/auth/login", self.log_in, api.PasswordLogin, api.Session),
+            LoginRoute("/auth/logout", self.log_out, api.Form, None, needs_token=True),
+            LoginRoute("/auth/password", self.give_password, api.NewPassword, None, needs_token=True),
+            LoginRoute("/auth/oidc/start", self.start_oidc, api.OidcStart, api.OidcRedirection),
+            LoginRoute("/auth/oidc/finish", self.finish_oidc, api.OidcFinish, api.Session),
+        ]
+
+    async def login_methods(self, _http: HttpRequest) -> api.LoginMethods:
+        """How one can log in, besides by a password."""
+        client = msgspec.json.decode(await self._ask(api.AskOidc()), type=api.OidcClient | None)
+        return api.LoginMethods((client and urlsplit(client.settings.issuer).hostname) or "")
+
+    async def log_in(self, http: HttpRequest, form: api.PasswordLogin) -> msgspec.Raw:
+        """Open a session by a password, and change that if you like."""
+        user, new_hash = form.user.strip().lower(), ""
+        if form.new_password is not None:
+            passwords.check_new(form.new_password)
+        known = await self._proved_hash(http, user, form.password)
+        if form.new_password is not None:
+            new_hash = await self._hashed(http, form.new_password)
+        return await self._ask(api.PasswordProved(address_of(http), user, known, new_hash))
+
+    async def log_out(self, http: HttpRequest, _form: api.Form, _link: AgentLink) -> None:
+        """End this session on all hosts. A token of `createtoken` stays."""
+        await self._ask(api.EndSession(credentials_of(http)))
+
+    async def give_password(self, http: HttpRequest, form: api.NewPassword, link: AgentLink) -> None:
+        """As `setpassword`, for a client that cannot hash. It needs the permission to govern."""
+        await link.ask(SetPassword(form.user, await self._hashed(http, form.password)))
+
+    async def start_oidc(self, http: HttpRequest, form: api.OidcStart) -> api.OidcRedirection:
+        """Begin a login at the provider of OpenID Connect."""
+        from lucos.web.logins.code_flow import start
+
+        client = await self._oidc_client(http, form)
+        return await self._fetching.run(client_of(http), partial(start, client.settings, form.redirect_uri))
+
+    async def finish_oidc(self, http: HttpRequest, form: api.OidcFinish) -> msgspec.Raw:
+        """Open a session by the provider's code, on any host."""
+        from lucos.web.logins.code_flow import finish
+
+        client = await self._oidc_client(http, form)
+        try:
+            proved = await self._fetching.run(
+                client_of(http), partial(finish, client, form, address_of(http))
+            )
+        except Unauthenticated:
+            await self._note_failure(http, "oidclogin")
+            raise
+        return await self._ask(proved)
+
+    async def _proved_hash(self, http: HttpRequest, user: str, password: str) -> str:
+        """Guesses count against an address, so they keep the user out from no other one."""
+        guesser, began_s, wrong = f"{client_of(http)} {user}", time.monotonic(), False
+        if not self._guesses.allows(guesser, began_s):
+            why = "too many wrong passwords for this user have come from this address"
+            raise Busy(why, hint=f"wait {limits.GUESS_S:g} s")
+        try:
+            known = msgspec.json.decode(await self._ask(api.AskHash(user)), type=str)
+            wrong = not await self._hashing.run(client_of(http), partial(passwords.matches, password, known))
+        finally:
+            if not wrong:
+                self._guesses.charge(guesser, time.monotonic(), -1)
+        if wrong:
+            await self._note_failure(http, "login", user)
+            await asyncio.sleep(began_s + limits.WRONG_PASSWORD_S - time.monotonic())
+            hint = "whoever governs this LUC can set a new one: luc user password NAME"
+            raise Unauthenticated("the user or the password is wrong", hint=hint)
+        return known
+
+    async def _hashed(self, http: HttpRequest, password: str) -> str:
+        return await self._hashing.run(client_of(http), partial(passwords.hashed, password))
+
+    async def _note_failure(self, http: HttpRequest, op: str, user: str = "") -> None:
+        self._rates.charge(client_of(http), time.monotonic(), limits.BAD_TOKEN_COST)
+        await self._ask(api.LoginFailed(address_of(http), op, user))
+
+    async def _oidc_client(self, http: HttpRequest, form: api.OidcStart) -> api.OidcClient:
+        client: api.OidcClient | None
+        if not (client := msgspec.json.decode(await self._ask(api.AskOidc()), type=api.OidcClient | None)):
+            raise Refused("this LUC has no provider of OpenID Connect", hint="luc web oidc enable names one")
+        if not await self._origins.is_own(http, form.redirect_uri.removesuffix("/")):
+            raise Problem.bad("`redirect_uri` is not the page of this LUC", "send https://HOST:PORT/", 422)
+        return client
