@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from lucos.agent.event_log import EventLog
     from lucos.agent.guests.batch_jobs import Jobs
     from lucos.agent.operations.journal import Journal
+    from lucos.agent.overview.service import OverviewService
     from lucos.hypervisors.adapters import Hypervisor
 
 
@@ -32,6 +33,7 @@ class AgentComponents(AgentContext, Protocol):
     keeper: Keeper
     renewer: Renewer
     doctor: Doctor
+    overview: OverviewService
 
     async def check_image(self, name: str) -> dict[str, str]: ...
 

@@ -68,6 +68,7 @@ from lucos.agent.guests.console import open_line
 from lucos.agent.guests.port_forward import CALL, answer_call
 from lucos.agent.guests.streams import pump
 from lucos.agent.operations.journal import JOURNAL, Journal
+from lucos.agent.overview.service import OverviewService
 from lucos.agent.queries.data_at_risk import AskRisk, risk_of
 from lucos.agent.queries.description import AGENT, Describe, Description
 from lucos.agent.queries.migration_progress import AskProgress, progress_of
@@ -236,6 +237,7 @@ class Agent:
         self._installer = Installer(self)
         self._backups = BackupRunner(self)
         self._web = WebService(self)
+        self.overview = OverviewService(self)
         self._api = Api(self, Path(config.agent.socket))
 
     async def start(self) -> None:
@@ -304,6 +306,7 @@ class Agent:
         present: list[str] = []
         while True:
             await asyncio.sleep(FOLLOW_LEASE_S / 3)
+            self.overview.record_while(lambda: self._web._settings is not None)
             if not self.whole and self.runtime.loop.time() > met_s + MEET_S:
                 with suppress(Unreachable):
                     self._links.know((await self.roster.addresses()).values())
@@ -367,6 +370,7 @@ class Agent:
         self._backups.close()
         await self._web.close()
         await self._api.close()
+        await self.overview.close()
         self.jobs.close()
         self._installer.close()
         self.join_server.close()

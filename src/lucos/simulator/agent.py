@@ -18,6 +18,7 @@ from lucos.agent.cluster.join.roster import Roster
 from lucos.agent.config import AgentConfig, Host, Identity, RegistryConfig
 from lucos.agent.operations import Caller, Context
 from lucos.agent.operations.journal import Journal
+from lucos.agent.overview.service import OverviewService
 from lucos.api.answers import KeyState
 from lucos.api.requests import Request
 from lucos.errors import Unreachable
@@ -88,7 +89,6 @@ class SimulatedAgent:
         state = partial(asyncio.sleep, 0, KeyState(0.0, 0.0))
         self.renewer = SimpleNamespace(notice=lambda *_: b"", hurry=lambda: None, state=state)
         self.disk_service = SimpleNamespace(forget_host=luc.fleet.store.forget_host)
-        self._generation = luc.simulation.nodes[node].generation
         self.recorded: list[Event] = []
         self.events = SimpleNamespace(
             follow=asyncio.Queue,
@@ -97,10 +97,16 @@ class SimulatedAgent:
             record=self.recorded.append,
         )
         self.journal = Journal(self)  # type: ignore[arg-type]
+        self.overview = OverviewService(self, simulated=True)  # type: ignore[arg-type]
         self._selector = _Selector(luc.simulation)
         self._calls = count(1)
         self._waiting: dict[int, asyncio.Future[Message]] = {}
         self._heard_s: dict[int, float] = {}
+        self._attach(node)
+
+    def _attach(self, node: str) -> None:
+        luc, self.node = self.luc, node
+        self._generation = luc.simulation.nodes[node].generation
         self._actor = f"api-{luc.simulation.events_processed}"
         luc.simulation.nodes[node].spawn(self._actor, lambda world: _Receiver(world, self._received))
 
@@ -145,9 +151,12 @@ class SimulatedAgent:
         finally:
             del self._waiting[call], self._heard_s[call]
 
-    def _check_alive(self) -> None:
+    def _lives(self) -> bool:
         node = self.luc.simulation.nodes[self.node]
-        if (failures := self.luc.simulation.failures) or not node.up or node.generation != self._generation:
+        return node.up and node.generation == self._generation
+
+    def _check_alive(self) -> None:
+        if (failures := self.luc.simulation.failures) or not self._lives():
             raise Unreachable(f"the simulated agent has ended: {failures or self.node}")
 
     def deliver(self, to: str, message: Message, sender: str) -> None:

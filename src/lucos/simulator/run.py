@@ -47,7 +47,7 @@ _MANY_HOSTS = 500
 
 # So many new objects let the collector look for cycles. Few objects are in any, and at Python's default of
 # 700 it looks all the time, which costs the more per event the more hosts there are.
-_COLLECT_AFTER = 100_000
+COLLECT_AFTER = 100_000
 
 
 class Progress(NamedTuple):
@@ -67,9 +67,12 @@ class LucRun:
     """A LUC with its load, faults, laws and metrics, about to run; `to` runs it on.
 
     `luc` is ready: with the full overlay, all nodes have found each other. Times count from `begin_s`.
+    If it is `steered`, hosts have the trackers that commands need.
     """
 
-    def __init__(self, scenario: Scenario, seed: int, *, laws: LawsMode = "light") -> None:
+    def __init__(
+        self, scenario: Scenario, seed: int, *, laws: LawsMode = "light", steered: bool = False
+    ) -> None:
         self.scenario = scenario
         self.luc = luc = SimulatedLuc(
             seed,
@@ -87,10 +90,10 @@ class LucRun:
             membership=scenario.overlay.membership,
             fleet=scenario.hypervisor,
             solver=scenario.solver,
-            environments=bool(scenario.users.ves or scenario.owners.ves),
-            forwarding=not scenario.users.ves,
+            environments=steered or bool(scenario.users.ves or scenario.owners.ves),
+            forwarding=not (steered or scenario.users.ves),
             keep_events=False,
-            count_bytes=True,
+            count_bytes=not steered,
         )
         if scenario.overlay.fidelity == "full":
             luc.settle(_SETTLE_S)
@@ -266,7 +269,7 @@ def _run_luc(
             _export(run, out_dir, stack)
         # What was built stays: the collector need not look at it again.
         gc.freeze()
-        gc.set_threshold(_COLLECT_AFTER)
+        gc.set_threshold(COLLECT_AFTER)
         stack.callback(gc.unfreeze)
         if len(run.luc.names) >= _MANY_HOSTS:
             # Python would take seconds at its exit to free the hosts one by one.

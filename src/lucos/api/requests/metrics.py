@@ -1,4 +1,4 @@
-"""Requests for Prometheus."""
+"""Requests for Prometheus and for the page."""
 
 from __future__ import annotations
 
@@ -7,8 +7,18 @@ from typing import Annotated
 from msgspec import Meta
 
 from lucos.api.metrics import ScrapeTarget
+from lucos.api.overview import WINDOW_MAX, HostRows, LoadSeries, LucOverview, VmRows
 from lucos.api.requests.base import Request
 from lucos.api.web import WEB_PORT
+
+_Offset = Annotated[int, Meta(ge=0, le=2**31)]
+_Count = Annotated[int, Meta(ge=0, le=WINDOW_MAX)]
+_Words = Annotated[str, Meta(max_length=200)]
+
+
+def _one_of(words: str) -> Meta:
+    """In Python, `$` alone also matches before a last newline."""
+    return Meta(pattern=rf"^({'|'.join(words.split())})(?!\n)$")
 
 
 class Metrics(Request[str], frozen=True):
@@ -19,3 +29,62 @@ class ScrapeTargets(Request[list[ScrapeTarget]], frozen=True):
     """All hosts that joined and were not removed, also those that are down."""
 
     port: Annotated[int, Meta(ge=1, le=65535)] = WEB_PORT
+
+
+class Overview(Request[LucOverview], frozen=True):
+    """The LUC at a glance, from the last survey.
+
+    `site`: take the hosts from this site.
+    `fresh`: wait up to 0.8 s for a new survey, as after a change.
+    """
+
+    site: str = ""
+    fresh: bool = False
+
+
+class VmWindow(Request[VmRows], frozen=True):
+    """`count` VMs from `offset` on, also stopped ones, from the last survey.
+
+    `search`: words that must all be in its name, host, image, address, owner or tags.
+    `state`: that of a VM, or `moving`, `trouble` or `at-risk`.
+    """
+
+    offset: _Offset = 0
+    count: _Count = 100
+    search: _Words = ""
+    state: str = ""
+    tags: tuple[str, ...] = ()
+    site: str = ""
+    node: str = ""
+    ve: str = ""
+    sort: Annotated[
+        str, _one_of("id state node cpu memory_mib cpu_demand_pct cpu_used_pct image address owner")
+    ] = "id"
+    descending: bool = False
+    fresh: bool = False
+
+
+class HostWindow(Request[HostRows], frozen=True):
+    """`count` hosts from `offset` on, from the last survey.
+
+    `search`: words that must all be in its name, site or address.
+    `state`: the status of a host, or `draining` or `trouble`.
+    `sort`: `cpu` and `memory` are the shares in use.
+    """
+
+    offset: _Offset = 0
+    count: _Count = 100
+    search: _Words = ""
+    state: str = ""
+    site: str = ""
+    sort: Annotated[str, _one_of("name site status vms cpu memory")] = "name"
+    descending: bool = False
+    fresh: bool = False
+
+
+class LoadHistory(Request[LoadSeries], frozen=True):
+    """The load of a `vm`, of the host `node`, or else of the LUC. Hosts record it after `luc web enable`."""
+
+    vm: str = ""
+    node: str = ""
+    span: Annotated[str, _one_of("hour day week")] = "hour"

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from lucos.cli.commands.hosts.driver import Driver, Program
+from lucos.cli.commands.simulation.sim import Port, tell_link
 from lucos.cli.options import Format, Output, examples, group
 from lucos.cli.output.columns import mib, state_style
 from lucos.cli.output.render import Column, rows_for_people, say, show, show_rows
@@ -150,6 +151,14 @@ def lab_ls(
         return
     columns = (Column("LAB", str, keep=True),)
     show_rows(lab_list(), columns, output, empty="no lab; luc lab up starts one")
+
+
+@lab.command(epilog=examples("luc lab web"))
+def web(port: Port = 0, name: Name = "lab") -> None:
+    """Show the lab's page to a browser on this machine, until ctrl-C."""
+    from lucos.lab.page import serve_page
+
+    serve_page(name, port, tell_link)
 
 
 @lab.command(epilog=examples("luc lab shell h1"))

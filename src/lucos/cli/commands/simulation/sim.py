@@ -26,6 +26,13 @@ if TYPE_CHECKING:
 
 _TOLD_EACH_S = 30.0
 
+Port = Annotated[
+    int,
+    typer.Option(
+        min=0, max=65535, help="The page's port on 127.0.0.1. Default: a free one.", show_default=False
+    ),
+]
+
 app = typer.Typer()
 sim = group("The simulator: scenarios of whole LUCs on this one machine.", "luc sim run demo")
 app.add_typer(sim, name="sim")
@@ -34,6 +41,7 @@ app.add_typer(sim, name="sim")
 @sim.command(
     epilog=examples(
         "luc sim run demo",
+        "luc sim run demo --web",
         "luc sim run seed-10k --seed 7 -o results/seed-10k",
         "luc sim run vmplaces --set hosts=512 --set strategy=entropy -o results/512",
         "luc sim run mine.toml --set load.mean_pct=80 --jobs 4 -o results/mine",
@@ -63,6 +71,11 @@ def run(
         Path | None, typer.Option("-o", help="Write summary and traces here.", show_default=False)
     ] = None,
     output: Annotated[Format, typer.Option("--format", help="The output format.")] = Format.TABLE,
+    web: Annotated[
+        bool, typer.Option("--web", help="Watch and steer it in a browser, until ctrl-C.")
+    ] = False,
+    speed: Annotated[float, typer.Option(help="With --web: simulated seconds in a second.")] = 1.0,
+    port: Port = 0,
 ) -> None:
     """Run a scenario, or all runs of its sweep.
 
@@ -76,6 +89,14 @@ def run(
     runs = load_runs(scenario_path(scenario), sets or (), seed, notes)
     for note in dict.fromkeys(notes):
         say(one_line(note))
+    if web:
+        if directory or dask or jobs or laws or output is not Format.TABLE:
+            hint = "leave out -o, --format, --jobs, --dask and --laws, or --web"
+            raise InputError("a run with --web measures nothing, as you may steer it", hint=hint)
+        _serve(runs, speed, port)
+        return
+    if port or speed != 1.0:
+        raise InputError("--speed and --port are for a run in the browser", hint="add --web")
     mode: LawsMode = "every-event" if laws else "light"
     if len(runs) == 1 and not dask:
         summaries = [_one(runs[0], directory, mode)]
@@ -91,6 +112,22 @@ def run(
 
 
 # --- One run ----------------------------------------------------------------------------------------
+
+
+def _serve(runs: list[Run], speed: float, port: int) -> None:
+    from lucos.simulator.served.server import serve
+
+    if not 0.1 <= speed <= 100:
+        raise InputError(f"--speed is {speed:g}", hint="give one from 0.1 to 100")
+    if len(runs) > 1:
+        say(f"this shows the first of {len(runs)} runs; --set and --seed choose another")
+    say(f"Loads change for {runs[0].scenario.duration_s:g} s; --set duration_s=N sets that.")
+    serve(runs[0].scenario, runs[0].seed, speed, port, tell_link)
+
+
+def tell_link(link: str) -> None:
+    say("Open this link. Your browser will warn, as it does not know the certificate. Ctrl-C ends it.")
+    print(link, flush=True)
 
 
 def _one(run: Run, directory: Path | None, laws: LawsMode) -> dict[str, Any]:

@@ -1,0 +1,143 @@
+"""What the page shows of a LUC. Each answer has a bounded size, however large the LUC is."""
+
+from __future__ import annotations
+
+import msgspec
+
+from lucos.api.answers import NodeRow, VmRow
+from lucos.model.ready import ready
+
+SITES_SHOWN, HOSTS_SHOWN, VMS_SHOWN, CONCERNS_SHOWN, MOVES_SHOWN, TAGS_SHOWN = 24, 48, 24, 20, 20, 50
+WINDOW_MAX = 500
+
+
+class Totals(msgspec.Struct):
+    """The sums of a site, or of the LUC. Loads are those of the hosts that answer.
+
+    `hosts_down`: those that do not answer.
+    `hosts_troubled`: those that answer, and have a violation or a condition.
+    """
+
+    name: str = ""
+    hosts: int = 0
+    hosts_down: int = 0
+    hosts_troubled: int = 0
+    vms: int = 0
+    cpu_capacity_pct: float = 0.0
+    cpu_demand_pct: float = 0.0
+    memory_capacity_mib: float = 0.0
+    memory_used_mib: float = 0.0
+
+
+class VmMark(msgspec.Struct, frozen=True):
+    """A VM in the picture of its host."""
+
+    id: str
+    state: str
+    cpu_demand_pct: float
+    migrating_to: str = ""
+
+
+class Concern(msgspec.Struct, frozen=True):
+    """What needs attention.
+
+    `kind`: `registry`, `host`, `vm`, or `risk` for a VM that is not as safe as its file asks.
+    """
+
+    kind: str
+    subject: str
+    text: str
+
+
+class MoveRow(msgspec.Struct, frozen=True):
+    """A migration.
+
+    `state`: `moving`, `done` or `failed`.
+    `began_s`: Unix time, as is `ended_s`, which is 0 while it moves.
+    `detail`: how far it is, or how it has ended.
+    """
+
+    vm: str
+    source: str
+    destination: str
+    why: str
+    state: str
+    began_s: float
+    ended_s: float = 0.0
+    detail: str = ""
+
+
+@ready
+class LucOverview(msgspec.Struct, frozen=True):
+    """A LUC at a glance.
+
+    `time_s`: Unix time on the asked host, `node`.
+    `age_s`: how long ago the survey began.
+    `complete`: false until the first survey has ended.
+    `states`: how many VMs match each `state` of `vmwindow`.
+    `tags`: how many VMs have each of the 50 commonest tags.
+    `sites`: at most 24 of `sites_total`.
+    `hosts`: at most 48, by site and name. Of more hosts, those in trouble are chosen first.
+    `vms`: at most 24 of each of these hosts.
+    `concerns`: at most 20 of `concerns_total`, the worst first.
+    `moves`: at most 20: those under way, then the latest.
+    """
+
+    node: str
+    time_s: float
+    age_s: float
+    complete: bool
+    simulated: bool
+    totals: Totals
+    ves: int
+    states: dict[str, int]
+    tags: dict[str, int]
+    sites: list[Totals]
+    sites_total: int
+    hosts: list[NodeRow]
+    vms: dict[str, list[VmMark]]
+    concerns: list[Concern]
+    concerns_total: int
+    moves: list[MoveRow]
+
+
+@ready
+class VmRows(msgspec.Struct, frozen=True):
+    """Some of the `total` VMs that match. A VM whose host does not answer has the state `unknown`."""
+
+    total: int
+    offset: int
+    rows: list[VmRow]
+    complete: bool
+
+
+@ready
+class HostRows(msgspec.Struct, frozen=True):
+    """Some of the `total` hosts that match. One that does not answer, and is not yet `dead`, is `silent`."""
+
+    total: int
+    offset: int
+    rows: list[NodeRow]
+    complete: bool
+
+
+@ready
+class LoadSeries(msgspec.Struct, frozen=True):
+    """Mean loads, the oldest first. Value `i` is of the Unix time `start_s + i * step_s`, or null if unknown.
+
+    `cpu_capacity_pct`: of a VM, its virtual CPUs.
+    `memory_used_mib`: of a VM, what its guest uses. Of hosts, what their VMs have.
+    """
+
+    start_s: float
+    step_s: float
+    cpu_demand_pct: list[float | None]
+    cpu_used_pct: list[float | None]
+    cpu_capacity_pct: list[float | None]
+    memory_used_mib: list[float | None]
+    memory_capacity_mib: list[float | None]
+
+
+def login_link(url: str, secret: str) -> str:
+    """Browsers do not send the part after `#`, so the secret is in no request line."""
+    return f"{url}/#token={secret}"

@@ -1,0 +1,97 @@
+"""Brings a lab's page to this machine's loopback. The machine gets no link and no route into the lab."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import secrets
+import signal
+import socket
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeVar
+
+from lucos.agent.guests.streams import SocketStream, pump
+from lucos.api import Client, requests
+from lucos.api.overview import login_link
+from lucos.api.web import Role
+from lucos.errors import LucError, Refused, Unreachable
+from lucos.lab.network import holder_pid
+from lucos.lab.record import Host, read_record
+from lucos.lab.requirements import require_root
+from lucos.simulator.served.server import listen_on_loopback
+
+CONNECT_S = 1.0
+TOKEN_S = 86400.0
+T = TypeVar("T")
+
+
+def serve_page(lab: str, port: int, tell: Callable[[str], None]) -> None:
+    """Until a signal ends it. `tell` gets the link that logs in. With the `port` 0 it takes a free one."""
+    require_root()
+    hosts = read_record(lab).hosts
+    with listen_on_loopback(port) as listening:
+        state = _call(hosts, requests.WebStatus())
+        state = state if state.settings else _call(hosts, requests.EnableWeb())
+        if not (state.settings and any(host.url for host in state.hosts)):
+            raise Refused(f"no host serves the page: {state.hosts[0].trouble}", hint="see luc web status")
+        name = f"lab-{secrets.token_hex(4)}"
+        token = _call(hosts, requests.CreateToken(name, Role.GOVERN, valid_s=TOKEN_S))
+        link = login_link("https://{}:{}".format(*listening.getsockname()), token.secret)
+        try:
+            asyncio.run(_relay(listening, hosts, state.settings.port, lambda: tell(link)))
+        finally:
+            with suppress(LucError):  # the lab is down
+                _call(hosts, requests.RemoveToken(name))
+
+
+def _call(hosts: Sequence[Host], request: requests.Request[T]) -> T:
+    for host in hosts[:-1]:
+        with suppress(Unreachable):
+            return Client(str(host.agent_socket)).call(request, answer_timeout_s=None)
+    return Client(str(hosts[-1].agent_socket)).call(request, answer_timeout_s=None)
+
+
+async def _relay(
+    listening: socket.socket, hosts: Sequence[Host], port: int, ready: Callable[[], None]
+) -> None:
+    loop, ended = asyncio.get_running_loop(), asyncio.Event()
+
+    async def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(OSError, LucError, asyncio.CancelledError):
+            inside = await loop.run_in_executor(thread, _connect, hosts, port)
+            await pump(
+                SocketStream(reader, writer), SocketStream(*await asyncio.open_connection(sock=inside))
+            )
+        writer.close()
+
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        loop.add_signal_handler(number, ended.set)
+    with ThreadPoolExecutor(1) as thread:
+        server = await asyncio.start_server(connected, sock=listening)
+        ready()
+        await ended.wait()
+        server.close()
+
+
+def _connect(hosts: Sequence[Host], port: int) -> socket.socket:
+    """A connection to the first host that serves, made inside that host. For a thread."""
+    with Path("/proc/self/ns/net").open("rb") as here:
+        for host in hosts:
+            with (
+                suppress(OSError, LucError),
+                Path(f"/proc/{holder_pid(host.lab, host.name)}/ns/net").open("rb") as there,
+            ):
+                _enter(there.fileno())
+                try:
+                    return socket.create_connection((host.address, port), CONNECT_S)
+                finally:
+                    _enter(here.fileno())
+    raise Unreachable("no host of the lab serves")
+
+
+def _enter(namespace: int) -> None:
+    if ctypes.CDLL(None, use_errno=True).setns(namespace, 0):  # Python 3.11 has no os.setns
+        raise OSError(ctypes.get_errno(), "setns")

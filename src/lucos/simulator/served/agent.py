@@ -1,0 +1,134 @@
+"""The agent of a simulation that runs by the wall clock. It has the ports that simulated hosts lack."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable
+from pathlib import Path
+
+from msgspec.structs import replace
+
+import lucos
+from lucos.actors import Message
+from lucos.agent.cluster import pki
+from lucos.agent.config import Security
+from lucos.agent.event_log import EVENTS, EventLog, Events, EventsPushed, QueryEvents
+from lucos.agent.overview.answers import HISTORIES_MAX
+from lucos.agent.overview.history import History
+from lucos.agent.overview.messages import AskLoads, Loads
+from lucos.agent.overview.recorder import SAMPLE_S, sample_of
+from lucos.agent.queries.data_at_risk import AskRisk, Risk
+from lucos.agent.queries.description import Describe, Description
+from lucos.agent.queries.migration_progress import AskProgress, Progress
+from lucos.agent.web.messages import WEB, AskAudit, AskWeb, WebTold
+from lucos.agent.web.service import WebService
+from lucos.errors import Unreachable
+from lucos.model import Event
+from lucos.model.events import PROGRESS_KINDS
+from lucos.overlay import MEMBERSHIP, Member, Membership
+from lucos.simulator.agent import SimulatedAgent
+from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.oracle import OracleMembership
+
+LOOPBACK = "127.0.0.1"
+EVENTS_KEPT = 500_000
+"""Of all hosts together."""
+_ASKER = "asker"
+
+
+class ServedAgent(SimulatedAgent):
+    """All its files are in `folder`."""
+
+    def __init__(self, luc: SimulatedLuc, folder: Path) -> None:
+        super().__init__(luc, luc.names[0])
+        authority = pki.create_authority(folder)[0]
+        certificate, key = pki.issue_certificate(folder, "simulation", [LOOPBACK])
+        me = replace(self.config.agent, listen=LOOPBACK, state_dir=str(folder), socket=str(folder / "agent"))
+        security = Security(str(authority), str(certificate), str(key), str(folder / "keyring"))
+        self.config = replace(self.config, agent=me, security=security)
+        self.whole = len(self.members()) == len(luc.names)
+        self.web = WebService(self)  # type: ignore[arg-type]
+        self._followed = log = EventLog(self.node, folder / "events", lambda *_: None, time.monotonic)
+        self.events.follow, self.events.unfollow, self.events.record = log.follow, log.unfollow, self._record
+        kept = min(2000, EVENTS_KEPT // len(luc.names))
+        self._logs = defaultdict[str, deque[Event]](lambda: deque(maxlen=kept))
+        self._histories = {name: History() for name in luc.names[:HISTORIES_MAX]}
+        luc.simulation.listeners.append(self._record)
+
+    def stay_alive(self) -> None:
+        """Go on from another host when the scenario has ended this one."""
+        nodes = self.luc.simulation.nodes
+        if not self._lives() and (node := next((name for name in nodes if nodes[name].up), "")):
+            self._attach(node)
+
+    def members(self) -> list[Member]:
+        overlay = self.luc.simulation.nodes[self.node].actor(MEMBERSHIP)
+        return list(overlay.members.values()) if isinstance(overlay, Membership | OracleMembership) else []
+
+    def present(self) -> list[str]:
+        return sorted({self.node, *(member.node for member in self.members() if member.present)})
+
+    async def record_loads(self) -> None:
+        async def record(node: str, history: History) -> None:
+            if self.luc.simulation.nodes[node].up and (sample := await sample_of(self, node)):  # type: ignore[arg-type]
+                history.add_sample(time.time(), sample)
+
+        while True:
+            await asyncio.gather(
+                asyncio.sleep(SAMPLE_S), *(record(*each) for each in self._histories.items())
+            )
+
+    def _record(self, event: Event) -> None:
+        event = replace(event, time_s=time.time())
+        if event.kind not in PROGRESS_KINDS:
+            self._logs[event.node].append(event)
+        self._followed.receive(EventsPushed((event,)), EVENTS)
+
+    async def ask(self, to: str, question: Callable[[int], Message], timeout_s: float) -> Message:
+        node, call = to.rpartition("/")[0] or self.node, next(self._calls)
+        if to.rpartition("/")[2] == WEB and node == self.node:
+            self._waiting[call] = asyncio.get_running_loop().create_future()
+            self.web.receive(question(call), _ASKER)
+            try:
+                return await self._waiting[call]
+            finally:
+                del self._waiting[call]
+        if (told := self._stand_in(node, question(call))) is None:
+            return await super().ask(to, question, timeout_s)
+        if not self.luc.simulation.nodes[node].up:
+            raise Unreachable(f"{node} does not answer")
+        return told
+
+    def deliver(self, to: str, message: Message, sender: str) -> None:
+        if to == _ASKER:
+            self._received(message)
+        else:
+            super().deliver(to, message, sender)
+
+    def _stand_in(self, node: str, asked: Message) -> Message | None:
+        told: Message | None = None
+        match asked:
+            case QueryEvents():
+                events = [event for event in self._logs[node] if event.time_s >= asked.since_s]
+                told = Events(asked.call_id, tuple(events[-asked.limit :]))
+            case AskLoads():
+                # Of many hosts, those record that were looked at last.
+                history = self._histories[node] = self._histories.pop(node, History())
+                if len(self._histories) > HISTORIES_MAX:
+                    del self._histories[next(iter(self._histories))]
+                told = Loads(asked.call_id, history.read(asked.vm, asked.span, asked.until_s))
+            case Describe():
+                told = Description(asked.call_id, {"luc": lucos.__version__, "hypervisor": "simulated"})
+            case AskRisk():
+                told = Risk(asked.call_id)
+            case AskProgress():
+                told = Progress(asked.call_id)
+            case AskAudit():
+                told = WebTold(asked.call_id, b"[]")
+            case AskWeb():
+                told = WebTold(asked.call_id, b"", "is simulated")
+            case _:
+                pass
+        return told

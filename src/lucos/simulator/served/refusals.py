@@ -1,0 +1,42 @@
+"""Keeps requests inside the simulation. Other handlers would use this machine's files, ports and programs."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from lucos.agent import operations
+from lucos.agent.operations import TABLE, Context
+from lucos.api import requests
+from lucos.errors import Refused
+
+_TOPICS = (
+    "checkpoints datadisks info monitoring.metrics monitoring.overview owners records rules ves vms volumes "
+    "web.access web.events"
+)
+_ALSO = (
+    "audit drain exposure history load nodes ping queue showoidc schedules targets undrain webhosts webstatus"
+)
+_BUT = "adopt release store"
+
+
+async def _refuse(_context: Context, request: requests.Request[Any]) -> None:
+    why = f"this LUC is simulated, and {request.op} needs real hosts"
+    raise Refused(why, hint="luc lab up starts some on this machine, and luc lab web shows them")
+
+
+@contextmanager
+def only_simulated() -> Iterator[None]:
+    """Meanwhile this process refuses each operation that is not listed here."""
+    before = dict(TABLE)
+    topics = tuple(f"{operations.__name__}.{topic}" for topic in _TOPICS.split())
+    for kind, entry in before.items():
+        name = kind.__name__.lower()
+        if name in _BUT.split() or not (entry.handler.__module__.startswith(topics) or name in _ALSO.split()):
+            TABLE[kind] = dataclasses.replace(entry, handler=_refuse)
+    try:
+        yield
+    finally:
+        TABLE.update(before)

@@ -1,0 +1,93 @@
+"""Runs a scenario at the pace of the wall clock, and serves it on loopback."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import signal
+import socket
+import time
+from collections.abc import Callable
+from contextlib import AsyncExitStack, closing
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from lucos.agent.backups import registry
+from lucos.agent.web.records import SETTINGS
+from lucos.api import requests
+from lucos.api.overview import login_link
+from lucos.api.web import Role, WebSettings
+from lucos.errors import InputError, Refused
+from lucos.simulator.run import COLLECT_AFTER, LucRun
+from lucos.simulator.scenario import Scenario
+from lucos.simulator.served.agent import LOOPBACK, ServedAgent
+from lucos.simulator.served.refusals import only_simulated
+
+TICK_S = 0.01
+AFTER_S = 86400.0
+"""How long it goes on after the scenario's end, in simulated time."""
+
+
+def serve(scenario: Scenario, seed: int, speed: float, port: int, tell: Callable[[str], None]) -> None:
+    """Until a signal ends it. `tell` gets the link that logs in. With the `port` 0 it takes a free one."""
+    if scenario.kind != "luc":
+        why = f"the page cannot show {scenario.name}, which is of the kind {scenario.kind}"
+        raise InputError(why, hint="leave out --web, or try luc sim run demo --web")
+    with listen_on_loopback(port) as tried:
+        port = tried.getsockname()[1]
+    gc.set_threshold(0)
+    run = LucRun(scenario, seed, steered=True)
+    run.to(0.0)
+    gc.freeze()
+    gc.set_threshold(COLLECT_AFTER)
+    with closing(run.luc.policies), TemporaryDirectory(prefix="luc-sim-") as folder, only_simulated():
+        asyncio.run(_serve(run, Path(folder), speed, port, tell))
+
+
+def listen_on_loopback(port: int) -> socket.socket:
+    try:
+        return socket.create_server((LOOPBACK, port))
+    except OSError as error:
+        raise Refused(
+            f"cannot use the port {port}: {os.strerror(error.errno or 0)}", hint="leave out --port"
+        ) from None
+
+
+async def _serve(run: LucRun, folder: Path, speed: float, port: int, tell: Callable[[str], None]) -> None:
+    agent = ServedAgent(run.luc, folder)
+
+    async def open_up() -> None:
+        token = await agent.call(requests.CreateToken("simulation", Role.GOVERN))
+        await registry.amend(agent, SETTINGS, WebSettings, lambda _: WebSettings(port))  # type: ignore[arg-type]
+        host = (await agent.call(requests.WebStatus())).hosts[0]
+        if not host.url:
+            raise Refused(f"the page cannot be served: {host.trouble}")
+        agent.web.start()
+        tell(login_link(host.url, token.secret))
+        await agent.record_loads()
+
+    ended = asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        asyncio.get_running_loop().add_signal_handler(number, ended.set)
+    tasks = [asyncio.create_task(work) for work in (_pace(run, agent, speed), open_up(), ended.wait())]
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(agent.overview.close)
+        stack.push_async_callback(agent.web.close)
+        for task in (await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))[0]:
+            task.result()
+
+
+async def _pace(run: LucRun, agent: ServedAgent, speed: float) -> None:
+    """A simulation that is too large for the pace runs slower, and still lets requests in."""
+    simulation, began_s = run.luc.simulation, time.monotonic()
+
+    def tick_is_over() -> bool:
+        return time.monotonic() > began_s + TICK_S
+
+    while simulation.now_s < run.begin_s + run.scenario.duration_s + AFTER_S:
+        last_s, began_s = began_s, time.monotonic()
+        behind = simulation.run(simulation.now_s + min(began_s - last_s, 0.1) * speed, stop=tick_is_over)
+        run.luc.policies.check()
+        agent.stay_alive()
+        await asyncio.sleep(TICK_S / 5 if behind else TICK_S)
