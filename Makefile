@@ -5,14 +5,15 @@ DEBIAN ?= 13
 # On Debian 13, /tmp is memory, and the tests write gigabytes.
 export TMPDIR ?= /var/tmp
 
-.PHONY: help setup image demo deb check test test-laws fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-upgrade-command test-keys test-backups histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images test-openapi test-integrations test-network-boot clean
+.PHONY: help setup image demo deb check test test-laws fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-upgrade-command test-keys test-backups histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images test-openapi test-page test-integrations test-network-boot clean
 
 help:  ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile
 
-setup:  ## system packages (as root) and .venv with a working luc; quick when all is there
+setup:  ## system packages (as root), .venv with a working luc, and the page's libraries; quick when all is there
 	@scripts/setup-system.sh
 	@scripts/setup-python.sh
+	@scripts/setup-page.sh
 
 image: setup  ## the mini guest image that demo and tests boot (as root); built again when its sources changed
 	@[ "$$(id -u)" != 0 ] || $(BIN)/luc image build mini
@@ -41,6 +42,10 @@ test-openapi: setup  ## schemathesis against the HTTPS API and its document; OPT
 	@$(BIN)/python -m venv build/schemathesis
 	@build/schemathesis/bin/pip install -q --disable-pip-version-check schemathesis==4.32.5 </dev/null
 	@SCHEMATHESIS=$(CURDIR)/build/schemathesis/bin/schemathesis $(BIN)/pytest -q -s tests/web/against_openapi.py </dev/null
+
+test-page: image  ## the page in Debian's Chromium, against real agents (as root); SHOTS=FOLDER keeps a picture of each view
+	@scripts/setup-browser.sh
+	@$(BIN)/pytest -q tests/page </dev/null
 
 test-examples: image  ## the manual's worked examples on the installed package, outside the checkout (as root)
 	@scripts/test-examples.sh
@@ -102,6 +107,7 @@ lint: setup  ## style, types and the import direction
 	$(BIN)/ruff format --check
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+	scripts/lint-page.sh
 
 docs: setup  ## write the generated parts of docs/ again
 	@$(BIN)/python scripts/generate_docs.py

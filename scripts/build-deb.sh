@@ -9,6 +9,9 @@ cd "$(dirname "$0")/.."
 PYTHONS=(3.11 3.13)
 EXTRAS='lz4 zstandard obstore mfusepy'
 
+vendor=src/lucos/web/static/vendor
+[ -d $vendor ] || { echo "deb: error: the page's libraries are missing: install npm, and run make setup" >&2; exit 1; }
+
 python=.venv/bin/python
 version=$(scripts/package-version.sh)
 target=dist/luc_${version}_amd64.deb
@@ -63,6 +66,7 @@ $python scripts/generate_man.py "$root/usr/share"
 mkdir -p "$root/usr/share/luc"
 tar -c -C integrations --exclude=__pycache__ . | tar -x -C "$root/usr/share/luc"
 install -Dm644 LICENSE "$root/usr/share/doc/luc/copyright"
+printf "\nThe page's libraries have their own licences, in /opt/luc/%s.\n" $vendor >>"$root/usr/share/doc/luc/copyright"
 gzip -9nc CHANGELOG.md >"$root/usr/share/doc/luc/changelog.gz"
 
 mkdir "$root/DEBIAN"

@@ -1,0 +1,139 @@
+/** The operations of the LUC, asked of whichever host answers. */
+
+import { ApiError, exchange, sleep } from "./http.js";
+import { forget, host, secret } from "./session.js";
+
+const RETRY_MS = 400;
+const RETRY_FOR_MS = 30_000;
+const PROGRESS_MS = 700;
+const ROWS_MAX = 10_000;
+
+/**
+ * @typedef {object} Options
+ * @property {AbortSignal} [signal]
+ * @property {string | number} [revision] for If-Match
+ * @property {(warnings: string[]) => void} [onWarnings]
+ * @property {(operation: Luc.OperationRow) => void} [onProgress]
+ */
+/** @typedef {<Op extends keyof Luc.Results>(op: Op, args?: Record<string, any>, options?: Options) => Promise<Luc.Results[Op]>} Call */
+/** @typedef {(path: string, sending: import("./http.js").Sending) => Promise<import("./http.js").Answer>} Send */
+
+/** A browser opens six connections to a host. One stays free for watching that host. */
+let freeConnections = 5;
+/** @type {((value?: unknown) => void)[]} */
+const queued = [];
+
+/** @type {Send} */
+async function sendOnce(path, sending) {
+  if (freeConnections-- <= 0) await new Promise((resolve) => queued.push(resolve));
+  const [used, left] = [secret.value, new AbortController()];
+  const unsubscribe = host.subscribe(() => left.abort());
+  const signal = sending.signal ? AbortSignal.any([left.signal, sending.signal]) : left.signal;
+  try {
+    if (!used) throw new ApiError({ message: "you are not logged in" }, 401);
+    return await exchange(host.value.url + path, { ...sending, secret: used, signal });
+  } catch (error) {
+    if (ApiError.of(error).status === 401) forget(used);
+    throw error;
+  } finally {
+    unsubscribe();
+    freeConnections++;
+    queued.shift()?.();
+  }
+}
+
+/** @param {ApiError} error */
+const isTransient = (error) => [0, 429, 503].includes(error.status) && !error.operation;
+
+/** @type {Send} */
+async function send(path, sending) {
+  let untilMs;
+  for (;;) {
+    const asked = host.value;
+    try {
+      return await sendOnce(path, sending);
+    } catch (thrown) {
+      sending.signal?.throwIfAborted();
+      const error = ApiError.of(thrown);
+      untilMs ??= Date.now() + RETRY_FOR_MS;
+      const again = sending.body ? isTransient(error) : error.status === 0;
+      if (!again || Date.now() > untilMs) throw error;
+      if (asked === host.value) await sleep(RETRY_MS);
+    }
+  }
+}
+
+/** Reads, and joins the pages of a list. @type {Call} */
+export async function get(op, args = {}, { signal, onWarnings } = {}) {
+  const query = new URLSearchParams();
+  for (const [name, values] of Object.entries(args)) {
+    for (const value of [values].flat()) if ((value ?? "") !== "") query.append(name, value);
+  }
+  let answer = await send(`/v1/${op}?${query}`, { signal });
+  const { result, warnings = [] } = answer;
+  while (answer.next_page_token && result.length < ROWS_MAX) {
+    query.set("page_token", answer.next_page_token);
+    answer = await send(`/v1/${op}?${query}`, { signal });
+    result.push(...answer.result);
+  }
+  if (answer.next_page_token) warnings.push(`Only the first ${ROWS_MAX} rows are here. luc lists all.`);
+  onWarnings?.(warnings);
+  return result;
+}
+
+/** The keys of requests that got no answer, for a user who tries again. @type {Map<string, string>} */
+const unanswered = new Map();
+
+/** Does an operation once, however often it must be sent, and waits for its end. @type {Call} */
+export async function post(op, args = {}, options = {}) {
+  const { revision = "", signal, onWarnings } = options;
+  const request = JSON.stringify([op, args, revision]);
+  const key = unanswered.get(request) ?? crypto.randomUUID();
+  unanswered.delete(request);
+  const headers = { "Idempotency-Key": key, ...(revision !== "" && { "If-Match": `"${revision}"` }) };
+  const answer = await send(`/v1/${op}`, { body: args, headers, signal }).catch((error) => {
+    if (isTransient(error)) {
+      unanswered.set(request, key);
+      // Much later, the same request is a new wish, and must not get the old answer.
+      setTimeout(() => unanswered.delete(request), 600_000);
+      error.hint ||= "It may have begun. luc operation ls tells.";
+    }
+    throw error;
+  });
+  onWarnings?.(answer.warnings ?? []);
+  return "result" in answer ? answer.result : resultOf(answer["operation"], options);
+}
+
+/** @type {(id: string, options: Options) => Promise<any>} */
+async function resultOf(id, { signal, onProgress }) {
+  const hint = `luc operation show ${id}`;
+  for (; ; await sleep(PROGRESS_MS)) {
+    const row = await get("showoperation", { id }, { signal }).catch((error) => {
+      signal?.throwIfAborted();
+      if (!isTransient(error))
+        throw new ApiError({ message: `its end is not known: ${error.message}`, hint }, error.status, id);
+    });
+    if (!row) continue;
+    if (row.state === "running") onProgress?.(row);
+    else if (row.state === "done" || row.has_result) return row.result;
+    else throw new ApiError(row.error ?? { message: `its state is ${row.state}`, hint }, 409, id);
+  }
+}
+
+/**
+ * Logins take no key, so they are sent only once.
+ * @type {(path: string, body?: object) => Promise<any>}
+ */
+export async function auth(path, body) {
+  const sending = { secret: secret.value, body, signal: AbortSignal.timeout(RETRY_FOR_MS) };
+  return (await exchange(`${host.value.url}/auth/${path}`, sending)).result;
+}
+
+export function openSocket() {
+  const socket = new WebSocket(`${host.value.url.replace(/^http/, "ws")}/v1/socket`, [
+    "luc",
+    `bearer.${secret.value}`,
+  ]);
+  socket.binaryType = "arraybuffer";
+  return socket;
+}

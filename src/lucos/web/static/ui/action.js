@@ -1,0 +1,125 @@
+/** A button that asks first, and shows the command that does the same. */
+
+import { ApiError } from "../core/http.js";
+import { html, useLayoutEffect, useRef, useState } from "../core/preact.js";
+import { may } from "../core/session.js";
+import { Store, useStore } from "../core/store.js";
+import { perform } from "../core/tasks.js";
+import { Field } from "./field.js";
+import { Dialog } from "./layout.js";
+import { Command, ErrorNote } from "./notes.js";
+
+/** @typedef {Record<string, any>} Values */
+/**
+ * @typedef {object} ActionProps
+ * @property {string} label
+ * @property {string} [title]
+ * @property {unknown} [text] what will happen
+ * @property {string} [needs] the permission without which it is not shown
+ * @property {boolean} [primary]
+ * @property {boolean} [small]
+ * @property {boolean} [disabled]
+ * @property {boolean} [danger]
+ * @property {string} [confirm] what the user must type
+ * @property {(import("./field.js").FieldProps & {name: string})[]} [fields]
+ * @property {(values: Values) => string} command
+ * @property {(values: Values, options: import("../core/tasks.js").TaskOptions) => Promise<any>} run
+ * @property {(result: any, values: Values) => void} [onDone]
+ */
+
+/** The dialog is not part of its button, so it keeps its object and its input whatever a poll changes. */
+const opened = new Store(/** @type {ActionProps | null} */ (null));
+
+/** @param {ActionProps} action */
+export function Action(action) {
+  if (!may(action.needs ?? "operate")) return null;
+  const looks = ["primary", "small", "danger"].filter((look) => action[look]).join(" ");
+  return html`<button
+    type="button"
+    class=${looks}
+    disabled=${action.disabled}
+    onClick=${() => opened.set({ ...action })}
+  >
+    ${action.label}
+  </button>`;
+}
+
+export function OpenedAction() {
+  const action = useStore(opened);
+  useLayoutEffect(() => () => opened.set(null), []);
+  return action && html`<${ActionDialog} key=${action} action=${action} />`;
+}
+
+/** @param {import("./field.js").FieldProps} field */
+const firstValue = ({ value, type, options }) =>
+  value ?? (type === "checkbox" ? false : (options?.flat()[0] ?? ""));
+
+/** @param {{action: ActionProps}} props */
+function ActionDialog({ action }) {
+  const { label, title = label, text, fields = [], confirm = "", danger } = action;
+  const [values, setValues] = useState(
+    Object.fromEntries(fields.map((field) => [field.name, firstValue(field)])),
+  );
+  const [typed, setTyped] = useState("");
+  const [{ error }, setAttempt] = useState(/** @type {{error?: ApiError}} */ ({}));
+  const busy = useRef(false);
+  const isOpen = () => opened.value === action;
+  const close = () => isOpen() && opened.set(null);
+
+  /** The dialog stays until the LUC has taken the work, so a refusal loses no input. @param {import("../core/tasks.js").TaskOptions} options */
+  function work(options) {
+    const closing = (tell) => (news) => {
+      close();
+      tell(news);
+    };
+    return action.run(values, {
+      ...options,
+      onProgress: closing(options.onProgress),
+      onStep: closing(options.onStep),
+    });
+  }
+
+  /** @param {Event} event */
+  async function submit(event) {
+    event.preventDefault();
+    if (busy.current) return;
+    busy.current = true;
+    setAttempt({});
+    try {
+      const result = await perform(title, action.command(values), work, isOpen);
+      close();
+      action.onDone?.(result, values);
+    } catch (thrown) {
+      busy.current = false;
+      setAttempt({ error: ApiError.of(thrown) });
+    }
+  }
+
+  const inputs = fields.map((field) => {
+    const onValue = (value) => setValues((old) => ({ ...old, [field.name]: value }));
+    return html`<${Field} ...${field} value=${values[field.name]} onValue=${onValue} />`;
+  });
+  const asksNothing = !fields.length && !confirm;
+  return html`<${Dialog} title=${title} onClose=${close}>
+    <form class="stack" onSubmit=${submit}>
+      ${text && html`<div>${text}</div>`} ${inputs}
+      ${confirm && html`<${Field} label="Type ${confirm} to confirm" value=${typed} onValue=${setTyped} />`}
+      <${Command} line=${action.command(values)} />
+      <${ErrorNote} error=${error} />
+      <div class="row end">
+        ${busy.current && html`<span class="state busy">Working…</span>`}
+        <button type="button" autofocus=${asksNothing && danger} onClick=${close}>
+          ${busy.current ? "Hide" : "Cancel"}
+        </button>
+        <button
+          type="submit"
+          class=${danger ? "primary danger" : "primary"}
+          autofocus=${asksNothing && !danger}
+          disabled=${busy.current || typed !== confirm}
+        >
+          ${label}
+        </button>
+      </div>
+    </form>
+  <//>`;
+}
