@@ -5,41 +5,64 @@ from __future__ import annotations
 import asyncio
 import os
 from contextlib import suppress
+from typing import ClassVar
 
 from lucos.agent.components import AgentComponents
 from lucos.agent.guests.streams import OPENED, READ_BYTES, ByteStream, SocketStream, pump
 from lucos.errors import LucError
 
+BACKLOG_BYTES_MAX = 256 * 1024
+"""A viewer that is further behind another one misses the oldest output."""
 
-class _Terminal:
-    """The open pty of a guest's serial line."""
+
+class Terminal:
+    """The open pty of a guest's serial line, for one viewer.
+
+    A pty gives each byte to one reader, which may serve a lost client. So who reads tells the other viewers.
+    """
+
+    _open: ClassVar[set[Terminal]] = set()
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
+        self._device = os.fstat(fd)
         self._loop = asyncio.get_running_loop()
+        self._backlog = b""
+        self._readable = asyncio.Event()
         os.set_blocking(fd, False)
+        self._open.add(self)
 
     async def read(self) -> bytes:
-        while True:
+        while not self._backlog:
             try:
-                return os.read(self._fd, READ_BYTES)
+                if not (data := os.read(self._fd, READ_BYTES)):
+                    return b""
+                self._share(data)
             except BlockingIOError:
-                await self._ready(self._loop.add_reader, self._loop.remove_reader)
+                await self._ready(self._loop.add_reader, self._loop.remove_reader, self._readable)
             except OSError:  # the guest has ended
                 return b""
+        data, self._backlog = self._backlog[:READ_BYTES], self._backlog[READ_BYTES:]
+        return data
+
+    def _share(self, data: bytes) -> None:
+        for viewer in self._open:
+            if os.path.samestat(viewer._device, self._device):
+                viewer._backlog = (viewer._backlog + data)[-BACKLOG_BYTES_MAX:]
+                viewer._readable.set()
 
     async def write(self, data: bytes) -> None:
         while data:
             try:
                 data = data[os.write(self._fd, data) :]
             except BlockingIOError:
-                await self._ready(self._loop.add_writer, self._loop.remove_writer)
+                await self._ready(self._loop.add_writer, self._loop.remove_writer, asyncio.Event())
 
     async def finish(self) -> None:
         pass
 
-    async def _ready(self, add, remove) -> None:  # type: ignore[no-untyped-def]
-        ready = asyncio.Event()
+    async def _ready(self, add, remove, ready: asyncio.Event) -> None:  # type: ignore[no-untyped-def]
+        ready.clear()
         add(self._fd, ready.set)
         try:
             await ready.wait()
@@ -47,13 +70,14 @@ class _Terminal:
             remove(self._fd)
 
     async def close(self) -> None:
+        self._open.discard(self)
         os.close(self._fd)
 
 
 async def open_line(agent: AgentComponents, kind: str, vm: str) -> ByteStream:
     """The `console` or the `screen` of a VM on this host."""
     if kind == "console":
-        return _Terminal(await agent.hypervisor.console(vm))
+        return Terminal(await agent.hypervisor.console(vm))
     return SocketStream(*await asyncio.open_unix_connection(sock=await agent.hypervisor.screen(vm)))
 
 
