@@ -170,7 +170,7 @@ class Info(msgspec.Struct, frozen=True):
 
     `kind`: `vm`, `ve`, `vjob`, `node` or `disk`. It says which of the optional fields are there. `file` is
     the text of the VE file. Who may only look gets neither that nor the `cloud_init` of `spec`.
-    `revision` is that of a VE, for `apply`.
+    `revision` is that of a VE, for `apply`. So are `files` and `rules_for_all`, as in a `VeFile`.
     """
 
     kind: str
@@ -182,6 +182,8 @@ class Info(msgspec.Struct, frozen=True):
     facts: dict[str, Detail] = {}
     file: str = ""
     revision: str = ""
+    files: dict[str, str] = {}
+    rules_for_all: bool = False
 
 
 @ready

@@ -27,6 +27,7 @@ from lucos.environments.name_lookup import (
 )
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.ves import revision_of
+from lucos.environments.vefile.recorded import recorded_file
 from lucos.errors import UnknownObject
 from lucos.model import Detail
 from lucos.model.vm.data_disk import OF_DISK
@@ -65,7 +66,8 @@ def _without_secrets(found: Info) -> Info:
 
     The revision is a digest of all these.
     """
-    return replace(found, spec=found.spec and replace(found.spec, cloud_init=None), file="", revision="")
+    spec = found.spec and replace(found.spec, cloud_init=None)
+    return replace(found, spec=spec, file="", files={}, revision="")
 
 
 async def _describe(context: Context, name: str) -> Info:
@@ -82,6 +84,7 @@ async def _describe(context: Context, name: str) -> Info:
         facts = ways_to(ve, context.agent.config.agent.listen)
         if name in nodes:
             facts["also"] = f"a host is called {name}, too: luc info @{name} shows it"
+        file = recorded_file(ve)
         return Info(
             "ve",
             name,
@@ -91,6 +94,8 @@ async def _describe(context: Context, name: str) -> Info:
             facts=facts,
             file=ve.source,
             revision=revision_of(ve),
+            files=file.files,
+            rules_for_all=file.rules_for_all,
         )
     if name in nodes:
         facts = {}
