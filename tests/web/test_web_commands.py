@@ -23,7 +23,9 @@ from lucos.agent.operations import TABLE, Context
 from lucos.agent.operations.web import settings
 from lucos.agent.web import service
 from lucos.api import Client, client, requests
+from lucos.api.login import read_login
 from lucos.api.remote import Untrusted, log_in
+from lucos.api.web import UserRow
 from lucos.cli.main import main
 from lucos.errors import Unreachable
 from lucos.lab.processes import PATIENCE_S
@@ -84,7 +86,10 @@ def test_the_life_of_a_server(fresh: WebLuc, typed: Typed, monkeypatch: pytest.M
     code, said = typed(f"web enable --port {fresh.port} {here}")
     assert (code, "runs an earlier release" in said, f"luc login {fresh.url}" in said) == (6, True, True)
     token = next(line for line in said.splitlines() if line.startswith("luc_"))
-    assert "luc_" not in typed(f"web enable --port {fresh.port} {here}")[1]
+    first = {"user": "admin", "password": said.partition("password: ")[2].split()[0]}
+    said = typed(f"web enable --port {fresh.port} {here}")[1]
+    assert ("luc_" in said, "password:" in said, "ca.pem" in said) == (False, False, True)
+    assert fresh.http("", "/auth/login", first).body["result"]["role"] == "govern"
 
     before = certificate_of(fresh)
     key, text = pki.create_key()
@@ -152,6 +157,24 @@ def test_luc_works_from_a_laptop(luc: WebLuc, govern: str, typed: Typed, tmp_pat
     assert "not logged in to" in typed("ps --socket https://127.0.0.2:1")[1]
     assert typed("logout") == (0, "logged out\n")
     assert typed("ps")[0] == 4
+
+
+def test_a_password_from_a_laptop(luc: WebLuc, typed: Typed) -> None:
+    here, login = f"--socket {luc.root.path}", f"login {luc.url} --user Erik"
+    typed(f"user add erik --role operate {here}")
+    assert "12 to 256 characters" in typed(f"user password erik {here}", "short\n")[1]
+    assert "name is missing" in typed(f"user password {here}")[1]
+    assert typed(f"user password erik {here}", "\ufeffcaf\u00e9 au lait chaud\r\n")[0] == 0
+    assert "is not trusted" in typed(login, "caf\u00e9 au lait chaud")[1]
+    assert "as erik" in typed(f"{login} --ca {luc.ca}", "cafe\u0301 au lait chaud")[1]
+    assert typed("user password", "caf\u00e9 au lait chaud\ntea without any milk\n")[0] == 0
+    assert "session:" in typed("whoami")[1]
+    assert "as erik" in typed(login, "tea without any milk")[1]
+    secret = read_login().token
+    assert typed("logout") == (0, "logged out\n")
+    assert luc.http(secret, "/v1/whoami", source="127.0.2.1").status == 401
+    assert typed(f"user password erik --remove {here}")[0] == 0
+    assert UserRow("erik", "operate") in luc.root.call(requests.Users())
 
 
 def test_a_login_takes_no_command_that_is_meant_for_this_machine(

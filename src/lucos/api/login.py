@@ -21,6 +21,7 @@ class SavedLogin(msgspec.Struct, frozen=True):
     token: str
     authority: str = ""
     of_luc: bool = False
+    is_session: bool = False
 
 
 def login_file() -> Path:

@@ -17,12 +17,14 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
 
 from lucos.api.login import SCHEME, SavedLogin
+from lucos.api.sessions import Form, PasswordLogin, Session
 from lucos.api.web import END, TOKEN_PREFIX, WEB_PORT, authority_mark
-from lucos.errors import InputError, LucError, Unreachable
+from lucos.errors import ErrorKind, InputError, LucError, Unreachable
 from lucos.jsonlines import Failure
 from lucos.model.host_port import at_port
 
 OPEN_S = 20.0
+LOGIN_S = 60.0
 READ_BYTES = 256 * 1024
 PEM_BYTES_MAX = 64 * 1024
 _TOKEN = re.compile(rf"{TOKEN_PREFIX}([0-9a-f]{{32}})_[0-9a-f]{{40}}")
@@ -31,6 +33,11 @@ _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE--
 
 class Untrusted(Unreachable):
     """The server's certificate is not one that the login trusts."""
+
+
+class _LoginAnswer(msgspec.Struct):
+    result: Session | None = None
+    error: Failure | None = None
 
 
 def url_of(typed: str) -> str:
@@ -55,6 +62,34 @@ def log_in(url: str, token: str, authority: str = "") -> SavedLogin:
             return login
     open_remote(login := SavedLogin(url, token, authority)).close()
     return login
+
+
+def open_session(trusted: SavedLogin, form: PasswordLogin) -> SavedLogin:
+    """The password goes only to a server that has proved who it is."""
+    answer = _post(trusted, "/auth/login", form)
+    if answer.result is None:
+        raise (answer.error or Failure()).error()
+    return msgspec.structs.replace(trusted, token=answer.result.secret, is_session=True)
+
+
+def end_session(login: SavedLogin) -> None:
+    error = _post(login, "/auth/logout", Form(), Authorization=f"Bearer {login.token}").error
+    if error and error.cause != ErrorKind.UNAUTHENTICATED:
+        raise error.error()
+
+
+def _post(login: SavedLogin, path: str, form: Form, **headers: str) -> _LoginAnswer:
+    place, context = login.url.removeprefix(SCHEME), _context(login)
+    try:
+        with closing(http.client.HTTPSConnection(place, timeout=LOGIN_S, context=context)) as server:
+            server.request("POST", path, msgspec.json.encode(form), headers)
+            with server.getresponse() as answer:
+                return msgspec.json.decode(answer.read(READ_BYTES), type=_LoginAnswer)
+    except ssl.SSLCertVerificationError as error:
+        hint = "give luc login --ca a copy of a host's /etc/luc/ca.pem, and an address of luc web status"
+        raise _untrusted(login.url, error, hint) from None
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        raise _silent(login.url, error) from None
 
 
 def open_remote(login: SavedLogin) -> socket.socket:
@@ -107,9 +142,8 @@ async def _connect(login: SavedLogin) -> ClientConnection:
             ping_interval=None,  # its answer would wait behind the bytes of a disk
         )
     except ssl.SSLCertVerificationError as error:
-        why = f"the certificate of {login.url} is not trusted: {error.verify_message}"
         hint = "if the LUC has a new authority, log in with a new token; luc login --ca names another one"
-        raise Untrusted(why, hint=hint) from None
+        raise _untrusted(login.url, error, hint) from None
     except InvalidStatus as error:
         raise _refusal(login.url, error) from None
     except (OSError, WebSocketException) as error:
@@ -156,6 +190,10 @@ def _refusal(url: str, error: InvalidStatus) -> LucError:
     with suppress(ValueError, KeyError):
         return msgspec.json.decode(error.response.body, type=dict[str, Failure])["error"].error()
     return _silent(url, error)
+
+
+def _untrusted(url: str, error: ssl.SSLCertVerificationError, hint: str) -> Untrusted:
+    return Untrusted(f"the certificate of {url} is not trusted: {error.verify_message}", hint=hint)
 
 
 def _silent(url: str, error: Exception) -> Unreachable:

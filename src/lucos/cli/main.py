@@ -82,10 +82,10 @@ SECTIONS: dict[str, dict[str, str]] = {
     "Other people and programs": {
         "web": "hosts.web",
         "token": "hosts.web",
-        "user": "hosts.web",
+        "user": "hosts.logins",
         "audit": "hosts.web",
-        "login": "hosts.web",
-        "logout": "hosts.web",
+        "login": "hosts.logins",
+        "logout": "hosts.logins",
     },
     "VMs from elsewhere": {
         "import": "vms.import_vm",

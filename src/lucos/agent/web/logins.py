@@ -106,12 +106,13 @@ class Logins(Api):
                 raise
 
     async def _by_oidc(self, proved: api.OidcProved) -> api.Session:
+        name, secret = "", records.new_secret(self._agent)
+
         def change(access: Access) -> Access:
             nonlocal name
             access, name = sessions.with_oidc_user(access, proved, records.new_stamp())
             return access
 
-        name, secret = "", records.new_secret(self._agent)
         try:
             foreseen = change((await self._known.fresh()).access)
             if name not in foreseen.users or foreseen.users[name].role == NO_ROLE:

@@ -54,6 +54,10 @@ Sessions = dict[str, SessionRecord]
 """By the `digest` of their secrets."""
 
 
+class _SessionTable(msgspec.Struct, frozen=True):
+    sessions: Sessions = {}
+
+
 class Access(msgspec.Struct, frozen=True):
     """`users` go by name, and `tokens` by the `digest` of their secrets."""
 
@@ -112,7 +116,7 @@ async def read_records(agent: AgentContext, prefix: str = PREFIX) -> Records:
     return Records(
         value_of(found[SETTINGS], WebSettings) if SETTINGS in found else None,
         value_of(found[ACCESS], Access) if ACCESS in found else Access(),
-        value_of(found[SESSIONS], Sessions) if SESSIONS in found else {},
+        value_of(found[SESSIONS], _SessionTable).sessions if SESSIONS in found else {},
     )
 
 
@@ -121,7 +125,7 @@ async def amend_access(agent: AgentContext, change: Callable[[Access], Access]) 
 
 
 async def amend_sessions(agent: AgentContext, change: Callable[[Sessions], Sessions]) -> None:
-    await _amend(agent, SESSIONS, Sessions, change)
+    await _amend(agent, SESSIONS, _SessionTable, lambda table: _SessionTable(change(table.sessions)))
 
 
 async def _amend(agent: AgentContext, key: str, kind: type[T], change: Callable[[T], T]) -> T:

@@ -41,7 +41,9 @@ def with_oidc_user(access: Access, proved: OidcProved, stamp: str) -> tuple[Acce
     role = next((each for each in (Role.GOVERN, Role.OPERATE, Role.LOOK) if each in roles), NO_ROLE)
     for name, user in access.users.items():
         if user.identity == identity:
-            return access.with_user(name, replace(user, role=role)), name
+            return access.with_user(
+                name, user if user.role == role else replace(user, role=role, stamp=stamp)
+            ), name
     words = re.findall("[a-z0-9]+", proved.name.partition("@")[0].lower())
     name = f"{'.'.join(words)[:23] or 'user'}-{identity[:8]}"
     if name in access.users:

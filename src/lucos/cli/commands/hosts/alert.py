@@ -92,7 +92,7 @@ def add(
     way = _mail(mail, server, tls, user, sender) if mail else None
     ca = read_text(ca_file, CA_MAX) if ca_file else ""
     what = "the URL of the webhook" if webhook else "the password" if user else ""
-    secret = what and _secret(what, secret_file)
+    secret = what and read_secret(what, secret_file)
     request = requests.AddReceiver(
         name, secret.strip() if webhook else secret, way, ca, tuple(skip or ()), test
     )
@@ -114,7 +114,7 @@ def _mail(to: list[str], server: str, tls: Encryption | None, user: str, sender:
     return Mail(addresses, parts[1] or parts[2], port, how, user, sender)
 
 
-def _secret(what: str, file: Path | None) -> str:
+def read_secret(what: str, file: Path | None) -> str:
     if file:
         text = read_text(file, 4 * SECRET_MAX)
     elif sys.stdin.isatty():

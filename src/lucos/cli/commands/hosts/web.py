@@ -1,21 +1,19 @@
-"""`luc web`, `luc token`, `luc user`, `luc audit` and `luc login`: the HTTPS API, and who may use it."""
+"""`luc web`, `luc token` and `luc audit`: the HTTPS API, and who may use it."""
 
 from __future__ import annotations
 
-import getpass
 import os
 import re
-import sys
+import secrets
 import time
-from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from lucos.api import requests
-from lucos.api.client import Client, find_login
-from lucos.api.login import login_file, save_login
+from lucos.api.client import Client
 from lucos.api.web import NAME_PATTERN, WEB_PORT, Role, WebState
+from lucos.cli.commands.hosts.oidc import oidc
 from lucos.cli.commands.vms.lifecycle import act
 from lucos.cli.commands.vms.status import duration_s
 from lucos.cli.options import Format, Output, Socket, examples, group
@@ -23,17 +21,23 @@ from lucos.cli.output.columns import moment
 from lucos.cli.output.render import Column, rows_for_people, say, show, show_rows, warn
 from lucos.errors import InputError, OperationFailed
 from lucos.plain import listed, one_line
-from lucos.texts import read_text
 
 app = typer.Typer()
-web = group("The HTTPS API, for programs and for luc on other machines.", "luc web enable")
+web = group("The page, and the HTTPS API for programs and for luc on other machines.", "luc web enable")
 token = group("Tokens for the HTTPS API.", "luc token create grafana --role look")
 app.add_typer(web, name="web")
 app.add_typer(token, name="token")
-app.add_typer(group("Users of the HTTPS API.", "luc user add anna --role govern"), name="user")
+web.add_typer(oidc, name="oidc")
 
 ANSWER_S = 120.0
 FIRST, FIRST_DAYS = "first", 7
+FIRST_USER = "admin"
+_TRUST = """
+Browsers warn until they trust the LUC's authority. Copy /etc/luc/ca.pem from a host, as by scp. Import it at
+  Firefox:  Settings, Privacy & Security, View Certificates, Authorities
+  Chromium: chrome://certificate-manager
+Root on these hosts can then pose as any site to that browser. Keep a Firefox profile for the LUC alone,
+or use your own --certificate."""
 _HOSTS = (Column("HOST", lambda r: r.node), Column("SERVES", lambda r: r.url or r.trouble or "no"))
 _TOKENS = (
     Column("NAME", lambda r: r.name),
@@ -63,16 +67,30 @@ def enable(
     ] = False,
     certificate: Annotated[str, typer.Option(help="A PEM file that each host has at this path.")] = "",
     key: Annotated[str, typer.Option(help="The PEM file of that certificate's key.")] = "",
+    domain: Annotated[
+        str, typer.Option(help="Browsers call each host HOST.DOMAIN.", show_default="as in the certificate")
+    ] = "",
     socket: Socket = "",
 ) -> None:
-    """Have all hosts serve the HTTPS API. The options replace earlier ones.
+    """Have all hosts serve the page and the HTTPS API. The options replace earlier ones.
 
-    If the LUC has no token yet, it prints a first one.
+    If the LUC has no user or no token yet, it prints a first one.
     """
-    paths = (path and os.path.abspath(path) for path in (certificate, key))
-    state = act(requests.EnableWeb(port, all_addresses, *paths), "starting the servers", False, socket)
+    certificate, key = (path and os.path.abspath(path) for path in (certificate, key))
+    state = act(
+        requests.EnableWeb(port, all_addresses, certificate, key, domain),
+        "starting the servers",
+        False,
+        socket,
+    )
     _show_state(state, Format.TABLE)
     url = next((host.url for host in state.hosts if host.url), "")
+    if url and not Client(socket).call(requests.Users()):
+        _add_first_user(url, Client(socket))
+    elif url:
+        print(f"\nIn a browser, open {url}. luc user password NAME gives a user a password.")
+    if url and not certificate:
+        print(_TRUST)
     if url and not Client(socket).call(requests.Tokens()):
         made = Client(socket).call(requests.CreateToken(FIRST, Role.GOVERN, valid_s=FIRST_DAYS * 86_400.0))
         print(f"\nOn your own machine, type:  luc login {url}")
@@ -82,6 +100,17 @@ def enable(
             f"the API is enabled, but is not served by {listed(lacking)}",
             hint="each host begins by itself as soon as it can; luc web status shows that",
         )
+
+
+def _add_first_user(url: str, client: Client) -> None:
+    from lucos.api.passwords import hashed
+
+    password = "-".join(secrets.token_hex(2) for _ in range(6))
+    setting = requests.SetPassword(FIRST_USER, hashed(password))
+    client.call(requests.AddUser(FIRST_USER, Role.GOVERN))
+    client.call(setting)
+    print(f"\nIn a browser, open {url} and log in:\n  user:     {FIRST_USER}\n  password: {password}")
+    print(f"It is shown only now. luc user password {FIRST_USER} sets another.")
 
 
 @web.command(epilog=examples("luc web disable"))
@@ -149,30 +178,3 @@ def audit(
     """List who has changed what by HTTPS, or was refused, and all changes of users and tokens."""
     request = requests.Audit(time.time() - duration_s(since) if since else 0.0, None, by.lower(), limit)
     show_rows(Client(socket).call(request, on_event=warn, answer_timeout_s=ANSWER_S), _AUDIT, output)
-
-
-@app.command(epilog=examples("luc login https://192.0.2.1:7443", "luc login h1.example.org < token.txt"))
-def login(
-    address: Annotated[str, typer.Argument(help="Any host of the LUC, as luc web status shows it.")],
-    ca: Annotated[
-        Path | None, typer.Option(help="The authority of the host's certificate, as a PEM file.")
-    ] = None,
-) -> None:
-    """Have luc on this machine work with a LUC elsewhere. It asks for a token, or reads it from its input."""
-    from lucos.api.remote import log_in, url_of
-
-    url, authority = url_of(address), read_text(ca) if ca else ""
-    typed = getpass.getpass("token: ") if sys.stdin.isatty() else sys.stdin.readline(1000)
-    save_login(log_in(url, typed.strip().lstrip("\ufeff"), authority))
-    me = Client(url).call(requests.WhoAmI())
-    print(one_line(f"logged in to {url} as {me.name}, who may {listed(me.permissions) or 'nothing'}"))
-    if find_login() != url:
-        say(f"luc still asks an agent of this machine; export LUC_SOCKET={url} changes that")
-
-
-@app.command(epilog=examples("luc logout"))
-def logout() -> None:
-    """Delete the token of luc login from this machine. Only luc token rm withdraws it."""
-    path = login_file()
-    print("logged out" if path.exists() else "you were not logged in")
-    path.unlink(missing_ok=True)

@@ -1,0 +1,127 @@
+"""`luc login`, `luc logout` and `luc user password`."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from lucos.api import requests
+from lucos.api.client import Client, find_login
+from lucos.api.login import SavedLogin, login_file, read_login, save_login
+from lucos.api.sessions import PasswordLogin
+from lucos.cli.options import Socket, examples, group
+from lucos.cli.output.render import say
+from lucos.errors import InputError, LucError
+from lucos.plain import listed, one_line
+from lucos.texts import read_text
+
+app = typer.Typer()
+users = group("Users of the page and the HTTPS API.", "luc user add anna --role operate")
+app.add_typer(users, name="user")
+
+
+@app.command(
+    epilog=examples(
+        "luc login https://192.0.2.1:7443",
+        "luc login h1.example.org < token.txt",
+        "luc login 192.0.2.1 --user anna --ca ca.pem",
+    )
+)
+def login(
+    address: Annotated[str, typer.Argument(help="Any host of the LUC, as luc web status shows it.")],
+    user: Annotated[str, typer.Option(help="Give this user's password instead, for 12 hours.")] = "",
+    ca: Annotated[
+        Path | None, typer.Option(help="The authority of the host's certificate, as a PEM file.")
+    ] = None,
+) -> None:
+    """Have luc on this machine work with a LUC elsewhere. It asks for a token, or reads it from its input."""
+    from lucos.api.remote import log_in, open_session, url_of
+
+    url, authority = url_of(address), read_text(ca) if ca else ""
+    if user:
+        before = None if ca else _saved()
+        trusted = before if before and before.url == url else SavedLogin(url, "", authority)
+        save_login(open_session(trusted, PasswordLogin(user, _typed("password"))))
+    else:
+        save_login(log_in(url, _typed("token").strip(), authority))
+    me = Client(url).call(requests.WhoAmI())
+    print(one_line(f"logged in to {url} as {me.name}, who may {listed(me.permissions) or 'nothing'}"))
+    if find_login() != url:
+        say(f"luc still asks an agent of this machine; export LUC_SOCKET={url} changes that")
+
+
+@app.command(epilog=examples("luc logout"))
+def logout() -> None:
+    """End the session of luc login. A token is only deleted from this machine: luc token rm withdraws it."""
+    from lucos.api.remote import end_session
+
+    path, saved = login_file(), _saved()
+    existed = path.exists()
+    path.unlink(missing_ok=True)
+    try:
+        if saved and saved.is_session:
+            end_session(saved)
+    except LucError as error:
+        error.hint = (
+            "this machine has forgotten the session, but it lasts until it expires, or a new password"
+        )
+        raise
+    print("logged out" if existed else "you were not logged in")
+
+
+@users.command(
+    epilog=examples("luc user password anna", "luc user password anna < password.txt", "luc user password")
+)
+def password(
+    name: Annotated[str, typer.Argument(help="The user.", show_default="you, with your old password")] = "",
+    remove: Annotated[bool, typer.Option("--remove", help="Leave the user without a password.")] = False,
+    socket: Socket = "",
+) -> None:
+    """Set a password, and end the user's sessions. It asks for it, or reads it from its input."""
+    from lucos.api.passwords import hashed
+    from lucos.api.remote import open_session
+
+    client, saved = Client(socket), _saved()
+    me = client.call(requests.WhoAmI())
+    is_own = not name or (name.lower() == me.name and "govern" not in me.permissions)
+    if is_own and not remove and saved and saved.url == client.path and ":" not in me.name:
+        name = me.name
+        renewed = open_session(saved, PasswordLogin(name, _typed("old password"), _new_password()))
+        if saved.is_session:
+            save_login(renewed)
+    elif name:
+        client.call(requests.SetPassword(name, None if remove else hashed(_new_password())))
+    else:
+        raise InputError("the user's name is missing", hint="luc user password NAME; luc user ls lists them")
+    print(
+        one_line(
+            f"{name} has {'no' if remove else 'a new'} password; earlier sessions have ended, tokens stay"
+        )
+    )
+
+
+def _saved() -> SavedLogin | None:
+    try:
+        return read_login()
+    except InputError:
+        return None
+
+
+def _new_password() -> str:
+    new = _typed("new password")
+    if sys.stdin.isatty() and _typed("once more") != new:
+        raise InputError("the two passwords differ, so nothing was changed", hint="type the command again")
+    return new
+
+
+def _typed(what: str) -> str:
+    try:
+        line: str = (
+            typer.prompt(what, hide_input=True, err=True) if sys.stdin.isatty() else sys.stdin.readline(1000)
+        )
+        return line.encode().decode("utf-8-sig").rstrip("\r\n")
+    except UnicodeError:
+        raise InputError(f"the {what} is not UTF-8 text", hint="save it as UTF-8, or type it") from None

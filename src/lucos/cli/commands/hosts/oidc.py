@@ -1,0 +1,86 @@
+"""`luc web oidc`: logins by a provider of OpenID Connect."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from lucos.api import requests
+from lucos.api.client import Client
+from lucos.api.sessions import OidcSettings
+from lucos.api.web import Role
+from lucos.cli.commands.hosts.alert import read_secret
+from lucos.cli.commands.vms.lifecycle import act
+from lucos.cli.options import Format, Output, Socket, examples, group
+from lucos.cli.output.render import show
+from lucos.errors import InputError
+from lucos.plain import listed, one_line
+from lucos.texts import read_text
+
+_EXAMPLE = "luc web oidc enable https://id.example.org --client-id luc --group admins=govern"
+oidc = group("Logins to the page by a provider of OpenID Connect.", _EXAMPLE)
+
+
+@oidc.command(epilog=examples(_EXAMPLE))
+def enable(
+    issuer: Annotated[str, typer.Argument(help="The provider's URL, exactly as it calls itself.")],
+    client_id: Annotated[str, typer.Option(help="What the provider calls this LUC.")],
+    groups: Annotated[list[str], typer.Option("--group", help="GROUP=ROLE. May be repeated.")],
+    groups_claim: Annotated[str, typer.Option(help="The claim that lists a user's groups.")] = "groups",
+    scope: Annotated[
+        list[str] | None, typer.Option(help="A scope besides openid and profile. May be repeated.")
+    ] = None,
+    public: Annotated[bool, typer.Option("--public", help="The client has no secret.")] = False,
+    secret_file: Annotated[Path | None, typer.Option(help="A file with the client's secret.")] = None,
+    ca_file: Annotated[Path | None, typer.Option(help="The authority of the provider's certificate.")] = None,
+    socket: Socket = "",
+) -> None:
+    """Let members of the groups log in. It asks for the client's secret. The options replace earlier ones."""
+    roles, ca = _roles(groups), read_text(ca_file) if ca_file else ""
+    if public and secret_file:
+        raise InputError("a public client has no secret", hint="leave out --public or --secret-file")
+    secret = "" if public else read_secret("the client's secret", secret_file)
+    request = requests.EnableOidc(
+        issuer, client_id, roles, secret, groups_claim, ("profile", *(scope or ())), ca
+    )
+    print(*_lines(act(request, "asking the provider", False, socket), socket), sep="\n")
+
+
+@oidc.command(epilog=examples("luc web oidc disable"))
+def disable(socket: Socket = "") -> None:
+    """Forget the provider, and end the sessions of its users. They keep their VEs and tokens."""
+    Client(socket).call(requests.DisableOidc())
+    print("OpenID Connect is disabled")
+
+
+@oidc.command("show", epilog=examples("luc web oidc show"))
+def show_provider(output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """Show the provider, the roles of its groups, and the redirect URIs that it must allow."""
+    settings = Client(socket).call(requests.ShowOidc())
+    disabled = ["OpenID Connect is disabled; luc web oidc enable names a provider"]
+    show(settings, output, lambda: _lines(settings, socket) if settings else disabled)
+
+
+def _roles(groups: list[str]) -> dict[str, Role]:
+    roles: dict[str, Role] = {}
+    for text in groups:
+        name, _, role = text.rpartition("=")
+        if not name or name in roles or role not in list(Role):
+            hint = f"name each group once, as GROUP=ROLE; the roles are {listed(list(Role))}"
+            raise InputError(f"--group cannot be {text!r}", hint=hint)
+        roles[name] = Role(role)
+    return roles
+
+
+def _lines(settings: OidcSettings, socket: str) -> list[str]:
+    uris = [f"{host.url.removesuffix(':443')}/" for host in Client(socket).call(requests.WebHosts())]
+    lines = [
+        f"provider: {settings.issuer}",
+        f"client: {settings.client_id}",
+        f"scopes: {' '.join(('openid', *settings.scopes))}",
+        *(f"may {role}: who has {name} in {settings.groups_claim}" for name, role in settings.roles.items()),
+        *(f"redirect URI: {uri}" for uri in uris or ["none until luc web enable"]),
+    ]
+    return [*map(one_line, lines)]
