@@ -75,6 +75,7 @@ class WebLuc(SimulatedAgent):
 
     def close(self) -> None:
         self._in_loop(self.web.close())
+        self._in_loop(self.overview.close())
         self._in_loop(self._loop.shutdown_default_executor())
         super().close()
 

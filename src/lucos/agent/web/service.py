@@ -59,6 +59,10 @@ class WebService:
         self._ended = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
 
+    @property
+    def enabled(self) -> bool:
+        return self._settings is not None
+
     def start(self) -> None:
         self._spawn(self._keep())
 
