@@ -73,11 +73,17 @@ async function checkSpares() {
   spares.set(await Promise.all(checked));
 }
 
+/** @param {string} url */
+const isLoopback = (url) => /^(localhost|127\.[\d.]+|\[::1\])$/.test(new URL(url).hostname);
+
 async function learnHosts() {
   const [first, ...others] = await ask(host.value, "webhosts");
+  known = [host.value];
+  // Through a tunnel or a lab's relay, the hosts' own addresses may be those of strangers.
+  if (!first || (isLoopback(location.origin) && !isLoopback(first.url))) return;
   // It is the same host, so those who wait for a change are not told.
-  host.value.node = first?.node ?? "";
-  known = [host.value, ...others.slice(0, ALLOWED_MAX - 1)];
+  host.value.node = first.node;
+  known.push(...others.slice(0, ALLOWED_MAX - 1));
   checkSpares();
 }
 

@@ -1,0 +1,84 @@
+import {
+  Action,
+  Card,
+  Command,
+  count,
+  Facts,
+  html,
+  Loaded,
+  luc,
+  mib,
+  Note,
+  Page,
+  post,
+  State,
+  useQuery,
+} from "../kit.js";
+import { cpuMeter, factRows, hostState, memoryMeter } from "./parts/cells.js";
+import { EventTable } from "./parts/event-table.js";
+import { Moves } from "./parts/moves.js";
+import { LoadPlots } from "./parts/plots.js";
+import { Tabs } from "./parts/tabs.js";
+import { VmTable } from "./parts/vm-table.js";
+
+/** @param {import("../kit.js").ViewProps} props */
+export default function Host({ name, query }) {
+  const info = useQuery("info", { name: `@${name}` });
+  const host = /** @type {Luc.NodeRow | undefined} */ (info.data?.row);
+  const tabs = (data) => ({
+    Summary: html`<${LoadPlots} of=${{ node: name }} span=${query.span} />
+      <${VmTable} within=${{ node: name }} query=${query} />
+      <${Moves} about=${(move) => [move.source, move.destination].includes(name)} />`,
+    Details: html`<${Card}><${Facts} rows=${[...capacityRows(data.row), ...factRows(data)]} /><//>`,
+    Events: html`<${EventTable}
+      query=${query}
+      about=${(event) => [event.node, event.subject].includes(name)}
+    />`,
+  });
+  return html`<${Page}
+    title=${name}
+    crumb=${["Hosts", "#/hosts"]}
+    subtitle=${host && html`<${State} state=${hostState(host)} /><span>on site ${host.site}</span>`}
+    actions=${
+      host?.status === "alive" &&
+      html`<div class="site-load">${cpuMeter(host)}${memoryMeter(host)}</div>
+        <${Drain} host=${host} />`
+    }
+  >
+    ${host?.violation && html`<${Note} tone="warn">${host.violation}<//>`}
+    ${host?.conditions.map(({ text, fix }) => html`<${Note} tone="warn">${text}${fix && html`<${Command} line=${fix} />`}<//>`)}
+    <${Loaded} query=${info}>${(data) => html`<${Tabs} tabs=${tabs(data)} />`}<//>
+  <//>`;
+}
+
+/** @param {Luc.NodeRow} host */
+const capacityRows = (host) => [
+  ["Address", host.address],
+  ["For VMs", `${count(host.cpu_capacity_pct / 100, "core")}, ${mib(host.memory_capacity_mib)}`],
+];
+
+/** @param {{host: Luc.NodeRow}} props */
+function Drain({ host: { name: node, draining } }) {
+  if (draining) {
+    return html`<${Action}
+      needs="govern"
+      label="Undrain"
+      title="Undrain ${node}"
+      text="The host takes VMs again."
+      command=${() => luc("node", "undrain", node)}
+      run=${(_, options) => post("undrain", { node }, options)}
+    />`;
+  }
+  async function drain(_, options) {
+    const report = await post("drain", { node }, options);
+    return Object.entries(report.stuck).map(([vm, error]) => ({ vm, ok: false, error }));
+  }
+  return html`<${Action}
+    needs="govern"
+    label="Drain"
+    title="Drain ${node}"
+    text="All its VMs move to other hosts while they run. It takes no new ones until you undrain it."
+    command=${() => luc("node", "drain", node)}
+    run=${drain}
+  />`;
+}

@@ -1,0 +1,43 @@
+import { count, html, overview, Page, State, useStore } from "../kit.js";
+import { cpuMeter, hostState, link, memoryMeter } from "./parts/cells.js";
+import { Filter, Search, useWindow, WindowTable } from "./parts/window-table.js";
+
+const STATES = ["alive", "trouble", "draining", "silent", "suspect", "dead", "left"];
+
+/** @type {import("../kit.js").Column<Luc.NodeRow>[]} */
+const COLUMNS = [
+  { title: "Name", sort: "name", cell: (host) => link("hosts", host.name) },
+  {
+    title: "State",
+    sort: "status",
+    width: "110px",
+    cell: (host) => html`<${State} state=${hostState(host)} />`,
+  },
+  { title: "Site", sort: "site", wide: true, width: "10%", cell: (host) => host.site },
+  { title: "VMs", sort: "vms", wide: true, numeric: true, width: "70px", cell: (host) => host.vms },
+  { title: "CPU", sort: "cpu", cell: cpuMeter },
+  { title: "Memory", sort: "memory", wide: true, cell: memoryMeter },
+  { title: "Trouble", wide: true, width: "28%", cell: (host) => host.violation || host.conditions[0]?.text },
+];
+
+/** @param {import("../kit.js").ViewProps} props */
+export default function Hosts({ query }) {
+  const { search, state, site } = query;
+  const view = useWindow("hostwindow", { search, state, site }, query);
+  const sites = useStore(overview).data?.sites ?? [];
+  return html`<${Page} title="Hosts">
+    <div class="row">
+      <${Search} label="Search hosts" query=${query} />
+      <${Filter} name="state" all="All states" options=${STATES.map((each) => [each])} query=${query} />
+      <${Filter} name="site" all="All sites" options=${sites.map((each) => [each.name])} query=${query} />
+      <span class="total" role="status">${view.query.data && count(view.query.data.total, "host")}</span>
+    </div>
+    <${WindowTable}
+      label="Hosts"
+      view=${view}
+      columns=${COLUMNS}
+      rowKey=${(host) => host.name}
+      empty="No host matches."
+    />
+  <//>`;
+}

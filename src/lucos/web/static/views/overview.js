@@ -1,0 +1,132 @@
+/** The LUC at a glance. */
+
+import {
+  Badge,
+  Card,
+  count,
+  duration,
+  href,
+  html,
+  Loaded,
+  may,
+  mib,
+  Note,
+  number,
+  overview,
+  Page,
+  percent,
+  seesAll,
+  useQuery,
+  useStore,
+} from "../kit.js";
+import { hostLink, link } from "./parts/cells.js";
+import { Moves } from "./parts/moves.js";
+import { LoadPlots } from "./parts/plots.js";
+import { SiteMap } from "./parts/site-map.js";
+import { VmTable } from "./parts/vm-table.js";
+
+const OLD_S = 10;
+
+/** @param {import("../kit.js").ViewProps} props */
+export default function Overview({ query }) {
+  const { site } = query;
+  const whole = useStore(overview);
+  const ofSite = useQuery("overview", site ? { site } : null, { everyMs: 1000 });
+
+  /** @param {Luc.LucOverview} data */
+  function content(data) {
+    const news = html`<${Concerns} data=${data} /><${Moves} />`;
+    if (!seesAll())
+      return html`<${VmTable} query=${query} />
+        <div class="columns">${news}</div>`;
+    const isNew = data.complete && !data.ves && !data.totals.vms && may("operate");
+    return html`<${Figures} data=${data} />
+      ${isNew && html`<${Note} tone="busy">The LUC is ready. <a href="#/new">Start the first VM.</a><//>`}
+      <div class="overview">
+        <div class="stack"><${SiteMap} data=${data} only=${site} /><${LoadPlots} span=${query.span} /></div>
+        <div class="stack">${news}</div>
+      </div>`;
+  }
+  return html`<${Page}
+    title="Overview"
+    crumb=${site && ["All sites", "#/overview"]}
+    actions=${whole.data && !whole.error && verdict(whole.data)}
+  >
+    <${Loaded} query=${site ? ofSite : whole}>${content}<//>
+  <//>`;
+}
+
+/** @param {Luc.LucOverview} data */
+function verdict({ complete, concerns_total, age_s }) {
+  if (!complete) return html`<span class="state busy">Asking the hosts…</span>`;
+  return html`${age_s > OLD_S && html`<small>as of ${duration(age_s)} ago</small>`}
+    <span class="state ${concerns_total ? "warn" : "ok"}"
+      >${concerns_total ? `${count(concerns_total, "thing")} to look at` : "All is well"}</span
+    >`;
+}
+
+/** @param {{data: Luc.LucOverview}} props */
+function Figures({ data: { totals, states, sites_total, ves } }) {
+  const busiest = (sort) => href("hosts", "", { sort, descending: "true" });
+  const figures = [
+    [
+      "Hosts up",
+      `${number(totals.hosts - totals.hosts_down)} of ${number(totals.hosts)}`,
+      `on ${count(sites_total, "site")}`,
+      "#/hosts",
+    ],
+    [
+      "VMs running",
+      `${number(states.running ?? 0)} of ${number(totals.vms)}`,
+      `in ${count(ves, "environment")}`,
+      "#/vms",
+    ],
+    [
+      "CPU wanted",
+      percent(totals.cpu_demand_pct, totals.cpu_capacity_pct),
+      `of ${count(totals.cpu_capacity_pct / 100, "core")}`,
+      busiest("cpu"),
+    ],
+    [
+      "Memory given",
+      percent(totals.memory_used_mib, totals.memory_capacity_mib),
+      `of ${mib(totals.memory_capacity_mib)}`,
+      busiest("memory"),
+    ],
+  ];
+  return html`<div class="figures">
+    ${figures.map(([label, value, detail, address]) => html`<a class="card" href=${address}><span class="muted">${label}</span><strong>${value}</strong><small>${detail}</small></a>`)}
+  </div>`;
+}
+
+/** @param {{data: Luc.LucOverview}} props */
+function Concerns({ data: { concerns, concerns_total } }) {
+  if (!concerns.length) return null;
+  const items = concerns.map(
+    ({ kind, subject, text }) =>
+      html`<li>
+        <div class="row between">
+          <strong
+            >${kind === "registry" ? subject : kind === "host" ? hostLink(subject) : link("vms", subject)}</strong
+          >
+          <${Badge} tone=${kind === "registry" ? "bad" : "warn"}
+            >${{ risk: "at risk", vm: "VM" }[kind] ?? kind}<//
+          >
+        </div>
+        <p>${text}</p>
+      </li>`,
+  );
+  return html`<${Card} title="Needs attention">
+    <ul class="feed concerns" aria-label="Needs attention">
+      ${items}
+    </ul>
+    ${
+      concerns_total > items.length &&
+      html`<small class="row">
+        ${number(concerns_total - items.length)} more:
+        ${seesAll() && html`<a href="#/hosts?state=trouble">hosts</a>`}
+        <a href="#/vms?state=trouble">VMs</a><a href="#/vms?state=at-risk">at risk</a>
+      </small>`
+    }
+  <//>`;
+}

@@ -1,0 +1,78 @@
+/** How VMs and hosts look wherever they are listed. */
+
+import { Badge, href, html, Meter, mib, seesAll, State, Tags } from "../../kit.js";
+
+/** @type {(view: string, name: string) => unknown} */
+export const link = (view, name) => name && html`<a href=${href(view, name)} title=${name}>${name}</a>`;
+
+/** @param {string} name */
+export const hostLink = (name) => (seesAll() ? link("hosts", name) : name);
+
+/** @param {Luc.VmRow} vm */
+export const vmTroubles = (vm) => [vm.trouble, vm.no_heartbeat, vm.at_risk, vm.backup].filter(Boolean);
+
+/** @param {Luc.VmRow} vm */
+export function vmState(vm) {
+  const troubles = vmTroubles(vm).join("\n");
+  return html`<span class="states" title=${troubles}>
+    <${State} state=${vm.migrating_to ? "moving" : vm.state} />
+    ${vm.doing && !vm.migrating_to && html`<${Badge} tone="busy">${vm.doing}<//>`}
+    ${troubles && html`<${Badge} tone="warn">${vm.trouble || vm.no_heartbeat ? "trouble" : "at risk"}<//>`}
+  </span>`;
+}
+
+/** @param {Luc.VmRow} vm */
+export const vmPlace = (vm) =>
+  vm.node && html`${hostLink(vm.node)}${vm.migrating_to && ` → ${vm.migrating_to}`}`;
+
+/** @param {Luc.NodeRow} host */
+export function hostState(host) {
+  if (host.status !== "alive") return host.status;
+  if (host.draining) return host.vms ? "draining" : "drained";
+  return host.violation || host.conditions.length ? "trouble" : "alive";
+}
+
+/** @param {Luc.NodeRow | Luc.Totals} load */
+export const cpuMeter = (load) =>
+  html`<${Meter} label="CPU" used=${load.cpu_demand_pct} total=${load.cpu_capacity_pct} />`;
+
+/** @param {Luc.NodeRow | Luc.Totals} load */
+export const memoryMeter = (load) =>
+  html`<${Meter} label="Memory" used=${load.memory_used_mib} total=${load.memory_capacity_mib} />`;
+
+/** The `facts` of `info`, as rows for `Facts`. @param {Luc.Info} info */
+export function factRows(info) {
+  const shown = (value) =>
+    Array.isArray(value) ? value.join("\n") : typeof value === "boolean" ? (value ? "yes" : "no") : value;
+  return Object.entries(info.facts).map(([name, value]) => [
+    name[0].toUpperCase() + name.slice(1).replaceAll("_", " "),
+    shown(value),
+  ]);
+}
+
+/** @type {import("../../kit.js").Column<Luc.VmRow>[]} */
+export const VM_COLUMNS = [
+  { title: "Name", sort: "id", cell: (vm) => link("vms", vm.id) },
+  { title: "State", sort: "state", cell: vmState },
+  { title: "Host", sort: "node", wide: true, width: "10%", cell: vmPlace },
+  {
+    title: "Load",
+    sort: "cpu_demand_pct",
+    wide: true,
+    width: "11%",
+    cell: (vm) =>
+      html`<${Meter} label="CPU" used=${vm.cpu_demand_pct} total=${vm.node ? vm.cpu * 100 : 0} />`,
+  },
+  { title: "CPUs", sort: "cpu", wide: true, numeric: true, width: "6%", cell: (vm) => vm.cpu },
+  {
+    title: "Memory",
+    sort: "memory_mib",
+    wide: true,
+    numeric: true,
+    width: "8%",
+    cell: (vm) => mib(vm.memory_mib),
+  },
+  { title: "Address", sort: "address", wide: true, width: "11%", cell: (vm) => vm.address },
+  { title: "Owner", sort: "owner", wide: true, width: "7%", cell: (vm) => vm.owner },
+  { title: "Tags", wide: true, width: "13%", cell: (vm) => html`<${Tags} tags=${vm.tags} />` },
+];

@@ -1,0 +1,115 @@
+import {
+  Action,
+  Card,
+  count,
+  Facts,
+  go,
+  href,
+  html,
+  Loaded,
+  luc,
+  may,
+  mib,
+  Note,
+  number,
+  overview,
+  Page,
+  post,
+  route,
+  Tags,
+  useQuery,
+} from "../kit.js";
+import { factRows, link, vmPlace, vmState, vmTroubles } from "./parts/cells.js";
+import { Disks } from "./parts/disks.js";
+import { EventTable } from "./parts/event-table.js";
+import { Moves } from "./parts/moves.js";
+import { LoadPlots } from "./parts/plots.js";
+import { PowerActions, UP } from "./parts/power.js";
+import { Rules } from "./parts/rules.js";
+import { Tabs } from "./parts/tabs.js";
+
+/** @param {import("../kit.js").ViewProps} props */
+export default function Vm({ name, query }) {
+  const info = useQuery("info", { name }, { everyMs: 3000 });
+  if (info.data && info.data.kind !== "vm")
+    return html`<${Page} title="There is no VM ${name}" crumb=${["VMs", "#/vms"]} />`;
+  const vm = /** @type {Luc.VmRow | undefined} */ (info.data?.row);
+  /** @param {Luc.Info} data */
+  const tabs = (data) => ({
+    Summary: html`<div class="columns">
+        <${Card}><${Facts} rows=${[...(vm ? ownRows(vm) : []), ...factRows(data)]} /><//>
+        <${Moves} about=${(move) => move.vm === data.name} />
+      </div>
+      <${LoadPlots} of=${{ vm: data.name }} span=${query.span} />`,
+    Disks: html`<${Disks} vms=${[data.name]} />`,
+    Rules: html`<${Rules} rules=${data.constraints} />`,
+    Events: html`<${EventTable} query=${query} about=${(event) => event.subject === data.name} />`,
+  });
+  return html`<${Page}
+    title=${name}
+    crumb=${["VMs", "#/vms"]}
+    subtitle=${vm && html`${vmState(vm)}<${Tags} tags=${vm.tags} />`}
+    actions=${vm && may("operate") && html`<${Actions} vm=${vm} drives=${info.data?.spec?.cdroms ?? []} />`}
+  >
+    ${vm && vmTroubles(vm).map((text) => html`<${Note} tone="warn">${text}<//>`)}
+    <${Loaded} query=${info}>${(data) => html`<${Tabs} tabs=${tabs(data)} />`}<//>
+  <//>`;
+}
+
+/** @param {Luc.VmRow} vm */
+const ownRows = (vm) => [
+  ["Environment", link("ves", vm.ve)],
+  ["Host", vmPlace(vm)],
+  ["Size", `${count(vm.cpu, "CPU")}, ${mib(vm.memory_mib)}`],
+  ["CPU", vm.node && `wants ${number(vm.cpu_demand_pct)}% of a core, gets ${number(vm.cpu_used_pct)}%`],
+  ["Image", vm.image],
+  ["Address", vm.address],
+  ["Owner", vm.owner],
+];
+
+/** @param {{vm: Luc.VmRow, drives: string[]}} props */
+function Actions({ vm, drives }) {
+  return html`${
+      UP.includes(vm.state) &&
+      html`<a class="button primary" href=${href("console", vm.id)}>Console</a>
+        <a class="button" href=${href("screen", vm.id)}>Screen</a>
+        <${Move} vm=${vm} />`
+    }
+    <${PowerActions}
+      targets=${[vm.id]}
+      states=${[vm.state]}
+      onDeleted=${() => route.value.name === vm.id && go("#/vms")}
+    >
+      <a class="button" href=${href("editor", vm.ve)}>Edit the VE file</a>
+      ${drives.map((image, index) => html`<${ChangeCd} vm=${vm.id} drive=${index + 1} inserted=${image} />`)}
+    <//>`;
+}
+
+/** @param {{vm: Luc.VmRow}} props */
+function Move({ vm }) {
+  const hosts = overview.value.data?.hosts.filter(
+    (host) => host.status === "alive" && !host.draining && host.name !== vm.node,
+  );
+  return html`<datalist id="destinations">
+      ${hosts?.map((host) => html`<option value=${host.name} />`)}
+    </datalist>
+    <${Action}
+      needs="govern"
+      label="Move"
+      title="Move ${vm.id}"
+      text="The VM keeps running while it leaves ${vm.node}."
+      fields=${[{ name: "node", label: "To host", list: "destinations", hint: "If you name none, the LUC chooses." }]}
+      command=${({ node }) => luc("migrate", vm.id, node)}
+      run=${({ node }, options) => post("migrate", { vm: vm.id, node }, options)}
+    />`;
+}
+
+/** @param {{vm: string, drive: number, inserted: string}} props */
+function ChangeCd({ vm, drive, inserted }) {
+  return html`<${Action}
+    label="Change CD ${drive}"
+    fields=${[{ name: "image", label: "Image", value: inserted, hint: "If you name none, the CD is ejected." }]}
+    command=${({ image }) => luc("cdrom", image ? "insert" : "eject", vm, image, "--drive", drive)}
+    run=${({ image }, options) => post("cdrom", { vm, image, drive }, options)}
+  />`;
+}
