@@ -6,21 +6,18 @@ import importlib.util
 import re
 from pathlib import Path
 from types import ModuleType
-from typing import Any
 
 import documents
 import pytest
-import typer
-from typer.main import get_command
 
 from lucos.agent.config import dump_config, load_config
-from lucos.cli.main import app
 from lucos.environments.vefile.reader import load_ve
 from lucos.simulator.inputs.scenario_files import load_runs
+from support.command_lines import resolve_command
 
 
 @pytest.mark.parametrize("page", documents.PAGES, ids=documents.name_of)
-def test_links_resolve(page: Path) -> None:
+def test_linksresolve_command(page: Path) -> None:
     for link in documents.links(page):
         if link.startswith("https://"):
             continue
@@ -43,31 +40,20 @@ def test_every_page_is_reached_from_the_readme() -> None:
     assert set(documents.PAGES) <= seen
 
 
-def _resolve(words: list[str]) -> tuple[Any, list[str]]:
-    """The command that `luc WORDS` would run, and the words left for it."""
-    command: Any = get_command(app)
-    while hasattr(command, "list_commands"):
-        assert words, "a group of commands, not a command"
-        inner = command.get_command(typer.Context(command), words[0])
-        assert inner is not None, f"there is no command {words[0]}"
-        command, words = inner, words[1:]
-    return command, words
-
-
 COMMANDS = documents.luc_commands()
 
 
 @pytest.mark.parametrize("shown", COMMANDS)
 def test_commands_shown_are_accepted(shown: str) -> None:
     """Parses the line as luc would, options, types and counts of arguments included, without running it."""
-    command, words = _resolve(COMMANDS[shown])
+    command, words = resolve_command(COMMANDS[shown])
     command.make_context("luc", words)
 
 
 def test_a_command_that_does_not_exist_is_noticed() -> None:
     with pytest.raises(AssertionError, match="no command frobnicate"):
-        _resolve(["lab", "frobnicate"])
-    command, words = _resolve(["lab", "up", "--frobnicate"])
+        resolve_command(["lab", "frobnicate"])
+    command, words = resolve_command(["lab", "up", "--frobnicate"])
     with pytest.raises(Exception, match="frobnicate"):
         command.make_context("luc", words)
 

@@ -1,0 +1,28 @@
+// Fields that the forms for users and tokens share.
+
+export const ROLES = [
+  ["look", "look: sees the LUC, changes nothing"],
+  ["operate", "operate: its own VEs, within a quota"],
+  ["govern", "govern: all that root on a host may"],
+];
+
+export const NAME = {
+  name: "name",
+  label: "Name",
+  value: "",
+  required: true,
+  pattern: "[a-z0-9][a-z0-9.\\-]{0,31}",
+  hint: "Up to 32 small letters, digits, dots and hyphens",
+};
+
+const SECRET = { type: "password", value: "", required: true, minlength: 12, autocomplete: "new-password" };
+export const NEW_PASSWORD = [
+  { ...SECRET, name: "password", label: "New password", hint: "At least 12 characters" },
+  { ...SECRET, name: "again", label: "Once more" },
+];
+
+/** @param {Record<string, string>} values those of `NEW_PASSWORD` */
+export function newPassword({ password, again }) {
+  if (password !== again) throw new Error("the two new passwords differ: type them again");
+  return password;
+}

@@ -1,0 +1,226 @@
+// A VE file in an editor: plan, look, apply.
+
+import {
+  Action,
+  Card,
+  Command,
+  ErrorNote,
+  Field,
+  Loaded,
+  Note,
+  Page,
+  go,
+  href,
+  html,
+  luc,
+  may,
+  post,
+  useQuery,
+  useRef,
+  useState,
+} from "../kit.js";
+import { loadDraft, useDraft } from "./drafts.js";
+import { CodeArea } from "./editor/code-area.js";
+import { NamedFiles } from "./editor/named-files.js";
+import { NEW_VE, changesOf, planEdit, sourceOf } from "./editor/planning.js";
+import { LongList, PlanSteps } from "./editor/proposal.js";
+import { saveFile, useAttempt } from "./forms.js";
+
+/** @import { Planned, Source } from "./editor/planning.js" */
+
+const FILE_BYTES_MAX = 4 * 2 ** 20;
+const EXAMPLE = `[ve]
+name = "shop"
+image = "debian"
+
+[[vm]]
+name = "web"
+count = 2
+memory_mib = 1024
+
+[network]
+uplink = true
+
+[constraints]
+plasma = '''
+spread(web[1..2]);  // never on one host
+'''
+`;
+
+/** @param {Tools.ViewProps} props */
+export default function Editor({ name }) {
+  const info = useQuery("info", name ? { name } : null, { everyMs: 0 });
+  const base = info.data ? sourceOf(info.data) : null;
+  const workbench = html`<${Workbench} ve=${name} base=${base} onDiscard=${info.reload} />`;
+  const noFile = html`<${Note} tone="warn"
+    >${name} has no VE file on record. A new file would replace all its settings.<//
+  >`;
+  // A draft stays within reach also if its VE is gone.
+  const ready = !name || base?.text || loadDraft(`editor/${name}`);
+  return html`<${Page}
+    title=${name ? `Edit ${name}` : "VE file"}
+    subtitle="Nothing changes until you apply a plan"
+    crumb=${name ? [name, href("ves", name)] : undefined}
+  >
+    ${ready ? workbench : html`<${Loaded} query=${info}>${() => noFile}<//>`}
+  <//>`;
+}
+
+/** @param {{ve: string, base: Source | null, onDiscard: () => void}} props */
+function Workbench({ ve, base, onDiscard }) {
+  const blank = { text: EXAMPLE, files: {}, rules_for_all: false, ...base, base };
+  const { draft, edited, kept, change, discard } = useDraft(`editor/${ve}`, blank);
+  const [latest, setLatest] = useState(/** @type {Planned | null} */ (null));
+  const { busy, error, attempt, forget } = useAttempt();
+  const chooser = useRef(/** @type {HTMLInputElement | null} */ (null));
+  /** @param {Source} source */
+  const fileOf = ({ text, files, rules_for_all }) => ({
+    name: `${ve || "new"}.luc`,
+    text,
+    files,
+    rules_for_all,
+  });
+  const file = fileOf(draft);
+  /** @param {object} other */
+  const isThisFile = (other) => JSON.stringify(other) === JSON.stringify(file);
+  const planned = latest && isThisFile(latest.file) ? latest : null;
+
+  /** @param {Source | null} since */
+  const planSince = (since) =>
+    attempt(async () => {
+      setLatest(null);
+      if (since !== draft.base) change({ base: since });
+      setLatest(await planEdit(file, since));
+    });
+  const plan = planSince(draft.base);
+  /** @param {string} text */
+  function onText(text) {
+    forget();
+    change({ text });
+  }
+  async function open() {
+    const chosen = chooser.current?.files?.[0];
+    if (!chooser.current || !chosen) return;
+    chooser.current.value = "";
+    if (!edited || confirm(`Replace your draft with ${chosen.name}?`)) onText(await textOf(chosen));
+  }
+  function startOver() {
+    if (!confirm("Discard what you have typed?")) return;
+    discard();
+    forget();
+    onDiscard();
+  }
+  /** A long apply ends while its user types on, or is elsewhere. @param {string} applied */
+  function onApplied(applied) {
+    if (!isThisFile(fileOf({ ...draft, ...loadDraft(`editor/${ve}`) }))) return;
+    discard();
+    if (chooser.current) go(href("ves", applied));
+  }
+  /** @param {KeyboardEvent} event */
+  const onKey = (event) => event.key === "Enter" && (event.ctrlKey || event.metaKey) && plan(event);
+
+  const tools = html`<input type="file" hidden ref=${chooser} onChange=${attempt(open)} />
+    <button class="small" onClick=${() => chooser.current?.click()}>Open</button>
+    <button class="small" onClick=${() => saveFile(file.name, [file.text])}>Download</button>
+    <button class="small" disabled=${!edited} onClick=${startOver}>Discard draft</button>`;
+  return html`<div class="workbench">
+    <${Card} title=${file.name} actions=${tools}>
+      <div class="stack" onKeyDown=${onKey}>
+        <${CodeArea}
+          label="VE file"
+          text=${draft.text}
+          onText=${onText}
+          fault=${faultOf(error, file.name)}
+          describedBy="file-error"
+        />
+        <div id="file-error"><${ErrorNote} error=${error} /></div>
+        ${!kept && html`<${Note} tone="warn">The browser has no room for this draft. Download it before you leave.<//>`}
+        <details open=${error?.message.includes("not among the files") || undefined}>
+          <summary>Named files (${Object.keys(draft.files).length}) and options</summary>
+          <div class="stack">
+            <${NamedFiles} files=${draft.files} onFiles=${(files) => change({ files })} />
+            ${
+              (may("govern") || draft.rules_for_all) &&
+              html`<${Field}
+                type="checkbox"
+                label="Its rules bind the VMs of all VEs"
+                value=${draft.rules_for_all}
+                onValue=${(rules_for_all) => change({ rules_for_all })}
+              />`
+            }
+          </div>
+        </details>
+      </div>
+    <//>
+    <${Card}
+      title="What would happen"
+      actions=${html`<button class=${planned ? "" : "primary"} onClick=${plan}>${busy ? "Planning…" : "Plan"}</button>`}
+    >
+      <div class="stack" aria-live="polite">
+        ${!planned && html`<p class="muted">A plan checks the file. It shows where VMs start, what must move, and why. Press <kbd>Ctrl</kbd>+<kbd>Enter</kbd> for one.</p>`}
+        ${planned?.other && html`<${Conflict} ve=${planned.proposal.ve} text=${planned.other.text} onReplace=${planSince(planned.other)} />`}
+        ${planned && !planned.other && html`<${Review} planned=${planned} onApplied=${onApplied} />`}
+        <${Command} line=${luc("plan", file.name, file.rules_for_all && "--rules-for-all")} />
+      </div>
+    <//>
+  </div>`;
+}
+
+/** @param {{ve: string, text: string, onReplace: () => void}} props */
+function Conflict({ ve, text, onReplace }) {
+  return html`<${Note} tone="warn"
+      >${ve} has another file than the one you began with. Take over what you need of it.<//
+    >
+    <pre class="plain-text" tabindex="0">${text}</pre>
+    <div class="row"><button onClick=${onReplace}>Plan to replace it</button></div>`;
+}
+
+/** @param {{planned: Planned, onApplied: (ve: string) => void}} props */
+function Review({ planned, onApplied }) {
+  const { file, proposal, warnings, undone } = planned;
+  const { ve, plan, revision, removed } = proposal;
+  const changes = changesOf(proposal);
+  const loses = removed.length > 0 || undone.length > 0;
+  /** @type {Tools.Action} */
+  const apply = {
+    label: "Apply",
+    title: `Apply the plan for ${ve}`,
+    text: `${loses ? "It removes VMs, or takes back what commands did. " : ""}If ${ve} has changed since the plan, nothing is done.`,
+    danger: loses,
+    confirm: loses ? ve : "",
+    command: () => luc("apply", file.name, "--revision", revision, file.rules_for_all && "--rules-for-all"),
+    run: (_, options) => post("apply", { file, plan }, { ...options, revision }),
+    onDone: () => onApplied(ve),
+  };
+  return html`<p>
+      <strong>${ve}</strong>
+      ${revision === NEW_VE ? "is a new VE." : changes.length ? "changes:" : "keeps its VMs and settings."}
+    </p>
+    <${LongList} label="Changes" items=${changes} />
+    ${
+      undone.length > 0 &&
+      html`<${Note} tone="warn">
+        These are not from your edit. Commands have changed ${ve}, and its file takes that back:
+        <${LongList} label="Not from your edit" items=${undone} />
+      <//>`
+    }
+    <${PlanSteps} proposal=${proposal} warnings=${warnings} />
+    <div class="row"><${Action} primary ...${apply} /></div>`;
+}
+
+/** The place that an error names as FILE:LINE or FILE:LINE:COLUMN. @param {Error | null} error @param {string} file */
+function faultOf(error, file) {
+  const place = /^(\d+)(?::(\d+))?/.exec(error?.message.split(`${file}:`)[1] ?? "");
+  return place && { line: Number(place[1]), column: Number(place[2] ?? 1) };
+}
+
+/** @param {File} file */
+async function textOf(file) {
+  if (file.size > FILE_BYTES_MAX) throw new Error(`${file.name} is too large: a VE file has at most 4 MiB`);
+  const data = await file.arrayBuffer();
+  try {
+    return new TextDecoder("utf-8", { fatal: true }).decode(data).replaceAll("\r\n", "\n");
+  } catch {
+    throw new Error(`${file.name} is not UTF-8 text: save it as that`);
+  }
+}

@@ -1,0 +1,230 @@
+// A new VM in one form, which ends at its console.
+
+import {
+  Card,
+  Command,
+  ErrorNote,
+  Field,
+  Loaded,
+  Note,
+  Page,
+  bytes,
+  get,
+  go,
+  href,
+  html,
+  luc,
+  may,
+  perform,
+  post,
+  setQuery,
+  useQuery,
+  useState,
+} from "../kit.js";
+import { loadDraft, saveDraft, useDraft } from "./drafts.js";
+import { NEW_VE, planFile } from "./editor/planning.js";
+import { PlanSteps } from "./editor/proposal.js";
+import { useAttempt } from "./forms.js";
+import { useImages } from "./images/images.js";
+import { UploadForm } from "./images/upload.js";
+import { BLANK, commandOf, fileOf } from "./new-vm-file.js";
+
+/** Cloud images come with hardly any free room. Room that is not written to takes none on the host. */
+const DISK_GIB = 20;
+const WINDOWS_DISK_GIB = 64;
+
+/** @param {Tools.ViewProps} props */
+export default function NewVm({ query }) {
+  const found = useImages();
+  const images = found.data?.images ?? [];
+  const quotas = useQuery("quotas", may("govern") ? null : {}, { everyMs: 60_000 });
+  const uplink = quotas.data?.[0]?.uplink ?? true;
+  return html`<${Page} title="New VM" subtitle="The LUC finds a host for it, and you land at its console">
+    <div class="short-form">
+      <${Loaded} query=${quotas.loading ? quotas : found}>
+        ${() => (images.length ? html`<${Form} images=${images} wanted=${query.image} uplink=${uplink} />` : html`<${FirstImage} />`)}
+      <//>
+    </div>
+  <//>`;
+}
+
+function FirstImage() {
+  return html`<${Card} title="First, an image">
+    <div class="stack">
+      <p>
+        A VM begins from an image, and you have none yet. Download your distribution's cloud image or
+        installer, and choose it here.
+      </p>
+      <${UploadForm} />
+      <p class="muted">For a first try, root on a host can build a tiny Linux:</p>
+      <${Command} line=${luc("image", "build", "mini")} />
+    </div>
+  <//>`;
+}
+
+/** "" leaves the disk as large as the image. @param {Luc.ImageRow} image */
+function usualDiskGib({ about, size_bytes }) {
+  const size_gib = about.clock ? WINDOWS_DISK_GIB : DISK_GIB;
+  const tiny = Boolean(about.memory_min_mib);
+  return about.cd || (!tiny && size_bytes < size_gib * 2 ** 30) ? String(size_gib) : "";
+}
+
+/** @param {{images: Luc.ImageRow[], wanted?: string, uplink: boolean}} props */
+function Form({ images, wanted, uplink }) {
+  const { draft, change, discard } = useDraft("new-vm", BLANK);
+  const [password, setPassword] = useState("");
+  const [review, setReview] = useState(
+    /** @type {{text: string, proposal: Luc.Proposal, warnings: string[]} | null} */ (null),
+  );
+  const { busy, error, attempt } = useAttempt();
+  const image = images.find((each) => each.name === (wanted ?? draft.image)) ?? images[0];
+  const disk_gib = draft.disk_gib || usualDiskGib(image);
+  const vm = {
+    ...draft,
+    name: draft.name || "NAME",
+    image: image.name,
+    disk_gib,
+    cd: Boolean(image.about.cd),
+    uplink,
+    password,
+  };
+
+  /** @param {keyof BLANK} field */
+  const bound = (field) => ({
+    value: draft[field],
+    onValue: (value) => change({ [field]: value }),
+  });
+  /** @param {string} name */
+  function chooseImage(name) {
+    change({ image: name });
+    setQuery({ image: name });
+  }
+
+  async function create() {
+    const [text, here] = [fileOf(vm), location.hash];
+    const isShown = () => location.hash === here;
+    const reviewed = review?.text === text;
+    const planned = reviewed ? review : await planNew(vm.name, text);
+    const { plan, added } = planned.proposal;
+    if (!reviewed && (planned.warnings.length || plan.actions.length > 1)) return setReview(planned);
+    setReview(null);
+    await perform(
+      `Create ${vm.name}`,
+      commandOf(vm),
+      (options) => post("apply", { file: { text }, plan }, { ...options, revision: NEW_VE }),
+      isShown,
+    );
+    discard();
+    if (isShown()) go(href(vm.cd || image.about.clock ? "screen" : "console", added[0]));
+  }
+  async function openAsFile() {
+    if (loadDraft("editor/") && !confirm("The editor has another draft. Replace it?")) return;
+    saveDraft("editor/", { text: fileOf(vm) });
+    go(href("editor"));
+  }
+
+  const choices = images.map((each) => [
+    each.name,
+    `${each.name} (${each.about.cd ? "CD" : bytes(each.size_bytes)})`,
+  ]);
+  return html`<${Card}>
+    <form class="stack" onSubmit=${attempt(create)} onInput=${() => setReview(null)}>
+      <div class="field-row">
+        <${Field}
+          label="Name"
+          required
+          maxlength="63"
+          autocapitalize="none"
+          hint="Letters, digits, - and _"
+          ...${bound("name")}
+        />
+        <${Field}
+          label="Image"
+          options=${choices}
+          value=${image.name}
+          onValue=${chooseImage}
+          hint=${html`<a href=${href("images")}>Upload another</a>`}
+        />
+      </div>
+      <div class="field-row">
+        <${Field} label="CPUs" type="number" min="1" required ...${bound("cpu")} />
+        <${Field}
+          label="Memory in GiB"
+          type="number"
+          min="0.0625"
+          step="any"
+          placeholder="as suits the image"
+          ...${bound("memory_gib")}
+        />
+        <${Field}
+          label="Disk in GiB"
+          type="number"
+          min="1"
+          placeholder=${usualDiskGib(image) || "as the image"}
+          ...${bound("disk_gib")}
+        />
+      </div>
+      ${
+        vm.cd
+          ? html`<${Note}>The VM boots from this CD, with an empty disk. You install it at its screen.<//>`
+          : html`<${Field}
+                label="Public ssh keys"
+                type="textarea"
+                rows="2"
+                placeholder="ssh-ed25519 AAAA…"
+                hint="A cloud image lets nobody in without a key or a password, and reads them only at its first start."
+                ...${bound("ssh_keys")}
+              />
+              <${Field}
+                label="First password"
+                type="password"
+                autocomplete="new-password"
+                value=${password}
+                onValue=${setPassword}
+                hint="For the image's user at the console, such as debian or ubuntu. The VE file shows it, so the first login asks for a new one."
+              />`
+      }
+      <${Field}
+        type="checkbox"
+        label="Restart it if it fails or its host is lost"
+        hint="A second host keeps a replica of its disk."
+        ...${bound("restart")}
+      />
+      ${!uplink && html`<${Note}>The VM will not reach the outside, as your quota has no uplink.<//>`}
+      <details>
+        <summary>Network and tags</summary>
+        <div class="field-row">
+          <${Field}
+            label="Published ports"
+            placeholder="none"
+            hint="443, 80:8080 or 53/udp"
+            ...${bound("publish")}
+          />
+          <${Field} label="LAN" placeholder="a network of its own" ...${bound("lan")} />
+          <${Field} label="Tags" hint="prod, team=web" ...${bound("tags")} />
+        </div>
+      </details>
+      <${Command} line=${commandOf(vm)} />
+      <${ErrorNote} error=${error} />
+      ${review && html`<${PlanSteps} ...${review} />`}
+      <div class="row">
+        <button class="primary" disabled=${busy}>
+          ${busy ? "Creating…" : review ? "Create it all the same" : "Create VM"}
+        </button>
+        <button type="button" onClick=${attempt(openAsFile)}>Open as VE file</button>
+      </div>
+    </form>
+  <//>`;
+}
+
+/** @param {string} name @param {string} text */
+async function planNew(name, text) {
+  // The plan for a VE that exists would fail with advice on how to change that one.
+  const taken = await get("info", { name }).catch(() => null);
+  if (taken?.kind === "ve") throw new Error(`${taken.name} exists already: choose another name`);
+  const planned = await planFile({ text }).catch((error) => {
+    error.message = error.message.replace(/^\d+(:\d+)?: /, ""); // the user sees no lines
+    throw error;
+  });
+  return { ...planned, text };
+}
