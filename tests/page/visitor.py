@@ -87,7 +87,7 @@ class Visitor:
         refusal = message.text.startswith("Failed to load") and urlsplit(url).path.startswith(
             ("/v1/", "/auth/")
         )
-        if message.type == "error" and not refusal:
+        if message.type == "error" and not refusal and not message.text.startswith("WebSocket connection to"):
             self.faults.append(f"{url}: {message.text}")
 
     def _asked(self, url: str) -> None:

@@ -82,8 +82,8 @@ export function useQuery(op, args = {}, { everyMs = 5000, keep = false } = {}) {
   const current = state.key === key;
   return {
     ...(current || keep ? state : { warnings: [] }),
-    loading: Boolean(args) && !current,
-    reload: () => setReloads((old) => old + 1),
+    loading: Boolean(args) && (!current || Boolean(state.loading)),
+    reload() { setState((old) => ({...old, loading: true})); setReloads((old) => old + 1); },
   };
 }
 

@@ -8,7 +8,7 @@ import {
   Field,
   html,
   identity,
-  logIn,
+  logIn, overview,
   replaceAddress,
   Store,
   useEffect,
@@ -61,7 +61,7 @@ async function finishSignOn(answer) {
 export async function logOut() {
   const ending = auth("logout", {});
   forget(secret.value);
-  identity.set(null);
+  identity.set(null); overview.set({ warnings: [] }); sessionStorage.clear();
   await ending.catch(({ message }) =>
     failure.set(
       new ApiError({
