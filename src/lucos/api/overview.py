@@ -77,8 +77,8 @@ class LucOverview(msgspec.Struct, frozen=True):
     `states`: how many VMs match each `state` of `vmwindow`.
     `tags`: how many VMs have each of the 50 commonest tags.
     `sites`: at most 24 of `sites_total`.
-    `hosts`: at most 48, by site and name. Of more hosts, those in trouble are chosen first.
-    `vms`: at most 24 of each of these hosts.
+    `hosts`: by site and name. Of more than 48 it has 24, and prefers those in trouble.
+    `vms`: at most 24 of each of these hosts. In a LUC of more than 48, only those that move or have trouble.
     `concerns`: at most 20 of `concerns_total`, the worst first.
     `moves`: at most 20: those under way, then the latest.
     """

@@ -46,7 +46,7 @@ from lucos.resources.schedulers.dvms import Dvms
 from lucos.resources.schedulers.strategies import SchedulerSettings, make_scheduler
 from lucos.simulator.coordinates import coordinates_of
 from lucos.simulator.oracle import OracleMembership, OraclePlatform
-from lucos.simulator.platform import HostPlan, Platform, SitePlan
+from lucos.simulator.platform import HostPlan, Platform, SitePlan, VmPlan
 from lucos.volumes.keeper import VolumeKeeper
 from lucos.volumes.settings import VolumeSettings
 
@@ -118,15 +118,7 @@ class SimulatedLuc:
             )
             self.simulation.add_node(plan.name, self._boot, plan.site)
         for vm in platform.vms:
-            spec = VmSpec(
-                vm.id,
-                vm.id.partition(".")[0],
-                "mini",
-                cpu=vm.cpu,
-                memory_mib=vm.memory_mib,
-                constraints=vm.constraints,
-            )
-            self.fleet.place(spec, vm.host, cpu_pct=vm.cpu_pct, dirty_intensity=vm.dirty_intensity)
+            self.fleet.place(spec_of(vm), vm.host, cpu_pct=vm.cpu_pct, dirty_intensity=vm.dirty_intensity)
         self.oracle = self._oracle(seed) if overlay == "oracle" else None
         for name in self.names:
             self.simulation.nodes[name].start()
@@ -342,6 +334,11 @@ class _Stopping(Actor):
         if isinstance(message, SteppedAside):
             self.world.send(MEMBERSHIP, Leave())
             self._node.simulation.schedule(LEAVE_S, self._node.crash)
+
+
+def spec_of(vm: VmPlan) -> VmSpec:
+    ve = vm.id.partition(".")[0]
+    return VmSpec(vm.id, ve, "mini", cpu=vm.cpu, memory_mib=vm.memory_mib, constraints=vm.constraints)
 
 
 def network_of(platform: Platform) -> Network:

@@ -45,16 +45,14 @@ class Moves:
         self._read_s = {host: read_s for host, read_s in self._read_s.items() if host in census.hosts}
         query = partial(QueryEvents, limit=EVENTS_ASKED)
         asked = {h: (address(h, EVENTS), partial(query, since_s=self._read_s.get(h, 0.0))) for h in hosts}
-        earlier = dict(self._moving)
+        earlier = list(self._moving.values())
         for host, told in (await self._questions.replies(asked, ANSWER_S)).items():
             if told and (own := [event for event in told.events if event.node == host]):
                 self._read_s[host] = own[-1].time_s
                 self._take(own)
         # The end of a move is in no log if its host has died.
-        over = {key for key, row in earlier.items() if self._moving.get(key) is row} - {
-            key for key, row in earlier.items() if _goes_on(row, census)
-        }
-        self._moving = dict([each for each in self._moving.items() if each[0] not in over][-KEPT:])
+        over = {row for row in earlier if not _goes_on(row, census)}
+        self._moving = dict([each for each in self._moving.items() if each[1] not in over][-KEPT:])
         self.ended = sorted(set(self.ended), key=lambda row: (-row.ended_s, row.vm))[:KEPT]
         await self._ask_progress(census)
 

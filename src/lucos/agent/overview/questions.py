@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+import types
+from collections.abc import Awaitable, Callable, Generator, Mapping
+from functools import partial
 from typing import Any
 
 from lucos.actors import Message
 from lucos.agent.context import AgentContext
+from lucos.environments.surveyor import Found, Surveyor
 from lucos.errors import Unreachable
 
 AT_ONCE = 256
@@ -40,3 +43,27 @@ class Questions:
 
         await asyncio.gather(*(ask() for _ in range(min(AT_ONCE, len(questions)))))
         return answers
+
+    async def survey(self, in_thread: Callable[[Callable[[], Any]], Awaitable[Any]]) -> Found:
+        """The surveyor unpacks the snapshots of all hosts in one step, so its steps run in a thread."""
+        world = types.SimpleNamespace(node=self.node, now_s=asyncio.get_running_loop().time)
+        surveyor = Surveyor(world, types.SimpleNamespace(replies=_handed_out))  # type: ignore[arg-type]
+        surveyor.members = {member.node: member for member in self._agent.members()}
+        surveyor.whole = self._agent.whole
+        steps = surveyor.all_hosts(quick=surveyor.whole)
+
+        def step(answers: dict[str, Any] | None) -> Any:
+            try:
+                return steps.send(answers)
+            except StopIteration as end:
+                return end.value
+
+        asked = step(None)
+        while not isinstance(asked, Found):
+            asked = await in_thread(partial(step, await self.replies(*asked)))
+        return asked
+
+
+@types.coroutine
+def _handed_out(*arguments: object) -> Generator[object, object, object]:
+    return (yield arguments)

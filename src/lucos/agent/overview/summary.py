@@ -52,13 +52,17 @@ class Summary:
 
     def marks(self, host: str) -> list[VmMark]:
         rows = self._by_host.get(host, [])
+        if len(self.hosts) > overview.HOSTS_SHOWN:
+            rows = [row for row in rows if row.migrating_to or row.trouble]
         if len(rows) > overview.VMS_SHOWN:
             rows = sorted(rows, key=lambda row: not (row.migrating_to or row.trouble))[: overview.VMS_SHOWN]
         return [VmMark(row.id, row.state, row.cpu_demand_pct, row.migrating_to) for row in rows]
 
     def _concerns(self, error: str) -> Iterator[Concern]:
         if error:
-            yield Concern("registry", "registry", f"{error}: VEs cannot be changed")
+            yield Concern(
+                "registry", "registry", f"{error}: stopped VMs, owners and tags may be missing or old"
+            )
         hosts = [(row, Concern("host", row.name, why)) for row in self.hosts if (why := host_trouble(row))]
         yield from (concern for row, concern in hosts if is_down(row))
         yield from (concern for row, concern in hosts if row.conditions)
@@ -70,7 +74,10 @@ class Summary:
 def _chosen(sites: list[list[NodeRow]]) -> list[NodeRow]:
     """The sites take turns, and each gives its worst hosts first."""
     ranked = (sorted(hosts, key=lambda row: (not is_down(row), not host_trouble(row))) for hosts in sites)
-    chosen = islice(filter(None, chain.from_iterable(zip_longest(*ranked))), overview.HOSTS_SHOWN)
+    many = sum(map(len, sites)) > overview.HOSTS_SHOWN
+    chosen = islice(
+        filter(None, chain.from_iterable(zip_longest(*ranked))), overview.HOSTS_SHOWN // (2 if many else 1)
+    )
     return sorted(chosen, key=lambda row: (natural(row.site), natural(row.name)))
 
 

@@ -26,7 +26,7 @@ from lucos.agent.overview.summary import Summary
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import left_behind, once_each
 from lucos.environments.records.ves import PREFIX, decode
-from lucos.environments.surveyor import Found, Surveyor
+from lucos.environments.surveyor import Found
 from lucos.model import VirtualEnvironment
 from lucos.model.ready import ready
 from lucos.overlay.members import Status
@@ -37,8 +37,8 @@ from lucos.resources.records import TIMEOUT_S
 PERIOD_S, BACKUPS_S, IDLE_S = 1.0, 15.0, 30.0
 WAIT_S = 0.8
 """The longest that a caller waits for a survey."""
-RECORDS_S = 0.3
-"""The longest that a survey waits for the registry, if it has earlier records."""
+FIRST_RECORDS_S, RECORDS_S = 0.7, 0.3
+"""The longest that a survey waits for the registry. After the death of a host that may hold an election."""
 REST, HURRIED_REST = 8, 1
 """The pause after a survey, in multiples of the CPU time that it took."""
 RESULTS_KEPT = 32
@@ -63,7 +63,7 @@ class Picture:
 class _Records:
     ves: tuple[VirtualEnvironment, ...] = ()
     hosts: RegistryReply | None = None
-    error: str = ""
+    error: str = "the registry has not answered yet"
     backups: dict[str, str] = field(default_factory=dict)
 
 
@@ -142,12 +142,9 @@ class Watcher:
         """Returns the CPU time that it took."""
         self._hurry.clear()
         began_s, first = self.questions.now_s(), self._picture.began_s is None
-        surveyor = Surveyor(self.questions, self.questions)  # type: ignore[arg-type]
-        surveyor.members = {member.node: member for member in self._agent.members()}
-        surveyor.whole = self._agent.whole
-        found = await surveyor.all_hosts(quick=surveyor.whole)
-        # Without any records, stopped VMs and those of a dead host would seem to be gone.
-        await asyncio.wait([reading], timeout=None if first else RECORDS_S)
+        found = await self.questions.survey(self._in_thread)
+        until_s = began_s + (FIRST_RECORDS_S if first else RECORDS_S)
+        await asyncio.wait([reading], timeout=max(0.0, until_s - self.questions.now_s()))
         picture, load, cpu_s = await self._in_thread(partial(self._develop, found, began_s))
         self.history.add(OF_HOST, time.time(), load)
         await self.moves.follow(picture.census)
@@ -167,6 +164,8 @@ class Watcher:
         )
         census = census_of(survey, self._picture.census, records.backups, gaps=bool(found.gaps))
         picture, load = Picture(census, Summary(census), began_s), load_of([*survey.snapshots.values()])
+        while found.snapshots:  # to free all at once would hold the interpreter's lock
+            survey.snapshots.pop(found.snapshots.popitem()[0])
         return picture, load, time.thread_time() - cpu_s
 
     async def _read_records(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 from lucos.agent import operations
 from lucos.agent.operations import TABLE, Context
 from lucos.api import requests
+from lucos.api.answers import ImageList, ImageRow
 from lucos.errors import Refused
 
 _TOPICS = (
@@ -27,6 +29,11 @@ async def _refuse(_context: Context, request: requests.Request[Any]) -> None:
     raise Refused(why, hint="luc lab up starts some on this machine, and luc lab web shows them")
 
 
+async def _images(_context: Context, _request: requests.Images) -> ImageList:
+    """Simulated guests boot from any name. The form for a new VM needs one to offer."""
+    return ImageList([ImageRow("mini", 1, 0, time.time(), {}, {}, None)])
+
+
 @contextmanager
 def only_simulated() -> Iterator[None]:
     """Meanwhile this process refuses each operation that is not listed here."""
@@ -35,7 +42,7 @@ def only_simulated() -> Iterator[None]:
     for kind, entry in before.items():
         name = kind.__name__.lower()
         if name in _BUT.split() or not (entry.handler.__module__.startswith(topics) or name in _ALSO.split()):
-            TABLE[kind] = dataclasses.replace(entry, handler=_refuse)
+            TABLE[kind] = dataclasses.replace(entry, handler=_images if kind is requests.Images else _refuse)
     try:
         yield
     finally:

@@ -13,18 +13,23 @@ from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from lucos.actors.ports import Record
 from lucos.agent.backups import registry
 from lucos.agent.web.records import SETTINGS
 from lucos.api import requests
 from lucos.api.overview import login_link
 from lucos.api.web import Role, WebSettings
+from lucos.environments.records.ves import PREFIX
 from lucos.errors import InputError, Refused
+from lucos.model import VeState, VirtualEnvironment, to_json
+from lucos.simulator.cluster import spec_of
 from lucos.simulator.run import COLLECT_AFTER, LucRun
-from lucos.simulator.scenario import Scenario
+from lucos.simulator.scenario import FaultsTable, Scenario
 from lucos.simulator.served.agent import LOOPBACK, ServedAgent
 from lucos.simulator.served.refusals import only_simulated
 
 TICK_S = 0.01
+RECORDED_MAX = 1000
 AFTER_S = 86400.0
 """How long it goes on after the scenario's end, in simulated time."""
 
@@ -58,6 +63,7 @@ async def _serve(run: LucRun, folder: Path, speed: float, port: int, tell: Calla
     agent = ServedAgent(run.luc, folder)
 
     async def open_up() -> None:
+        _put_on_record(run)
         token = await agent.call(requests.CreateToken("simulation", Role.GOVERN))
         await registry.amend(agent, SETTINGS, WebSettings, lambda _: WebSettings(port))  # type: ignore[arg-type]
         host = (await agent.call(requests.WebStatus())).hosts[0]
@@ -76,6 +82,20 @@ async def _serve(run: LucRun, folder: Path, speed: float, port: int, tell: Calla
         stack.push_async_callback(agent.web.close)
         for task in (await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))[0]:
             task.result()
+
+
+def _put_on_record(run: LucRun) -> None:
+    """Make a VE of the scenario's VMs, for users to stop and start, unless the scenario does that."""
+    scenario = run.scenario
+    comes_and_goes = (
+        scenario.arrivals.interval_s or scenario.arrivals.lifetime_s or scenario.load.kind == "trace"
+    )
+    if comes_and_goes or scenario.faults != FaultsTable() or len(run.luc.platform.vms) > RECORDED_MAX:
+        return
+    if specs := tuple(map(spec_of, run.luc.platform.vms)):
+        rules = tuple(dict.fromkeys(rule for spec in specs for rule in spec.constraints))
+        ve = VirtualEnvironment(specs[0].ve, specs, rules, VeState.RUNNING)
+        run.luc.registry.records[PREFIX + ve.name] = Record(PREFIX + ve.name, to_json(ve), 1)
 
 
 async def _pace(run: LucRun, agent: ServedAgent, speed: float) -> None:

@@ -15,7 +15,7 @@ import typer
 
 from lucos.cli.options import Format, examples, group
 from lucos.cli.output.render import Column, colours_on, rows_for_people, say, show, table, width_of, working
-from lucos.errors import InputError, OperationFailed
+from lucos.errors import EnvironmentMissing, InputError, OperationFailed
 from lucos.plain import one_line
 
 if TYPE_CHECKING:
@@ -115,6 +115,8 @@ def run(
 
 
 def _serve(runs: list[Run], speed: float, port: int) -> None:
+    if not sys.platform.startswith("linux"):
+        raise EnvironmentMissing("--web needs Linux", hint="leave it out; luc sim report draws a run")
     from lucos.simulator.served.server import serve
 
     if not 0.1 <= speed <= 100:
