@@ -28,6 +28,9 @@ SETTINGS = """
 expected-statuses = ["2xx", "404", "409", "412", "422"]
 [checks.negative_data_rejection]
 expected-statuses = ["400", "404", "405", "412", "422"]
+[[operations]]
+include-path = "/auth/login"
+checks.positive_data_acceptance.expected-statuses = ["401", "422", "429"]
 """
 
 

@@ -1,7 +1,7 @@
 """A host's audit trail: files of JSON lines in its state folder. Functions block, and raise `OSError`.
 
-A request has a line from before it began, and another one with its result. Refusals have files of their
-own, so that nobody pushes the record of changes out by asking for what is forbidden.
+A request has a line from before it began, and another one with its result. Refusals and logins have
+files of their own, so that nobody pushes the record of changes out by them.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from lucos.api.web import AuditRow
 from lucos.jsonlines import encode_line
 
 FILE_BYTES_MAX = 16 * 1024 * 1024
-ADMITTED, REFUSED = "audit.jsonl", "audit-refused.jsonl"
+ADMITTED, REFUSED, LOGINS = "audit.jsonl", "audit-refused.jsonl", "audit-logins.jsonl"
 
 _writing = threading.Lock()
 
@@ -39,7 +39,7 @@ def append(file: Path, row: AuditRow, *, durably: bool = False) -> None:
 
 def read(folder: Path, request: Audit) -> list[AuditRow]:
     found: list[AuditRow] = []
-    for name in (ADMITTED, REFUSED):
+    for name in (ADMITTED, REFUSED, LOGINS):
         latest: dict[tuple[float, str], AuditRow] = {}
         for row in filter(lambda row: _is_asked(row, request), _rows(folder / name)):
             latest[row.time_s, row.op] = row

@@ -15,8 +15,9 @@ from lucos.agent.api_server import Api
 from lucos.agent.components import AgentComponents
 from lucos.agent.operations import Caller
 from lucos.agent.operations.web.trail import note_refusal, noted
-from lucos.agent.web import records, sessions, urls
+from lucos.agent.web import audit, records, sessions, urls
 from lucos.agent.web.cache import Cache
+from lucos.agent.web.gate import BRIDGED_S
 from lucos.agent.web.records import NO_ROLE, Access, Records, SessionRecord, digest, session_name
 from lucos.api import sessions as api
 from lucos.api.web import Credentials, WebSettings
@@ -34,6 +35,7 @@ class Logins(Api):
         super().__init__(agent, api.login_socket(gate))
         self._settings, self._known = settings, known
         self._addresses = Cache(partial(urls.read_addresses, agent))
+        self._noted = partial(noted, agent, audit.LOGINS)
         self._writing = asyncio.Lock()
 
     async def stop(self) -> None:
@@ -67,7 +69,8 @@ class Logins(Api):
             case api.AskUrls():
                 return [host.url for host in urls.hosts_of(self._settings, await self.spares())]
             case api.AskOrigin(origin):
-                return origin in urls.origins_of(self._settings, await self.addresses())
+                known = urls.origins_of(self._settings, self._addresses.recent(BRIDGED_S) or {})
+                return origin in known or origin in urls.origins_of(self._settings, await self.addresses())
             case api.AskOidc():
                 return (await self._known.fresh()).access.oidc
             case api.AskHash(name):
@@ -96,7 +99,7 @@ class Logins(Api):
 
         secret = records.new_secret(self._agent)
         caller = _caller(proved.user, Credentials(secret, proved.address))
-        async with noted(self._agent, caller, "setpassword" if proved.new_hash else "login", proved.user):
+        async with self._noted(caller, "setpassword" if proved.new_hash else "login", proved.user):
             access = await records.amend_access(self._agent, change)
             try:
                 return await self._open_session(access, proved.user, secret)
@@ -124,7 +127,7 @@ class Logins(Api):
             await note_refusal(self._agent, Caller("", address=proved.address), "oidclogin", name, error)
             raise
         caller = _caller(name, Credentials(secret, proved.address))
-        async with noted(self._agent, caller, "oidclogin", f"{name} as {foreseen.users[name].role}"):
+        async with self._noted(caller, "oidclogin", f"{name} as {foreseen.users[name].role}"):
             async with self._writing:
                 access = await records.amend_access(self._agent, change)
             return await self._open_session(access, name, secret)
@@ -142,7 +145,7 @@ class Logins(Api):
         key = digest(credentials.token)
         if session := (await self._known.fresh()).sessions.get(key):
             caller = _caller(session.user, credentials)
-            async with noted(self._agent, caller, "logout", session.user, always=True), self._writing:
+            async with self._noted(caller, "logout", session.user, always=True), self._writing:
                 await records.amend_sessions(
                     self._agent, lambda old: {each: it for each, it in old.items() if each != key}
                 )

@@ -53,20 +53,22 @@ async def audited(context: Context, request: Request[object], reads: bool = Fals
         yield context
         return
     # Root must be able to withdraw a token on a full drive.
-    async with noted(agent, caller, request.op, request.subject, always=not caller.token) as receipt:
+    async with noted(
+        agent, audit.ADMITTED, caller, request.op, request.subject, always=not caller.token
+    ) as receipt:
         receipt.id = context.id
         yield dataclasses.replace(context, receipt=receipt)
 
 
 @asynccontextmanager
 async def noted(
-    agent: AgentContext, caller: Caller, op: str, subject: str, *, always: bool = False
+    agent: AgentContext, file: str, caller: Caller, op: str, subject: str, *, always: bool = False
 ) -> AsyncIterator[Receipt]:
     """With `always`, the work is done even if the trail cannot be written."""
     row, receipt, result = _row(agent, caller, op, subject), Receipt(), ""
     log.info("%s from %s: %s %r", caller.name, caller.address or "the socket", row.op, row.subject)
     try:
-        await _append(agent, audit.ADMITTED, row, durably=True)
+        await _append(agent, file, row, durably=True)
     except OSError as error:
         if not always:
             why = f"nothing was done, as {agent.node} cannot write its audit trail: {error.strerror}"
@@ -79,7 +81,7 @@ async def noted(
         raise
     finally:
         with suppress(OSError):
-            await _append(agent, audit.ADMITTED, replace(row, operation=receipt.id, result=result))
+            await _append(agent, file, replace(row, operation=receipt.id, result=result))
 
 
 @asynccontextmanager
