@@ -306,7 +306,7 @@ class Agent:
         present: list[str] = []
         while True:
             await asyncio.sleep(FOLLOW_LEASE_S / 3)
-            self.overview.record_while(lambda: self._web._settings is not None)
+            self.overview.record_while(lambda: self._web.enabled)
             if not self.whole and self.runtime.loop.time() > met_s + MEET_S:
                 with suppress(Unreachable):
                     self._links.know((await self.roster.addresses()).values())
