@@ -13,11 +13,12 @@ import pytest
 from msgspec import inspect
 
 from lucos.agent.backups import of_luc
-from lucos.agent.operations import TABLE, Context
+from lucos.agent.operations import TABLE
+from lucos.agent.operations.owners.rules import RULES, Rule
 from lucos.agent.web import audit, gate
 from lucos.agent.web.records import ACCESS
 from lucos.agent.web.service import offers
-from lucos.api import requests
+from lucos.api import passwords, requests
 from lucos.api.login import SavedLogin
 from lucos.api.remote import open_remote
 from lucos.api.requests import REQUESTS
@@ -33,6 +34,16 @@ OF_LOOK = """
     backups checkpoints diffimages disks events exposure findimage history imageinfo images imageversions info
     keys losses near nodes operations orphans ping planprune ps queue readevents releases schedules
     showoperation showrules targets ves waitoperation whoami alerts receivers metrics scrapetargets
+    webhosts overview vmwindow hostwindow loadhistory quotas usage usagecsv
+""".split()  # noqa: SIM905
+OF_OPERATE = """
+    apply attachdisk cancel canceloperation cdrom checkpoint checkpoints cloneimage connect console createdisk
+    delete deletedisk deleteimage deploy detachdisk diffimages discard disks download events exec exportimage
+    findimage forget history imageinfo images imageversions importimage info kill launch load login near
+    operations pause ping plan ps purge queue readevents reboot recover resizedisk restore resume revertdisk
+    revertimage run screen showoperation snapshotdisk start stop store submit suspend tagdisk tagimage tagve
+    tagversion undo upload ves waitoperation whoami workload
+    webhosts overview vmwindow hostwindow loadhistory quotas usage usagecsv
 """.split()  # noqa: SIM905
 OF_HOSTS = "depart evacuate installpackage leadupgrade leave reboothost restoreluc sendpackage".split()  # noqa: SIM905
 REACHED = "the handler was reached"
@@ -55,6 +66,8 @@ def least(kind: inspect.Type) -> Any:
             return 1
         case inspect.CollectionType():
             return []
+        case inspect.DictType():
+            return {"abcd": least(kind.value_type)}
     return "abcd"
 
 
@@ -68,18 +81,25 @@ def by_tunnel(luc: WebLuc, token: str, op: str, args: object) -> Any:
 def test_every_operation_with_every_role(
     luc: WebLuc, look: str, govern: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def handler(_context: Context, _request: object) -> None:
+    async def handler(_context: object, _request: object) -> None:
         raise Refused(REACHED)
 
+    operate = luc.token("operator", Role.OPERATE)
+    luc.root.call(requests.SetQuota("token:operator"), answer_timeout_s=None)
     for kind, entry in TABLE.items():
         monkeypatch.setitem(TABLE, kind, dataclasses.replace(entry, handler=handler))
+    for kind, rule in RULES.items():  # test_confinement.py has the names of objects
+        monkeypatch.setitem(RULES, kind, Rule(dict.fromkeys(rule.arguments, handler), handler))
     endpoints = {each.offer.op: each for each in endpoints_of(offers())}
-    assert {*luc.http(look, "/openapi.json").body["paths"]} == {each.path for each in endpoints.values()}
+    paths = luc.http(look, "/openapi.json").body["paths"]
+    assert {path for path in paths if path.startswith("/v1/")} == {each.path for each in endpoints.values()}
 
     def check(number: int, op: str) -> None:
         args = least(inspect.type_info(REQUESTS[op]))
+        if op == "setpassword":
+            args["password_hash"] = passwords.hashed("twelve letters")
         source = f"127.0.1.{number + 1}"  # each address has a rate of its own
-        allowed = {look: op in OF_LOOK, govern: op not in OF_HOSTS}
+        allowed = {look: op in OF_LOOK, operate: op in OF_OPERATE, govern: op not in OF_HOSTS}
         if op not in endpoints:
             assert luc.http(govern, f"/v1/{op}", args, source=source).status == 404
             for token in allowed:
@@ -91,7 +111,7 @@ def test_every_operation_with_every_role(
         path, body = endpoints[op].path, args
         if endpoints[op].method == "GET":
             path, body = path + "?" + "&".join(f"{name}={value}" for name, value in args.items()), None
-        for token in (look[:-1] + "x", look, govern):
+        for token in (look[:-1] + "x", *allowed):
             answer = luc.http(token, path, body, source=source, Prefer="wait=60")
             wanted = 401 if token not in allowed else 409 if allowed[token] else 403
             assert (answer.status, REACHED in str(answer.body)) == (wanted, wanted == 409), (op, answer.body)

@@ -231,6 +231,8 @@ async def _in_any_case(context: Context, request: Request[T]) -> T:
     try:
         return await answer(context, request)
     except UnknownObject:
+        if context.caller.confined_to:  # its rules have tried that, among its own names
+            raise
         corrected = await respelled(context, request)
         if corrected == request:
             raise

@@ -62,16 +62,18 @@ class Luc:
         self.placer = Placer(world, self.calls)
         self.locks = Locks(world, self.calls)
         self.user = ""
+        self.confined = False
         self.surveyor = Surveyor(world, self.calls)
         self.deploying: set[str] = set()
         self._hosts = _Hosts()
         self._asked: dict[int, Collection[str]] = {}  # by call, the hosts whose death ends it
         self._executions: list[Execution] = []
 
-    def for_user(self, user: str) -> Luc:
+    def for_user(self, user: str, *, confined: bool = False) -> Luc:
         """The same state, for one request: its events and orders name the user, who owns what it makes."""
         mine = copy(self)
         mine.user, mine.world = user, on_behalf(self.world, user)
+        mine.confined = confined
         return mine
 
     @property

@@ -17,10 +17,23 @@ from lucos.resources.messages import Snapshot
 
 
 class ForUser(Reminder, frozen=True):
-    """One of the requests below, which a user of this host asks for. No other host can send it."""
+    """One of the requests below, which a user of this host asks for. No other host can send it.
+
+    A `confined` user reaches only its own VEs.
+    """
 
     user: str
     request: Message
+    confined: bool = False
+
+
+class GiveAway(Reminder, frozen=True):
+    """Change the owner of data disks, and of a VE if one is named; answered by `Managed`."""
+
+    call_id: int
+    owner: str
+    ve: str
+    disks: tuple[str, ...]
 
 
 class RunVe(Message, frozen=True):

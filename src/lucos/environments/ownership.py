@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from lucos.environments.backups.schedules import with_schedule_of
 from lucos.environments.context import Luc
-from lucos.environments.messages import TagDisk, TagVe
+from lucos.environments.messages import GiveAway, TagDisk, TagVe
 from lucos.environments.name_lookup import resolve_ve, unknown
 from lucos.environments.records.disk_claims import DISKS, DiskRecord, read_disks
 from lucos.environments.records.ves import amend
@@ -20,8 +20,25 @@ from lucos.plain import listed
 from lucos.resources.records import amended
 
 
+def check_own(luc: Luc, ve: VirtualEnvironment | None, name: str) -> None:
+    """A name can come to mean another owner's VE or VM after the API has checked it, as by a deletion."""
+    if luc.confined and (ve is None or ve.owner != luc.user):
+        raise UnknownObject(f"{name} is not of a VE of {luc.user}", hint="luc ve ls lists your VEs")
+
+
+async def give_away(luc: Luc, request: GiveAway) -> tuple[Outcome, ...]:
+    if request.ve:
+        async with luc.lock(request.ve):
+            await amend(luc.calls, request.ve, lambda ve: replace(ve, owner=request.owner), f"{request.ve}: ")
+    for name in request.disks:
+        await amended(luc.calls, DISKS + name, DiskRecord, lambda it: it and replace(it, owner=request.owner))
+    return ()
+
+
 def with_owner(luc: Luc, ve: VirtualEnvironment, known: VirtualEnvironment | None) -> VirtualEnvironment:
     """The VE of a file. It keeps the owner that it has, and its tags unless the file names some."""
+    if known:
+        check_own(luc, known, ve.name)
     tags = known.tags if known and ve.tags is None else ve.tags
     return replace(ve, owner=(known and known.owner) or luc.user, tags=tags)
 

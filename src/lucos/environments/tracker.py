@@ -36,6 +36,7 @@ from lucos.environments.messages import (
     Evacuate,
     ForgetHost,
     ForUser,
+    GiveAway,
     InterruptFleet,
     ListLosses,
     ManageAside,
@@ -58,7 +59,7 @@ from lucos.environments.messages import (
     UndoVe,
     WakeVms,
 )
-from lucos.environments.ownership import tag_disk, tag_ve
+from lucos.environments.ownership import give_away, tag_disk, tag_ve
 from lucos.environments.records.locks import LocksBeat
 from lucos.environments.workflows.adopt import adopt, release
 from lucos.environments.workflows.change import apply, plan
@@ -98,6 +99,7 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     Evacuate: evacuate,
     FollowRules: follow,
     ForgetHost: forget_host,
+    GiveAway: give_away,
     ListLosses: list_losses,
     ManageAside: manage_aside,
     ManageDisk: manage_disk,
@@ -160,7 +162,7 @@ class Environments(Actor):
             case SurveyPart():
                 perform(self._survey_part(message, sender))
             case ForUser(user=user, request=request):
-                perform(self._answer(self._luc.for_user(user), request, sender))
+                perform(self._answer(self._luc.for_user(user, confined=message.confined), request, sender))
             case _ if type(message) in _CONVERSATIONS:
                 perform(self._answer(self._luc, message, sender))
             case _:

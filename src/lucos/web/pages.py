@@ -11,7 +11,7 @@ from typing import Annotated, Any, NamedTuple, get_args, get_origin
 
 import msgspec
 
-from lucos.api import alerts, answers, backups, releases, web
+from lucos.api import alerts, answers, backups, owners, releases, web
 from lucos.web.problems import Problem
 
 KEYS: dict[type, tuple[str, ...]] = {
@@ -29,6 +29,8 @@ KEYS: dict[type, tuple[str, ...]] = {
     backups.BackupRow: ("time_s", "id"),
     backups.TargetRow: ("name",),
     backups.ScheduleRow: ("ve", "target", "tag"),
+    owners.QuotaRow: ("owner",),
+    owners.UsageRow: ("month", "owner", "ve"),
     releases.HostRelease: ("node",),
     web.UserRow: ("name",),
     web.TokenRow: ("name",),

@@ -44,7 +44,7 @@ class Story:
         self.luc.settle()
 
     def do(self, request: requests.Request[Any], user: str = "anna") -> Any:
-        caller = Caller(user, None, frozenset({Permission.LOOK, Permission.OPERATE}))
+        caller = Caller(user, None, frozenset(Permission))
         agent = SimulatedAgent(self.luc, "h1")
         return agent.run(operations.answer(Context(agent, caller, ignore), request))
 
@@ -150,15 +150,6 @@ def test_what_a_file_says_passes_as_a_record_unchanged(path: Path) -> None:
     """An earlier `luc` sends such records."""
     ve = parse_ve(path.read_text(), file=str(path), reading=ReadOptions(lambda _: "ssh-ed25519 AAAA"))
     assert checked_ve(ve) == ve
-
-
-def test_rules_for_all_need_the_permission_to_govern(story: Story) -> None:
-    text = f"{TEXT}[constraints]\nplasma = 'runningCapacity(@h1, 2); drain(@h2); lonely(db);'\n"
-    unbound = replace(SHOP, constraints=(Constraint("drain", nodes=("h2",)),))
-    for request in (requests.Run(file=VeFile(text, rules_for_all=True)), requests.Run(unbound)):
-        with pytest.raises(Refused, match="binds the VMs of all VEs"):
-            story.do(request)
-    story.do(requests.Run(file=VeFile(text)))
 
 
 def test_the_agent_reads_only_the_files_that_it_is_sent(story: Story, tmp_path: Path) -> None:

@@ -21,7 +21,6 @@ from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
 
 LOOK = frozenset({Permission.LOOK})
-OPERATE = LOOK | {Permission.OPERATE}
 GOVERN = frozenset(Permission)
 TEXT = '[ve]\nname = "shop"\nimage = "mini"\n[[vm]]\nname = "db"\n'
 SHOP = VeFile(
@@ -33,8 +32,8 @@ async def ignore(_: Event) -> None:
     pass
 
 
-def luc_of(strategy: str = "none") -> SimulatedLuc:
-    luc = SimulatedLuc.small(1, 2, scheduler=SchedulerSettings(strategy=strategy))
+def luc_of() -> SimulatedLuc:
+    luc = SimulatedLuc.small(1, 2, scheduler=SchedulerSettings(strategy="none"))
     luc.settle()
     return luc
 
@@ -46,9 +45,9 @@ def ask(luc: SimulatedLuc, request: requests.Request[Any], permissions: frozense
 
 def test_who_looks_sees_no_secret_of_a_ve() -> None:
     luc = luc_of()
-    ask(luc, requests.Run(file=SHOP), OPERATE)
+    ask(luc, requests.Run(file=SHOP), GOVERN)
     for name in ("shop", "shop.db"):
-        assert b"sesame" in msgspec.json.encode(ask(luc, requests.Info(name), OPERATE))
+        assert b"sesame" in msgspec.json.encode(ask(luc, requests.Info(name), GOVERN))
         seen = msgspec.json.encode(ask(luc, requests.Info(name), LOOK))
         assert b"shop.db" in seen
         assert b"sesame" not in seen
@@ -66,29 +65,7 @@ def test_who_looks_sees_no_error_that_quotes_a_request(monkeypatch: pytest.Monke
 
     monkeypatch.setattr(Journal, "_read", read)
     for request in (requests.Operations(), requests.ShowOperation("1")):
-        assert "sesame" in str(ask(luc, request, OPERATE))
+        assert "sesame" in str(ask(luc, request, GOVERN))
         assert "sesame" not in str(ask(luc, request, LOOK))
     with pytest.raises(InputError, match="its request had an error"):
         ask(luc, requests.WaitOperation("1"), LOOK)
-
-
-def test_what_concerns_all_owners_takes_govern() -> None:
-    luc, job = luc_of("queue"), VeFile(TEXT)
-    first, for_bob = requests.JobFile(job, "a", priority=1), requests.JobFile(job, "b", user="bob")
-    for request in (
-        requests.Discard(""),
-        requests.CollectImages(),
-        requests.Migrate("shop.db", force=True),
-        requests.Submit(files=(first,)),
-        requests.Submit(files=(for_bob,)),
-    ):
-        with pytest.raises(Forbidden, match="anna lacks the permission to govern"):
-            ask(luc, request, OPERATE)
-    assert ask(luc, requests.Queue(), LOOK) == []
-    ask(luc, requests.Submit(files=(requests.JobFile(job, "c", priority=-1),)), OPERATE)
-    ask(luc, requests.Submit(files=(first, for_bob)), GOVERN)
-    assert {row.name: row.user for row in ask(luc, requests.Queue(), LOOK)} == {
-        "a": "anna",
-        "b": "bob",
-        "c": "anna",
-    }

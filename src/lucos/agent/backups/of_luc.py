@@ -24,13 +24,15 @@ from lucos.environments.addresses.ve_networks import LAST_NUMBER
 from lucos.environments.backups.records import SCHEDULES, TARGETS
 from lucos.environments.backups.retention import choose
 from lucos.environments.luc_rules.record import KEY as RULES
+from lucos.environments.owners.accounts import ACCOUNTS
+from lucos.environments.owners.hours import USAGE
 from lucos.environments.records.ves import PREFIX as VES
 from lucos.errors import EnvironmentMissing, OperationFailed, Refused
 from lucos.images.backup_rows import rows_of, target_of
 from lucos.images.backups import Repository
 
 DOCUMENT = "luc"
-RECORDS = (RULES, REMOVED, LAST_NUMBER, ACCESS, RECEIVERS, SCHEDULES, TARGETS)
+RECORDS = (RULES, REMOVED, LAST_NUMBER, ACCESS, ACCOUNTS, USAGE, RECEIVERS, SCHEDULES, TARGETS)
 """In the order in which they come back. Once a target is there, backups begin."""
 
 

@@ -19,5 +19,7 @@ from lucos.agent.operations import web as web
 from lucos.agent.operations.context import Caller as Caller
 from lucos.agent.operations.context import Context as Context
 from lucos.agent.operations.context import Permission as Permission
+from lucos.agent.operations.owners import quotas as quotas
+from lucos.agent.operations.owners import usage as usage
 from lucos.agent.operations.table import TABLE as TABLE
 from lucos.agent.operations.table import answer as answer

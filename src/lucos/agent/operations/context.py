@@ -71,6 +71,8 @@ class Context:
     cancellation: Cancellation = field(default_factory=Cancellation)
     receipt: Receipt = field(default_factory=Receipt)
     unconfined: AgentComponents | None = None
+    uplink: bool = True
+    """Whether the caller's VEs may have one."""
 
     @property
     def whole_agent(self) -> AgentComponents:

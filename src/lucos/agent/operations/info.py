@@ -75,6 +75,7 @@ async def _describe(context: Context, name: str) -> Info:
     survey = await survey_of(context.agent)
     rows = vm_rows(survey, stopped=True)
     nodes = {row.name: row for row in node_rows(survey, context.agent.members())}
+    nodes = {} if context.caller.confined_to else nodes
     # As in rules: @h1 is the host, also where a VE is called h1.
     ve = None if name.startswith("@") else find_ve(survey, name)
     name = name.removeprefix("@")

@@ -143,6 +143,10 @@ class Run:
         return self.work.result()
 
 
+def no_operation(name: str) -> UnknownObject:
+    return UnknownObject(f"there is no operation {name!r}", hint="luc operation ls lists those that are kept")
+
+
 class Journal:
     def __init__(self, agent: AgentContext) -> None:
         self._agent = agent
@@ -318,9 +322,7 @@ class Journal:
         for row in await self._read(name):
             if row.id == name:
                 return await self._now(row, cancel)
-        raise UnknownObject(
-            f"there is no operation {name!r}", hint="luc operation ls lists those that are kept"
-        )
+        raise no_operation(name)
 
     def _here(self, name: str, cancel: str) -> OperationRow | None:
         if name not in self._runs:

@@ -11,11 +11,11 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import QUIET_S
+from lucos.agent.operations.table import answer, operation
+from lucos.agent.operations.trackers import QUIET_S, UNDER_WAY
 from lucos.api import requests
 from lucos.api.answers import OperationRow, OperationState
-from lucos.errors import ErrorKind, Forbidden, Refused, ResultLost, Unreachable
+from lucos.errors import ErrorKind, Refused, ResultLost, Unreachable
 from lucos.jsonlines import Failure
 from lucos.model import Event
 from lucos.model.events import EventKind
@@ -58,8 +58,6 @@ async def wait(context: Context, request: requests.WaitOperation) -> OperationRo
 async def cancel(context: Context, request: requests.CancelOperation) -> OperationRow:
     journal, caller = context.agent.journal, context.caller
     row = await journal.find(request.id)
-    if row.caller != caller.name and Permission.GOVERN not in caller.permissions:
-        raise Forbidden(f"operation {row.id} is of {row.caller}", hint="ask whoever governs this LUC")
     if _runs(row):
         row = await journal.find(row.id, cancel=f"{caller.name} cancelled it")
     elif row.ended_s:
@@ -76,6 +74,8 @@ async def cancel(context: Context, request: requests.CancelOperation) -> Operati
 
 async def repeated(context: Context, request: requests.Request[T], name: str) -> T:
     """The answer to a request whose key was seen: that of the operation `name`, when it has ended."""
+    if context.caller.confined_to:  # an earlier user of this name may have used the key
+        await answer(context, requests.ShowOperation(name))
     row = await _ended(context, name)
     if row.has_result:
         return msgspec.convert(row.result, request.result_type())
@@ -94,7 +94,7 @@ async def _ended(context: Context, name: str) -> OperationRow:
             await context.emit(told)
         elif clock() > told_s + QUIET_S:
             told_s = clock()
-            await context.emit(Event(time.time(), row.node, EventKind.VM_PROGRESS, row.subject, "under way"))
+            await context.emit(Event(time.time(), row.node, EventKind.VM_PROGRESS, row.subject, UNDER_WAY))
         await asyncio.sleep(POLL_S)
     return row
 

@@ -31,6 +31,7 @@ class Entry:
     `interruptible`: the handler ends as soon as it is cancelled, even in the middle of a step.
     `reads`: it changes nothing, whatever permission it needs.
     `local`: it is a step of a command that runs on a host, and HTTPS does not offer it.
+    `owners`: None if `owners/rules.py` has its rule. Without either, owners are refused.
     """
 
     handler: Callable[[Context, Any], Awaitable[Any]]
@@ -71,10 +72,21 @@ def check_permission(context: Context, request: Request[Any]) -> None:
     context.require(entry.needs, request.op)
     if entry.local and context.caller.token:
         raise Forbidden(f"{request.op} works only on a host itself", hint="type the command there, as root")
+    if context.caller.confined_to and entry.owners is not ForOwners.OPEN:
+        from lucos.agent.operations.owners.confinement import check_offered
+
+        check_offered(context, request)
 
 
 async def answer(context: Context, request: Request[T]) -> T:
     """Carry out a request. Raises `Forbidden` if the caller lacks the permission."""
     check_permission(context, request)
-    result: T = await TABLE[type(request)].handler(context, request)
+    entry = TABLE[type(request)]
+    result: T
+    if context.caller.confined_to:
+        from lucos.agent.operations.owners.confinement import confined
+
+        result = await confined(context, request, entry.handler, reads=entry.reads)
+    else:
+        result = await entry.handler(context, request)
     return result

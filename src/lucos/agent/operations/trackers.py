@@ -11,6 +11,7 @@ from typing import Any
 
 from lucos.actors import address
 from lucos.agent.operations.context import Context
+from lucos.agent.operations.owners.ledger import reuse_names
 from lucos.agent.queries.trackers import (
     explained,
     survey_of,
@@ -36,6 +37,7 @@ from lucos.resources.messages import HOST, Execute, Executed
 
 # Clients give up on an agent that says nothing, so it is never quiet for longer than this.
 QUIET_S = 60.0
+UNDER_WAY = "under way"
 ABORT_AGAIN_S = 0.5
 
 
@@ -63,7 +65,7 @@ async def narrated(context: Context, work: Awaitable[Any], about: set[str]) -> A
             if now_s >= said_s + QUIET_S:
                 said_s, subject = now_s, min(about, default="")
                 await context.emit(
-                    Event(time.time(), context.agent.node, EventKind.VM_PROGRESS, subject, "under way")
+                    Event(time.time(), context.agent.node, EventKind.VM_PROGRESS, subject, UNDER_WAY)
                 )
         return await task
     finally:
@@ -75,11 +77,14 @@ async def managed(
     context: Context, question: Callable[[int], Any], about: set[str], limit_s: float | None = None
 ) -> list[Outcome]:
     """Wait for the environments tracker as long as it works, or as long as the client has said."""
+    confined = bool(context.caller.confined_to)
+    if not confined:
+        await reuse_names(context.agent, question(0))
     context.begin_step()
     try:
         async with asyncio.timeout(limit_s):
             asked = context.agent.runtime.ask(
-                ENVIRONMENTS, lambda c: ForUser(context.caller.name, question(c)), ACTION_TIMEOUT_S
+                ENVIRONMENTS, lambda c: ForUser(context.caller.name, question(c), confined), ACTION_TIMEOUT_S
             )
             answer = await narrated(context, asked, about)
     except TimeoutError:

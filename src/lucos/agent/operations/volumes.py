@@ -169,7 +169,7 @@ async def recover(context: Context, request: requests.Recover) -> Outcome:
     return (await managed(context, question, names or {request.id}))[0]
 
 
-@operation(requests.Discard, needs=Permission.GOVERN)
+@operation(requests.Discard, needs=Permission.OPERATE)
 async def discard(context: Context, request: requests.Discard) -> list[Outcome]:
     question = partial(ManageAside, verb="rm" if request.id else "purge", id=request.id.lower())
     return await managed(context, question, {request.id})

@@ -53,6 +53,7 @@ class WebService:
         self._logins: Logins | None = None
         self._server: asyncio.subprocess.Process | None = None
         self._settings: WebSettings | None = None
+        self._meter: asyncio.Task[None] | None = None
         self._trouble = ""
         self._is_spare = True
         self._changing = asyncio.Lock()
@@ -146,6 +147,10 @@ class WebService:
                 await self._stop()
                 if self._trouble != before:
                     log.warning("no HTTPS: %s", self._trouble)
+            elif settings:
+                from lucos.agent.operations.owners.meter import keep_metering
+
+                self._meter = asyncio.create_task(keep_metering(self._agent))
 
     async def _start(self, settings: WebSettings) -> str:
         """Returns why the server does not serve; "" if it does."""
@@ -194,6 +199,8 @@ class WebService:
             self._ended.set()
 
     async def _stop(self) -> None:
+        if self._meter:
+            self._meter.cancel()
         server, gate, self._server, self._gate = self._server, self._gate, None, None
         if server:
             assert server.stdin is not None

@@ -18,6 +18,7 @@ from lucos.api.requests.jobs import *
 from lucos.api.requests.metrics import *
 from lucos.api.requests.nodes import *
 from lucos.api.requests.operations import *
+from lucos.api.requests.owners import *
 from lucos.api.requests.rules import *
 from lucos.api.requests.upgrades import *
 from lucos.api.requests.ves import *

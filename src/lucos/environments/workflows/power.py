@@ -24,6 +24,7 @@ from lucos.environments.name_lookup import (
     resolve_vm,
     ve_of,
 )
+from lucos.environments.ownership import check_own
 from lucos.environments.records.undo_log import Undo, drop_undo, note_undo
 from lucos.environments.records.ves import Gone, amend
 from lucos.environments.workflows.remove import gather_disks, make_images, remove_vms, take_off_record
@@ -78,6 +79,7 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
     survey = await luc.survey(ve_of(target))
     vms = resolve_target(survey, target, request.tags)
     name = ve_of(vms[0]) if vms else target
+    check_own(luc, find_ve(survey, name), target)
     if _VERBS[verb] is Kill and (cut := await _cut_short(luc, survey, vms)):
         left = locations(survey).keys() & set(vms) - {outcome.vm for outcome in cut}
         if verb == "kill" and not left:

@@ -146,7 +146,7 @@ def _vjobs_of(job: requests.JobFile, reading: ReadOptions) -> list[Vjob]:
 
 async def launched(context: Context, request: requests.Launch) -> VirtualEnvironment:
     """The VE of the file that the request stands for."""
-    text = _file_of(request)
+    text = _file_of(request, uplink=context.uplink)
 
     def no_key(name: object) -> str:
         raise InputError(f"{str(name)[:40]!r} is not a public key", hint="take that line out of ~/.ssh")
@@ -160,14 +160,14 @@ async def launched(context: Context, request: requests.Launch) -> VirtualEnviron
         raise InputError(re.sub(r"^\d+:\d+: ", "", error.message), hint=error.hint) from None
 
 
-def _file_of(request: requests.Launch) -> str:
+def _file_of(request: requests.Launch, *, uplink: bool) -> str:
     name = request.name
     vm: Rows = {"name": name, "cpu": request.cpu, "memory_mib": request.memory_mib}
     vm |= {"disk_gib": request.disk_gib or None, "lan": request.lan or None}
     ve: Rows = {"name": name, "image": request.image, "tags": list(request.tags) or None}
     tables: list[Table] = [("[ve]", ve), ("[[vm]]", vm)]
     if request.publish or not request.lan:
-        tables.append(("[network]", {"uplink": True}))
+        tables.append(("[network]", {"uplink": uplink}))
     if request.ipv6 and not request.publish:
         raise InputError("--ipv6 is for published ports, and there is none", hint="add --publish 443")
     tables += [("[[publish]]", _published(text, name, request.ipv6)) for text in request.publish]

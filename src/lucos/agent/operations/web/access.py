@@ -9,6 +9,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.owners.ledger import close_account
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.web.trail import also_from_socket
 from lucos.agent.web.records import (
@@ -90,6 +91,8 @@ async def remove_user(context: Context, request: requests.RemoveUser) -> None:
             tokens={each: token for each, token in access.tokens.items() if token.user != name},
         )
 
+    _user((await read_records(context.agent)).access, name)
+    await close_account(context.agent, name)
     await change_access(context, request, change)
 
 

@@ -9,7 +9,8 @@ from msgspec.structs import replace
 from lucos.actors.ports import SetSpec
 from lucos.environments.context import Luc
 from lucos.environments.messages import ChangeCd
-from lucos.environments.name_lookup import instances_of, locations, resolve_vm, ve_of
+from lucos.environments.name_lookup import find_ve, instances_of, locations, resolve_vm, ve_of
+from lucos.environments.ownership import check_own
 from lucos.environments.workflows.disks.data_disks import TELLING_S, look_up, record_change
 from lucos.errors import Refused, from_wire
 from lucos.model import Outcome
@@ -20,7 +21,9 @@ async def change_cd(luc: Luc, request: ChangeCd) -> tuple[Outcome, ...]:
     def changed(cds: tuple[str, ...]) -> tuple[str, ...]:
         return tuple(request.image if drive == request.drive else cd for drive, cd in enumerate(cds, 1))
 
-    vm = resolve_vm(await luc.survey(request.vm.rpartition(".")[0]), request.vm)
+    survey = await luc.survey(request.vm.rpartition(".")[0])
+    vm = resolve_vm(survey, request.vm)
+    check_own(luc, find_ve(survey, ve_of(vm)), request.vm)
     async with luc.lock(ve_of(vm)):
         survey, ve, spec = await look_up(luc, vm)
         if not spec.cdroms:

@@ -23,6 +23,7 @@ from lucos.environments.name_lookup import (
     unknown,
     ve_of,
 )
+from lucos.environments.ownership import check_own
 from lucos.environments.records.checkpoints import leave_out
 from lucos.environments.records.disk_claims import (
     DISKS,
@@ -90,7 +91,9 @@ async def _left_over(luc: Luc, disk: DataDisk) -> str:
 
 async def _attach(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
     name = record.disk.name
-    vm = resolve_vm(await luc.survey(ve_of(request.vm)), request.vm)
+    survey = await luc.survey(ve_of(request.vm))
+    vm = resolve_vm(survey, request.vm)
+    check_own(luc, find_ve(survey, ve_of(vm)), request.vm)
     async with luc.lock(ve_of(vm)):
         survey, ve, spec = await look_up(luc, vm)
         if spec.adopted:

@@ -1,0 +1,55 @@
+"""What the operations on owners take and answer."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from lucos.model.ready import ready
+
+SHARED = "shared"
+"""The tag of the images that all owners may use."""
+NO_LIMIT = -1
+
+Limit = Annotated[int, msgspec.Meta(ge=NO_LIMIT, le=2**40)]
+Ports = Annotated[str, msgspec.Meta(pattern=r"^[0-9]{1,5}(-[0-9]{1,5})?\Z", examples=["8000-8099"])]
+Month = Annotated[str, msgspec.Meta(pattern=r"^([0-9]{4}-(0[1-9]|1[0-2]))?\Z", examples=["2026-01"])]
+
+
+@ready
+class QuotaRow(msgspec.Struct, frozen=True):
+    """What an owner may have, and has.
+
+    `cpus`: the limit, as are `memory_mib` and `disk_gib`; null for none.
+    `lans`: the LANs that its VMs may join.
+    `ports`: the ports that its VEs may publish.
+    `uplink`: whether its VEs may have an uplink.
+    """
+
+    owner: str
+    cpus: int | None = None
+    memory_mib: int | None = None
+    disk_gib: int | None = None
+    lans: tuple[str, ...] = ()
+    ports: tuple[str, ...] = ()
+    uplink: bool = False
+    used_cpus: int = 0
+    used_memory_mib: int = 0
+    used_disk_gib: float = 0.0
+
+
+@ready
+class UsageRow(msgspec.Struct, frozen=True):
+    """For how long the VMs of a VE or a batch job were on hosts.
+
+    `month`: in UTC, such as `2026-01`.
+    `cpu_hours`: of virtual CPUs, busy or not.
+    """
+
+    month: str
+    owner: str
+    ve: str
+    vm_hours: float
+    cpu_hours: float
+    memory_gib_hours: float

@@ -1,0 +1,75 @@
+"""Requests about owners: quotas, gifts and hours used."""
+
+from __future__ import annotations
+
+from typing import Annotated, ClassVar, Literal
+
+import msgspec
+
+from lucos.api.owners import Limit, Month, Ports, QuotaRow, UsageRow
+from lucos.api.requests.base import Command, Request
+from lucos.model.safe_strings import LanOrNothing
+
+
+class Quotas(Request[list[QuotaRow]], frozen=True):
+    """An owner gets only its own row."""
+
+
+class SetQuota(Request[None], frozen=True):
+    """`owner` is a user, or `token:NAME`. What is left out stays as it is; -1 lifts a limit.
+
+    `inherit`: with its first quota, the owner gets all that bears its name already.
+    """
+
+    owner: str
+    cpus: Limit | None = None
+    memory_mib: Limit | None = None
+    disk_gib: Limit | None = None
+    lans: Annotated[tuple[LanOrNothing, ...], msgspec.Meta(max_length=64)] | None = None
+    ports: Annotated[tuple[Ports, ...], msgspec.Meta(max_length=64)] | None = None
+    uplink: bool | None = None
+    inherit: bool = False
+
+    @property
+    def subject(self) -> str:
+        return self.owner
+
+
+class RemoveQuota(Request[None], frozen=True):
+    """Take all rights from an owner. Its VEs, disks and images stay.
+
+    `owner`: a user, or token:NAME.
+    """
+
+    command: ClassVar = Command("quota rm", example="anna")
+    owner: str
+
+    @property
+    def subject(self) -> str:
+        return self.owner
+
+
+class Give(Request[None], frozen=True):
+    """Give a VE with its data disks and checkpoints to an owner, or a data disk.
+
+    `inherit`: also give the deleted disks that are kept under this name.
+    """
+
+    name: str
+    owner: str
+    kind: Literal["ve", "disk"] = "ve"
+    inherit: bool = False
+
+
+class Usage(Request[list[UsageRow]], frozen=True):
+    """The hours used in a `month`, or in all that are kept."""
+
+    month: Month = ""
+    owner: str = ""
+
+
+class UsageCsv(Request[str], frozen=True):
+    """As `usage`, as the text of a CSV file."""
+
+    month: Month = ""
+    owner: str = ""

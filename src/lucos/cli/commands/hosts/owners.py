@@ -1,0 +1,103 @@
+"""luc quota, luc give and luc usage."""
+
+from __future__ import annotations
+
+import sys
+from typing import Annotated, Literal
+
+import typer
+
+from lucos.api import Client, requests
+from lucos.cli.commands.vms.lifecycle import act
+from lucos.cli.options import Format, Output, Socket, examples, group
+from lucos.cli.output.render import Column, say, show_rows
+
+app = typer.Typer()
+quota = group("What each owner may have: CPUs, memory, disk, ports and LANs.", "luc quota ls")
+app.add_typer(quota, name="quota")
+
+
+def _share(used: float, limit: int | None) -> str:
+    return f"{used:.10g}" + ("" if limit is None else f" of {limit}")
+
+
+_QUOTAS = (
+    Column("OWNER", lambda r: r.owner),
+    Column("CPUS", lambda r: _share(r.used_cpus, r.cpus)),
+    Column("MEMORY MIB", lambda r: _share(r.used_memory_mib, r.memory_mib)),
+    Column("DISK GIB", lambda r: _share(r.used_disk_gib, r.disk_gib)),
+    Column("UPLINK", lambda r: "yes" if r.uplink else "no"),
+    Column("PORTS", lambda r: ", ".join(r.ports)),
+    Column("LANS", lambda r: ", ".join(r.lans)),
+)
+_USAGE = (
+    Column("MONTH", lambda r: r.month),
+    Column("OWNER", lambda r: r.owner),
+    Column("VE", lambda r: r.ve),
+    Column("VM HOURS", lambda r: f"{r.vm_hours:.2f}", right=True),
+    Column("CPU HOURS", lambda r: f"{r.cpu_hours:.2f}", right=True),
+    Column("MEMORY GIB HOURS", lambda r: f"{r.memory_gib_hours:.2f}", right=True),
+)
+
+
+@quota.command("ls", epilog=examples("luc quota ls"))
+def ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """List what owners have, and may have."""
+    rows = act(requests.Quotas(), "counting", False, socket)
+    show_rows(rows, _QUOTAS, output, empty="no quota; luc quota set OWNER gives one")
+
+
+@quota.command(
+    "set", epilog=examples("luc quota set anna --cpus 8 --memory-mib 16384 --disk-gib 200 --uplink")
+)
+def set_quota(
+    owner: Annotated[str, typer.Argument(help="A user, or token:NAME.")],
+    cpus: Annotated[int | None, typer.Option(min=-1, help="Of all its VMs; -1 for no limit.")] = None,
+    memory_mib: Annotated[int | None, typer.Option(min=-1, help="Of all its VMs; -1 for no limit.")] = None,
+    disk_gib: Annotated[int | None, typer.Option(min=-1, help="Disks and images; -1 for no limit.")] = None,
+    lan: Annotated[
+        list[str] | None, typer.Option(help='A LAN to join; "" for none. May be repeated.')
+    ] = None,
+    port: Annotated[
+        list[str] | None, typer.Option(help='Ports to publish, as 8000-8099; "" for none. May be repeated.')
+    ] = None,
+    uplink: Annotated[
+        bool | None, typer.Option(help="Its VMs may reach the networks that hosts reach.")
+    ] = None,
+    inherit: Annotated[bool, typer.Option("--inherit", help="It gets all that bears its name.")] = False,
+    socket: Socket = "",
+) -> None:
+    """Give an owner a quota, or change it. What you leave out stays as it is."""
+    lans, ports = (tuple(filter(None, given)) if given else None for given in (lan, port))
+    request = requests.SetQuota(owner, cpus, memory_mib, disk_gib, lans, ports, uplink, inherit)
+    act(request, "setting the quota", False, socket)
+    say("the quota is set; luc quota ls shows it")
+
+
+@app.command(epilog=examples("luc give shop anna", "luc give data anna --kind disk"))
+def give(
+    name: Annotated[str, typer.Argument(help="A VE, or a data disk.")],
+    owner: Annotated[str, typer.Argument(help="A user, token:NAME, or root.")],
+    kind: Annotated[Literal["ve", "disk"], typer.Option(help="What the name means.")] = "ve",
+    inherit: Annotated[bool, typer.Option("--inherit", help="Also deleted disks of that name.")] = False,
+    socket: Socket = "",
+) -> None:
+    """Give a VE to an owner, with its disks and checkpoints."""
+    act(requests.Give(name, owner, kind, inherit), f"giving {name}", False, socket)
+    say(f"{name} belongs to {owner.lower()} now")
+
+
+@app.command(epilog=examples("luc usage", "luc usage --month 2026-01 --csv"))
+def usage(
+    month: Annotated[str, typer.Option(help="Only this month, as 2026-01.", show_default=False)] = "",
+    owner: Annotated[str, typer.Option(help="Only this owner.", show_default=False)] = "",
+    csv: Annotated[bool, typer.Option("--csv", help="Print CSV, for a spreadsheet.")] = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Show the hours that VMs have run, by month, owner and VE."""
+    if csv:
+        sys.stdout.write(Client(socket).call(requests.UsageCsv(month, owner)))
+        return
+    rows = Client(socket).call(requests.Usage(month, owner))
+    show_rows(rows, _USAGE, output, empty="no hours; they are counted after luc web enable")

@@ -1,0 +1,62 @@
+"""The registry's record of each owner: its quota, and the names that it holds."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+
+import msgspec
+
+from lucos.errors import InputError
+from lucos.model.vm.data_disk import OF_DISK
+
+ACCOUNTS = "owner/"
+ACCOUNTS_MAX = 2000
+NAMES_MAX = 2000
+"""Of one owner."""
+
+
+class Quota(msgspec.Struct, frozen=True, omit_defaults=True):
+    """None is no limit."""
+
+    cpus: int | None = None
+    memory_mib: int | None = None
+    disk_gib: int | None = None
+    lans: tuple[str, ...] = ()
+    ports: tuple[str, ...] = ()
+    uplink: bool = False
+
+
+class Account(msgspec.Struct, frozen=True):
+    """What bears the owner's name from before `since_s` is a namesake's.
+
+    `names` has VEs, batch jobs and data disks (`NAME+disk`), each with the time at which the owner got it.
+    A name stays after a deletion, as volumes and their images do not say whose they were.
+    """
+
+    owner: str
+    since_s: float
+    quota: Quota = Quota()
+    names: dict[str, float] = {}
+
+    @property
+    def upload_mark(self) -> str:
+        """Ends the names of the owner's inputs of jobs."""
+        return sha256(f"{self.owner} {self.since_s}".encode()).hexdigest()[:16]
+
+    def has_made(self, by: str, time_s: float) -> bool:
+        return by == self.owner and time_s >= self.since_s
+
+
+def stem_of(name: str) -> str:
+    """The name in an account under which a VM, a volume or one of their images falls."""
+    if "." in name:
+        return name.partition(".")[0]
+    disk, suffix, _ = name.partition(OF_DISK)
+    return disk + suffix
+
+
+def ports_in(text: str) -> range:
+    first, _, last = text.partition("-")
+    if not 0 < int(first) <= int(last or first) <= 65535:
+        raise InputError(f"{text} is not a range of ports", hint="ports are 1 to 65535, as in 8000-8099")
+    return range(int(first), int(last or first) + 1)

@@ -1,0 +1,57 @@
+"""The record of the hours that VMs have run in a month."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import msgspec
+
+from lucos.model import VmSpec
+
+USAGE = "usage/"
+MONTHS_KEPT = 24
+LINES_MAX = 2000
+"""Further VEs of the month are summed up for each owner."""
+OTHERS = "(others)"
+GAP_MAX_S = 300.0
+"""Of a longer time without a sample only this much counts: the VMs may have been off, too."""
+
+
+class Line(NamedTuple):
+    """`first_s` is the time of its first sample."""
+
+    owner: str
+    ve: str
+    first_s: float
+    vm_s: int = 0
+    cpu_s: int = 0
+    memory_mib_s: int = 0
+
+
+class Hours(msgspec.Struct, frozen=True):
+    """The time up to `until_s` is counted, so no second counts twice, whichever host samples next."""
+
+    month: str
+    until_s: int
+    lines: tuple[Line, ...] = ()
+
+
+def with_sample(hours: Hours, now_s: int, running: Iterable[tuple[str, str, VmSpec]]) -> Hours:
+    """`running` has the owner and the VE of each VM that is on a host now."""
+    if -GAP_MAX_S <= now_s - hours.until_s <= 0:
+        return hours
+    # A time far ahead came from a wrong clock, and must not stop the count.
+    passed_s = int(min(max(now_s - hours.until_s, 0), GAP_MAX_S))
+    lines = {(line.owner, line.ve): line for line in hours.lines}
+    for owner, ve, vm in running:
+        key = (owner, ve if (owner, ve) in lines or len(lines) < LINES_MAX else OTHERS)
+        if key not in lines and len(lines) >= 2 * LINES_MAX:
+            key = (OTHERS, OTHERS)
+        line = lines.get(key) or Line(*key, now_s)
+        lines[key] = line._replace(
+            vm_s=line.vm_s + passed_s,
+            cpu_s=line.cpu_s + passed_s * vm.cpu,
+            memory_mib_s=line.memory_mib_s + passed_s * vm.memory_mib,
+        )
+    return Hours(hours.month, now_s, tuple(lines.values()))
