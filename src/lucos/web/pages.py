@@ -11,7 +11,8 @@ from typing import Annotated, Any, NamedTuple, get_args, get_origin
 
 import msgspec
 
-from lucos.api import alerts, answers, backups, owners, releases, web
+from lucos.api import alerts, answers, backups, releases, web
+from lucos.model.ve import owners
 from lucos.web.problems import Problem
 
 KEYS: dict[type, tuple[str, ...]] = {

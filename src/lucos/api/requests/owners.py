@@ -6,9 +6,9 @@ from typing import Annotated, ClassVar, Literal
 
 import msgspec
 
-from lucos.api.owners import Limit, Month, Ports, QuotaRow, UsageRow
 from lucos.api.requests.base import Command, Request
 from lucos.model.safe_strings import LanOrNothing
+from lucos.model.ve.owners import Limit, Month, Ports, QuotaRow, UsageRow
 
 
 class Quotas(Request[list[QuotaRow]], frozen=True):

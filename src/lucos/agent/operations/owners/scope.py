@@ -11,7 +11,6 @@ from lucos.agent.operations.owners.admission import admitted, taken
 from lucos.agent.operations.owners.stock import Stock, is_plain, read_stock
 from lucos.agent.operations.owners.view import View
 from lucos.agent.queries.trackers import survey_of
-from lucos.api.owners import SHARED
 from lucos.api.requests import Request
 from lucos.environments.name_lookup import known_vms, resolve_target, resolve_vm, unknown, ve_of
 from lucos.environments.owners.accounts import stem_of
@@ -20,6 +19,7 @@ from lucos.environments.owners.fields import Reach
 from lucos.errors import Forbidden, InputError
 from lucos.model.names import spelled
 from lucos.model.tags import checked_tags
+from lucos.model.ve.owners import SHARED
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import may_be_volume
 

@@ -13,7 +13,6 @@ from lucos.agent.config import AgentConfig
 from lucos.agent.disks import open_images
 from lucos.agent.operations.owners.ledger import names_in
 from lucos.agent.queries.trackers import documents_of, lineages_of, reports_of
-from lucos.api.owners import SHARED
 from lucos.environments.owners.accounts import Account, stem_of
 from lucos.environments.owners.amounts import Amount, Amounts, merged, of_disk, of_vms
 from lucos.environments.records import checkpoints, ves
@@ -24,6 +23,7 @@ from lucos.images.blobs.catalogue import Named
 from lucos.model import VeCheckpoint, VirtualEnvironment, Vjob, VmSpec
 from lucos.model.lifecycle import VolumeState
 from lucos.model.ve.allow_rules import rule_of
+from lucos.model.ve.owners import SHARED
 from lucos.model.ve.vjob import INPUT_BYTES_MAX
 from lucos.resources.schedulers.queue.records import VJOBS
 from lucos.resources.schedulers.queue.vjob import VjobRecord

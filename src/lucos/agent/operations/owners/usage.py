@@ -12,8 +12,8 @@ from lucos.agent.operations.owners.ledger import accounts_of
 from lucos.agent.operations.table import ForOwners, operation
 from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
-from lucos.api.owners import UsageRow
 from lucos.environments.owners.hours import USAGE, Hours
+from lucos.model.ve.owners import UsageRow
 from lucos.plain import one_line
 
 
