@@ -1,6 +1,7 @@
 // What `luc doctor` finds on all hosts, the worst first.
 
-import { Badge, Field, Page, count, html, luc, setQuery, useQuery } from "../kit.js";
+import { Badge, Field, Page, count, html, luc, post, setQuery, useEffect, useState } from "../kit.js";
+import { useAttempt } from "./forms.js";
 import { Listing } from "./listing.js";
 
 const TONES = { error: "bad", warning: "warn", ok: "ok" };
@@ -19,12 +20,12 @@ const COLUMNS = [
 
 /** @param {Tools.ViewProps} props */
 export default function Doctor({ query }) {
-  const findings = useQuery("doctor", { everyone: true }, { everyMs: 0 });
+  const findings = useFindings();
   const [errors, warnings, passed] = Object.keys(TONES).map(
     (status) => findings.data?.filter((finding) => finding.status === status) ?? [],
   );
   const summary = `${count(errors.length, "error")}, ${count(warnings.length, "warning")}, ${passed.length} passed`;
-  const again = html`<button disabled=${findings.loading} onClick=${findings.reload}>Check again</button>`;
+  const again = html`<button disabled=${findings.busy} onClick=${findings.examine}>Check again</button>`;
   const choice = html`<${Field}
     type="checkbox"
     label="Show what passed"
@@ -43,4 +44,16 @@ export default function Doctor({ query }) {
       command=${luc("doctor", "--all")}
     />
   <//>`;
+}
+
+/** The checks send probes and try things out, so they are not polled. */
+function useFindings() {
+  const [data, setData] = useState(/** @type {Luc.Finding[] | undefined} */ (undefined));
+  const { busy, error, attempt } = useAttempt();
+  const examine = attempt(async () => {
+    setData(undefined);
+    setData(await post("doctor", { everyone: true }));
+  });
+  useEffect(() => void examine(), []);
+  return { data, error, warnings: [], busy, examine };
 }

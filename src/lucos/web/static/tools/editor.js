@@ -194,7 +194,7 @@ function Review({ planned, onApplied }) {
   };
   return html`<p>
       <strong>${ve}</strong>
-      ${revision === NEW_VE ? "is a new VE." : changes.length ? "changes:" : "keeps its VMs and settings."}
+      ${revision === NEW_VE ? " is a new VE." : changes.length ? " changes:" : " keeps its VMs and settings."}
     </p>
     <${LongList} label="Changes" items=${changes} />
     ${

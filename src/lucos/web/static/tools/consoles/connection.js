@@ -1,5 +1,7 @@
 // Keeps a console connected. A connection ends when its VM moves, and when the serving host is lost.
 
+import { sleep } from "../../core/http.js";
+import { secret } from "../../core/session.js";
 import { host, useEffect, useState, useStore } from "../../kit.js";
 import { Channel } from "../channel.js";
 
@@ -21,11 +23,13 @@ export function useConnection(op, vm, attach) {
   const [status, setStatus] = useState(/** @type {Status} */ ({ state: "connecting" }));
   const [round, setRound] = useState(0);
   const { url } = useStore(host);
+  const session = useStore(secret);
   useEffect(() => {
+    if (!session) return setStatus({ state: "disconnected" }); // tries would count as bad tokens, and bar the next login
     const stop = new AbortController();
     follow(() => new Channel(op, { vm }, stop.signal), attach, setStatus, stop.signal);
     return () => stop.abort();
-  }, [op, vm, url, round]);
+  }, [op, vm, url, session, round]);
   return { ...status, again: () => setRound(round + 1) };
 }
 
@@ -55,6 +59,6 @@ async function follow(connect, attach, tell, signal) {
     if (signal.aborted) return;
     if (tries === PAUSES_MS.length) return tell({ state: "disconnected", error });
     tell({ state: "connecting", error });
-    await new Promise((resolve) => setTimeout(resolve, PAUSES_MS[tries]));
+    await sleep(PAUSES_MS[tries]);
   }
 }

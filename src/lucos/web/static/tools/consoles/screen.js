@@ -4,10 +4,17 @@ import { Action, html, luc, useRef } from "../../kit.js";
 import RFB from "../../vendor/novnc/core/rfb.js";
 import { useConnection } from "./connection.js";
 import { ConsoleFrame } from "./frame.js";
+import { releaseControl, typeText } from "./keys.js";
 
 /** @import { Channel } from "../channel.js" */
 
-const CONTROL_KEYS = { ControlLeft: 0xffe3, ControlRight: 0xffe4 };
+const TEXT = {
+  name: "text",
+  label: "Text",
+  type: "textarea",
+  required: true,
+  hint: "It presses the keys of a US keyboard. A new line is Enter.",
+};
 
 /** @param {Tools.ViewProps} props */
 export default function Screen({ name }) {
@@ -19,20 +26,25 @@ export default function Screen({ name }) {
     viewer.current = show(box.current, channel);
   });
 
-  /** After Ctrl+] the guest would never see Ctrl come up. */
-  function releaseControl() {
-    for (const [code, keysym] of Object.entries(CONTROL_KEYS)) viewer.current?.sendKey(keysym, code, false);
-  }
-
+  const shared = {
+    small: true,
+    disabled: connection.state !== "connected",
+    command: () => luc("screen", name),
+  };
   const tools = html`<${Action}
-    small
-    label="Ctrl+Alt+Del"
-    title=${`Press Ctrl+Alt+Del in ${name}`}
-    text="Windows shows its login. Linux may reboot at once."
-    disabled=${connection.state !== "connected"}
-    command=${() => luc("screen", name)}
-    run=${async () => viewer.current?.sendCtrlAltDel()}
-  />`;
+      ...${shared}
+      label="Type text"
+      title=${`Type into ${name}`}
+      fields=${[TEXT]}
+      run=${({ text }) => typeText(viewer.current, text)}
+    />
+    <${Action}
+      ...${shared}
+      label="Ctrl+Alt+Del"
+      title=${`Press Ctrl+Alt+Del in ${name}`}
+      text="Windows shows its login. Linux may reboot at once."
+      run=${async () => viewer.current.sendCtrlAltDel()}
+    />`;
   return html`<${ConsoleFrame}
     op="screen"
     vm=${name}
@@ -40,7 +52,7 @@ export default function Screen({ name }) {
     tools=${tools}
     hint="The guest's own keyboard layout holds."
   >
-    <div class="console-guest" tabindex="-1" ref=${box} onfocusout=${releaseControl} />
+    <div class="console-guest" tabindex="-1" ref=${box} onfocusout=${() => releaseControl(viewer.current)} />
   <//>`;
 }
 

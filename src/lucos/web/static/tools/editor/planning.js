@@ -35,7 +35,11 @@ export async function planEdit(file, base) {
   const planned = { file, proposal, warnings, other: null, undone: [] };
   if (proposal.revision === NEW_VE) return planned;
   // Asked after the plan, whose revision guards all later changes.
-  const present = sourceOf(await get("info", { name: proposal.ve }));
+  const info = await get("info", { name: proposal.ve });
+  // The plan names only the VMs that it shuts down, but stopped ones leave too.
+  const staying = new Set([...proposal.added, ...proposal.kept]);
+  proposal.removed = info.vms.map((vm) => vm.id).filter((vm) => !staying.has(vm));
+  const present = sourceOf(info);
   if (JSON.stringify(present) !== JSON.stringify(base)) return { ...planned, other: present };
   // A file that cannot be planned any more may be what the edit repairs.
   const unedited = await post("plan", { file: present }).catch(() => null);
@@ -45,7 +49,7 @@ export async function planEdit(file, base) {
 
 /** @param {Luc.Proposal} proposal */
 export const changesOf = (proposal) => [
-  ...proposal.removed.map((vm) => `${vm} is shut down and leaves the VE`),
+  ...proposal.removed.map((vm) => `${vm} ends and leaves the VE`),
   ...proposal.rules_removed.map((rule) => `the rule ${ruleText(rule)} ends`),
   ...proposal.rules_added.map((rule) => `the rule ${ruleText(rule)} begins`),
   ...proposal.settings,
