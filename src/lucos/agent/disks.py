@@ -26,8 +26,8 @@ from lucos.hypervisors.settings import HypervisorSettings
 from lucos.images.library import Library
 from lucos.images.peers import Peer
 from lucos.images.service import control, protocol
-from lucos.images.service.daemon import ServiceSettings, announce
-from lucos.images.service.succession import replace_service
+from lucos.images.service.settings import ServiceSettings
+from lucos.images.service.succession import announce, replace_service
 from lucos.images.stores.addresses import S3, SHARED, folder_of
 from lucos.images.stores.registry import ANSWER_S
 from lucos.images.stores.wire import Certificates

@@ -97,3 +97,8 @@ def notify(state: str) -> None:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
             systemd.connect(path.replace("@", "\0", 1) if path.startswith("@") else path)
             systemd.sendall(state.encode())
+
+
+def announce() -> None:
+    """Tell systemd, if it started this process, that the disks are served (see sd_notify(3))."""
+    notify("READY=1")
