@@ -64,7 +64,8 @@ def check_quota(account: Account, had: Amounts, wanted: Amounts) -> None:
             has, more = (f"{round(each / unit, 2):.10g}" for each in (before, after - before))
             kept = "disks that are set aside" if unit == GIB else "stopped VMs and waiting jobs"
             raise Refused(
-                f"the quota of {account.owner} is {limit} {what}: {has} are taken, and this needs "
+                f"the quota of {account.owner} is {limit} {what}: "
+                f"{has} are taken or asked for, and this needs "
                 + ("more" if more == "0" else f"{more} more"),
                 hint=f"{kept} count too; delete some, or ask whoever governs this LUC for luc quota set",
             )

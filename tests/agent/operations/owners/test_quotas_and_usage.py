@@ -31,7 +31,7 @@ def test_each_way_to_grow_ends_at_the_quota(luc: OwnedLuc) -> None:
     luc.anna(r.Stop("shop"))
     assert used(luc) == (2, 256, 5)
     for request, what in (
-        (r.Launch("mini", "x", cpu=2), "3 CPUs: 2 are taken, and this needs 2 more"),
+        (r.Launch("mini", "x", cpu=2), "3 CPUs: 2 are taken or asked for, and this needs 2 more"),
         (r.Deploy(file=ve_file("x", "count = 1"), count=2), "CPUs"),
         (r.Run(file=ve_file("shop", "cpu_max = 4")), "CPUs"),
         (r.Plan(file=ve_file("shop", "memory_mib = 513")), "memory"),
