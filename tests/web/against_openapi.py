@@ -20,8 +20,10 @@ from support.web_luc import WebLuc
 # Made-up arguments reach only handlers that stay inside the simulated LUC. The others open files, ports
 # and connections, or would lock the test out.
 SIMULATED = "checkpoints datadisks info jobs records rules ves vms volumes web.access web.events"
+SIMULATED += " monitoring.overview owners.quotas owners.usage"
 ALSO = (requests.Ping, requests.Nodes, requests.Keys, requests.WebStatus, requests.Audit, requests.Targets)
-BUT = (requests.RemoveToken, requests.Store, requests.Download)
+ALSO += (requests.WebHosts, requests.ShowOidc, requests.DisableOidc)
+BUT = (requests.Give, requests.RemoveToken, requests.Store, requests.Download)
 SETTINGS = """
 [checks.positive_data_acceptance]
 # 422: no schema can say which texts are VE files, cursors or filters.

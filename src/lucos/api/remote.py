@@ -16,8 +16,8 @@ import msgspec
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
 
+from lucos.api.auth.sessions import Form, PasswordLogin, Session
 from lucos.api.login import SCHEME, SavedLogin
-from lucos.api.sessions import Form, PasswordLogin, Session
 from lucos.api.web import END, TOKEN_PREFIX, WEB_PORT, authority_mark
 from lucos.errors import ErrorKind, InputError, LucError, Unreachable
 from lucos.jsonlines import Failure

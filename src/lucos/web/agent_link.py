@@ -10,9 +10,9 @@ from typing import Any
 
 import msgspec
 
+from lucos.api.auth.sessions import Question, login_socket
 from lucos.api.protocol import API_VERSION, REQUEST_BYTES_MAX
 from lucos.api.requests import Request
-from lucos.api.sessions import Question, login_socket
 from lucos.api.web import Credentials
 from lucos.errors import Unreachable
 from lucos.jsonlines import LINE_BYTES_MAX, Failure, encode_line

@@ -8,7 +8,7 @@ import time
 import msgspec
 from starlette.requests import HTTPConnection
 
-from lucos.api.sessions import AskOrigin, AskUrls
+from lucos.api.auth.sessions import AskOrigin, AskUrls
 from lucos.web.agent_link import ask_without_token
 
 KEPT_S = 60.0

@@ -19,7 +19,7 @@ from lucos.agent.web import audit, records, sessions, urls
 from lucos.agent.web.cache import Cache
 from lucos.agent.web.gate import BRIDGED_S
 from lucos.agent.web.records import NO_ROLE, Access, Records, SessionRecord, digest, session_name
-from lucos.api import sessions as api
+from lucos.api.auth import sessions as api
 from lucos.api.web import Credentials, WebSettings
 from lucos.errors import Forbidden, LucError, Unauthenticated, Unreachable
 from lucos.jsonlines import Failure, encode_line

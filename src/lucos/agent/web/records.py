@@ -19,7 +19,7 @@ from lucos.agent.backups import registry
 from lucos.agent.cluster.authorities import read_authorities
 from lucos.agent.context import AgentContext
 from lucos.agent.web.messages import WEB, AccessChanged
-from lucos.api.sessions import OidcClient
+from lucos.api.auth.sessions import OidcClient
 from lucos.api.web import TOKEN_PREFIX, Role, TokenRow, WebSettings, authority_mark
 from lucos.errors import EnvironmentMissing, Refused
 from lucos.resources.records import value_of

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Coroutine
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -18,7 +18,6 @@ from lucos.agent.components import AgentComponents
 from lucos.agent.operations import TABLE
 from lucos.agent.web import audit
 from lucos.agent.web.gate import Gate
-from lucos.agent.web.logins import Logins
 from lucos.agent.web.messages import WEB, AccessChanged, AskAudit, AskWeb, WebTold
 from lucos.agent.web.records import SETTINGS, read_records
 from lucos.agent.web.urls import SPARES_MAX, host_url
@@ -26,6 +25,9 @@ from lucos.api.requests import Audit
 from lucos.api.web import Offer, ServerTask, WebHost, WebSettings
 from lucos.errors import LucError, Unreachable
 from lucos.jsonlines import encode_line
+
+if TYPE_CHECKING:
+    from lucos.agent.web.logins import Logins
 
 LOOK_S = 30.0
 """Between two reads of the settings. The host that changes them tells all that it reaches at once."""
@@ -154,6 +156,8 @@ class WebService:
 
     async def _start(self, settings: WebSettings) -> str:
         """Returns why the server does not serve; "" if it does."""
+        from lucos.agent.web.logins import Logins
+
         me, security = self._agent.config.agent, self._agent.config.security
         task = ServerTask(
             f"{me.socket}.web",

@@ -7,7 +7,7 @@ import re
 from msgspec.structs import replace
 
 from lucos.agent.web.records import NO_ROLE, Access, SessionRecord, Sessions, User, digest
-from lucos.api.sessions import OidcProved
+from lucos.api.auth.sessions import OidcProved
 from lucos.api.web import Role
 from lucos.errors import Busy, Refused, Unauthenticated
 

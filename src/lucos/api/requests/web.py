@@ -6,8 +6,8 @@ from typing import Annotated, ClassVar
 
 from msgspec import Meta
 
+from lucos.api.auth.sessions import OidcSettings, PasswordHash
 from lucos.api.requests.base import Command, Request
-from lucos.api.sessions import OidcSettings, PasswordHash
 from lucos.api.web import (
     TOKEN_PREFIX,
     WEB_PORT,

@@ -17,8 +17,8 @@ from joserfc import jws, jwt
 from joserfc.errors import JoseError
 from joserfc.jwk import KeySet
 
-from lucos.api.oidc import Provider, discover, fetch
-from lucos.api.sessions import OidcClient, OidcFinish, OidcProved, OidcRedirection, OidcSettings
+from lucos.api.auth.oidc import Provider, discover, fetch
+from lucos.api.auth.sessions import OidcClient, OidcFinish, OidcProved, OidcRedirection, OidcSettings
 from lucos.errors import Unauthenticated
 
 ALGORITHMS = [f"{family}{bits}" for family in ("RS", "PS", "ES") for bits in (256, 384, 512)]

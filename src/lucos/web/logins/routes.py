@@ -13,7 +13,7 @@ import msgspec
 from starlette.requests import Request as HttpRequest
 
 from lucos.api import passwords
-from lucos.api import sessions as api
+from lucos.api.auth import sessions as api
 from lucos.api.requests import SetPassword
 from lucos.errors import Busy, Refused, Unauthenticated
 from lucos.web import limits

@@ -11,12 +11,12 @@ from lucos.agent.operations.table import operation
 from lucos.agent.operations.web.access import change_access
 from lucos.agent.web.records import Access, new_stamp, read_records
 from lucos.api import requests
-from lucos.api.sessions import OidcClient, OidcSettings
+from lucos.api.auth.sessions import OidcClient, OidcSettings
 
 
 @operation(requests.EnableOidc, needs=Permission.GOVERN)
 async def enable_oidc(context: Context, request: requests.EnableOidc) -> OidcSettings:
-    from lucos.api.oidc import discover
+    from lucos.api.auth.oidc import discover
 
     settings = OidcSettings(
         request.issuer, request.client_id, request.roles, request.groups_claim, request.scopes, request.ca

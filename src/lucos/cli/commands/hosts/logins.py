@@ -9,9 +9,9 @@ from typing import Annotated
 import typer
 
 from lucos.api import requests
+from lucos.api.auth.sessions import PasswordLogin
 from lucos.api.client import Client, find_login
 from lucos.api.login import SavedLogin, login_file, read_login, save_login
-from lucos.api.sessions import PasswordLogin
 from lucos.cli.options import Socket, examples, group
 from lucos.cli.output.render import say
 from lucos.errors import InputError, LucError

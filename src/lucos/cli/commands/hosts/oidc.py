@@ -8,8 +8,8 @@ from typing import Annotated
 import typer
 
 from lucos.api import requests
+from lucos.api.auth.sessions import OidcSettings
 from lucos.api.client import Client
-from lucos.api.sessions import OidcSettings
 from lucos.api.web import Role
 from lucos.cli.commands.hosts.alert import read_secret
 from lucos.cli.commands.vms.lifecycle import act

@@ -13,7 +13,7 @@ from urllib.parse import SplitResult, urlencode, urlsplit
 import msgspec
 
 import lucos
-from lucos.api.sessions import OidcSettings
+from lucos.api.auth.sessions import OidcSettings
 from lucos.errors import InputError, Unauthenticated, Unreachable
 from lucos.model.ready import ready
 

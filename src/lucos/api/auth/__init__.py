@@ -1,0 +1,1 @@
+"""What the server, the agent and `luc` share of the routes below `/auth/`."""
