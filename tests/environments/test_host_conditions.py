@@ -109,7 +109,10 @@ def test_a_condition_begins_once_shows_everywhere_and_ends_once(kind: str) -> No
     assert [NODE_COLUMNS[-1].cell(row) for row in node_rows(survey, ())] == [text]
     (finding,) = judge_conditions(survey.snapshots["h1"].node)
     assert (finding.check, finding.text, bool(finding.fix)) == (kind, text, True)
-    probe(story, 30.0, h1=WELL)
+    assert "got better" not in finding.fix
+    probe(story, 10.0, h1=WELL)
+    assert "got better" in judge_conditions(story.survey().snapshots["h1"].node)[0].fix
+    probe(story, 20.0, h1=WELL)
     assert [each.split()[0] for each in told(story)] == ["condition.start", "condition.end"]
     assert not story.survey().snapshots["h1"].node.conditions
 

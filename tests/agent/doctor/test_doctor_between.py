@@ -18,10 +18,10 @@ ABOUT = About("1.0", 0.0, "AuthenticAMD", "AMD EPYC", "r1")
 GOOD = Sight({}, True, 1500)
 
 
-def judged(*, mine: About = ABOUT, **changes: Any) -> dict[str, Finding]:
+def judged(*, mine: About = ABOUT, wrong_clock: bool = False, **changes: Any) -> dict[str, Finding]:
     """What is not right after h1 has met h2."""
     facts = {"here": GOOD, "there": GOOD, "about": ABOUT, "packet_bytes": 1500, "membership_port": 7411}
-    found = judge_visits(H1, mine, [Visit(H2, **(facts | changes))])
+    found = judge_visits(H1, mine, [Visit(H2, **(facts | changes))], wrong_clock=wrong_clock)
     return {finding.check: finding for finding in found if finding.status is not Status.OK}
 
 
@@ -80,6 +80,11 @@ def test_a_host_that_does_not_answer() -> None:
 def test_clocks_that_differ(behind_s: float, status: Status, text: str) -> None:
     found = judged(behind_s=behind_s)["clocks"]
     assert (found.node, found.status, found.text) == ("h2", status, text)
+
+
+def test_a_host_whose_clock_is_wrong_does_not_blame_the_others() -> None:
+    found = judged(behind_s=600.0, wrong_clock=True)["clocks"]
+    assert (found.node, found.text) == ("h1", "600 s ahead of h2")
 
 
 def test_hosts_that_do_not_match() -> None:

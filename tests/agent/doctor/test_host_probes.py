@@ -63,6 +63,18 @@ def test_the_doctor_finds_both_without_an_agent(drive: Drive) -> None:
 
 
 @pytest.mark.lab
+def test_a_drain_is_advised_only_if_the_disks_can_leave(drive: Drive, tmp_path: Path) -> None:
+    (guests := drive.folder / "guests").symlink_to(tmp_path)
+    drive.fail("read-only")
+    assert "luc node drain h1" in check_writes(drive.config)[0].fix
+    drive.mend()
+    guests.unlink()
+    guests.mkdir()
+    drive.fail("read-only")
+    assert "cannot move" in check_writes(drive.config)[0].fix
+
+
+@pytest.mark.lab
 def test_the_doctor_names_disks_that_lie_apart_from_replicas(drive: Drive, tmp_path: Path) -> None:
     (drive.folder / "guests").symlink_to(tmp_path)
     assert "two file systems" in check_layout(drive.config)[0].text

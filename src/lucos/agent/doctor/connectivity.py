@@ -39,6 +39,7 @@ from lucos.agent.doctor.packets import Ear, Voice
 from lucos.agent.queries.trackers import all_hosts, member_of
 from lucos.api.answers import Finding, Status
 from lucos.errors import LucError
+from lucos.model.conditions import ConditionKind
 from lucos.networks.encryption import encrypts, endpoint_of
 from lucos.networks.underlay import MTU_TAG, MTU_USUAL, WIREGUARD_BYTES
 from lucos.overlay import Member
@@ -133,7 +134,9 @@ class Doctor:
             members, configured = self._agent.members(), config.network.encrypt is not None
             here += judge_encryption(encryption.keys, members, encryption.trouble, configured=configured)
         here = [finding for finding in here if all(finding.check != each.check for each in vms)]
-        return here + vms + judge_visits(CheckedHost(config.agent.node, config.agent.listen), about, visits)
+        me = CheckedHost(config.agent.node, config.agent.listen)
+        wrong_clock = any(each.check == ConditionKind.CLOCK for each in vms)
+        return here + vms + judge_visits(me, about, visits, wrong_clock=wrong_clock)
 
     async def _vms(self) -> list[Finding]:
         """What the host actor knows. Its conditions replace the checks of their names."""

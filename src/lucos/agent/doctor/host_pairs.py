@@ -16,6 +16,7 @@ from lucos.api.answers import Finding, Status
 from lucos.hostnet.firewall.host_rules import VXLAN_PORT
 from lucos.hypervisors.settings import DISKS_PORT
 from lucos.networks.underlay import WIREGUARD_BYTES
+from lucos.resources.host.symptoms import CLOCK_OFF_S, SET_CLOCK
 
 CLOCK_LOW_S = 1.0
 CLOCK_HIGH_S = 30.0
@@ -49,15 +50,20 @@ class Visit(NamedTuple):
     wireguard_port: int = 0
 
 
-def judge_visits(me: CheckedHost, mine: About, visits: Sequence[Visit]) -> list[Finding]:
-    """The findings from this host's connectivity tests with other hosts."""
+def judge_visits(
+    me: CheckedHost, mine: About, visits: Sequence[Visit], *, wrong_clock: bool = False
+) -> list[Finding]:
+    """The findings from this host's connectivity tests with other hosts.
+
+    `wrong_clock`: this host knows that its clock differs from most others.
+    """
     if not visits:
         return []
     met = {visit.other.name: visit.about for visit in visits if visit.about is not None}
     everybody = {me.name: mine, **met}
     return [
         *_ways(me, visits),
-        *_clocks(me, [visit for visit in visits if visit.about is not None]),
+        *_clocks(me, [visit for visit in visits if visit.about is not None], wrong_clock),
         *_versions(me, everybody),
         *_processors(me, everybody),
         *_registries(me, everybody),
@@ -159,14 +165,17 @@ def _way(
         yield Finding(target.name, "mtu", Status.ERROR, text, fix)
 
 
-def _clocks(me: CheckedHost, visits: Sequence[Visit]) -> list[Finding]:
+def _clocks(me: CheckedHost, visits: Sequence[Visit], wrong_clock: bool) -> list[Finding]:
     found = []
     for visit in visits:
         off_s = abs(visit.behind_s)
         if off_s >= CLOCK_LOW_S:
             status = Status.ERROR if off_s >= CLOCK_HIGH_S else Status.WARNING
-            text = f"{off_s:.0f} s {'behind' if visit.behind_s > 0 else 'ahead of'} {me.name}"
-            found.append(Finding(visit.other.name, "clocks", status, text, "date; timedatectl set-ntp true"))
+            wrong, right, behind = visit.other, me, visit.behind_s > 0
+            if wrong_clock and off_s >= CLOCK_OFF_S:
+                wrong, right, behind = right, wrong, not behind
+            text = f"{off_s:.0f} s {'behind' if behind else 'ahead of'} {right.name}"
+            found.append(Finding(wrong.name, "clocks", status, text, SET_CLOCK))
     if found or not visits:
         return found
     most_s = max(abs(visit.behind_s) for visit in visits)

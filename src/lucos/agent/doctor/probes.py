@@ -55,7 +55,8 @@ def find_unwritable(config: AgentConfig) -> tuple[Unwritable, ...]:
             tempfile.TemporaryFile(dir=folder).close()
         except OSError as error:
             if error.errno in _NO_WRITES:
-                found.append(Unwritable(str(folder), os.strerror(error.errno).lower(), vital))
+                why = os.strerror(error.errno).lower()
+                found.append(Unwritable(str(folder), why, vital, guests=folder == disks_dir(config)))
     return tuple(found)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import socket
@@ -14,7 +15,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, ParamSpec, TypeVar, get_a
 
 import msgspec
 
-from lucos.errors import ErrorKind, LucError, Refused, Unreachable, from_wire
+from lucos.errors import ErrorKind, LucError, OperationFailed, Refused, Unreachable, from_wire
 from lucos.jsonlines import LineReader, LineTooLong, defect, encode_line
 from lucos.model.ready import ready
 
@@ -190,6 +191,14 @@ class _Server(ThreadingUnixStreamServer):
         self.operations = {each.kind.op: each for each in operations}
 
 
+def _explained(error: Exception) -> LucError:
+    if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS):
+        state = "read-only" if error.errno == errno.EROFS else "full"
+        drive = f"the drive with {error.filename}" if error.filename else "a drive"
+        return OperationFailed(f"{drive} is {state}", hint="luc doctor --all checks the drives of all hosts")
+    return defect(error, "the disk service's log")
+
+
 class _Handler(BaseRequestHandler):
     server: _Server
 
@@ -207,7 +216,7 @@ class _Handler(BaseRequestHandler):
             answer = _Answer(error=_Failure.of(error), unsupported=isinstance(error, Unsupported))
         except Exception as error:
             log.exception("request failed")
-            answer = _Answer(error=_Failure.of(defect(error, "the disk service's log")), unsupported=False)
+            answer = _Answer(error=_Failure.of(_explained(error)), unsupported=False)
         with suppress(ConnectionError):  # nobody waits for it any more
             self.request.sendall(encode_line(answer))
 

@@ -43,6 +43,12 @@ class _Course:
     worse: int = 0
     better: int = 0
 
+    def shown(self) -> Condition | None:
+        """Its text is of the last bad reading, so who has just repaired it would think that this failed."""
+        if self.condition and self.better > 1:
+            return replace(self.condition, fix="it has just got better: run luc doctor again in 30 s")
+        return self.condition
+
 
 class Conditions:
     """Part of the host actor. Without `moves`, no VM leaves for a condition."""
@@ -74,7 +80,7 @@ class Conditions:
         self._evicting = self._evicting + 1 if drive and drive.evicts else 0
         if self._evicting >= WORSE_READINGS[ConditionKind.DISK] + EVICT_READINGS:
             self._world.send(ENVIRONMENTS, MakeRoom(symptoms.lack_bytes(probed.drives) >> 20))
-        return tuple(course.condition for course in self._courses.values() if course.condition)
+        return tuple(shown for course in self._courses.values() if (shown := course.shown()))
 
     def _lost(self, counted: dict[str, int]) -> Counter[str]:
         """By device, how often it has lost its link in the last `FLAPS_S`."""

@@ -6,7 +6,7 @@ it began, so a value that stays near the mark does not make it come and go.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 import msgspec
 
@@ -22,6 +22,7 @@ MEMORY_LOW_BYTES, MEMORY_OUT_BYTES = 512 << 20, 128 << 20
 SLOW_S = 0.5
 """Half of etcd's election timeout."""
 CLOCK_OFF_S = 10.0
+SET_CLOCK = "date; timedatectl set-ntp true, which needs the package systemd-timesyncd or chrony"
 FLAPS, FLAPS_S = 3, 300.0
 
 
@@ -37,11 +38,12 @@ class Space(msgspec.Struct, frozen=True):
 
 
 class Unwritable(msgspec.Struct, frozen=True):
-    """`vital`: no VM can start while it is so."""
+    """`vital`: no VM can start while it is so. `guests`: it has VMs' disks."""
 
     folder: str
     why: str
     vital: bool
+    guests: bool = False
 
 
 class Memory(msgspec.Struct, frozen=True):
@@ -92,7 +94,7 @@ def _judge_drive(drive: Space, had: int) -> Condition | None:
     if free >= low_bytes(drive.size_bytes) * (RECOVERED if had else 1):
         return None
     text = f"only {amount(free)} of {amount(drive.size_bytes)} are free in {folder}"
-    fix = "luc image gc; luc disk ls --set-aside shows what else can go"
+    fix = "luc image gc; luc disk ls --set-aside and du -x on that drive show what else can go"
     evicts = drive.guests and free < (spare if had >= 3 else spare / 2)
     return Condition(ConditionKind.DISK, text, fix, closes, evicts)
 
@@ -103,8 +105,10 @@ def lack_bytes(drives: Iterable[Space]) -> int:
     return int(max((0, *lacks)))
 
 
-def judge_writes(node: str, unwritable: Iterable[Unwritable]) -> Condition | None:
+def judge_writes(node: str, unwritable: Collection[Unwritable]) -> Condition | None:
     fix = f"dmesg says why; luc node drain {node} before you repair the drive and reboot"
+    if any(each.guests for each in unwritable):
+        fix = "dmesg says why; its VMs cannot move: luc stop them, then repair the drive and reboot"
     return _worst(
         Condition(ConditionKind.READ_ONLY, f"{each.folder} takes no writes ({each.why})", fix, each.vital)
         for each in unwritable
@@ -140,7 +144,7 @@ def judge_clock(ahead_s: Mapping[str, float], now: Condition | None = None) -> C
             by_s, host = off[len(off) // 2]
             whom = host if len(off) == 1 else f"{len(off)} other hosts"
             text = f"its clock is {lasted(by_s)} {word} {whom}"
-            return Condition(ConditionKind.CLOCK, text, "date; timedatectl set-ntp true")
+            return Condition(ConditionKind.CLOCK, text, SET_CLOCK)
     return None
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import shutil
+import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -337,6 +338,7 @@ class GuestDisks:
 
     def precopy(self, disk: str, address: str, rate_bytes_s: float = 0.0) -> int | None:
         """Copy the disk to the host at `address`, ahead of its VM; see `Primary.precopy`."""
+        self._check_may_leave()
         with self.locks.held(disk):
             primary = self.replication.mover(disk, self.mirror(disk))
         return primary.precopy(address, rate_bytes_s)
@@ -346,6 +348,7 @@ class GuestDisks:
 
         Its memory will arrive at the socket called `meeting`.
         """
+        self._check_may_leave()
         mirror = self.mirror(disk)
         folder, primary = self.folder(disk), self.replication.primaries.get(disk)
         replica = primary.announce(address) if primary else ""
@@ -624,6 +627,14 @@ class GuestDisks:
     def _check_new(self, folder: DiskFolder) -> None:
         if folder.exists or folder.name in self._disks:
             raise AlreadyExists(f"there is a disk {folder.name} on this host already")
+
+    def _check_may_leave(self) -> None:
+        """No host takes a disk over that cannot be marked as `LEFT`, so its VM would arrive without it."""
+        try:
+            tempfile.TemporaryFile(dir=self._root).close()
+        except OSError as error:
+            why = f"its disk cannot be handed over, as {self._root} takes no writes ({error.strerror})"
+            raise OperationFailed(why, hint="luc doctor --all says what to do") from error
 
     def _take_stock(self, folder: DiskFolder) -> None:
         """Go on with a disk as the last process left it."""

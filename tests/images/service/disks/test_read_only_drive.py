@@ -1,0 +1,52 @@
+"""The drive with the disks turns read-only under a running VM."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from test_guests import HostOfDisks
+from test_guests import blobs as blobs
+from test_guests import hosts as hosts
+
+from lucos.errors import OperationFailed
+from lucos.images.service import control, protocol
+
+pytestmark = pytest.mark.lab
+
+
+@contextmanager
+def read_only(folder: Path) -> Iterator[None]:
+    subprocess.run(["mount", "--bind", "-o", "ro", folder, folder], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", "--lazy", folder], check=True)
+
+
+def test_no_move_begins_whose_disk_could_not_follow(hosts: tuple[HostOfDisks, HostOfDisks]) -> None:
+    h1, h2 = hosts
+    h1.disks.attach("a", "base", "shop.db")
+    h1.write("a", 2)
+    with read_only(h1.folder / "disks"):
+        for begin in (h1.disks.precopy, h1.disks.send):
+            with pytest.raises(OperationFailed, match="takes no writes"):
+                begin("a", h2.address)
+    assert not h2.listed()
+    h1.disks.send("a", h2.address)
+    h2.disks.take("a")
+    assert h2.has("a", 2, 0)
+
+
+def test_the_drive_is_named_and_no_defect(hosts: tuple[HostOfDisks, HostOfDisks]) -> None:
+    h1, _ = hosts
+    h1.disks.attach("a", "base", "shop.db")
+    with (
+        control.answering(h1.folder, [control.operation(protocol.End)(h1.disks.end)]),
+        read_only(h1.folder / "disks"),
+        pytest.raises(OperationFailed, match=r"the drive with .*/disks/.* is read-only"),
+    ):
+        control.ask(h1.folder, protocol.End("a", "shop.db", "base"))
