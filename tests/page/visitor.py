@@ -16,6 +16,7 @@ from playwright.sync_api import Browser, ConsoleMessage, Locator, Page, Playwrig
 from lucos.api import requests
 from lucos.api.web import Role
 from lucos.lab.processes import PATIENCE_S
+from support.command_lines import accepted
 
 PATIENCE_MS = float(os.environ.get("PAGE_PATIENCE_S", PATIENCE_S)) * 1000
 DESKTOP, PHONE = {"width": 1280, "height": 800}, {"width": 375, "height": 740}
@@ -29,6 +30,7 @@ _FLAGS = [
 _FAULTS = """async (options) => (await axe.run({...options, preload: false, resultTypes: ["violations"]}))
     .violations.filter((each) => ["serious", "critical"].includes(each.impact))
     .map((each) => `${each.id}: ${each.nodes[0].html}: ${each.nodes[0].failureSummary}`)"""
+_DISMISS = "document.querySelectorAll('[aria-label=Dismiss]').forEach((button) => button.click())"
 _numbers = itertools.count(1)
 
 
@@ -41,7 +43,9 @@ class Visitor:
         self.faults: list[str] = []
         self.servers: set[str] = set()
 
-    def __call__(self, luc: Any, address: str = "", role: str = "govern", token: str | None = None) -> Page:
+    def __call__(
+        self, luc: Any, address: str = "", role: str = "govern", token: str | None = None, host: str = ""
+    ) -> Page:
         """Opens the page, logged in unless `token` is empty."""
         if token is None:
             name = f"{role}{next(_numbers)}"
@@ -49,7 +53,8 @@ class Visitor:
                 luc.root.call(requests.AddUser(name, Role(role)), answer_timeout_s=None)
             token = luc.token(name, Role(role), user=name if role == "operate" else "")
         page = self.blank(luc)
-        page.goto(f"{luc.url}/#token={token}" if token else f"{luc.url}/{address}")
+        url = luc.urls[host] if host else luc.url
+        page.goto(f"{url}/#token={token}" if token else f"{url}/{address}")
         if token:
             expect(page.locator(".shell")).to_be_visible()
             go(page, address)
@@ -112,9 +117,25 @@ def act(within: Page | Locator, label: str, confirm: str = "", fields: dict[str,
     if confirm:
         dialog.get_by_label(f"Type {confirm} to confirm").fill(confirm)
     command = dialog.locator(".command code").inner_text()
+    accepted(command.replace(" &&\n", "\n"))
     button(dialog, label).click()
     expect(button(dialog, label).or_(dialog.get_by_role("alert")).first).to_be_hidden()
     return command
+
+
+def done(within: Page | Locator, label: str, **answers: Any) -> str:
+    """As `act`, until it has ended well."""
+    page = within if isinstance(within, Page) else within.page
+    page.evaluate(_DISMISS)
+    command = act(within, label, **answers)
+    expect(page.locator(".task .busy")).to_have_count(0)
+    assert not page.locator(".task [role=alert]").all_inner_texts()
+    return command
+
+
+def more(page: Page) -> Page:
+    page.get_by_text("More", exact=True).click()
+    return page
 
 
 def check(page: Page, name: str) -> None:

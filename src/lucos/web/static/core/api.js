@@ -1,5 +1,6 @@
 /** The operations of the LUC, asked of whichever host answers. */
 
+import { connected } from "./failover.js";
 import { ApiError, exchange, sleep } from "./http.js";
 import { forget, host, secret } from "./session.js";
 
@@ -27,7 +28,8 @@ const queued = [];
 async function sendOnce(path, sending) {
   if (freeConnections-- <= 0) await new Promise((resolve) => queued.push(resolve));
   const [used, left] = [secret.value, new AbortController()];
-  const unsubscribe = host.subscribe(() => left.abort());
+  // A dead host sends no reset, so the browser would wait for minutes.
+ const subscriptions = [host.subscribe(() => left.abort()), connected.subscribe((is) => is || left.abort())];
   const signal = sending.signal ? AbortSignal.any([left.signal, sending.signal]) : left.signal;
   try {
     if (!used) throw new ApiError({ message: "you are not logged in" }, 401);
@@ -36,7 +38,7 @@ async function sendOnce(path, sending) {
     if (ApiError.of(error).status === 401) forget(used);
     throw error;
   } finally {
-    unsubscribe();
+    for (const end of subscriptions) end();
     freeConnections++;
     queued.shift()?.();
   }
@@ -115,7 +117,7 @@ async function resultOf(id, { signal, onProgress }) {
     });
     if (!row) continue;
     if (row.state === "running") onProgress?.(row);
-    else if (row.state === "done" || row.has_result) return row.result;
+    else if (row.state === "done" || (row.state === "failed" && row.has_result)) return row.result;
     else throw new ApiError(row.error ?? { message: `its state is ${row.state}`, hint }, 409, id);
   }
 }

@@ -67,7 +67,7 @@ async function beat() {
   if (first.asked.url !== host.value.url) host.set(first.asked);
 }
 
-async function checkSpares() {
+export async function checkSpares() {
   if (!secret.value || document.hidden) return;
   const checked = candidates().map(async (each) => ({ ...each, ready: await succeeds(probe(each)) }));
   spares.set(await Promise.all(checked));

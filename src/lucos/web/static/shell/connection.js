@@ -1,6 +1,6 @@
 /** Which host answers, and whether another could take over. */
 
-import { connected, spares } from "../core/failover.js";
+import { checkSpares, connected, spares } from "../core/failover.js";
 import { Badge, count, Dialog, Facts, host, html, Note, useState, useStore } from "../kit.js";
 
 export function ConnectionNote() {
@@ -50,11 +50,11 @@ function Spares({ onClose }) {
   ]);
   return html`<${Dialog} title="If this host fails" onClose=${onClose}>
     <p>The page goes on from another host, if your browser reaches it and trusts its certificate.</p>
-    ${rows.length ? html`<${Facts} rows=${rows} />` : html`<p>No other host serves the page.</p>`}
+    ${rows.length ? html`<${Facts} rows=${rows} />` : html`<p>From this address, the page knows no other host.</p>`}
     <p>
       Open each address once, and accept its certificate. Or copy /etc/luc/ca.pem from a host, and import it
       into your browser as an authority. The browser then trusts the LUC's hosts to vouch for any site.
     </p>
-    <div class="row end"><button onClick=${onClose}>Close</button></div>
+    <div class="row end"><button onClick=${checkSpares}>Check again</button><button onClick=${onClose}>Close</button></div>
   <//>`;
 }

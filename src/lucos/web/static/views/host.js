@@ -71,7 +71,7 @@ function Drain({ host: { name: node, draining } }) {
   }
   async function drain(_, options) {
     const report = await post("drain", { node }, options);
-    return Object.entries(report.stuck).map(([vm, error]) => ({ vm, ok: false, error }));
+    return Object.entries(report?.stuck ?? {}).map(([vm, error]) => ({ vm, ok: false, error }));
   }
   return html`<${Action}
     needs="govern"

@@ -3,6 +3,8 @@
 import { Badge, Card, count, href, html, number, State, toneOf } from "../../kit.js";
 import { cpuMeter, hostState, link, memoryMeter } from "./cells.js";
 
+/** A LUC with no more VMs has room for their names. */
+const NAMED_MAX = 40;
 const KEY = [
   ["ok", "a running VM"],
   ["busy", "moving"],
@@ -33,7 +35,7 @@ function Site({ site, data }) {
     title=${title}
     actions=${html`<div class="site-load">${cpuMeter(site)}${memoryMeter(site)}</div>`}
   >
-    ${hosts.length > 0 && html`<div class="host-tiles">${hosts.map((host) => html`<${HostTile} key=${host.name} host=${host} data=${data} />`)}</div>`}
+    ${hosts.length > 0 && html`<div class="host-tiles ${data.totals.vms <= NAMED_MAX ? "named" : ""}">${hosts.map((host) => html`<${HostTile} key=${host.name} host=${host} data=${data} />`)}</div>`}
     ${site.hosts > hosts.length && html`<a href=${href("hosts", "", { site: site.name })}>All ${count(site.hosts, "host")}</a>`}
   <//>`;
 }
@@ -44,7 +46,7 @@ function HostTile({ host, data }) {
   const arriving = data.moves.filter((move) => move.state === "moving" && move.destination === host.name);
   // The keyboard and screen readers reach these VMs through their host.
   const mark = (id, look, text) =>
-    html`<a key=${id} class="mark ${look}" tabindex="-1" href=${href("vms", id)} title="${id}: ${text}"></a>`;
+    html`<a key=${id} tabindex="-1" href=${href("vms", id)} title="${id}: ${text}"><i class="mark ${look}"></i><span>${id}</span></a>`;
   return html`<div class="host-tile ${toneOf(state)}">
     <div class="row between">
       <strong>${link("hosts", host.name)}</strong>
@@ -54,7 +56,7 @@ function HostTile({ host, data }) {
     <div class="marks" aria-hidden="true">
       ${vms.map((vm) => (vm.migrating_to ? mark(vm.id, "busy", `moves to ${vm.migrating_to}`) : mark(vm.id, toneOf(vm.state), `${vm.state}, wants ${number(vm.cpu_demand_pct)}% of a core`)))}
       ${arriving.map((move) => mark(move.vm, "busy arriving", `comes from ${move.source}`))}
-      ${host.vms > vms.length && html`<small>+${host.vms - vms.length}</small>`}
+      ${vms.length > 0 && host.vms > vms.length && html`<small>+${host.vms - vms.length}</small>`}
     </div>
   </div>`;
 }
