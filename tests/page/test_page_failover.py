@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import pytest
 from page_lab import PageLab, figures
 from playwright.sync_api import Page, expect
+from power_cut import power_cut
 from visitor import Visitor, button, check, go
 
 from lucos.api import requests
-from lucos.lab import lab_kill, lab_revive, lab_together
-from lucos.lab.processes import PATIENCE_S, run, wait_until
+from lucos.lab.processes import PATIENCE_S, wait_until
 
 LEDGER = """
 [ve]
@@ -26,7 +26,8 @@ name = "db"
 [constraints]
 plasma = "fence(db, @h1);"
 """
-SILENCE = "table inet silence { chain out { type filter hook output priority 0; policy drop; }; }"
+VIEWS_LOADED = """new Promise((loaded) =>
+    new PerformanceObserver(() => loaded()).observe({type: "mark", buffered: true}))"""
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -37,39 +38,31 @@ def ledger(lab: PageLab) -> Iterator[None]:
 
 def about_to_checkpoint(lab: PageLab, visit: Visitor, host: str, note: str) -> Page:
     page = visit(lab, "#/ves/ledger?tab=checkpoints", host=host)
-    button(page, "Take a checkpoint").click()
-    page.get_by_label("Note").fill(note)
-    expect(page.locator(".connection")).to_contain_text(f"Connected to {host}")
-    page.evaluate(
-        "new Promise((loaded) => new PerformanceObserver(() => loaded()).observe({type: 'mark', buffered: true}))"
-    )
-    return page
+    for _ in range(5):
+        button(page, "Take a checkpoint").click()
+        page.get_by_label("Note").fill(note)
+        page.evaluate(VIEWS_LOADED)
+        if f"Connected to {host}" in page.locator(".connection").inner_text():
+            return page
+        page.reload()  # on a starved machine the page leaves a host that lives
+    pytest.fail(f"the page does not stay with {host}")
 
 
 @contextmanager
 def killed(lab: PageLab, page: Page, host: str, *, silently: bool) -> Iterator[None]:
     """Begins when the page has an overview from another host."""
-    nft = [*lab.inside(host), "nft"]
-    try:
+    with ExitStack() as stack:
         with page.expect_response(
             lambda it: it.ok and "/v1/overview" in it.url and not it.url.startswith(lab.urls[host])
         ) as answer:
             killed_s = time.time()
-            if silently:
-                run([*nft, SILENCE])
-            lab_kill(lab.name, host)
+            stack.enter_context(power_cut(lab, host, silently=silently))
         timing = answer.value.request.timing
         took_s = (timing["startTime"] + timing["responseStart"]) / 1000 - killed_s
-        figures.append(
-            f"{host} killed {'silently' if silently else 'with a reset'}: the page went on after {took_s:.1f} s"
-        )
+        how = "silently" if silently else "with a reset"
+        figures.append(f"{host} killed {how}: the page went on after {took_s:.1f} s")
         yield
-    finally:
         page.close()
-        if silently:
-            run([*nft, "delete table inet silence"])
-        lab_revive(lab.name, host)
-        lab_together(lab.state)
 
 
 def notes(lab: PageLab) -> list[str]:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import shutil
+import time
 from pathlib import Path
+from urllib.parse import parse_qsl, urlsplit
 
 import pytest
+from joserfc import jwt
 from page_lab import PageLab
 from playwright.sync_api import Page, expect
 from visitor import Visitor, button, check
@@ -13,6 +16,7 @@ from visitor import Visitor, button, check
 from lucos.api import passwords, requests
 from lucos.api.web import Role
 from lucos.web import static_files
+from support.oidc_provider import KEY, enabled_provider
 from support.web_luc import WebLuc
 
 PASSWORD = "twelve letters or more"
@@ -43,6 +47,25 @@ def test_a_password_opens_the_view_of_the_address(lab: PageLab, visit: Visitor) 
     expect(page.get_by_role("dialog", name="Your login has ended")).to_be_visible()
     assert page.evaluate("localStorage.length + sessionStorage.length") == 0
     lab.call(requests.RemoveUser("petra"))
+
+
+def test_single_sign_on_comes_back_to_the_view(simulated: WebLuc, visit: Visitor) -> None:
+    with enabled_provider(simulated) as provider:
+        visit.servers.add(urlsplit(provider.url).netloc)
+        page = visit(simulated, "#/ves", token="")
+        page.route(f"{provider.url}/**", lambda route: route.fulfill(body="the provider's form"))
+        page.get_by_role("button", name="Sign on with").click()
+        page.wait_for_url(f"{provider.url}/**")
+        asked, now_s = dict(parse_qsl(urlsplit(page.url).query)), int(time.time())
+        claims = {"iss": provider.url, "aud": "luc", "sub": "1", "iat": now_s, "exp": now_s + 3600}
+        claims |= {"nonce": asked["nonce"], "groups": ["staff"]}
+        provider.documents["/token_endpoint"] = {"id_token": jwt.encode({"alg": "ES256"}, claims, KEY)}
+        back = f"{asked['redirect_uri']}?code=code&state={asked['state']}"
+        page.goto(back)
+        expect(page.get_by_role("heading")).to_have_text("Environments")
+        assert page.url == f"{simulated.url}/#/ves"
+        page.goto(back)
+        expect(page.get_by_role("alert")).to_contain_text("not begun in this tab")
 
 
 def test_what_was_typed_outlives_a_login(simulated: WebLuc, visit: Visitor) -> None:

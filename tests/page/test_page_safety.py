@@ -20,7 +20,8 @@ from support.web_luc import LOOPBACK, WebLuc
 
 MARKUP = '<img src=x onerror="alert(1)">'
 USES = """async ([url, secret]) => [
-    await fetch(`${url}/v1/whoami`, {headers: {Authorization: `Bearer ${secret}`}}).then((it) => it.ok, () => false),
+    await fetch(`${url}/v1/whoami`, {headers: {Authorization: `Bearer ${secret}`}})
+        .then((it) => it.ok, () => false),
     await new Promise((tell) => {
         const socket = new WebSocket(`${url.replace("http", "ws")}/v1/socket`, ["luc", `bearer.${secret}`]);
         [socket.onopen, socket.onerror] = [() => tell(true), () => tell(false)];

@@ -29,7 +29,7 @@ async function sendOnce(path, sending) {
   if (freeConnections-- <= 0) await new Promise((resolve) => queued.push(resolve));
   const [used, left] = [secret.value, new AbortController()];
   // A dead host sends no reset, so the browser would wait for minutes.
- const subscriptions = [host.subscribe(() => left.abort()), connected.subscribe((is) => is || left.abort())];
+  const subscriptions = [host.subscribe(() => left.abort()), connected.subscribe((is) => is || left.abort())];
   const signal = sending.signal ? AbortSignal.any([left.signal, sending.signal]) : left.signal;
   try {
     if (!used) throw new ApiError({ message: "you are not logged in" }, 401);

@@ -83,7 +83,10 @@ export function useQuery(op, args = {}, { everyMs = 5000, keep = false } = {}) {
   return {
     ...(current || keep ? state : { warnings: [] }),
     loading: Boolean(args) && (!current || Boolean(state.loading)),
-    reload() { setState((old) => ({...old, loading: true})); setReloads((old) => old + 1); },
+    reload() {
+      setState((old) => ({ ...old, loading: true }));
+      setReloads((old) => old + 1);
+    },
   };
 }
 

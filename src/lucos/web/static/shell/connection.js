@@ -55,6 +55,8 @@ function Spares({ onClose }) {
       Open each address once, and accept its certificate. Or copy /etc/luc/ca.pem from a host, and import it
       into your browser as an authority. The browser then trusts the LUC's hosts to vouch for any site.
     </p>
-    <div class="row end"><button onClick=${checkSpares}>Check again</button><button onClick=${onClose}>Close</button></div>
+    <div class="row end">
+      <button onClick=${checkSpares}>Check again</button><button onClick=${onClose}>Close</button>
+    </div>
   <//>`;
 }

@@ -8,7 +8,8 @@ import {
   Field,
   html,
   identity,
-  logIn, overview,
+  logIn,
+  overview,
   replaceAddress,
   Store,
   useEffect,
@@ -61,7 +62,9 @@ async function finishSignOn(answer) {
 export async function logOut() {
   const ending = auth("logout", {});
   forget(secret.value);
-  identity.set(null); overview.set({ warnings: [] }); sessionStorage.clear();
+  identity.set(null);
+  overview.set({ warnings: [] });
+  sessionStorage.clear();
   await ending.catch(({ message }) =>
     failure.set(
       new ApiError({

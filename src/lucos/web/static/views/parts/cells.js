@@ -40,14 +40,25 @@ export const cpuMeter = (load) =>
 export const memoryMeter = (load) =>
   html`<${Meter} label="Memory" used=${load.memory_used_mib} total=${load.memory_capacity_mib} />`;
 
-const FACT_LABELS = {luc: "LUC OS", pid: "Agent's process", rss_mib: "Agent's memory in MiB", kind: "Driver", accel: "Accelerator", accel_reason: "Why", qemu: "QEMU", lans: "LANs", other_vms: "Other VMs"};
+const FACT_LABELS = {
+  luc: "LUC OS",
+  pid: "Agent's process",
+  rss_mib: "Agent's memory in MiB",
+  kind: "Driver",
+  accel: "Accelerator",
+  accel_reason: "Why",
+  qemu: "QEMU",
+  lans: "LANs",
+  lost_with_its_host: "Lost if its host dies",
+  other_vms: "Other VMs",
+};
 
 /** The `facts` of `info`, as rows for `Facts`. @param {Luc.Info} info */
 export function factRows(info) {
   const shown = (value) =>
     Array.isArray(value) ? value.join("\n") : typeof value === "boolean" ? (value ? "yes" : "no") : value;
   return Object.entries(info.facts).map(([name, value]) => [
-    FACT_LABELS[name] ?? name[0].toUpperCase() + name.slice(1).replaceAll("_", " "),
+    FACT_LABELS[name.replaceAll(" ", "_")] ?? name[0].toUpperCase() + name.slice(1).replaceAll("_", " "),
     shown(value),
   ]);
 }

@@ -114,8 +114,17 @@ function Plot({ kind, series }) {
   useLayoutEffect(() => {
     const times = series.cpu_demand_pct.map((_, index) => series.start_s + index * series.step_s);
     // A young history would be a sliver at the right edge.
-const first = Math.max(0, Math.min(series.cpu_demand_pct.findIndex((value) => value !== null), Math.floor(times.length * 0.8)));
-plot.current?.setData([times.slice(first), ...Object.keys(kind.lines).map((name) => series[name].slice(first))]);
+    const first = Math.max(
+      0,
+      Math.min(
+        series.cpu_demand_pct.findIndex((value) => value !== null),
+        Math.floor(times.length * 0.8),
+      ),
+    );
+    plot.current?.setData([
+      times.slice(first),
+      ...Object.keys(kind.lines).map((name) => series[name].slice(first)),
+    ]);
   }, [series]);
   const peaks = Object.entries(kind.lines).map(
     ([name, { label }]) => `${label} up to ${kind.format(Math.max(...series[name]))}`,

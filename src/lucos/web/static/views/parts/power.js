@@ -21,7 +21,7 @@ const VERBS = [
     label: "Stop",
     op: "stop",
     states: UP,
-    text: 'Guests shut down, as by their power button. Disks stay, unless the VE file says disk = "fresh".',
+    text: 'Guests shut down, as by their power button. One that takes longer than its shutdown_timeout_s loses its power. Disks stay, unless the VE file says disk = "fresh".',
   },
   { label: "Reboot", op: "reboot", states: ["running"], text: "Guests shut down cleanly, and boot again." },
   {
@@ -51,7 +51,7 @@ const VERBS = [
     op: "delete",
     word: "rm",
     danger: true,
-    text: "VMs end, and their disks and checkpoints are deleted. Data disks stay. luc undo takes a VE's last deletion back for a day, while there is room.",
+    text: "VMs end, and their disks and checkpoints are deleted. Data disks stay. For a day, while there is room, luc undo takes back the last luc rm in each VE, and no earlier one.",
   },
 ];
 

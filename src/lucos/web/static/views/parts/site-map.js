@@ -46,7 +46,9 @@ function HostTile({ host, data }) {
   const arriving = data.moves.filter((move) => move.state === "moving" && move.destination === host.name);
   // The keyboard and screen readers reach these VMs through their host.
   const mark = (id, look, text) =>
-    html`<a key=${id} tabindex="-1" href=${href("vms", id)} title="${id}: ${text}"><i class="mark ${look}"></i><span>${id}</span></a>`;
+    html`<a key=${id} tabindex="-1" href=${href("vms", id)} title="${id}: ${text}"
+      ><i class="mark ${look}"></i><span>${id}</span></a
+    >`;
   return html`<div class="host-tile ${toneOf(state)}">
     <div class="row between">
       <strong>${link("hosts", host.name)}</strong>
