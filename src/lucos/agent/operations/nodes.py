@@ -41,7 +41,6 @@ from lucos.api.answers import (
     NodeRow,
     Outcome,
 )
-from lucos.environments.exposure import exposure_of
 from lucos.environments.messages import (
     ENVIRONMENTS,
     EmptyHost,
@@ -85,6 +84,8 @@ async def doctor(context: Context, request: requests.Doctor) -> list[Finding]:
 
 @operation(requests.Exposure, needs=Permission.LOOK)
 async def exposure(context: Context, request: requests.Exposure) -> Exposure:
+    from lucos.environments.exposure import exposure_of
+
     agent = context.agent
     survey = await survey_of(agent)
     restarts = any(vm.leased for ve in survey.ves for vm in ve.on)
