@@ -72,7 +72,7 @@ def difference(survey: Surveyed, ve: VirtualEnvironment) -> Difference:
         tuple(rule for rule in new if _unlabelled(rule) not in had),
         tuple(rule for rule in old if _unlabelled(rule) not in asked),
         workloads,
-        tuple(_settings(record, ve, kept)) if record else (),
+        (*_settings(record, ve, kept), *_of_stopped(record, wanted, before)) if record else (),
     )
 
 
@@ -140,6 +140,20 @@ def _settings(
         if was.lan_allow != now.lan_allow:
             changed.append(f"who may reach {vm} on LANs: {_who(now.lan_allow)}")
     return changed
+
+
+def _of_stopped(
+    record: VirtualEnvironment, wanted: dict[str, VmSpec], running: Container[str]
+) -> Iterator[str]:
+    """What the file does to stopped VMs. No step of the plan shows it."""
+    off = set(record.off)
+    for vm in record.vms:
+        if vm.id not in off or vm.id in running:
+            continue
+        if vm.id in wanted:
+            yield from _data_disks(vm, wanted[vm.id])
+        else:
+            yield f"{vm.id} is stopped, and the file no longer has it"
 
 
 def _who(allow: tuple[str, ...] | None) -> str:

@@ -9,7 +9,7 @@ from lucos.environments.vefile.cloud_init import CloudInitTable
 from lucos.errors import InputError
 from lucos.model import VirtualEnvironment
 from lucos.model.vefile import VeFile
-from lucos.tomlfile import parse_toml
+from lucos.texts import parse_toml
 
 
 def recorded_file(ve: VirtualEnvironment) -> VeFile:
