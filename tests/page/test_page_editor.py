@@ -104,7 +104,12 @@ def test_an_edit_loses_no_setting_and_overwrites_nobody_unasked(simulated: WebLu
     assert (after.file, after.files, after.constraints) == (mine, before.files, before.constraints)
     assert "s3cret" in after.files["setup.sh"]
 
+    simulated.root.call(requests.CreateDisk("orders", 1))
+    simulated.root.call(requests.AttachDisk("orders", "shop.db"))
     simulated.root.call(requests.Stop("shop.db"))
     go(page, "#/editor/shop")
     plan(page, text)
     expect(page.get_by_label("Changes")).to_contain_text("shop.db ends and leaves the VE")
+    expect(page.get_by_label("Changes")).to_contain_text("shop.db is stopped, and the file no longer has it")
+    plan(page, mine)
+    expect(page.get_by_label("Not from your edit")).to_contain_text("disk orders of shop.db: detached")

@@ -9,10 +9,12 @@ from collections.abc import Iterator
 import pytest
 from page_lab import PageLab
 from playwright.sync_api import expect
+from power_cut import power_cut
 from visitor import Visitor, act, button, check, go
 
 from lucos.api import requests
 from lucos.lab import lab_down
+from lucos.resources.schedulers.strategies import SchedulerSettings
 
 JOB = '[ve]\nname = "{}"\nimage = "mini"\n[[vm]]\nname = "worker"\n[job]\n'
 
@@ -22,7 +24,9 @@ def queue(lab: PageLab) -> Iterator[PageLab]:
     """`lab` has built the image."""
     name = f"q{os.getpid()}"
     try:
-        yield PageLab(name, nodes=1, sites=1, scheduler="queue", registry="sqlite")
+        yield PageLab(
+            name, nodes=1, sites=1, scheduler=SchedulerSettings(strategy="queue"), registry="sqlite"
+        )
     finally:
         lab_down(name)
 
@@ -53,7 +57,7 @@ def test_a_job_runs_and_its_output_and_results_are_saved(queue: PageLab, visit: 
     expect(ended).to_have_count(0)
 
 
-def test_the_doctor_checks_all_hosts_and_alerts_get_a_receiver(lab: PageLab, visit: Visitor) -> None:
+def test_the_doctor_checks_all_hosts_and_an_alert_names_a_lost_one(lab: PageLab, visit: Visitor) -> None:
     page = visit(lab, "#/jobs")
     expect(page.get_by_text("this LUC has no queue")).to_be_visible()
 
@@ -79,6 +83,8 @@ def test_the_doctor_checks_all_hosts_and_alerts_get_a_receiver(lab: PageLab, vis
         button(dialog, "Cancel").click()
     lab.call(requests.AddReceiver("ops", url, test=False))
     expect(page.get_by_role("heading", name="The last 7 days")).to_be_visible()
-    check(page, "alerts")
+    with power_cut(lab, "h3"):
+        expect(page.get_by_role("row", name="h3").first).to_be_visible()
+        check(page, "alerts")
     act(page, "Remove")
     expect(page.get_by_text("Nobody gets alerts")).to_be_visible()

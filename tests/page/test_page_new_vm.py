@@ -44,6 +44,7 @@ def test_a_new_user_without_an_image_gets_to_a_shell(lab: PageLab, visit: Visito
         page.get_by_label("Password", exact=True).fill(PASSWORD)
         page.keyboard.press("Enter")
         page.get_by_role("link", name="New VM").first.click()
+        expect(page.get_by_text("you have none yet")).to_be_visible()
         page.get_by_label("Disk image or ISO file").set_input_files(cloud)
         check(page, "first-image")
         button(page, "Upload").click()

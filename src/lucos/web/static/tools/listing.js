@@ -1,4 +1,4 @@
-// A card with the rows of a query, and the command that lists them.
+// The rows of a query, and the command that lists them.
 
 import { Action, Card, Command, Loaded, Table, html } from "../kit.js";
 
@@ -11,14 +11,13 @@ const byName = (row) => row.name;
  * The other properties are those of `Table`.
  */
 export function Listing({ title, label = title, actions, query, rows = query.data, command, ...table }) {
-  return html`<${Card} title=${title} actions=${actions}>
-    <div class="stack">
-      <${Loaded} query=${query}
-        >${() => html`<${Table} label=${label} rows=${rows} rowKey=${byName} ...${table} />`}<//
-      >
-      <${Command} line=${command} />
-    </div>
-  <//>`;
+  const content = html`<div class="stack">
+    <${Loaded} query=${query}
+      >${() => html`<${Table} label=${label} rows=${rows} rowKey=${byName} ...${table} />`}<//
+    >
+    <${Command} line=${command} />
+  </div>`;
+  return title ? html`<${Card} title=${title} actions=${actions}>${content}<//>` : content;
 }
 
 /** The buttons of a row. @param {(Tools.Action | false)[]} actions */

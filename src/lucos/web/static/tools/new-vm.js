@@ -41,6 +41,7 @@ export default function NewVm({ query }) {
   const uplink = quotas.data?.[0]?.uplink ?? true;
   return html`<${Page} title="New VM" subtitle="The LUC finds a host for it, and you land at its console">
     <div class="short-form">
+      ${quotas.data?.length === 0 && html`<${Note} tone="warn">You have no quota yet. Ask whoever governs this LUC for one.<//>`}
       <${Loaded} query=${quotas.loading ? quotas : found}>
         ${() => (images.length ? html`<${Form} images=${images} wanted=${query.image} uplink=${uplink} />` : html`<${FirstImage} />`)}
       <//>

@@ -10,7 +10,7 @@ const PAGE_ROWS = 100;
 const COLUMNS = [
   { title: "Time", cell: (entry) => dateTime(entry.time_s) },
   { title: "By", cell: (entry) => entry.caller || "unknown" },
-  { title: "Request", cell: ({ op, subject }) => html`<span class="mono prose">${op} ${subject}</span>` },
+  { title: "Request", cell: ({ op, subject }) => html`<span class="mono">${op} ${subject}</span>` },
   {
     title: "Result",
     cell: ({ result }) => result && html`<${Badge} tone=${result === "done" ? "ok" : "bad"}>${result}<//>`,

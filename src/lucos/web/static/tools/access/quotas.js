@@ -11,7 +11,9 @@ const FIRST_QUOTA = { cpus: 4, memory_mib: 8192, disk_gib: 100, lans: [], ports:
 /** @type {Tools.Column<Luc.QuotaRow>[]} */
 const QUOTA_COLUMNS = [
   { title: "Owner", cell: ({ owner }) => html`<strong>${owner}</strong>` },
-  { title: "Used", cell: meters },
+  meterColumn("CPUs", "cpus", String),
+  meterColumn("Memory", "memory_mib", mib),
+  meterColumn("Disk", "disk_gib", (gib) => mib(gib * 1024)),
   {
     title: "Network",
     cell: ({ uplink, ports, lans }) => [uplink ? "uplink" : "no uplink", ...ports, ...lans].join(", "),
@@ -45,11 +47,7 @@ export default function Quotas({ query: { month = "", for: owner = "" } }) {
     <${Action} ...${download(month)} />
   </div>`;
   const add = quotas.data && html`<${Action} primary ...${addition(owner, quotas.data)} />`;
-  return html`<${Page}
-    title="Quotas"
-    subtitle="Who has the role operate can do nothing without one"
-    actions=${add}
-  >
+  return html`<${Page} title="Quotas" subtitle="What each owner may have" actions=${add}>
     <${Listing}
       label="Quotas"
       query=${quotas}
@@ -68,21 +66,20 @@ export default function Quotas({ query: { month = "", for: owner = "" } }) {
   <//>`;
 }
 
-/** @param {Luc.QuotaRow} quota */
-function meters(quota) {
-  /** @type {(label: string, used: number, limit: number | null, text: (amount: number) => string) => unknown} */
-  const meter = (label, used, limit, text) =>
-    html`<${Meter}
-      label=${label}
+/** @param {string} title @param {keyof LIMITS} resource @param {(amount: number) => string} text */
+function meterColumn(title, resource, text) {
+  /** @param {Luc.QuotaRow} quota */
+  function cell(quota) {
+    const [used, limit] = [quota[`used_${resource}`], quota[resource]];
+    if (limit === null) return `${text(used)}, no limit`;
+    return html`<${Meter}
+      label=${title}
       used=${used}
-      total=${limit ?? 0}
-      text=${limit === null ? `${text(used)}, no limit` : `${text(used)} of ${text(limit)}`}
+      total=${limit}
+      text=${`${text(used)} of ${text(limit)}`}
     />`;
-  return html`<div class="quota-meters">
-    ${meter("CPUs", quota.used_cpus, quota.cpus, String)}
-    ${meter("Memory", quota.used_memory_mib, quota.memory_mib, mib)}
-    ${meter("Disk", quota.used_disk_gib, quota.disk_gib, (gib) => mib(gib * 1024))}
-  </div>`;
+  }
+  return { title, cell };
 }
 
 /** @param {Pick<Luc.QuotaRow, keyof FIRST_QUOTA>} quota */

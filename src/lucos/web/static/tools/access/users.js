@@ -19,8 +19,10 @@ export default function Users() {
     {
       title: "Role",
       cell: (user) =>
-        html`${user.role}
-        ${lacksQuota(user) && html`<a class="button small" href=${href("quotas", "", { for: user.name })}>Needs a quota</a>`}`,
+        html`<div class="row">
+          ${user.role}
+          ${lacksQuota(user) && html`<a class="button small" href=${href("quotas", "", { for: user.name })}>Needs a quota</a>`}
+        </div>`,
     },
     {
       title: "Login",
