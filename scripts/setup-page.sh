@@ -11,14 +11,23 @@ wanted=$(cat packaging/page/package-lock.json scripts/setup-page.sh | sha256sum)
 cd packaging/page
 if [ -d "$vendor" ] && [ "$(cat node_modules/stamp 2>/dev/null)" = "$wanted" ]; then exit 0; fi
 
-PACKAGES=(npm)
-command -v npm >/dev/null || main
-if ! command -v npm >/dev/null; then
+# Debian's npm brings hundreds of packages. Since Debian 13, nodejs has corepack, which fetches the pinned npm.
+export COREPACK_HOME=$PWD/build/corepack
+find_npm() {
+    for npm in npm "corepack npm"; do
+        if $npm --version >/dev/null 2>&1 </dev/null; then return; fi
+    done
+    return 1
+}
+for package in nodejs npm; do
+    find_npm || (PACKAGES=("$package" ca-certificates) && main)
+done
+if ! find_npm; then
     say "the page is left out, as npm is missing: install that, and run make setup again"
     exit 0
 fi
 say "fetching the page's libraries"
-quietly npm ci --include=dev
+quietly $npm ci --include=dev
 cd node_modules
 
 # take PACKAGE FOLDER FILE[:NEW_NAME]...

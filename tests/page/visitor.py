@@ -51,6 +51,7 @@ class Visitor:
             name = f"{role}{next(_numbers)}"
             if role == "operate":
                 luc.root.call(requests.AddUser(name, Role(role)), answer_timeout_s=None)
+                luc.root.call(requests.SetQuota(name), answer_timeout_s=None)
             token = luc.token(name, Role(role), user=name if role == "operate" else "")
         page = self.blank(luc)
         url = luc.urls[host] if host else luc.url
