@@ -108,6 +108,8 @@ async def _pace(run: LucRun, agent: ServedAgent, speed: float) -> None:
     while simulation.now_s < run.begin_s + run.scenario.duration_s + AFTER_S:
         last_s, began_s = began_s, time.monotonic()
         behind = simulation.run(simulation.now_s + min(began_s - last_s, 0.1) * speed, stop=tick_is_over)
+        # CP-SAT leaves the default handler behind, with which ctrl-C would clean nothing up.
+        signal.signal(signal.SIGINT, signal.getsignal(signal.SIGINT))
         run.luc.policies.check()
         agent.stay_alive()
         await asyncio.sleep(TICK_S / 5 if behind else TICK_S)
