@@ -17,6 +17,7 @@ from lucos.agent.cluster.pki import create_authority
 from lucos.hypervisors.common import pauses
 from lucos.hypervisors.common.guest.channels import ask_guest
 from lucos.hypervisors.conformance import VM, Client
+from lucos.model import Kill
 
 pytestmark = pytest.mark.lab
 
@@ -71,6 +72,15 @@ def test_a_guest_waits_for_room_and_its_host_says_so_once(
         assert await ask_guest(port, VM, "write orders many", timeout_s=300.0) == "orders"
         assert await ask_guest(port, VM, "read orders", timeout_s=300.0) == "many"
         assert (heard(DISK_FAILED), len(heard(DISK_RECOVERED))) == ([full], 1)
+
+        # The host also hears of the guest's end while its ledger takes no writes.
+        ledger = driver.settings("h1").ledger_dir
+        subprocess.run(["mount", "--bind", "-o", "ro", ledger, ledger], check=True)
+        try:
+            await client.done(Kill(VM, "h1"))
+            await driver.until(lambda: bool(heard("stopped")), "end of the guest")
+        finally:
+            subprocess.run(["umount", "--lazy", ledger], check=True)
 
     async def whole() -> None:
         await driver.start("h1")

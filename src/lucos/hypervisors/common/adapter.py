@@ -7,6 +7,7 @@ must never wait behind them (samples, aborts, events).
 from __future__ import annotations
 
 import asyncio
+import logging
 import socket
 import time
 from abc import ABC, abstractmethod
@@ -96,6 +97,8 @@ from lucos.model import (
     VmSpec,
 )
 from lucos.model.vm.workload import parse_workload
+
+log = logging.getLogger(__name__)
 
 _TASKS_MAX = 256
 _ACTION_THREADS = 8
@@ -517,7 +520,10 @@ class Adapter(ABC, Generic[M]):
         if change == "rebooted" and self._power.is_second_reset(spec.id):
             return
         self._power.changed(spec.id, change)
-        await self._in(self._event_thread, partial(machines.account, uuid, change, spec))
+        try:
+            await self._in(self._event_thread, partial(machines.account, uuid, change, spec))
+        except OSError as error:  # the drive is full or read-only
+            log.warning("the ledger does not record that %s has %s: %s", spec.id, change, error)
         self._publish(DomainChanged(spec.id, change, why, spec))
 
     def _publish(self, change: DomainChanged) -> None:
