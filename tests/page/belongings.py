@@ -23,6 +23,9 @@ def own_name(lab: PageLab, word: str) -> Iterator[str]:
         with suppress(UnknownObject):
             lab.call(requests.Kill(name))
             lab.call(requests.Delete(name))
+        for disk in lab.call(requests.Disks(set_aside=True)):
+            if disk.name.startswith(name):
+                lab.call(requests.Discard(disk.id))
         for image in lab.call(requests.Images()).images:
             if image.name.startswith(name):
                 lab.call(requests.DeleteImage(image.name))

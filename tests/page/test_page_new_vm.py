@@ -52,6 +52,9 @@ def test_a_new_user_without_an_image_gets_to_a_shell(lab: PageLab, visit: Visito
         page.get_by_label("Memory in GiB").fill("0.125")
         check(page, "new-vm")
         page.keyboard.press("Enter")
+        expect(page.get_by_text("nobody can log in")).to_be_visible()
+        page.get_by_label("First password").fill(PASSWORD)
+        page.keyboard.press("Enter")
 
         expect(page.get_by_label("Terminal input")).to_be_focused()
         wait_booted(lab.name, [f"{name}.{name}"])

@@ -32,6 +32,7 @@ import { BLANK, commandOf, fileOf } from "./new-vm-file.js";
 /** Cloud images come with hardly any free room. Room that is not written to takes none on the host. */
 const DISK_GIB = 20;
 const WINDOWS_DISK_GIB = 64;
+const NO_LOGIN = "It gets no ssh key and no password. If this is a cloud image, nobody can log in.";
 
 /** @param {Tools.ViewProps} props */
 export default function NewVm({ query }) {
@@ -62,6 +63,9 @@ function FirstImage() {
     </div>
   <//>`;
 }
+
+/** @param {Luc.ImageRow} image */
+const mayBeCloudImage = ({ about }) => !about.cd && !about.clock && !about.memory_min_mib;
 
 /** "" leaves the disk as large as the image. @param {Luc.ImageRow} image */
 function usualDiskGib({ about, size_bytes }) {
@@ -106,6 +110,8 @@ function Form({ images, wanted, uplink }) {
     const isShown = () => location.hash === here;
     const reviewed = review?.text === text;
     const planned = reviewed ? review : await planNew(vm.name, text);
+    if (!reviewed && mayBeCloudImage(image) && !password && !vm.ssh_keys.trim())
+      planned.warnings.push(NO_LOGIN);
     const { plan, added } = planned.proposal;
     if (!reviewed && (planned.warnings.length || plan.actions.length > 1)) return setReview(planned);
     setReview(null);
@@ -173,7 +179,7 @@ function Form({ images, wanted, uplink }) {
                 type="textarea"
                 rows="2"
                 placeholder="ssh-ed25519 AAAA…"
-                hint="A cloud image lets nobody in without a key or a password, and reads them only at its first start."
+                hint="A cloud image reads keys and password only at its first start."
                 ...${bound("ssh_keys")}
               />
               <${Field}
@@ -182,13 +188,13 @@ function Form({ images, wanted, uplink }) {
                 autocomplete="new-password"
                 value=${password}
                 onValue=${setPassword}
-                hint="For the image's user at the console, such as debian or ubuntu. The VE file shows it, so the first login asks for a new one."
+                hint="For the image's user, such as debian or ubuntu. The VE file shows it, so the first login asks for a new one."
               />`
       }
       <${Field}
         type="checkbox"
         label="Restart it if it fails or its host is lost"
-        hint="A second host keeps a replica of its disk."
+        hint="With enough hosts, its disk gets a replica."
         ...${bound("restart")}
       />
       ${!uplink && html`<${Note}>The VM will not reach the outside, as your quota has no uplink.<//>`}
@@ -224,6 +230,10 @@ async function planNew(name, text) {
   const taken = await get("info", { name }).catch(() => null);
   if (taken?.kind === "ve") throw new Error(`${taken.name} exists already: choose another name`);
   const planned = await planFile({ text }).catch((error) => {
+    if (error.message.includes("not among the files"))
+      throw new Error(
+        "a line of the ssh keys is not a public key: paste the text of a file such as id_ed25519.pub",
+      );
     error.message = error.message.replace(/^\d+(:\d+)?: /, ""); // the user sees no lines
     throw error;
   });

@@ -12,14 +12,25 @@ import {
   luc,
   may,
   post,
+  useEffect,
   useQuery,
 } from "../../kit.js";
 import { option, words } from "../forms.js";
 import { Listing, rowActions } from "../listing.js";
 import { UploadForm } from "./upload.js";
 
-/** Each listing starts a process on the host. */
-export const useImages = () => useQuery("images", {}, { everyMs: 60_000 });
+const RETRY_MS = 3000;
+
+/** Each listing starts a process on the host, so it is polled seldom. */
+export function useImages() {
+  const images = useQuery("images", {}, { everyMs: 60_000 });
+  useEffect(() => {
+    const retry =
+      images.error && images.error.status !== 403 ? setTimeout(images.reload, RETRY_MS) : undefined;
+    return () => clearTimeout(retry);
+  }, [images.error]);
+  return images;
+}
 
 /** @type {Tools.Column<Luc.ImageRow>[]} */
 const COLUMNS = [

@@ -5,8 +5,7 @@ import { useAttempt } from "../forms.js";
 import { openDisk } from "./disk-file.js";
 import { upload, uploadDisk } from "./transfer.js";
 
-/** @param {{onDone?: (image: string) => void}} props */
-export function UploadForm({ onDone }) {
+export function UploadForm() {
   const latest = useStore(upload);
   const [file, setFile] = useState(/** @type {File | null} */ (null));
   const [disk, setDisk] = useState(/** @type {import("./file-reader.js").Disk | null} */ (null));
@@ -32,7 +31,6 @@ export function UploadForm({ onDone }) {
     if (!file || !disk || upload.value?.state === "running" || !(await uploadDisk(name, file, disk))) return;
     event.target.reset();
     choose(null);
-    onDone?.(name);
   }
 
   return html`<div class="stack">
