@@ -58,12 +58,16 @@ class OwnedLuc:
             self.root(requests.AddUser(owner, Role.OPERATE))
             self.root(requests.SetQuota(owner))
 
-    async def call(self, who: str, request: requests.Request[Any], host: str = "h1") -> Any:
+    async def call(
+        self, who: str, request: requests.Request[Any], host: str = "h1", client: Any = None
+    ) -> Any:
         async def emit(event: Event) -> None:
             self.told.append(event)
 
         may = frozenset(Permission if who == "root" else (Permission.LOOK, Permission.OPERATE))
-        return await answer(Context(self.agents[host], Caller(who, None, may), emit), request)
+        return await answer(
+            Context(self.agents[host], Caller(who, None, may), emit, connection=client), request
+        )
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:
         """In one loop for both agents."""

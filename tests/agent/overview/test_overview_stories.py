@@ -139,10 +139,28 @@ async def test_a_move_shows_with_its_reason_and_takes_no_history_away(agent: Ser
 
 
 @story
+async def test_a_new_vm_has_not_the_past_of_an_earlier_one(agent: ServedAgent) -> None:
+    recording = asyncio.create_task(agent.record_loads())
+    await asyncio.sleep(1)
+    recording.cancel()
+    await agent.call(requests.Stop("web10"))
+    await agent.call(requests.Migrate("web2.web2", "h1"))
+    await agent.call(requests.Delete("web2"))
+    since_s = time.time()
+    owner = (await agent.call(requests.Launch("mini", "web2"))).owner
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(time, "time", partial(float, time.time() + 60))
+        assert any((await agent.call(LoadHistory("web10.web10"))).cpu_capacity_pct)
+        assert not any((await agent.call(LoadHistory("web2.web2"))).cpu_capacity_pct)
+    assert not (await agent.overview.answers(owner, {"web2": since_s}).overview(Overview())).moves
+
+
+@story
 async def test_an_owner_sees_nothing_of_others(agent: ServedAgent) -> None:
     await agent.call(requests.Migrate("web2.web2", "h1"))
     owner = (await agent.call(VmWindow())).rows[0].owner
-    own, other = agent.overview.answers(owner), agent.overview.answers("anna")
+    held = dict.fromkeys(("web2", "web10", "db"), 0.0)
+    own, other = agent.overview.answers(owner, held), agent.overview.answers("anna", held)
     assert ((await own.vms(VmWindow())).total, (await other.vms(VmWindow())).total) == (3, 0)
     assert {move.why for move in (await own.overview(Overview())).moves} == {""}
     assert b"web" not in msgspec.json.encode(await other.overview(Overview()))

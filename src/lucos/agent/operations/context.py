@@ -73,6 +73,8 @@ class Context:
     unconfined: AgentComponents | None = None
     uplink: bool = True
     """Whether the caller's VEs may have one."""
+    own_names: dict[str, float] = field(default_factory=dict)
+    """Those in the account of a confined caller, for a handler that confines itself."""
 
     @property
     def whole_agent(self) -> AgentComponents:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from lucos.actors import Message
 from lucos.agent.operations.arguments.ve_files import vjobs_from
 from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.owners.ledger import take_names
+from lucos.agent.operations.owners.reuse import reusing_names
 from lucos.agent.operations.table import operation
 from lucos.agent.queries.trackers import (
     explained,
@@ -110,9 +110,10 @@ async def submit(context: Context, request: requests.Submit) -> list[VjobRow]:
         if answer.error:
             raise await explained(context.agent, answer.kind, answer.error, answer.hint)
         vjobs = answer.vjobs
-    await take_names(context.whole_agent, [vjob.name for vjob in vjobs], but_from=context.caller.confined_to)
-    context.begin_step()
-    return await _ask(context, partial(SubmitVjob, vjob=vjobs[0], more=vjobs[1:], by=context.caller.name))
+    order = partial(SubmitVjob, vjob=vjobs[0], more=vjobs[1:], by=context.caller.name)
+    async with reusing_names(context, order(0)):
+        context.begin_step()
+        return await _ask(context, order)
 
 
 async def _completed(context: Context, vjobs: Sequence[Vjob]) -> tuple[Vjob, ...]:

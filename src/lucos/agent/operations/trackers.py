@@ -11,7 +11,7 @@ from typing import Any
 
 from lucos.actors import address
 from lucos.agent.operations.context import Context
-from lucos.agent.operations.owners.ledger import reuse_names
+from lucos.agent.operations.owners.reuse import reusing_names
 from lucos.agent.queries.trackers import (
     explained,
     survey_of,
@@ -78,21 +78,22 @@ async def managed(
 ) -> list[Outcome]:
     """Wait for the environments tracker as long as it works, or as long as the client has said."""
     confined = bool(context.caller.confined_to)
-    if not confined:
-        await reuse_names(context.agent, question(0))
-    context.begin_step()
-    try:
-        async with asyncio.timeout(limit_s):
-            asked = context.agent.runtime.ask(
-                ENVIRONMENTS, lambda c: ForUser(context.caller.name, question(c), confined), ACTION_TIMEOUT_S
-            )
-            answer = await narrated(context, asked, about)
-    except TimeoutError:
-        hint = "the hosts go on; luc events --follow shows what they do"
-        raise Unreachable(f"{min(about)} is not done after {limit_s:g} s", hint=hint) from None
-    assert isinstance(answer, Managed)
-    if answer.error:
-        raise await explained(context.agent, answer.kind, answer.error, answer.hint)
+    async with reusing_names(context, question(0)):
+        context.begin_step()
+        try:
+            async with asyncio.timeout(limit_s):
+                asked = context.agent.runtime.ask(
+                    ENVIRONMENTS,
+                    lambda c: ForUser(context.caller.name, question(c), confined),
+                    ACTION_TIMEOUT_S,
+                )
+                answer = await narrated(context, asked, about)
+        except TimeoutError:
+            hint = "the hosts go on; luc events --follow shows what they do"
+            raise Unreachable(f"{min(about)} is not done after {limit_s:g} s", hint=hint) from None
+        assert isinstance(answer, Managed)
+        if answer.error:
+            raise await explained(context.agent, answer.kind, answer.error, answer.hint)
     return list(answer.outcomes)
 
 

@@ -9,6 +9,7 @@ from statistics import fmean
 from msgspec.structs import replace
 
 from lucos.actors import address
+from lucos.agent.overview.census import Owner
 from lucos.agent.overview.history import OF_HOST, SPANS, series_of
 from lucos.agent.overview.messages import LOADS, AskLoads
 from lucos.agent.overview.recorder import SAMPLE_S
@@ -26,7 +27,7 @@ HISTORIES_MAX = 128
 class Answers:
     """With an `owner`, they tell only of that one's VMs."""
 
-    def __init__(self, watcher: Watcher, owner: str | None, *, simulated: bool) -> None:
+    def __init__(self, watcher: Watcher, owner: Owner | None, *, simulated: bool) -> None:
         self._watcher, self._owner, self._simulated = watcher, owner, simulated
 
     async def _look(self, *, fresh: bool) -> tuple[Picture, Summary]:
@@ -75,14 +76,15 @@ class Answers:
         if request.vm and request.node:
             raise InputError("a history is that of a VM or of a host", hint="give either vm or node")
         if self._owner is not None and not request.vm:
-            raise Forbidden(f"{self._owner} sees only the loads of own VMs", hint="give vm")
+            raise Forbidden(f"{self._owner.name} sees only the loads of own VMs", hint="give vm")
         watcher, picture = self._watcher, await self._watcher.look()
         # Each host has a sample in the last step by then, so a sum does not dip at its end.
         span, until_s = SPANS[request.span], time.time() - SAMPLE_S - 1.0
         hosts = self._holders(picture, request)
         if len(hosts) > HISTORIES_MAX:
             return series_of([watcher.history.read(OF_HOST, request.span, until_s)], span, until_s, sum), []
-        question = partial(AskLoads, vm=request.vm, span=request.span, until_s=until_s)
+        subject = picture.census.subjects.get(request.vm, request.vm)
+        question = partial(AskLoads, vm=subject, span=request.span, until_s=until_s)
         asked = {host: (address(host, LOADS), question) for host in hosts if picture.census.answers(host)}
         told = await watcher.questions.replies(asked, WAIT_S)
         parts = (each.steps for each in told.values() if each)
@@ -100,7 +102,7 @@ class Answers:
                 raise UnknownObject(f"there is no host {request.node}", hint="luc node ls lists them")
             return [request.node]
         row = census.vms.get(request.vm)
-        if row is None or self._owner not in (None, row.owner):
+        if row is None or (self._owner and not self._owner.has(row)):
             raise UnknownObject(f"there is no VM {request.vm}", hint="luc ps lists them")
         if len(census.hosts) <= HISTORIES_MAX:
             return list(census.hosts)

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from lucos.agent.overview.history import subject_of
 from lucos.agent.queries.listings import node_rows, vm_rows
 from lucos.api.answers import NodeRow, VmRow
 from lucos.environments.messages import Surveyed
+from lucos.environments.name_lookup import instances_of
 from lucos.overlay.members import Status
 from lucos.plain import listed
 
@@ -17,10 +20,25 @@ SILENT, UNKNOWN, LOST = "silent", "unknown", "lost"
 
 
 @dataclass(frozen=True)
+class Owner:
+    """`names` are those of its account. A namesake's VE bears its name, too."""
+
+    name: str
+    names: Mapping[str, float] = field(hash=False)
+
+    def has(self, row: VmRow | None, time_s: float = math.inf) -> bool:
+        """Whether the VM is the owner's, and was at that time."""
+        if row is None or row.owner != self.name:
+            return False
+        return row.ve in self.names and self.names[row.ve] <= time_s
+
+
+@dataclass(frozen=True)
 class Census:
     """Rows are in the order of their names. `error` is the registry's.
 
     `missed` hosts did not answer this survey. `ves` are those on record. VMs move away from the `sources`.
+    `subjects` says under which name hosts keep the history of each VM.
     """
 
     vms: dict[str, VmRow] = field(default_factory=dict)
@@ -29,6 +47,7 @@ class Census:
     missed: frozenset[str] = frozenset()
     ves: frozenset[str] = frozenset()
     sources: tuple[str, ...] = ()
+    subjects: dict[str, str] = field(default_factory=dict)
 
     def answers(self, host: str) -> bool:
         return host in self.hosts and host not in self.missed
@@ -54,7 +73,10 @@ def census_of(survey: Surveyed, before: Census, backups: Mapping[str, str], *, g
     vms |= {row.id: replace(row, backup=backups[row.ve]) for row in vms.values() if row.ve in backups}
     sources = [row.node for row in vms.values() if row.migrating_to]
     sources += [row.node for row in before.vms.values() if vms.get(row.id, row).node != row.node]
-    return Census(vms, hosts, survey.error, missed, frozenset(ve.name for ve in survey.ves), tuple(sources))
+    subjects = {vm.id: subject_of(vm) for ve in survey.ves for vm in ve.vms}
+    subjects |= {vm: subject_of(instance.spec) for vm, instance in instances_of(survey).items()}
+    ves = frozenset(ve.name for ve in survey.ves)
+    return Census(vms, hosts, survey.error, missed, ves, tuple(sources), subjects)
 
 
 def _with_unseen(

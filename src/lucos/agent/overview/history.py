@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from lucos.api.overview import LoadSeries
+from lucos.model import VmSpec
 from lucos.resources.host.snapshots import LastSample
 from lucos.resources.messages import Snapshot
 from lucos.resources.repair_problem import holding
@@ -67,7 +68,7 @@ class History:
         for view in sample.snapshot.vms[: SUBJECTS_MAX - 1]:
             spec, demand = view.instance.spec, view.instance.demand
             load = Load(demand.cpu_pct, view.cpu_used_pct, 100 * spec.cpu, used_mib[spec.id], spec.memory_mib)
-            self.add(spec.id, time_s, load)
+            self.add(subject_of(spec), time_s, load)
 
     def read(self, subject: str, span_name: str, until_s: float) -> Steps:
         rings, span = self.rings.get(subject), SPANS.get(span_name)
@@ -75,6 +76,11 @@ class History:
             return []
         slots = ((step, _SLOT.unpack_from(rings, span.offset(step))) for step in span.until(until_s))
         return [slot[2:] if slot[0] == step and slot[1] else () for step, slot in slots]
+
+
+def subject_of(vm: VmSpec) -> str:
+    """A later VM of the same name has another UUID."""
+    return f"{vm.id} {vm.uuid}"
 
 
 def load_of(hosts: Sequence[Snapshot]) -> Load:

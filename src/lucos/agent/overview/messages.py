@@ -8,7 +8,10 @@ LOADS = "loads"
 
 
 class AskLoads(Message, frozen=True):
-    """The `span` up to the Unix time `until_s`, of a `vm` or else of the host; answered by `Loads`."""
+    """The `span` up to the Unix time `until_s`, of a `vm` or else of the host; answered by `Loads`.
+
+    `vm` is as `subject_of` gives it.
+    """
 
     call_id: int
     vm: str

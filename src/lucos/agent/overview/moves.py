@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from lucos.actors import address
 from lucos.agent.event_log import EVENTS, QueryEvents
-from lucos.agent.overview.census import Census
+from lucos.agent.overview.census import Census, Owner
 from lucos.agent.overview.questions import Questions
 from lucos.agent.queries.description import AGENT
 from lucos.agent.queries.migration_progress import AskProgress
@@ -29,12 +29,12 @@ class Moves:
         self._moving: dict[tuple[str, str], MoveRow] = {}
         self.ended: list[MoveRow] = []
 
-    def shown(self, census: Census, owner: str | None) -> list[MoveRow]:
+    def shown(self, census: Census, owner: Owner | None) -> list[MoveRow]:
         moving = [row for row in self._moving.values() if _goes_on(row, census)]
         rows = [*sorted(moving, key=lambda row: -row.began_s), *self.ended]
         if owner is not None:
             # A reason may name the VMs and rules of others.
-            mine = (row for row in rows if row.vm in census.vms and census.vms[row.vm].owner == owner)
+            mine = (row for row in rows if owner.has(census.vms.get(row.vm), row.ended_s or row.began_s))
             rows = [replace(row, why="", detail="" if row.state == "failed" else row.detail) for row in mine]
         return rows[:MOVES_SHOWN]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -21,12 +21,13 @@ class OverviewService:
         self._watcher: Watcher | None = None
         self._recording: asyncio.Task[None] | None = None
 
-    def answers(self, owner: str | None) -> Answers:
+    def answers(self, owner: str, names: Mapping[str, float]) -> Answers:
         from lucos.agent.overview.answers import Answers
+        from lucos.agent.overview.census import Owner
         from lucos.agent.overview.watcher import Watcher
 
         self._watcher = self._watcher or Watcher(self._agent)
-        return Answers(self._watcher, owner, simulated=self._simulated)
+        return Answers(self._watcher, Owner(owner, names) if owner else None, simulated=self._simulated)
 
     def record_while(self, wanted: Callable[[], bool]) -> None:
         """Call it now and then."""

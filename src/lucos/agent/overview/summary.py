@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice, zip_longest
 
-from lucos.agent.overview.census import Census
+from lucos.agent.overview.census import Census, Owner
 from lucos.agent.overview.selection import (
     VM_GROUPS,
     host_trouble,
@@ -24,8 +24,8 @@ from lucos.api.overview import Concern, Totals, VmMark
 class Summary:
     """With an `owner` it has only that one's VMs, and no hosts."""
 
-    def __init__(self, census: Census, owner: str | None = None) -> None:
-        mine = (row for row in census.vms.values() if owner in (None, row.owner))
+    def __init__(self, census: Census, owner: Owner | None = None) -> None:
+        mine = (row for row in census.vms.values() if owner is None or owner.has(row))
         self.vms = vms = sorted(mine, key=lambda row: natural(row.id))
         self.texts = [search_text(row) for row in vms]
         self.hosts = sorted(census.hosts.values() if owner is None else (), key=lambda row: natural(row.name))

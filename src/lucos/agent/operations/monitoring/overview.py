@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def _answers(context: Context) -> Answers:
-    return context.whole_agent.overview.answers(context.caller.confined_to or None)
+    return context.whole_agent.overview.answers(context.caller.confined_to, context.own_names)
 
 
 @operation(requests.Overview, needs=Permission.LOOK, owners=ForOwners.OPEN)

@@ -30,7 +30,7 @@ from lucos.model.events import EventKind
 
 REGISTRY_WAIT_S = 0.3
 _ASK = "ask whoever governs this LUC"
-_with_account: WeakKeyDictionary[object, set[str]] = WeakKeyDictionary()
+_last_read: WeakKeyDictionary[object, dict[str, Account]] = WeakKeyDictionary()
 
 
 def check_offered(context: Context, request: Request[Any]) -> None:
@@ -88,15 +88,17 @@ async def _without_namesakes(context: Context) -> Context:
 
     The page polls these handlers, so they go on while the registry elects a leader.
     """
-    owner, known = context.caller.name, _with_account.setdefault(context.agent, set())
+    owner, known = context.caller.name, _last_read.setdefault(context.agent, {})
     try:
         async with asyncio.timeout(REGISTRY_WAIT_S if owner in known else None):
-            (known.add if await accounts_of(context.agent, owner) else known.discard)(owner)
+            found = await accounts_of(context.agent, owner)
+        known.pop(owner, None)
+        known.update(found)
     except (TimeoutError, Unreachable):
         if owner not in known:
             raise
     if owner in known:
-        return context
+        return dataclasses.replace(context, own_names=known[owner].names)
     return dataclasses.replace(
         context, caller=dataclasses.replace(context.caller, name=f"{owner} (no quota)")
     )

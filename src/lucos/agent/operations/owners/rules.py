@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
 from lucos.agent.operations.owners import growth
+from lucos.agent.operations.owners.ledger import accounts_of
 from lucos.agent.operations.owners.scope import Scope
 from lucos.api import requests as r
 from lucos.api.answers import ImageList
-from lucos.errors import Refused, UnknownObject
+from lucos.environments.name_lookup import ve_of
+from lucos.errors import Refused, UnknownObject, Unreachable
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.ve.vjob import meant_by
 from lucos.plain import listed
 
 EVENTS_SEARCHED = 4000
+RECHECK_S = 5.0
 Check = Callable[[Scope, Any], Awaitable[Any]]
 
 
@@ -40,6 +45,29 @@ def _rule(free: str = "", work: Check = Scope.handle, /, **checked: Check | None
 
 async def _masked(scope: Scope, request: r.Request[Any]) -> Any:
     return scope.view.masked(await scope.handle(request))
+
+
+async def _while_own(scope: Scope, request: r.Console | r.Screen | r.Connect) -> None:
+    """Without the registry the connection goes on. It ends with no error, as it carries raw bytes."""
+    owner, carrying = scope.view.account.owner, asyncio.create_task(scope.handle(request))
+
+    async def until_lost() -> None:
+        while True:
+            await asyncio.sleep(RECHECK_S)
+            with suppress(Unreachable):
+                account = (await accounts_of(scope.context.whole_agent, owner)).get(owner)
+                if account is None or ve_of(request.vm) not in account.names:
+                    return
+
+    tasks = (carrying, asyncio.create_task(until_lost()))
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+    for task in done:
+        task.result()
 
 
 async def _events(scope: Scope, request: r.Events) -> Any:
@@ -133,9 +161,9 @@ RULES: dict[type[r.Request[Any]], Rule] = {
     ),
     r.Load: _rule("workload wait_s", vm=Scope.vm),
     r.Workload: _rule("workload wait_s", target=Scope.target),
-    r.Console: _rule(vm=Scope.vm),
-    r.Screen: _rule(vm=Scope.vm),
-    r.Connect: _rule("port", vm=Scope.vm),
+    r.Console: _rule("", _while_own, vm=Scope.vm),
+    r.Screen: _rule("", _while_own, vm=Scope.vm),
+    r.Connect: _rule("port", _while_own, vm=Scope.vm),
     r.Login: _rule(vm=Scope.vm),
     # Checkpoints
     r.Checkpoint: _rule("note memory tags", growth.keep, target=Scope.target),
