@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import closing
 
 import msgspec
 import pytest
 
+from lucos.agent.disks import open_images
 from lucos.agent.operations.owners import meter
 from lucos.api import requests as r
 from lucos.environments.owners import hours
@@ -134,3 +136,18 @@ def test_a_month_is_bounded_and_loses_no_hour() -> None:
     month = hours.with_sample(hours.Hours("", 0), 60, ((f"{n:064}", f"{n:063}", vm) for n in range(9000)))
     assert sum(line.vm_s for line in month.lines) == 9000 * 60
     assert len(msgspec.json.encode(month)) < 2**20
+
+
+def test_the_kept_versions_of_a_disk_count(luc: OwnedLuc) -> None:
+    luc.anna(r.Launch("mini", "web"))
+    luc.anna(r.Delete("web"))
+    luc.anna(r.Discard(luc.anna(r.Disks(set_aside=True))[0].id))
+    with closing(open_images(luc.agent.config)) as library, library.blobs.keeping():
+        blob = library.blobs.create(2**20)
+        library.catalogue.add("web.web", blob, about={"of": "vm"})
+        for number in range(1, 5):
+            library.blobs.write(blob, 0, bytes([number]) * 2**20)
+        assert used(luc)[2] == 0.004
+        library.blobs.succeed(blob, library.blobs.versions.get(blob, 2))
+        luc.anna(r.DeleteImage("web.web@3"))
+        assert used(luc)[2] == 0.003

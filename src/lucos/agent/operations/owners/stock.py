@@ -12,6 +12,7 @@ from lucos.agent.components import AgentComponents
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import open_images
 from lucos.agent.operations.owners.ledger import names_in
+from lucos.agent.operations.owners.versions import versions_bytes
 from lucos.agent.queries.trackers import documents_of, lineages_of, reports_of
 from lucos.environments.owners.accounts import Account, stem_of
 from lucos.environments.owners.amounts import Amount, Amounts, merged, of_disk, of_vms
@@ -174,7 +175,7 @@ async def amounts_of(agent: AgentComponents, stock: Stock, account: Account) -> 
     sizes = await sizes_of(agent, {*stored, *images_in(vms), *(disk.image for disk in disks)})
     # With its checkpoints, a disk can take more than its size.
     versioned = sorted(name for name in stored if not is_plain(name))
-    room = await agent.image_room(versioned) if versioned else {}
+    room = await asyncio.to_thread(versions_bytes, agent.config, versioned) if versioned else {}
     reports = await reports_of(agent, (host for each in volumes.values() if each.why for host in each.hosts))
     on_hosts = {disk.disk: disk.size_bytes for report in reports.values() for disk in report.disks}
     uploads = (name.rpartition("+")[2] for name in stock.images if name.endswith(account.upload_mark))

@@ -1,0 +1,46 @@
+"""The room that checkpoints and snapshots add to a disk."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import closing, suppress
+from itertools import pairwise
+
+from lucos.agent.config import AgentConfig
+from lucos.agent.disks import open_images
+from lucos.errors import InputError
+from lucos.images.blobs.blobs import Blobs
+from lucos.images.blobs.headers import Version
+
+STEPS_KEPT = 20_000
+_steps_bytes: dict[tuple[bytes, bytes], int] = {}
+"""By the roots of two versions, which never change. Those of a terabyte take long to compare."""
+
+
+def versions_bytes(config: AgentConfig, images: Iterable[str]) -> dict[str, int]:
+    """What the kept versions of each image have changed; 0 if that cannot exceed its size. It blocks."""
+    found = {}
+    with closing(open_images(config)) as library:
+        for image in images:
+            with suppress(InputError):  # deleted meanwhile
+                found[image] = _changed_bytes(library.blobs, library.catalogue.get(image).blob)
+    return found
+
+
+def _changed_bytes(blobs: Blobs, blob: str) -> int:
+    kept = [version for version in reversed(blobs.log(blob)) if not version.interim]
+    steps: dict[bytes, tuple[Version, Version]] = {}
+    for before, after in pairwise(kept):
+        if after.root != kept[0].root:
+            steps.setdefault(after.root, (before, after))  # a revert takes no room
+    return sum(_step_bytes(blobs, *step) for step in steps.values()) if len(steps) > 1 else 0
+
+
+def _step_bytes(blobs: Blobs, before: Version, after: Version) -> int:
+    key = before.root, after.root
+    if (found := _steps_bytes.get(key)) is None:
+        found = sum(size_bytes for _, size_bytes in blobs.diff(blobs.snapshot(before), blobs.snapshot(after)))
+        if len(_steps_bytes) >= STEPS_KEPT:
+            _steps_bytes.clear()
+        _steps_bytes[key] = found
+    return found
