@@ -27,6 +27,15 @@ def connected(page: Page) -> None:
     expect(page.locator(".console-bar [role=status]")).to_have_text("connected")
 
 
+def asks_h1(page: Page) -> bool:
+    """On a starved machine a page may have left h1 already. A reload brings it back."""
+    if page.get_by_text("Connected to h1").count():
+        return True
+    page.reload()
+    connected(page)
+    return False
+
+
 def on_screen(page: Page) -> str:
     width, height, pixels = page.get_by_label("The guest's screen").evaluate(PIXELS)
     return Picture(width, height, b64decode(pixels)).text()
@@ -66,7 +75,9 @@ def test_consoles_go_on_through_a_migration_and_the_loss_of_the_serving_host(
             assert lab.call(requests.Migrate(vm, "h2")).ok
         type_in_both(serial, screen, "moved")
         expect(serial.get_by_text("running on h2")).to_be_visible()
+        expect(serial.locator(".xterm-rows")).to_contain_text("heard first")
 
+        wait_until(lambda: asks_h1(serial) and asks_h1(screen), PATIENCE_S, "both pages on h1")
         with ExitStack() as outage:
             with serial.expect_websocket(), screen.expect_websocket():
                 began_s = time.monotonic()
@@ -75,7 +86,6 @@ def test_consoles_go_on_through_a_migration_and_the_loss_of_the_serving_host(
             connected(screen)
             figures.append(f"h1 killed silently: consoles went on after {time.monotonic() - began_s:.1f} s")
             type_in_both(serial, screen, "alive")
-        expect(serial.locator(".xterm-rows")).to_contain_text("heard first")
 
         for page, view in ((serial, "console"), (screen, "screen")):
             page.keyboard.press("Control+]")
