@@ -8,7 +8,7 @@ import pytest
 
 from lucos.lab import lab_down, lab_kill, lab_together, lab_up, start_agent, stop_agent
 from lucos.lab.processes import PATIENCE_S, wait_until
-from support.monitoring.page_link import linked
+from support.web.page_link import linked
 
 pytestmark = pytest.mark.lab
 

@@ -16,7 +16,7 @@ from visitor import Visitor, button, check
 from lucos.api import passwords, requests
 from lucos.api.web import Role
 from lucos.web import static_files
-from support.oidc_provider import KEY, enabled_provider
+from support.web.oidc_provider import KEY, enabled_provider
 from support.web_luc import WebLuc
 
 PASSWORD = "twelve letters or more"

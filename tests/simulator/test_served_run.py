@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from lucos.lab.processes import PATIENCE_S, wait_until
-from support.monitoring.page_link import linked
+from support.web.page_link import linked
 
 
 def test_a_visitor_steers_a_simulation_that_leaves_nothing_behind(

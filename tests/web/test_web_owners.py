@@ -17,7 +17,7 @@ from lucos.cli.main import app
 from lucos.jsonlines import LineReader, encode_line
 from lucos.lab.processes import PATIENCE_S
 from lucos.model import Event
-from support.owners import add_image
+from support.web.owners import add_image
 from support.web_luc import WebLuc
 
 

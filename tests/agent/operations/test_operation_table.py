@@ -38,7 +38,7 @@ EARLIER = {"disk"}
 # The unit luc-guests sends it when its host shuts down.
 OF_UNITS = {"evacuate"}
 # For clients of HTTPS, which cannot follow `events`.
-OF_PROGRAMS = {"readevents"}
+OF_PROGRAMS = {"readevents", "overview", "vmwindow", "hostwindow", "loadhistory"}
 
 
 @cache

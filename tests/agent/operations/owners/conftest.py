@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from support.owners import OwnedLuc, owned_luc
+from support.web.owners import OwnedLuc, owned_luc
 
 
 @pytest.fixture

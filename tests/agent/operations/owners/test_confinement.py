@@ -16,7 +16,7 @@ from lucos.api.web import Role
 from lucos.environments.owners import fields
 from lucos.errors import AlreadyExists, Forbidden, InputError, Refused, UnknownObject
 from lucos.model import Kill, Plan, PlannedAction, VirtualEnvironment, Vjob, VmSpec
-from support.owners import OwnedLuc, add_image, ve_file
+from support.web.owners import OwnedLuc, add_image, ve_file
 
 DISK = '[[disk]]\nname = "data"\nvm = "db"\nsize_gib = 2\n'
 PORT = '[[publish]]\nport = 8080\nto = "db"\n'

@@ -12,7 +12,7 @@ from lucos.agent.guests.streams import OPENED
 from lucos.agent.operations import Caller, Context, Permission, answer
 from lucos.api import requests as r
 from lucos.errors import AlreadyExists, Refused
-from support.owners import OwnedLuc, ve_file
+from support.web.owners import OwnedLuc, ve_file
 
 
 class Viewer:

@@ -15,7 +15,7 @@ from lucos.api import requests as r
 from lucos.environments.owners import hours
 from lucos.errors import AlreadyExists, LucError, Refused, Unreachable
 from lucos.model import VmSpec
-from support.owners import OwnedLuc, ve_file
+from support.web.owners import OwnedLuc, ve_file
 
 JANUARY_S = 4_102_444_800  # of 2100
 

@@ -18,7 +18,7 @@ from lucos.plain import one_line
 
 
 @operation(requests.Usage, needs=Permission.LOOK, owners=ForOwners.OPEN)
-async def usage(context: Context, request: requests.Usage | requests.UsageCsv) -> list[UsageRow]:
+async def usage(context: Context, request: requests.Usage) -> list[UsageRow]:
     months = await documents_of(context.agent, USAGE + request.month, Hours)
     lines = sorted((each.month, line) for each in months for line in each.lines)
     if owner := context.caller.confined_to:
@@ -38,7 +38,8 @@ async def usage_csv(context: Context, request: requests.UsageCsv) -> str:
     text = io.StringIO()
     writer = csv.writer(text, quoting=csv.QUOTE_NONNUMERIC)
     writer.writerow(UsageRow.__struct_fields__)
-    for month, owner, ve, *hours in map(astuple, await usage(context, request)):
+    rows = await usage(context, requests.Usage(month=request.month, owner=request.owner))
+    for month, owner, ve, *hours in map(astuple, rows):
         writer.writerow([month, _as_text(owner), _as_text(ve), *hours])
     return text.getvalue()
 
