@@ -166,6 +166,7 @@ def test_a_password_from_a_laptop(luc: WebLuc, typed: Typed) -> None:
     assert "name is missing" in typed(f"user password {here}")[1]
     assert typed(f"user password erik {here}", "\ufeffcaf\u00e9 au lait chaud\r\n")[0] == 0
     assert "is not trusted" in typed(login, "caf\u00e9 au lait chaud")[1]
+    assert sys.stdin.tell() == 0, "it has asked for the password in vain"
     assert "as erik" in typed(f"{login} --ca {luc.ca}", "cafe\u0301 au lait chaud")[1]
     assert typed("user password", "caf\u00e9 au lait chaud\ntea without any milk\n")[0] == 0
     assert "session:" in typed("whoami")[1]

@@ -7,8 +7,9 @@ import http.client
 import re
 import socket
 import ssl
+from collections.abc import Iterator
 from concurrent.futures import Future
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from threading import Thread
 from urllib.parse import urlsplit
 
@@ -78,13 +79,25 @@ def end_session(login: SavedLogin) -> None:
         raise error.error()
 
 
+def check_server(login: SavedLogin) -> None:
+    """Raises `Unreachable` unless the server proves who it is."""
+    with _server(login) as server:
+        server.connect()
+
+
 def _post(login: SavedLogin, path: str, form: Form, **headers: str) -> _LoginAnswer:
+    with _server(login) as server:
+        server.request("POST", path, msgspec.json.encode(form), headers)
+        with server.getresponse() as answer:
+            return msgspec.json.decode(answer.read(READ_BYTES), type=_LoginAnswer)
+
+
+@contextmanager
+def _server(login: SavedLogin) -> Iterator[http.client.HTTPSConnection]:
     place, context = login.url.removeprefix(SCHEME), _context(login)
     try:
         with closing(http.client.HTTPSConnection(place, timeout=LOGIN_S, context=context)) as server:
-            server.request("POST", path, msgspec.json.encode(form), headers)
-            with server.getresponse() as answer:
-                return msgspec.json.decode(answer.read(READ_BYTES), type=_LoginAnswer)
+            yield server
     except ssl.SSLCertVerificationError as error:
         hint = "give luc login --ca a copy of a host's /etc/luc/ca.pem, and an address of luc web status"
         raise _untrusted(login.url, error, hint) from None

@@ -38,12 +38,13 @@ def login(
     ] = None,
 ) -> None:
     """Have luc on this machine work with a LUC elsewhere. It asks for a token, or reads it from its input."""
-    from lucos.api.remote import log_in, open_session, url_of
+    from lucos.api.remote import check_server, log_in, open_session, url_of
 
     url, authority = url_of(address), read_text(ca) if ca else ""
     if user:
         before = None if ca else _saved()
         trusted = before if before and before.url == url else SavedLogin(url, "", authority)
+        check_server(trusted)  # so that nobody types a password in vain
         save_login(open_session(trusted, PasswordLogin(user, _typed("password"))))
     else:
         save_login(log_in(url, _typed("token").strip(), authority))
