@@ -50,9 +50,9 @@ class Concern(msgspec.Struct, frozen=True):
 
 
 class MoveRow(msgspec.Struct, frozen=True):
-    """A migration.
+    """A migration, or the restart of a lost VM.
 
-    `state`: `moving`, `done` or `failed`.
+    `state`: `moving`, `done`, `failed`, or `restart`, which names no hosts.
     `began_s`: Unix time, as is `ended_s`, which is 0 while it moves.
     `detail`: how far it is, or how it has ended.
     """

@@ -17,6 +17,7 @@ from lucos.agent.overview.watcher import IDLE_S, WAIT_S
 from lucos.api import requests
 from lucos.api.requests import HostWindow, LoadHistory, Overview, VmWindow
 from lucos.errors import Forbidden, UnknownObject
+from lucos.model import Restart
 from lucos.resources.messages import TakeSnapshot
 from lucos.simulator.cluster import SimulatedLuc
 from lucos.simulator.inputs.scenario_files import load_runs, scenario_path
@@ -136,6 +137,20 @@ async def test_a_move_shows_with_its_reason_and_takes_no_history_away(agent: Ser
         patch.setattr(time, "time", partial(float, time.time() + 60))
         assert {*(await agent.call(LoadHistory("web2.web2"))).cpu_capacity_pct} == {None, 100}
         assert sum(filter(None, (await agent.call(LoadHistory())).cpu_capacity_pct)) == 600
+
+
+@story
+async def test_the_restart_of_a_lost_vm_shows_among_the_moves(agent: ServedAgent) -> None:
+    shop = await agent.call(requests.Launch("mini", "shop", restart=Restart.ON_FAILURE))
+    if shop.nodes != ("h3",):
+        await agent.call(requests.Migrate("shop.shop", "h3"))
+    await asyncio.sleep(30)
+    agent.luc.crash_host("h3")
+    await asyncio.sleep(120)
+    for answers in (agent.overview.answers(shop.owner, {"shop": 0.0}).overview, agent.call):
+        move = (await answers(Overview())).moves[0]
+        assert (move.vm, move.state) == ("shop.shop", "restart")
+        assert "starts again" in move.detail
 
 
 @story

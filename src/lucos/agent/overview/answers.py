@@ -106,5 +106,5 @@ class Answers:
             raise UnknownObject(f"there is no VM {request.vm}", hint="luc ps lists them")
         if len(census.hosts) <= HISTORIES_MAX:
             return list(census.hosts)
-        earlier = (move.source for move in self._watcher.moves.ended if move.vm == row.id)
+        earlier = (move.source for move in self._watcher.moves.ended if move.vm == row.id and move.source)
         return [row.node, *earlier][:HISTORIES_MAX]

@@ -1,4 +1,4 @@
-"""Migrations and their reasons, from the events of the hosts that the VMs leave."""
+"""Migrations with their reasons, and restarts of lost VMs, from the events of hosts."""
 
 from __future__ import annotations
 
@@ -58,6 +58,9 @@ class Moves:
 
     def _take(self, events: Iterable[Event]) -> None:
         for event in events:
+            if event.kind == EventKind.VM_LOST:
+                at_s = event.time_s
+                self.ended.append(MoveRow(event.subject, "", "", "", "restart", at_s, at_s, event.text))
             if not (event.kind.startswith("migration.") and "destination" in event.data):
                 continue
             to, why = str(event.data["destination"]), str(event.data.get("reason", ""))

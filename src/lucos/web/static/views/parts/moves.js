@@ -1,4 +1,4 @@
-/** Migrations, and why they happen. */
+/** Migrations and restarts, and why they happen. */
 
 import { ago, Badge, Card, Empty, html, overview, toneOf, useStore } from "../../kit.js";
 import { hostLink, link } from "./cells.js";
@@ -11,11 +11,11 @@ export function Moves({ about }) {
       html`<li key="${move.vm} ${move.began_s}">
         <div class="row between">
           <strong>${link("vms", move.vm)}</strong>
-          ${move.state === "done" ? html`<small>${ago(move.ended_s, time_s)}</small>` : html`<${Badge} tone=${toneOf(move.state)}>${move.state}<//>`}
+          ${["done", "restart"].includes(move.state) ? html`<small>${ago(move.ended_s, time_s)}</small>` : html`<${Badge} tone=${toneOf(move.state)}>${move.state}<//>`}
         </div>
-        <div class="way ${move.state}">
+        ${move.source && html`<div class="way ${move.state}">
           ${hostLink(move.source)}<i role="img" aria-label="to"></i>${hostLink(move.destination)}
-        </div>
+        </div>`}
         <p>${move.why}</p>
         <small>${move.detail}</small>
       </li>`,
