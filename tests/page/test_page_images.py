@@ -89,6 +89,10 @@ def test_uploads_read_back_equal_and_a_cd_ends_at_the_screen(lab: PageLab, visit
         row = page.get_by_role("row", name=f"{name}-disk")
         act(row, "Tag", fields={"Tags to add": "team=web"})
         expect(row).to_contain_text("team=web")
+        act(row, "Share")
+        expect(row.get_by_text("shared", exact=True)).to_be_visible()
+        act(row, "Unshare")
+        expect(row.get_by_text("shared", exact=True)).to_have_count(0)
         act(row, "Delete", confirm=f"{name}-disk")
         expect(row).to_have_count(0)
 

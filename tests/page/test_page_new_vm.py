@@ -45,14 +45,16 @@ def test_a_new_user_without_an_image_gets_to_a_shell(lab: PageLab, visit: Visito
         page.keyboard.press("Enter")
         page.get_by_role("link", name="New VM").first.click()
         expect(page.get_by_text("you have none yet")).to_be_visible()
+        expect(page.get_by_text("to share an image")).to_be_visible()
         page.get_by_label("Disk image or ISO file").set_input_files(cloud)
         check(page, "first-image")
         button(page, "Upload").click()
         page.get_by_label("Name", exact=True).fill(name)
         page.get_by_label("Memory in GiB").fill("0.125")
         check(page, "new-vm")
+        page.set_viewport_size({"width": 1200, "height": 600})
         page.keyboard.press("Enter")
-        expect(page.get_by_text("nobody can log in")).to_be_visible()
+        expect(page.get_by_text("nobody can log in")).to_be_in_viewport()
         page.get_by_label("First password").fill(PASSWORD)
         page.keyboard.press("Enter")
 
@@ -67,8 +69,8 @@ def test_a_new_user_without_an_image_gets_to_a_shell(lab: PageLab, visit: Visito
 
         page.get_by_role("link", name="New VM").first.click()
         page.get_by_label("Name", exact=True).fill(name.upper())
-        button(page, "Create VM").click()
-        expect(page.locator("form").get_by_role("alert")).to_contain_text("exists already")
+        page.keyboard.press("Enter")
+        expect(page.locator("form").get_by_role("alert").get_by_text("exists already")).to_be_in_viewport()
 
         page.get_by_text("Network and tags").click()
         for label, value in {"Name": "dns", "Published ports": "53/udp 80:8080", "Tags": "prod"}.items():

@@ -18,7 +18,9 @@ import {
   perform,
   post,
   setQuery,
+  useEffect,
   useQuery,
+  useRef,
   useState,
 } from "../kit.js";
 import { loadDraft, saveDraft, useDraft } from "./drafts.js";
@@ -58,8 +60,12 @@ function FirstImage() {
         installer, and choose it here.
       </p>
       <${UploadForm} />
-      <p class="muted">For a first try, root on a host can build a tiny Linux:</p>
-      <${Command} line=${luc("image", "build", "mini")} />
+      ${
+        may("govern")
+          ? html`<p class="muted">For a first try, root on a host can build a tiny Linux:</p>
+              <${Command} line=${luc("image", "build", "mini")} />`
+          : html`<p class="muted">Or ask whoever governs this LUC to share an image.</p>`
+      }
     </div>
   <//>`;
 }
@@ -82,6 +88,11 @@ function Form({ images, wanted, uplink }) {
     /** @type {{text: string, proposal: Luc.Proposal, warnings: string[]} | null} */ (null),
   );
   const { busy, error, attempt } = useAttempt();
+  const buttons = useRef(/** @type {HTMLElement | null} */ (null));
+  // After Enter in the first field, the answer may lie below the window.
+  useEffect(() => {
+    if (error || review) buttons.current?.scrollIntoView({ block: "nearest" });
+  }, [error, review]);
   const image = images.find((each) => each.name === (wanted ?? draft.image)) ?? images[0];
   const disk_gib = draft.disk_gib || usualDiskGib(image);
   const vm = {
@@ -214,7 +225,7 @@ function Form({ images, wanted, uplink }) {
       <${Command} line=${commandOf(vm)} />
       <${ErrorNote} error=${error} />
       ${review && html`<${PlanSteps} ...${review} />`}
-      <div class="row">
+      <div class="row" ref=${buttons}>
         <button class="primary" disabled=${busy}>
           ${busy ? "Creating…" : review ? "Create it all the same" : "Create VM"}
         </button>

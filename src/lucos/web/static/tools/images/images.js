@@ -20,6 +20,7 @@ import { Listing, rowActions } from "../listing.js";
 import { UploadForm } from "./upload.js";
 
 const RETRY_MS = 3000;
+const SHARED = "shared";
 
 /** Each listing starts a process on the host, so it is polled seldom. */
 export function useImages() {
@@ -72,8 +73,22 @@ function actionsOf(image) {
   const mine = may("govern") || image.owner === identity.value?.name;
   return html`<div class="row">
     <a class="button small" href=${href("new", "", { image: image.name })}>New VM</a>
-    ${mine && rowActions(tagging(image), deletion(image))}
+    ${mine && rowActions(may("govern") && sharing(image), tagging(image), deletion(image))}
   </div>`;
+}
+
+/** @param {Luc.ImageRow} image @returns {Tools.Action} */
+function sharing({ name, image_tags }) {
+  const [label, change, text] = image_tags?.includes(SHARED)
+    ? ["Unshare", "remove", "Other owners no longer see it."]
+    : ["Share", "add", "All owners can then start VMs from it, and read all its versions."];
+  return {
+    label,
+    title: `${label} image ${name}`,
+    text,
+    command: () => luc("image", "tag", name, `--${change}`, SHARED),
+    run: (_, options) => post("tagimage", { image: name, [change]: [SHARED] }, options),
+  };
 }
 
 /** @param {Luc.ImageRow} image @returns {Tools.Action} */
