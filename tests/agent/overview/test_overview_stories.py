@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from lucos.agent.cluster.join.roster import Named
 from lucos.agent.overview import history
 from lucos.agent.overview.history import History, Load
 from lucos.agent.overview.watcher import IDLE_S, WAIT_S
@@ -107,6 +108,20 @@ async def test_a_silent_host_delays_no_answer_and_its_vms_stay(agent: ServedAgen
     concerns = [each.subject for each in (await agent.call(Overview())).concerns]
     assert concerns[:2] == ["registry", "h3"]
     assert "web10.web10" in concerns
+
+
+@story
+async def test_a_host_that_membership_has_forgotten_is_dead_until_it_is_removed(agent: ServedAgent) -> None:
+    for name in ("h3", "h4"):
+        await agent.roster.claim(name, Named(name, "192.0.2.4"))
+    seen = await agent.call(Overview())
+    assert (seen.totals.hosts_down, seen.concerns[0].subject) == (1, "h4")
+    assert (await agent.call(requests.Info("@h4"))).row.status == "dead"
+    await agent.roster.remove("h4", "h1", 0.0)
+    await asyncio.sleep(3)
+    assert (await agent.call(Overview())).totals.hosts_down == 0
+    with pytest.raises(UnknownObject):
+        await agent.call(requests.Info("@h4"))
 
 
 @story

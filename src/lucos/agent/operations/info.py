@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from lucos.actors import address
+from lucos.agent.cluster.join.roster import NAMES, forgotten
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import vjobs_of
 from lucos.agent.operations.table import operation
@@ -74,7 +75,12 @@ async def _describe(context: Context, name: str) -> Info:
     """A VE, a host, a job or a VM."""
     survey = await survey_of(context.agent)
     rows = vm_rows(survey, stopped=True)
-    nodes = {row.name: row for row in node_rows(survey, context.agent.members())}
+    members = [*survey.members, *context.agent.members()]
+    met = {member.node for member in members}
+    if name.startswith("@") and name[1:] not in met and met.issuperset(survey.silent) and not survey.error:
+        record = await context.agent.roster.record(NAMES + name[1:])
+        members += forgotten([record] if record else [], met)
+    nodes = {row.name: row for row in node_rows(survey, members)}
     nodes = {} if context.caller.confined_to else nodes
     # As in rules: @h1 is the host, also where a VE is called h1.
     ve = None if name.startswith("@") else find_ve(survey, name)

@@ -15,8 +15,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
 
-from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
+from lucos.actors.ports import REGISTRY, Record, RegistryGet, RegistryReply
 from lucos.agent.backups.health import troubles_of
+from lucos.agent.cluster.join.roster import NAMES, forgotten
 from lucos.agent.context import AgentContext
 from lucos.agent.overview.census import Census, census_of
 from lucos.agent.overview.history import OF_HOST, History, Load, load_of
@@ -63,6 +64,7 @@ class Picture:
 class _Records:
     ves: tuple[VirtualEnvironment, ...] = ()
     hosts: RegistryReply | None = None
+    names: tuple[Record, ...] = ()
     error: str = "the registry has not answered yet"
     backups: dict[str, str] = field(default_factory=dict)
 
@@ -155,6 +157,8 @@ class Watcher:
 
     def _develop(self, found: Found, began_s: float) -> tuple[Picture, Load, float]:
         cpu_s, records, members = time.thread_time(), self._records, tuple(found.members.values())
+        if not found.gaps:
+            members += forgotten(records.names, found.members)
         left = {member.node for member in members if member.status is Status.LEFT} - found.snapshots.keys()
         away = left_behind(records.hosts, left)
         survey = once_each(
@@ -170,11 +174,13 @@ class Watcher:
 
     async def _read_records(self) -> None:
         """Without the registry the last ones stay."""
-        asked = {prefix: (REGISTRY, partial(RegistryGet, prefix=prefix)) for prefix in (PREFIX, HOSTS)}
+        asked = {prefix: (REGISTRY, partial(RegistryGet, prefix=prefix)) for prefix in (PREFIX, HOSTS, NAMES)}
         replies, records = await self.questions.replies(asked, TIMEOUT_S), self._records
         ves, records.error = await self._in_thread(lambda: decode(replies[PREFIX]))
         if ves or not records.error:
             records.ves, records.hosts = ves, replies[HOSTS]
+        if (names := replies[NAMES]) and not names.error:
+            records.names = names.records
 
     async def _follow_backups(self, reading: asyncio.Task[None]) -> None:
         await asyncio.wait([reading])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container, Iterable
 from hashlib import sha256
 
 import msgspec
@@ -16,6 +16,7 @@ from lucos.actors.ports import Record, RegistryGet, RegistryReply
 from lucos.environments.publishing.ports import NUMBERS, Numbers
 from lucos.errors import AlreadyExists, Refused, Unreachable
 from lucos.model.ready import ready
+from lucos.overlay.members import Member, Status
 from lucos.resources.cpu_models import PREFIX as PLATFORMS
 from lucos.resources.ownership import HOSTS
 from lucos.resources.records import failure, record_of, value_of, write
@@ -199,6 +200,15 @@ class Roster:
         if why := failure(reply):
             raise Unreachable(why, hint="luc doctor says what is wrong with it")
         return reply
+
+
+def forgotten(names: Iterable[Record], met: Container[str]) -> tuple[Member, ...]:
+    """The hosts on record that were not `met`. Membership forgets the dead in an hour, or at a restart."""
+    return tuple(
+        Member(node, value_of(record, Named).address, 0, 0, status=Status.DEAD)
+        for record in names
+        if (node := record.key.removeprefix(NAMES)) not in met
+    )
 
 
 def taken(node: str, address: str) -> AlreadyExists:

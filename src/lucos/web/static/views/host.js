@@ -38,7 +38,7 @@ export default function Host({ name, query }) {
   return html`<${Page}
     title=${name}
     crumb=${["Hosts", "#/hosts"]}
-    subtitle=${host && html`<${State} state=${hostState(host)} /><span>on site ${host.site}</span>`}
+    subtitle=${host && html`<${State} state=${hostState(host)} />${host.site && html`<span>on site ${host.site}</span>`}`}
     actions=${
       host?.status === "alive" &&
       html`<div class="site-load">${cpuMeter(host)}${memoryMeter(host)}</div>

@@ -13,9 +13,12 @@ export function Moves({ about }) {
           <strong>${link("vms", move.vm)}</strong>
           ${["done", "restart"].includes(move.state) ? html`<small>${ago(move.ended_s, time_s)}</small>` : html`<${Badge} tone=${toneOf(move.state)}>${move.state}<//>`}
         </div>
-        ${move.source && html`<div class="way ${move.state}">
-          ${hostLink(move.source)}<i role="img" aria-label="to"></i>${hostLink(move.destination)}
-        </div>`}
+        ${
+          move.source &&
+          html`<div class="way ${move.state}">
+            ${hostLink(move.source)}<i role="img" aria-label="to"></i>${hostLink(move.destination)}
+          </div>`
+        }
         <p>${move.why}</p>
         <small>${move.detail}</small>
       </li>`,
