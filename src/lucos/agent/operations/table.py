@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from enum import Enum, auto
 from typing import Any, TypeVar
 
 from lucos.agent.operations.context import Context, Permission
@@ -15,14 +14,6 @@ T = TypeVar("T")
 Handler = TypeVar("Handler", bound=Callable[[Context, Any], Awaitable[Any]])
 
 
-class ForOwners(Enum):
-    """What an operation does for a caller that is `confined_to` an owner."""
-
-    OPEN = auto()
-    """Its handler tells nothing of other owners, or confines itself."""
-    REFUSED = auto()
-
-
 @dataclass(frozen=True)
 class Entry:
     """`recorded`: each request gets an id and a record with its result.
@@ -31,7 +22,7 @@ class Entry:
     `interruptible`: the handler ends as soon as it is cancelled, even in the middle of a step.
     `reads`: it changes nothing, whatever permission it needs.
     `local`: it is a step of a command that runs on a host, and HTTPS does not offer it.
-    `owners`: None if `owners/rules.py` has its rule. Without either, owners are refused.
+    `open_to_owners`: the handler confines itself. Otherwise owners need a rule in `owners/rules.py`.
     """
 
     handler: Callable[[Context, Any], Awaitable[Any]]
@@ -40,7 +31,7 @@ class Entry:
     interruptible: bool
     reads: bool = False
     local: bool = False
-    owners: ForOwners | None = None
+    open_to_owners: bool = False
 
 
 TABLE: dict[type[Request[Any]], Entry] = {}
@@ -54,14 +45,16 @@ def operation(
     interruptible: bool = False,
     reads: bool = False,
     local: bool = False,
-    owners: ForOwners | None = None,
+    open_to_owners: bool = False,
 ) -> Callable[[Handler], Handler]:
     """Enter a function in the table as the handler of `request`. See `Entry`."""
     reads = reads or needs is Permission.LOOK
 
     def enter(handler: Handler) -> Handler:
         assert request not in TABLE, f"{request.__name__} has two handlers"
-        TABLE[request] = Entry(handler, needs, recorded and not reads, interruptible, reads, local, owners)
+        TABLE[request] = Entry(
+            handler, needs, recorded and not reads, interruptible, reads, local, open_to_owners
+        )
         return handler
 
     return enter
@@ -72,7 +65,7 @@ def check_permission(context: Context, request: Request[Any]) -> None:
     context.require(entry.needs, request.op)
     if entry.local and context.caller.token:
         raise Forbidden(f"{request.op} works only on a host itself", hint="type the command there, as root")
-    if context.caller.confined_to and entry.owners is not ForOwners.OPEN:
+    if context.caller.confined_to and not entry.open_to_owners:
         from lucos.agent.operations.owners.confinement import check_offered
 
         check_offered(context, request)

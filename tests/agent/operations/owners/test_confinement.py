@@ -25,7 +25,7 @@ JOB = '[job]\nrun = "true"\n'
 
 def test_each_operation_and_each_of_its_arguments_has_a_rule() -> None:
     for kind, entry in TABLE.items():
-        stated = [kind in RULES, kind in REFUSED, bool(entry.owners) or kind.__name__.lower() in PUBLIC]
+        stated = [kind in RULES, kind in REFUSED, entry.open_to_owners or kind.__name__.lower() in PUBLIC]
         assert sum(stated) == 1 or entry.needs is Permission.GOVERN, f"state {kind} in owners/rules.py"
     for kind, rule in RULES.items():
         assert {*rule.arguments} == {*kind.__struct_fields__}, kind

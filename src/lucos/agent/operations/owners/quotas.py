@@ -19,7 +19,7 @@ from lucos.agent.operations.owners.ledger import (
     take_names,
 )
 from lucos.agent.operations.owners.stock import Stock, amounts_of, read_live, read_stock
-from lucos.agent.operations.table import ForOwners, operation
+from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import managed
 from lucos.agent.operations.web.trail import also_from_socket
 from lucos.agent.web.records import read_records
@@ -35,7 +35,7 @@ from lucos.model.vm.volume import may_be_volume
 from lucos.plain import listed
 
 
-@operation(requests.Quotas, needs=Permission.LOOK, owners=ForOwners.OPEN)
+@operation(requests.Quotas, needs=Permission.LOOK, open_to_owners=True)
 async def quotas(context: Context, _: requests.Quotas) -> list[QuotaRow]:
     if not (accounts := await accounts_of(context.agent, context.caller.confined_to)):
         return []

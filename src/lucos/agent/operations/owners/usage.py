@@ -9,7 +9,7 @@ from msgspec.structs import astuple
 
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.owners.ledger import accounts_of
-from lucos.agent.operations.table import ForOwners, operation
+from lucos.agent.operations.table import operation
 from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.environments.owners.hours import USAGE, Hours
@@ -17,7 +17,7 @@ from lucos.model.ve.owners import UsageRow
 from lucos.plain import one_line
 
 
-@operation(requests.Usage, needs=Permission.LOOK, owners=ForOwners.OPEN)
+@operation(requests.Usage, needs=Permission.LOOK, open_to_owners=True)
 async def usage(context: Context, request: requests.Usage) -> list[UsageRow]:
     months = await documents_of(context.agent, USAGE + request.month, Hours)
     lines = sorted((each.month, line) for each in months for line in each.lines)
@@ -33,7 +33,7 @@ async def usage(context: Context, request: requests.Usage) -> list[UsageRow]:
     ]
 
 
-@operation(requests.UsageCsv, needs=Permission.LOOK, owners=ForOwners.OPEN)
+@operation(requests.UsageCsv, needs=Permission.LOOK, open_to_owners=True)
 async def usage_csv(context: Context, request: requests.UsageCsv) -> str:
     text = io.StringIO()
     writer = csv.writer(text, quoting=csv.QUOTE_NONNUMERIC)
