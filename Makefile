@@ -40,7 +40,8 @@ test-python313:  ## the quick tests on a fresh Debian 13, which has Python 3.13 
 
 test-laws: setup  ## the laws with four or five times the seeds of make test-all; run it when you change what decides
 	@$(BIN)/pytest -q -n auto --maxprocesses 8 --dist worksteal tests/laws \
-		--law-seeds 200 --campaigns 1000 --histories 200 --store-histories 40 --rules-seeds 12 </dev/null
+		--law-seeds 200 --campaigns 1000 --histories 200 --store-histories 40 --storage-histories 500 \
+		--rules-seeds 12 </dev/null
 
 fuzz: setup  ## random input for what reads other hosts' data and for the solver, FUZZ_S=60 seconds a test; SEED=N ONLY=TEST repeats a case
 	@FUZZ_S=$(or $(FUZZ_S),60) SEED=$(SEED) $(BIN)/pytest -q -n auto --maxprocesses 8 $(if $(ONLY),-k $(ONLY)) \

@@ -260,6 +260,11 @@ class StorageHistory:
             self._add_host()
         self.wait()
         self.scrub_stores()
+        for name, guest in self.guests.items():
+            # No repair can restore a chunk that the guest has overwritten. A commit replaces that base.
+            if guest.replicated and self._has_damaged_base(name):
+                self._note("commit over a damaged base", name)
+                guest.host.ask(protocol.Save(guest.disk, name, name))
         for _ in range(2):
             self.wait()
         self._check()
