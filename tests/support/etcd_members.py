@@ -94,6 +94,8 @@ class EtcdMembers:
 
     def hang(self, name: str) -> None:
         self._processes[name].send_signal(signal.SIGSTOP)
+        # The other threads still answer requests until one thread is scheduled and takes the signal.
+        os.waitid(os.P_PID, self._processes[name].pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def go_on(self, name: str) -> None:
         self._processes[name].send_signal(signal.SIGCONT)

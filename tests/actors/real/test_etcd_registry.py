@@ -196,6 +196,7 @@ def test_a_slow_answer_counts_although_the_next_member_was_asked(etcd: EtcdMembe
                 asked = thread.submit(
                     client.ask, "/v3/maintenance/status", {}, object, time.monotonic() + 8.0, again=True
                 )
+                silent.settimeout(60.0)
                 second, _ = silent.accept()
             finally:
                 etcd.go_on(slow)
