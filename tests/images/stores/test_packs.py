@@ -403,7 +403,8 @@ def mounted(folder: Path, *what: str | Path) -> Iterator[Path]:
     try:
         yield folder
     finally:
-        run("umount", folder)
+        # A mount namespace that another test created meanwhile keeps the loop device, and so its pool, busy.
+        run("umount", "--lazy", folder)
 
 
 @contextmanager
