@@ -38,7 +38,7 @@ test-all: image  ## the same with long stories and all seeds
 test-python313:  ## the quick tests on a fresh Debian 13, which has Python 3.13 (as root)
 	@python3 tests/servers/readme.py --debian 13 'make test-quick'
 
-test-laws: setup  ## the laws with four or five times the seeds of make test-all; run it when you change what decides
+test-laws: setup  ## the laws with many more seeds than make test-all; run it when you change what decides
 	@$(BIN)/pytest -q -n auto --maxprocesses 8 --dist worksteal tests/laws \
 		--law-seeds 200 --campaigns 1000 --histories 200 --store-histories 40 --storage-histories 500 \
 		--rules-seeds 12 </dev/null

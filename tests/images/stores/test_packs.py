@@ -394,7 +394,7 @@ def run(*command: str | Path) -> None:
 
 
 @contextmanager
-def mounted(folder: Path, *what: str | Path) -> Iterator[Path]:
+def mounted(folder: Path, *what: str | Path, lazy: bool = False) -> Iterator[Path]:
     folder.mkdir(exist_ok=True)
     try:
         run("mount", *what, folder)
@@ -403,14 +403,14 @@ def mounted(folder: Path, *what: str | Path) -> Iterator[Path]:
     try:
         yield folder
     finally:
-        # A mount namespace that another test created meanwhile keeps the loop device, and so its pool, busy.
-        run("umount", "--lazy", folder)
+        run("umount", *(["--lazy"] if lazy else []), folder)
 
 
 @contextmanager
 def drive(folder: Path, size_mib: int) -> Iterator[Path]:
     """A real ext4, whose medium is the file `pool/medium`."""
-    with mounted(folder / "pool", "-t", "tmpfs", "tmpfs") as pool:
+    # A mount namespace that another test created meanwhile keeps the loop device, and so its pool, busy.
+    with mounted(folder / "pool", "-t", "tmpfs", "tmpfs", lazy=True) as pool:
         run(
             "mkfs.ext4",
             "-q",
