@@ -60,9 +60,13 @@ def test_a_client_that_comes_between_two_services_is_served(settings: ServiceSet
     def is_queued() -> bool:
         return Path("/proc/net/unix").read_text().count(f"{settings.socket}.next") > 1
 
+    def is_stopped() -> bool:
+        return "State:\tT" in Path(f"/proc/{old}/status").read_text()
+
     with ThreadPoolExecutor() as threads:
         os.kill(old, signal.SIGSTOP)
         try:
+            wait_until(is_stopped, PATIENCE_S, "the stop of the old service")
             replaced = threads.submit(replace_service, settings.command(), old)
             wait_until(is_taken, PATIENCE_S, "the successor at the socket")
             read = threads.submit(subprocess.run, qemu_io(settings, "read -P 7 0 4k"), check=True)
