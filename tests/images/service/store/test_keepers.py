@@ -119,13 +119,14 @@ class Host:
     def job_files(self) -> JobFiles:
         return JobFiles(lambda: Library(self.folder, self.settings.open_blobs()), Path(__file__))
 
-    def wait_mended(self, *nodes: str) -> None:
-        """Until all copies are there among these hosts."""
+    def wait_mended(self, *nodes: str, behind: Iterable[str] = ()) -> None:
+        """Wait for a complete repair among `nodes`, of which those `behind` were unreachable since."""
+        expected = Mended(frozenset(nodes), frozenset(behind))
         records = self.settings.find_keepers(self.settings.registry).records
 
         def mended() -> bool:
             try:
-                return msgspec.json.decode(records.get(MENDED), type=Mended) == Mended(frozenset(nodes))
+                return msgspec.json.decode(records.get(MENDED), type=Mended) == expected
             except NoObject:
                 return False
 
@@ -137,6 +138,8 @@ class Host:
 def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Host]]:
     """Three, of which the first has had an image since before there was a LUC."""
     monkeypatch.setattr(upkeep, "LOOK_S", 0.2)
+    # A repair fails if a host leaves while it runs.
+    monkeypatch.setattr("lucos.images.service.store.repair.AGAIN_S", 0.2)
     port = free_port()
     hosts = [Host(tmp_path, number, port) for number in (1, 2, 3)]
     with closing(Blobs([FileStore(hosts[0].folder / "images")])) as blobs:
@@ -170,6 +173,7 @@ def test_the_first_host_burns_down(hosts: list[Host]) -> None:
     second.disks.prepare("a2", "shop.web", "debian")
     second.disks.mark("a2", "")
     assert second.disks.kept("a2") > 2
+    second.wait_mended("h1", "h2", "h3", behind=["h1"])
     # An empty host of its name comes back, and gets what it should have.
     first.start()
     second.wait_mended("h1", "h2", "h3")
