@@ -12,6 +12,7 @@ import pytest
 from live_luc import LiveLuc, figure
 
 from lucos.lab import lab_shell_argv
+from lucos.lab.processes import PATIENCE_S, wait_until
 
 pytestmark = pytest.mark.lab
 
@@ -37,15 +38,28 @@ print(count, round(longest_s * 1000), flush=True)
 """
 
 
+def wait_unloaded(luc: LiveLuc) -> None:
+    """`luc apply` refuses a migrating VM, and a host near its capacity may start a migration at any time."""
+
+    def is_unloaded() -> bool:
+        return all(host.cpu_demand_pct < 0.7 * host.cpu_capacity_pct for host in luc.nodes().values())
+
+    wait_until(is_unloaded, PATIENCE_S, "spare CPU on all hosts", poll_s=0.2)
+    luc.wait_calm()
+
+
 @pytest.fixture
 def published(luc: LiveLuc, tmp_path: Path) -> Iterator[LiveLuc]:
     """The echo of the VM c is published."""
+    for vm in luc.vms:
+        luc.load(vm, "idle")
+    wait_unloaded(luc)
     file = tmp_path / "live.luc"
     file.write_text(f'{luc.ve.source}\n[[publish]]\nport = {PORT}\nto = "c:7"\n')
     applied = luc.luc("apply", str(file), "--yes")
     assert applied.returncode == 0, applied.stderr
     yield luc
-    luc.wait_calm()  # a VM that the hosts are moving takes no new description
+    wait_unloaded(luc)
     file.write_text(luc.ve.source)
     assert luc.luc("apply", str(file), "--yes").returncode == 0
 
