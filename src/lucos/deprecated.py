@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import sys
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any
 
@@ -38,10 +38,10 @@ MOVED: dict[str, tuple[str, ...]] = {
 class MovedModules:
     """Finds and loads the paths of `MOVED`, so that none needs a file."""
 
-    def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
+    def find_spec(self, name: str, path: Sequence[str] | None, _target: object = None) -> ModuleSpec | None:
         # A folder that is gone stays as an empty package, for the paths below it.
-        is_folder = any(old.startswith(f"{name}.") for old in MOVED)
-        if name not in MOVED and not is_folder:
+        is_folder = path is not None and any(old.startswith(f"{name}.") for old in MOVED)
+        if name not in MOVED and (not is_folder or PathFinder.find_spec(name, path)):
             return None
         return ModuleSpec(name, self, is_package=is_folder)  # type: ignore[arg-type]
 
@@ -75,4 +75,5 @@ def _warn(name: str, advice: str) -> None:
     warnings.warn(f"{name} is deprecated: {advice}", DeprecationWarning, stacklevel=3)
 
 
-sys.meta_path.append(MovedModules())
+# First, as a moved package may leave a folder with `__pycache__`, which Python imports as an empty package.
+sys.meta_path.insert(0, MovedModules())

@@ -60,6 +60,15 @@ def test_an_old_path_warns_and_has_the_same_objects(old: str, monkeypatch: pytes
     assert all(getattr(module, name) is home[name] for name in home if not name.startswith("_"))
 
 
+def test_a_leftover_folder_does_not_hide_a_moved_package(tmp_path, monkeypatch):
+    (tmp_path / "dvms" / "__pycache__").mkdir(parents=True)
+    parent = import_module("lucos.resources")
+    monkeypatch.setattr(parent, "__path__", [*parent.__path__, str(tmp_path)])
+    monkeypatch.delitem(sys.modules, "lucos.resources.dvms", raising=False)
+    with pytest.warns(DeprecationWarning, match="is deprecated"):
+        assert import_module("lucos.resources.dvms").DvmsSettings
+
+
 def test_released_names_can_be_imported() -> None:
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         for line in Path(__file__).with_name("released-names.txt").read_text().splitlines():
