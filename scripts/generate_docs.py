@@ -16,14 +16,14 @@ import msgspec
 import typer
 from typer.main import get_command
 
-from lucos import errors
 from lucos.agent import config
 from lucos.agent.operations import TABLE
 from lucos.agent.queries.metrics import MEANINGS
 from lucos.api import alerts, answers, backups, diskstream, metrics, protocol, releases, web
 from lucos.api.requests import REQUESTS, JobFile, VeFile
 from lucos.cli.main import app, sections
-from lucos.deprecated import MOVED
+from lucos.common import errors
+from lucos.compat.moved_modules import MOVED
 from lucos.hypervisors.command import protocol as program
 from lucos.model import VE_LIFE, VM_LIFE, Event, mermaid
 from lucos.model.conditions import Condition

@@ -30,7 +30,7 @@ from rich.table import Table
 
 from lucos.actors.keeping import ImageTask, Verb
 from lucos.agent.cluster.pki import create_authority, issue_certificate
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.hypervisors.disk_client import Disks
 from lucos.images.mirrors.base import FILE as MIRROR_STATE
 from lucos.images.peers import Peer

@@ -1,5 +1,5 @@
 """LUC OS: virtual machines over many hypervisors on many sites, with no central controller."""
 
-from lucos import deprecated as deprecated  # makes released paths importable
+from lucos.compat import moved_modules as moved_modules  # makes released paths importable
 
 __version__ = "0.1.0"

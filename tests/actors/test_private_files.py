@@ -10,7 +10,7 @@ from lucos.actors.ports import RegistryGet
 from lucos.actors.private import close_to_others
 from lucos.actors.real.sqlite_registry import SqliteRecords
 from lucos.agent.disks import member_names
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
 

@@ -16,7 +16,7 @@ from lucos.agent.config import (
     dump_config,
     load_config,
 )
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.resources.load.prediction import PredictionSettings
 from lucos.resources.load.violations import MonitorSettings
 from lucos.resources.repair_problem import RepairPolicy

@@ -9,7 +9,7 @@ import pytest
 from lucos.actors.ports import VmSample
 from lucos.agent import ganglia
 from lucos.agent.config import Ganglia
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
 from lucos.model import VmSpec, VmState
 from lucos.resources.load.demand import DemandTracker, GuestLoads
 

@@ -17,7 +17,7 @@ import pytest
 
 from lucos.api import Client, requests
 from lucos.api.protocol import read_request
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Outcome
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent

@@ -10,7 +10,7 @@ from lucos.agent.operations import TABLE
 from lucos.api import requests
 from lucos.api.protocol import read_request
 from lucos.api.requests import REQUESTS
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 
 
 @pytest.mark.parametrize("op", sorted(REQUESTS))

@@ -15,7 +15,7 @@ from lucos import __version__
 from lucos.api.answers import DiskRow, DrainReport, GuestRan, Info, KeyState, NodeRow, Outcome, VeRow, VmRow
 from lucos.api.protocol import read_request
 from lucos.api.requests import Request
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.model import Boot, Constraint, Event, Migrate, Plan, PlannedAction, VmSpec
 from lucos.model.ve.proposal import Proposal
 

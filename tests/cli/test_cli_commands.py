@@ -23,7 +23,7 @@ from lucos.api.web import UserRow, WebSettings, WebState
 from lucos.cli.main import app
 from lucos.cli.output.columns import VM_COLUMNS
 from lucos.cli.output.render import event_printer, table
-from lucos.errors import Refused, UnknownObject
+from lucos.common.errors import Refused, UnknownObject
 from lucos.model import Event, VmSpec
 
 Luc = Callable[..., Any]

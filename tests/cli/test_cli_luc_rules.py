@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from house import documents
+from lucos.common.errors import Refused
 from lucos.environments.luc_rules import followers
 from lucos.environments.luc_rules.messages import ApplyRules
 from lucos.environments.luc_rules.record import KEY
 from lucos.environments.messages import ENVIRONMENTS
-from lucos.errors import Refused
 from lucos.model import Plan, Resources
 from lucos.model.rules.script import LucRules, RulesChange
 from lucos.resources.host.actor import Host

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from lucos.usage import peak_rss_mb
+from lucos.common.memory_usage import peak_rss_mb
 
 CLUSTER = {
     "lucos": 1,

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from ve_stories import Story, environment
 
 from lucos.actors.ports import REGISTRY
+from lucos.common.errors import Refused
 from lucos.environments.addresses.subnet_pool import SubnetPool
 from lucos.environments.addresses.ve_networks import NoAddress, number_vms
 from lucos.environments.messages import ENVIRONMENTS, ApplyVe, PlanVe
-from lucos.errors import Refused
 from lucos.model import CloudInit, Interface, Network, Row, VirtualEnvironment
 from lucos.networks.settings import HOST_NETWORKS, SETTINGS, HostNetworks, NetworkSettings
 from lucos.networks.underlay import MTU_TAG, guest_mtu

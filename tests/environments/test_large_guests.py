@@ -13,9 +13,9 @@ from ve_stories import Story, environment
 from lucos.actors import Message, UnderWay, address
 from lucos.actors.ports import Checkpoint
 from lucos.api import requests
+from lucos.common.errors import Refused
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, Evacuate, ManageVms, SwitchVe
-from lucos.errors import Refused
 from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.hypervisors.timeouts import STANDSTILL_S
 from lucos.model import Boot, Resources, Restart

@@ -6,9 +6,9 @@ import msgspec
 import pytest
 from ve_stories import Story, environment
 
+from lucos.common.errors import InputError
 from lucos.environments.messages import ENVIRONMENTS, PlanVe
 from lucos.environments.vefile.reader import parse_ve
-from lucos.errors import InputError
 from lucos.model import LanLink, Platform, VirtualEnvironment
 
 FILE = """

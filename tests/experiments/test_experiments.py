@@ -16,7 +16,7 @@ from lucos import __version__
 from lucos.api import requests
 from lucos.api.answers import Info
 from lucos.cli.main import main
-from lucos.errors import InputError, LucError, OperationFailed, Refused
+from lucos.common.errors import InputError, LucError, OperationFailed, Refused
 from lucos.experiments import Experiment, Results, fit, write_report
 from lucos.experiments.real import Lab
 from lucos.experiments.report import missing_of

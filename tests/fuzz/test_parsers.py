@@ -14,7 +14,7 @@ from lucos.actors import Datagram, Message, WireError, decode_frame, encode_fram
 from lucos.actors.message import _types, decode_datagram
 from lucos.actors.real import SealedDatagrams
 from lucos.actors.real.datagrams import Keyring
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import from_json, to_json
 from lucos.model.wire import _TYPES
 

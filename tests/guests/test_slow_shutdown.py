@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from guest_lab import BOOT_S, GuestLab
 
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
 from lucos.hypervisors.common.guest.channels import ask_guest
 from lucos.hypervisors.libvirt.xml.domain import guest_socket
 from lucos.lab.host import libvirt_uri

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from documents import ROOT
 
-from lucos.deprecated import MOVED
+from lucos.compat.moved_modules import MOVED
 from lucos.placement.interchange import Numbered
 
 OFFERED, _, DEPRECATED = (ROOT / "docs" / "python.md").read_text().partition("\n## Deprecated\n")

@@ -12,14 +12,14 @@ from lucos.agent.cluster.join.host_detection import check_programs
 from lucos.agent.cluster.join.setup import SetupOptions, write_files
 from lucos.agent.config import load_config
 from lucos.agent.doctor.host import _driver_checks
-from lucos.errors import EnvironmentMissing, InputError, Refused
+from lucos.common.errors import EnvironmentMissing, InputError, Refused
 from lucos.hypervisors.adapters import find_driver, open_hypervisor
 from lucos.hypervisors.common.ledger import Ledger
 from lucos.model import Platform, VmSpec, shared
 
 MINE = """
 from lucos.api.findings import warning
-from lucos.errors import EnvironmentMissing
+from lucos.common.errors import EnvironmentMissing
 
 def open_hypervisor(settings, deliver): return f"mine on {settings.node}"
 def checks(settings): return {"firmware": lambda: [warning("it is old", "flash it")]}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 from lucos.hypervisors.timeouts import BEGINNING_S, STALLED_S, MigrationProgress, Pace
 from lucos.model.migration_cost import migration_limit_s
 

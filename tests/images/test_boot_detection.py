@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from lucos.errors import InputError, Refused
+from lucos.common.errors import InputError, Refused
 from lucos.images.formats.reader import DiskFile
 from lucos.images.library import Library
 from lucos.images.service.disks.cds import Cds

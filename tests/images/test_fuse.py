@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from lucos.errors import InputError, Refused
+from lucos.common.errors import InputError, Refused
 from lucos.images.blobs import Blobs
 from lucos.images.fuse import filesystem, ioctls
 from lucos.images.service.nbd.plain_file import fallocate

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from lucos.errors import EnvironmentMissing, InputError, LucError, OperationFailed
+from lucos.common.errors import EnvironmentMissing, InputError, LucError, OperationFailed
 from lucos.images import mini
 from lucos.images.cpio import Cpio
 from lucos.images.library import Library

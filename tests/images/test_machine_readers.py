@@ -11,8 +11,8 @@ from xml.etree import ElementTree
 
 import pytest
 
+from lucos.common.errors import InputError
 from lucos.environments.vefile.reader import parse_ve
-from lucos.errors import InputError
 from lucos.images.formats.ovf import drives
 from lucos.images.machines.converter import convert
 from lucos.images.machines.libvirt_xml import read_domain

@@ -12,7 +12,7 @@ from programs import INTEGRATIONS, run
 from lucos.agent.operations import TABLE
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.model.vefile import VeFile
 
 SHOP = '[ve]\nname = "shop"\nimage = "mini"\ntags = ["prod", "team=web"]\n[[vm]]\nname = "web"\ncount = 2\n'

@@ -12,7 +12,7 @@ from lucos.actors import address
 from lucos.actors.ports import VmSample
 from lucos.agent.config import Ganglia
 from lucos.agent.ganglia import check_ganglia, keep_reading, read_loads
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
 from lucos.hypervisors.simulated import host
 from lucos.lab.processes import wait_until
 from lucos.model import Resources

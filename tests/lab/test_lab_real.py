@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from lucos.errors import AlreadyExists, OperationFailed, UnknownObject
+from lucos.common.errors import AlreadyExists, OperationFailed, UnknownObject
 from lucos.lab import (
     LabState,
     cgroups,

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from lucos.errors import EnvironmentMissing, InputError, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import EnvironmentMissing, InputError, OperationFailed, Refused, UnknownObject
 from lucos.lab import cgroups, lab_up, record, requirements
 from lucos.lab.network import cut_rules, plan_cut
 from lucos.lab.record import Cut, LabRecord, check_record, exclusive, read_record, write_record

@@ -10,11 +10,11 @@ from msgspec.structs import replace
 
 from lucos.actors.keeping import LocalDisk
 from lucos.api import requests
+from lucos.common.errors import Refused
 from lucos.environments.context import Luc
 from lucos.environments.messages import ENVIRONMENTS, Surveyed
 from lucos.environments.vefile.reader import parse_ve
 from lucos.environments.workflows.disks import expiry, set_aside
-from lucos.errors import Refused
 from lucos.hypervisors.simulated.host import Disk
 from lucos.model.lifecycle import VolumeState
 from lucos.resources.ownership import VMS, Claim

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from lucos.api import requests
 from lucos.api.answers import NodeRow, VmRow
 from lucos.api.client import Client
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.hypervisors.common.guest.channels import ask_guest
 from lucos.hypervisors.libvirt.xml.domain import guest_socket, spec_of_domain
 from lucos.lab import HostState, lab_state

@@ -15,7 +15,7 @@ from house import documents
 from lucos.api import requests
 from lucos.api.answers import VmRow
 from lucos.api.client import Client
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.lab import lab_down
 from lucos.lab.processes import PATIENCE_S, environment, wait_until
 

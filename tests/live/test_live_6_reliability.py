@@ -14,7 +14,7 @@ from live_luc import LiveLuc, figure
 
 from lucos.api import requests
 from lucos.api.answers import VmRow
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.hypervisors.watchdog import is_frozen
 from lucos.lab import (
     cgroups,

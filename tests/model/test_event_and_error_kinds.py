@@ -9,12 +9,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from lucos import errors
 from lucos.actors.supervision import Decision
 from lucos.api.errors import UnknownOperation
 from lucos.cli.output.render import event_line
-from lucos.errors import ErrorKind, LucError, from_wire
-from lucos.jsonlines import Failure
+from lucos.common import errors
+from lucos.common.errors import ErrorKind, LucError, from_wire
+from lucos.common.jsonlines import Failure
 from lucos.model import Action, AnyAction, BootNode, Event, Migrate, ShutdownNode, VeState
 from lucos.model.events import EventKind
 from lucos.resources.messages import Executed, VmView

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from lucos.jsonlines import LineReader, LineTooLong, encode_line
+from lucos.common.jsonlines import LineReader, LineTooLong, encode_line
 
 
 def test_lines_come_whole_and_raw_bytes_after_them_are_kept() -> None:

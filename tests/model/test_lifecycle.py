@@ -6,7 +6,7 @@ from enum import StrEnum
 
 import pytest
 
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.model import VE_LIFE, VM_LIFE, VeState, VmState, after_ve_event, after_vm_event, mermaid
 
 VM = {

@@ -13,7 +13,7 @@ from documents_of_each_type import EXAMPLES, any_document
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import WIRE_VERSION, Node, Resources, VmSpec, from_json, to_json
 from lucos.model import wire as wire_module
 

@@ -10,7 +10,7 @@ from lucos.agent.cluster.key_exchange import own_endpoint
 from lucos.agent.config import dump_config, load_config
 from lucos.agent.doctor.checks.encryption import judge_encryption
 from lucos.api.answers import Status
-from lucos.errors import EnvironmentMissing
+from lucos.common.errors import EnvironmentMissing
 from lucos.networks.encryption import (
     ENCRYPT_TAG,
     FORGET_S,

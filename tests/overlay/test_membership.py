@@ -7,7 +7,7 @@ import pytest
 from clusters import Cluster
 
 from lucos.actors import Actor, Datagram, Message, World, encode_frame
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.overlay import (
     MEMBERSHIP,
     Change,

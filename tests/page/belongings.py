@@ -10,7 +10,7 @@ from page_lab import PageLab
 
 from lucos.api import requests
 from lucos.api.diskstream import export_image
-from lucos.errors import UnknownObject
+from lucos.common.errors import UnknownObject
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from page_lab import PageLab
 
 from lucos.api import requests
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
 from lucos.lab import lab_kill, lab_revive, lab_together
 from lucos.lab.processes import PATIENCE_S, run, wait_until
 

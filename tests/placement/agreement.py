@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from exhaustive import judge
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Constraint
 from lucos.placement.cluster import Cluster, Node, Vm
 from lucos.placement.interchange import native

@@ -6,7 +6,7 @@ from random import Random
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Constraint, VmState
 from lucos.model.signature import Modes, Role, Signature
 from lucos.placement.cluster import Cluster, Node, Vm

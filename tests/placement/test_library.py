@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import lucos.placement
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Constraint, VmState, to_json
 from lucos.placement import (
     Cluster,

@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from plasma_scripts import outcome, scripts
 
 from lucos.cli.main import main
+from lucos.common.errors import InputError
 from lucos.environments.vefile.reader import format_ve, parse_ve
-from lucos.errors import InputError
 from lucos.plasma import PlasmaErrors, Source, format_script
 from lucos.plasma.formatter import tokens
 from lucos.plasma.syntax import comments

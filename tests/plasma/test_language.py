@@ -14,7 +14,7 @@ from plasma_scripts import (
     without_labels,
 )
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Constraint
 from lucos.placement.constraints import SIGNATURES
 from lucos.plasma import PlasmaErrors, Problem, compile_script

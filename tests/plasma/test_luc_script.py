@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model.rules.script import HostFacts, LucRules
 from lucos.placement.constraints import SIGNATURES
 from lucos.plasma.luc_script import compile_luc_script

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.placement.constraints import SIGNATURES
 from lucos.plasma import (
     Declared,

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from plasma_scripts import VMS, compiled, nodes_of, vms_of
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Constraint
 from lucos.placement.constraints import SIGNATURES
 from lucos.plasma import PlasmaErrors

@@ -10,7 +10,7 @@ from textwrap import indent
 
 import pytest
 
-from lucos.errors import InputError, Refused
+from lucos.common.errors import InputError, Refused
 from lucos.policies import Host, State, Table, Vm
 from lucos.policies.runner import RETRY_S, PolicyRunner
 from lucos.policies.settings import OwnPolicySettings

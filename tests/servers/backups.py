@@ -17,7 +17,7 @@ from machines import NETWORK
 
 from lucos.api import requests
 from lucos.api.backups import OF_LUC
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.lab.processes import PATIENCE_S, wait_until
 from servers import Servers, figures
 from support.images.minio import HOSTS, Minio, running_minio

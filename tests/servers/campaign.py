@@ -13,7 +13,7 @@ import half_way
 from machines import Bed, run
 
 from lucos.api.client import Client
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.lab import processes
 from lucos.lab.campaign import run_on
 from lucos.lab.campaign.testbed import DISK_MIB, DRIVE, ON_DRIVE, Mend

@@ -22,7 +22,7 @@ from campaign import ServersGround
 
 from lucos.api import requests
 from lucos.api.answers import DiskRow
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.images.stores.packs import Packs
 from lucos.lab.campaign.ledger import Blocks, Ledger, lacking, read_blocks
 from lucos.model.vm.data_disk import OF_DISK

@@ -14,7 +14,7 @@ from machines import Bed, Machine
 from lucos.api import requests
 from lucos.api.answers import VmRow
 from lucos.api.client import Client
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.images.formats.writer import export_disk
 from lucos.images.library import Library
 from lucos.images.mini import install_mini

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from lucos.errors import InputError, OperationFailed
+from lucos.common.errors import InputError, OperationFailed
 from lucos.overlay import MEMBERSHIP
 from lucos.simulator.inputs.scenario_files import load_scenario, scenario_path
 from lucos.simulator.laws.cluster import LawBroken, Laws

@@ -15,7 +15,7 @@ import distributed
 import msgspec
 import pytest
 
-from lucos.errors import EnvironmentMissing, InputError, OperationFailed, Unreachable
+from lucos.common.errors import EnvironmentMissing, InputError, OperationFailed, Unreachable
 from lucos.simulator.inputs.scenario_files import Run, load_runs
 from lucos.simulator.reports.compare import caveats
 from lucos.simulator.run import SUMMARY, WALL_CLOCK, run_one

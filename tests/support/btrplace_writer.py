@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Constraint
 from lucos.model.signature import Role
 from lucos.placement import SIGNATURES, Objective, Problem

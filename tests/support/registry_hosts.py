@@ -24,7 +24,7 @@ from lucos.agent.cluster.etcd.keeper import Keeper
 from lucos.agent.cluster.etcd.member import client_url, keeps, service, tls
 from lucos.agent.cluster.pki import create_authority, issue_certificate
 from lucos.agent.config import AgentConfig, Identity, RegistryConfig, Security
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.overlay import Member, Status
 from support.etcd_members import address
 

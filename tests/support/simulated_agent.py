@@ -10,7 +10,7 @@ from typing import Any
 
 from lucos.actors import Message
 from lucos.agent.api_server import Api
-from lucos.errors import UnknownObject, Unreachable
+from lucos.common.errors import UnknownObject, Unreachable
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.simulator import SimulatedLuc, agent
 from support.asking import Client

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 from unittest.mock import patch
 
 from lucos.api import requests
+from lucos.common.errors import LucError
 from lucos.environments.durability import volumes_of
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.records import checkpoints
@@ -23,7 +24,6 @@ from lucos.environments.records.undo_log import UNDO, Undo
 from lucos.environments.records.ves import PREFIX as VES
 from lucos.environments.vefile.reader import parse_ve
 from lucos.environments.workflows.disks import expiry
-from lucos.errors import LucError
 from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model import Event, Outcome, Resources, VeCheckpoint, VeState, VirtualEnvironment
 from lucos.model.lifecycle import VolumeState

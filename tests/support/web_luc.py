@@ -24,7 +24,7 @@ from lucos.agent.web.messages import WEB
 from lucos.agent.web.service import WebService, offers
 from lucos.api import Client, passwords, requests
 from lucos.api.web import Role, ServerTask
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
 from lucos.lab.processes import PATIENCE_S
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.web.app import make_app

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from lucos.agent.operations import TABLE, Context
 from lucos.api import requests
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.web import limits
 from support.web_luc import WebLuc
 

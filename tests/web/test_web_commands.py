@@ -35,7 +35,7 @@ from lucos.api.login import SavedLogin, read_login, save_login
 from lucos.api.remote import Untrusted, log_in
 from lucos.api.web import Role, UserRow, authority_mark
 from lucos.cli.main import main
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
 from lucos.lab.processes import PATIENCE_S, wait_until
 from support.web_luc import LOOPBACK, WebLuc
 

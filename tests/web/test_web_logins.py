@@ -15,7 +15,7 @@ from lucos.agent.web.cache import Cache
 from lucos.agent.web.records import Access, SessionRecord, User
 from lucos.api import passwords, requests
 from lucos.api.web import Role, TokenRow
-from lucos.errors import Busy, InputError
+from lucos.common.errors import Busy, InputError
 from lucos.lab.processes import PATIENCE_S
 from lucos.web import limits
 from support.web_luc import Answer, WebLuc

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from lucos.api import passwords, requests
 from lucos.api.web import Role
-from lucos.errors import LucError, Refused
+from lucos.common.errors import LucError, Refused
 from support.web.oidc_provider import SECRET, Provider, enabled_provider
 from support.web_luc import LOOPBACK, WebLuc
 

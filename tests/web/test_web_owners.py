@@ -14,7 +14,7 @@ from lucos.api.login import SavedLogin
 from lucos.api.remote import open_remote
 from lucos.api.web import Role
 from lucos.cli.main import app
-from lucos.jsonlines import LineReader, encode_line
+from lucos.common.jsonlines import LineReader, encode_line
 from lucos.lab.processes import PATIENCE_S
 from lucos.model import Event
 from support.web.owners import add_image

@@ -23,8 +23,8 @@ from lucos.api.login import SavedLogin
 from lucos.api.remote import open_remote
 from lucos.api.requests import REQUESTS
 from lucos.api.web import AuditRow, Role
-from lucos.errors import AlreadyExists, InputError, Refused, Unauthenticated, Unreachable
-from lucos.jsonlines import LineReader, encode_line
+from lucos.common.errors import AlreadyExists, InputError, Refused, Unauthenticated, Unreachable
+from lucos.common.jsonlines import LineReader, encode_line
 from lucos.lab.processes import PATIENCE_S
 from lucos.web.endpoints import endpoints_of
 from support.web_luc import WebLuc

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from typing import Any, Generic, TypeVar
 
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 
 T = TypeVar("T")
 

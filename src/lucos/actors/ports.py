@@ -21,11 +21,11 @@ import msgspec
 from lucos.actors.attribution import By
 from lucos.actors.keeping import Attachment
 from lucos.actors.message import Message, Reminder
-from lucos.errors import ErrorKind
+from lucos.common.errors import ErrorKind
+from lucos.common.plain import one_line
 from lucos.model import AnyAction, Resume, VmSpec, VmState
 from lucos.model.vm.guest_commands import FilePiece, Shell
 from lucos.placement.problem import Budget, Problem, Solution
-from lucos.plain import one_line
 
 HYPERVISOR = "hypervisor"
 REGISTRY = "registry"
@@ -91,7 +91,7 @@ class Ran(msgspec.Struct, frozen=True):
 
 
 class Performed(Message, frozen=True):
-    """The hypervisor's answer. On failure, `error` says why and `kind` names a class of `lucos.errors`.
+    """The hypervisor's answer. On failure, `error` says why and `kind` names a `LucError` class.
 
     `downtime_ms` is the guest's freeze in a migration. `version` is the result of a `Checkpoint`. `time_s` is
     the host's time, for display. After a `Discard`, `images` has one image per VM, "" if it had no disk.
@@ -461,7 +461,7 @@ class Solve(Message, frozen=True):
 
 
 class Solved(Message, frozen=True):
-    """The solution, or why there is none (`kind` is the name of the error class in lucos.errors)."""
+    """The solution, or why there is none (`kind` is the name of the error class in lucos.common.errors)."""
 
     call_id: int
     solution: Solution | None = None

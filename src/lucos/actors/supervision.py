@@ -8,7 +8,7 @@ from __future__ import annotations
 from enum import StrEnum
 
 from lucos.actors.message import WireError
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 
 
 class Decision(StrEnum):

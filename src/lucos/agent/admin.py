@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, TypedDict
 
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 
 if TYPE_CHECKING:
     from lucos.api.answers import Finding
@@ -163,7 +163,7 @@ def upgrade(
     from lucos.agent.upgrade.rollout import Rollout
     from lucos.api.client import Client
     from lucos.api.login import SCHEME
-    from lucos.errors import Refused
+    from lucos.common.errors import Refused
 
     package, client = latest_package(files), Client(socket)
     if client.path.startswith(SCHEME):

@@ -22,8 +22,8 @@ from lucos.agent.operations.records import repeated
 from lucos.agent.operations.table import check_permission
 from lucos.api.protocol import REQUEST_BYTES_MAX, Envelope, open_envelope
 from lucos.api.requests import Request
-from lucos.errors import Busy, InputError, LucError, Refused, UnknownObject
-from lucos.jsonlines import Failure, defect, encode_line
+from lucos.common.errors import Busy, InputError, LucError, Refused, UnknownObject
+from lucos.common.jsonlines import Failure, defect, encode_line
 from lucos.model import Event
 
 CONNECTIONS_MAX = 64

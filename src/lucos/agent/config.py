@@ -9,7 +9,8 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.tomlfile import Document, to_toml
 from lucos.hypervisors.settings import DISKS_PORT, LIBVIRT_DRIVER
 from lucos.model.host_port import is_address
 from lucos.model.ready import ready
@@ -18,7 +19,6 @@ from lucos.networks.encryption import Encrypt
 from lucos.resources.leases import LeaseSettings
 from lucos.resources.load.violations import MonitorSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
-from lucos.tomlfile import Document, to_toml
 from lucos.volumes.settings import VolumeSettings
 
 STATE_DIR = "/var/lib/luc"

@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from lucos.actors.real import RealRuntime
     from lucos.agent.cluster.join.roster import Roster
     from lucos.agent.config import AgentConfig
-    from lucos.errors import LucError
+    from lucos.common.errors import LucError
     from lucos.overlay import Member
 
 

@@ -80,13 +80,13 @@ from lucos.agent.upgrade.installer import Installer
 from lucos.agent.upgrade.messages import INSTALLER
 from lucos.agent.web.messages import WEB
 from lucos.agent.web.service import WebService
+from lucos.common.errors import LucError, UnknownObject, Unreachable
 from lucos.environments.luc_rules.keeper import RulesKeeper
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.near.tracker import NearTracker
 from lucos.environments.publishing.publisher import Publisher
 from lucos.environments.reconciler import RECONCILER, Reconciler
 from lucos.environments.tracker import Environments
-from lucos.errors import LucError, UnknownObject, Unreachable
 from lucos.hostnet.firewall.host_rules import HOST_PORTS
 from lucos.hostnet.lans import Lans
 from lucos.hostnet.links import LinuxLinks
@@ -135,7 +135,7 @@ def _host_ports(config: AgentConfig) -> set[int]:
 
 
 class Agent:
-    """`await start()`, wait for `stopped`, `await close()`; `start` raises classes of lucos.errors."""
+    """`await start()`, wait for `stopped`, `await close()`; `start` raises classes of lucos.common.errors."""
 
     def __init__(self, config: AgentConfig) -> None:
         self.config = config

@@ -21,7 +21,7 @@ from threading import Event, Thread
 from lucos.actors.private import private_folder
 from lucos.agent.config import AgentConfig, load_config
 from lucos.agent.file_permissions import keep_private
-from lucos.errors import LucError, OperationFailed, Refused, Unreachable
+from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.images.library import Library
 from lucos.images.peers import Peer

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from lucos.actors import Message, address
-from lucos.jsonlines import encode_line
+from lucos.common.jsonlines import encode_line
 from lucos.model import Event
 from lucos.model.events import PROGRESS_KINDS, EventKind
 

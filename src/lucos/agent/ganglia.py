@@ -13,9 +13,9 @@ from xml.parsers import expat
 from lucos.agent.config import Ganglia
 from lucos.api.answers import Finding
 from lucos.api.findings import ok, warning
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
+from lucos.common.plain import counted, listed
 from lucos.model.host_port import at_port
-from lucos.plain import counted, listed
 from lucos.resources.load.demand import GuestLoads
 
 PERIOD_S, READ_S = 10.0, 5.0

@@ -23,10 +23,10 @@ from lucos.agent.config import AgentConfig
 from lucos.agent.disks import UNIT_VARIABLE, member_names, open_images, temporary_store
 from lucos.api import requests
 from lucos.api.diskstream import DiskStream, IncomingDisk
-from lucos.errors import LucError, OperationFailed, Refused
+from lucos.common.errors import LucError, OperationFailed, Refused
+from lucos.common.jsonlines import LINE_BYTES_MAX, Failure, encode_line
 from lucos.images.formats.writer import blocks_of
 from lucos.images.operations import ImageOperations, StreamedSource
-from lucos.jsonlines import LINE_BYTES_MAX, Failure, encode_line
 from lucos.model import Event
 from lucos.model.ready import ready
 

@@ -16,11 +16,11 @@ from lucos.agent.config import AgentConfig, load_config
 from lucos.agent.disks import hypervisor_settings
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.errors import LucError
+from lucos.common.errors import LucError
+from lucos.common.plain import one_line
 from lucos.hypervisors.watchdog import RecordsWatchdog, Watchdog
 from lucos.model import Event
 from lucos.model.events import PROGRESS_KINDS
-from lucos.plain import one_line
 
 # The agent reports at least each minute while it works.
 SILENCE_S = 600.0

@@ -17,7 +17,7 @@ import msgspec
 from lucos.actors.process import begin_process
 from lucos.agent.config import AgentConfig
 from lucos.api.errors import clear_ending, write_ending
-from lucos.errors import LucError, OperationFailed
+from lucos.common.errors import LucError, OperationFailed
 
 # The agent's supervisor kills it 15 s after asking it to stop.
 STOPPING_S = 12.0
@@ -90,7 +90,7 @@ def _share_memory_arenas() -> None:
 
 
 def run(config: AgentConfig) -> None:
-    """Run the agent until SIGTERM or SIGINT; raises classes of lucos.errors when it cannot."""
+    """Run the agent until SIGTERM or SIGINT; raises classes of lucos.common.errors when it cannot."""
     begin_process()
     _share_memory_arenas()
     _set_up_logs(config.agent.log)

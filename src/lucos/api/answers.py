@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from lucos.jsonlines import Failure
+from lucos.common.jsonlines import Failure
 from lucos.model import Constraint, Detail, Event, VmSpec
 from lucos.model import Outcome as Outcome
 from lucos.model import VjobRow as VjobRow

@@ -18,8 +18,8 @@ from lucos.api.errors import UnknownOperation, read_ending
 from lucos.api.login import SCHEME, read_login
 from lucos.api.protocol import API_VERSION, REQUEST_BYTES_MAX
 from lucos.api.requests import Connect, Console, Request, Screen
-from lucos.errors import ErrorKind, InputError, OperationFailed, Unreachable, cause_of
-from lucos.jsonlines import Failure, LineReader, LineTooLong, encode_line
+from lucos.common.errors import ErrorKind, InputError, OperationFailed, Unreachable, cause_of
+from lucos.common.jsonlines import Failure, LineReader, LineTooLong, encode_line
 from lucos.model import Event
 from lucos.model.ready import ready
 

@@ -22,8 +22,8 @@ import msgspec
 from lucos.api.answers import ImageVersion
 from lucos.api.client import Client, OnEvent
 from lucos.api.requests import ExportImage, ImportImage
-from lucos.errors import InputError, Unreachable
-from lucos.jsonlines import Failure, LineReader, LineTooLong, encode_line
+from lucos.common.errors import InputError, Unreachable
+from lucos.common.jsonlines import Failure, LineReader, LineTooLong, encode_line
 from lucos.model.ready import ready
 
 Pieces = Iterable[tuple[int, bytes | memoryview]]

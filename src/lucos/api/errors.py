@@ -1,6 +1,6 @@
 """The API's own errors, and the file beside the socket that says why an agent has ended.
 
-`lucos.errors` has the other classes of errors. In an answer, each is a `lucos.jsonlines.Failure`.
+`lucos.common.errors` has the other error classes. On the wire, each is a `lucos.common.jsonlines.Failure`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.errors import ErrorKind, InputError, LucError, Refused
+from lucos.common.errors import ErrorKind, InputError, LucError, Refused
 from lucos.model.ready import ready
 
 

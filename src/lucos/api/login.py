@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.errors import EnvironmentMissing, InputError
+from lucos.common.errors import EnvironmentMissing, InputError
 from lucos.model.ready import ready
 
 SCHEME = "https://"

@@ -8,7 +8,7 @@ from argon2 import PasswordHasher
 from argon2.exceptions import InvalidHashError, VerificationError
 
 from lucos.api.auth.sessions import HASH_HEAD, PASSWORD_LENGTH_MAX, PASSWORD_LENGTH_MIN
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 
 _HASHER = PasswordHasher(time_cost=3, memory_cost=65536, parallelism=1)
 _OF_NOBODY = f"{HASH_HEAD}{'A' * 22}${'A' * 43}"

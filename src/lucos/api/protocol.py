@@ -17,7 +17,7 @@ import msgspec
 
 from lucos.api.errors import UnknownOperation
 from lucos.api.requests import REQUESTS, Request
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model.ready import ready
 
 API_VERSION = 1

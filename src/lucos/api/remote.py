@@ -20,8 +20,8 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketExce
 from lucos.api.auth.sessions import Form, PasswordLogin, Session
 from lucos.api.login import SCHEME, SavedLogin
 from lucos.api.web import END, TOKEN_PREFIX, WEB_PORT, authority_mark
-from lucos.errors import ErrorKind, InputError, LucError, Unreachable
-from lucos.jsonlines import Failure
+from lucos.common.errors import ErrorKind, InputError, LucError, Unreachable
+from lucos.common.jsonlines import Failure
 from lucos.model.host_port import at_port
 
 OPEN_S = 20.0

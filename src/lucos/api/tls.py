@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import ssl
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 
 
 def server_context(certificate: str, key: str) -> ssl.SSLContext:

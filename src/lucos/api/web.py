@@ -9,7 +9,7 @@ from typing import Annotated
 
 import msgspec
 
-from lucos.errors import EnvironmentMissing
+from lucos.common.errors import EnvironmentMissing
 from lucos.model import Event
 from lucos.model.ready import ready
 

@@ -11,8 +11,8 @@ from urllib.parse import parse_qs, quote
 import typer
 
 from lucos.api.backups import TargetAccess
-from lucos.errors import InputError
-from lucos.texts import read_text
+from lucos.common.errors import InputError
+from lucos.common.texts import read_text
 
 KEY_VARIABLE = "LUC_BACKUP_KEY"
 _NEEDED = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")

@@ -14,7 +14,7 @@ from typer.main import get_group
 
 from lucos.api.requests import REQUESTS, Request
 from lucos.cli.options import Format, Output, Socket, examples
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Outcome
 
 _MEANING = re.compile(r"^`(\w+)`: (.)(.*)\n?", re.MULTILINE)
@@ -82,7 +82,7 @@ def _show(result: Any, output: Format) -> None:
     from lucos.cli.commands.vms.lifecycle import report
     from lucos.cli.output.columns import COLUMNS
     from lucos.cli.output.render import Column, fact_lines, show, show_rows
-    from lucos.plain import one_line
+    from lucos.common.plain import one_line
 
     def cell(field: str) -> Callable[[Any], str]:
         return lambda row: str(getattr(row, field))

@@ -21,7 +21,7 @@ import msgspec
 
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.errors import InputError, LucError
+from lucos.common.errors import InputError, LucError
 from lucos.hypervisors.common.guest import powershell
 from lucos.model.vm.guest_commands import FilePiece, Shell
 

@@ -23,9 +23,9 @@ from lucos.api.diskstream import IncomingDisk, export_image, import_image
 from lucos.api.errors import UnknownOperation
 from lucos.cli.options import CONFIG
 from lucos.cli.output.render import say, working
-from lucos.errors import EnvironmentMissing, LucError
+from lucos.common.errors import EnvironmentMissing, LucError
+from lucos.common.plain import one_line
 from lucos.model.events import EventKind
-from lucos.plain import one_line
 
 if TYPE_CHECKING:
     from lucos.images.formats import DiskFile

@@ -16,10 +16,10 @@ from lucos.api.client import Client
 from lucos.cli.guest_files import unpack
 from lucos.cli.output.render import byte_bar, say
 from lucos.cli.ve_files import as_typed, user_of_sudo
-from lucos.errors import InputError, OperationFailed
+from lucos.common.errors import InputError, OperationFailed
+from lucos.common.plain import one_line, plain
 from lucos.model import VjobRow
 from lucos.model.ve.vjob import GUEST_FILES, INPUT_BYTES_MAX, PIECE_BYTES
-from lucos.plain import one_line, plain
 
 TIMEOUT_S = 120.0
 LIVE_BYTES = 64 * 1024

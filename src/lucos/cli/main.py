@@ -14,7 +14,7 @@ import typer
 from typer.main import get_command, get_group
 
 from lucos.cli.options import HelpfulGroup
-from lucos.errors import InputError, LucError
+from lucos.common.errors import InputError, LucError
 
 # The headings of `luc --help`. Below each are its commands, with the module in `commands` that has each.
 SECTIONS: dict[str, dict[str, str]] = {
@@ -197,7 +197,7 @@ def root(
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Run `luc` and exit with the code of `lucos.errors` (see `EPILOG`)."""
+    """Run `luc` and exit with the code of `lucos.common.errors` (see `EPILOG`)."""
     arguments = sys.argv[1:] if arguments is None else arguments
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding.lower() != "utf-8":
         sys.stdout.reconfigure(errors="backslashreplace")
@@ -234,7 +234,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 def _complain(message: str, hint: str, code: int) -> int:
     from lucos.cli.output.render import paint
-    from lucos.plain import plain
+    from lucos.common.plain import plain
 
     print(paint("error:", "red", sys.stderr), plain(message), file=sys.stderr)
     if hint:

@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model.tags import checked_tags
 
 DIRECTORY = Path("/etc/luc")

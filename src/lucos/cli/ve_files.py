@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from lucos.api.client import Client
 from lucos.api.login import SCHEME
 from lucos.cli.output.render import say
+from lucos.common.errors import InputError, Unreachable
+from lucos.common.plain import one_line
 from lucos.environments.vefile.options import ReadOptions, read_file, reading_of
-from lucos.errors import InputError, Unreachable
 from lucos.model.vefile import VeFile
-from lucos.plain import one_line
 
 if TYPE_CHECKING:
     import pwd

@@ -12,13 +12,13 @@ from msgspec.structs import replace
 
 from lucos.actors import Calls, Message, Reply, World, address
 from lucos.actors.attribution import By, on_behalf
+from lucos.common.errors import ErrorKind, OperationFailed, RegistryFailed
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import left_behind, locations, once_each
 from lucos.environments.placement import Placer, hosts_named
 from lucos.environments.records.locks import Lock, Locks
 from lucos.environments.records.ves import PREFIX, decode
 from lucos.environments.surveyor import Surveyor
-from lucos.errors import ErrorKind, OperationFailed, RegistryFailed
 from lucos.model import AnyAction, Outcome, Plan, VirtualEnvironment, VmSpec
 from lucos.model.vm.near import site_in
 from lucos.overlay.members import Member, Status

@@ -11,11 +11,11 @@ from functools import partial
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from lucos.common.errors import LucError, Refused
 from lucos.environments.context import Luc
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, instances_of
 from lucos.environments.placement import ask_solver, move_problem
-from lucos.errors import LucError, Refused
 from lucos.model import Instance, Migrate, VeState, VirtualEnvironment, VmState
 from lucos.model.conditions import ConditionKind
 from lucos.model.events import EventKind

@@ -7,12 +7,12 @@ from collections.abc import Container, Iterable, Mapping
 
 from msgspec.structs import replace
 
+from lucos.common.plain import listed
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve
 from lucos.model import RestartFrom, VirtualEnvironment, VmSpec
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import HOST, REPLICATED
-from lucos.plain import listed
 from lucos.volumes.lineage import Lineage, said
 
 REPLICATING_HOSTS = 2

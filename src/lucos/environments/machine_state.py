@@ -9,10 +9,10 @@ from uuid import NAMESPACE_OID, UUID, uuid5
 from msgspec.structs import replace
 
 from lucos.actors import Calls
+from lucos.common.errors import RegistryFailed
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, instances_of, locations
 from lucos.environments.records.ves import PREFIX, Gone, amend
-from lucos.errors import RegistryFailed
 from lucos.model import Boot, Resume, VirtualEnvironment, VmSpec
 from lucos.resources.records import find_record, value_of
 

@@ -7,7 +7,7 @@ from math import inf
 import msgspec
 
 from lucos.actors import Message, Reminder
-from lucos.errors import ErrorKind
+from lucos.common.errors import ErrorKind
 from lucos.model import DataDisk, Outcome, Plan, VirtualEnvironment
 from lucos.model.ve.fleet import Fleet
 from lucos.model.ve.proposal import Proposal

@@ -9,8 +9,7 @@ from math import inf
 from msgspec.structs import replace
 
 from lucos.actors.ports import RegistryReply
-from lucos.environments.messages import Surveyed
-from lucos.errors import (
+from lucos.common.errors import (
     AlreadyExists,
     InputError,
     OperationFailed,
@@ -18,6 +17,7 @@ from lucos.errors import (
     UnknownObject,
     Unreachable,
 )
+from lucos.environments.messages import Surveyed
 from lucos.model import Instance, Platform, VirtualEnvironment, VmSpec, VmState
 from lucos.model.names import spelled
 from lucos.model.rules.script import uses_names

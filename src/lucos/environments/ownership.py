@@ -6,17 +6,17 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
+from lucos.common.errors import UnknownObject
+from lucos.common.plain import listed
 from lucos.environments.backups.schedules import with_schedule_of
 from lucos.environments.context import Luc
 from lucos.environments.messages import GiveAway, TagDisk, TagVe
 from lucos.environments.name_lookup import resolve_ve, unknown
 from lucos.environments.records.disk_claims import DISKS, DiskRecord, read_disks
 from lucos.environments.records.ves import amend
-from lucos.errors import UnknownObject
 from lucos.model import Outcome, VirtualEnvironment
 from lucos.model.events import EventKind
 from lucos.model.tags import changed_tags, checked_tags, has_tags
-from lucos.plain import listed
 from lucos.resources.records import amended
 
 

@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from lucos.actors import Calls, Reply, World
 from lucos.actors.ports import SOLVER, Solve, Solved
+from lucos.common.errors import ErrorKind, InputError, LucError, from_wire
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import locations
 from lucos.environments.near.first_placement import wished_sites, wishes
 from lucos.environments.own_rules import by_vm
-from lucos.errors import ErrorKind, InputError, LucError, from_wire
 from lucos.model import (
     Boot,
     Configuration,

@@ -31,6 +31,7 @@ from lucos.actors.ports import (
     Subscribe,
     Warm,
 )
+from lucos.common.errors import RegistryFailed
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.machine_state import record_boards
 from lucos.environments.messages import (
@@ -49,7 +50,6 @@ from lucos.environments.workflows.disks.expiry import TEND_S
 from lucos.environments.workflows.host_return import resume_own_vms
 from lucos.environments.workflows.restart import WAITING
 from lucos.environments.workflows.terminate import UNCONFIRMED
-from lucos.errors import RegistryFailed
 from lucos.model import Restart, VeState, VirtualEnvironment
 from lucos.model.events import EventKind
 from lucos.networks.traffic import NEAR

@@ -12,6 +12,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from lucos.actors import Actor, Message, Reminder, Timer, UnderWay, World, perform
+from lucos.common.errors import LucError, Stale
 from lucos.environments.addresses.job_networks import AddressVjobs, address_vjobs
 from lucos.environments.backups.restore import (
     CheckNewVe,
@@ -76,7 +77,6 @@ from lucos.environments.workflows.restore import restore
 from lucos.environments.workflows.start import run
 from lucos.environments.workflows.suspend_resume import switch
 from lucos.environments.workflows.undo import undo_command
-from lucos.errors import LucError, Stale
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
 from lucos.resources.host.conditions import MakeRoom
 from lucos.volumes.messages import TendVolumes

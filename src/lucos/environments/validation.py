@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from lucos.common.errors import InputError
 from lucos.environments.own_rules import by_vm
 from lucos.environments.vefile.reader import VMS_MAX, Cd, CpuModel, Image
-from lucos.errors import InputError
 from lucos.model import Constraint, DataDisk, Network, Restart, VirtualEnvironment, Vjob, VmSpec
 from lucos.model.names import VeName, VmName, host_name
 from lucos.model.tags import checked_tags

@@ -15,7 +15,7 @@ import numpy as np
 
 from lucos.actors.ports import Perform, Performed
 from lucos.actors.simulated import Simulation
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.experiments.file import label_of
 from lucos.experiments.results import Batch, Guest, Results
 from lucos.experiments.testbeds import Simulator

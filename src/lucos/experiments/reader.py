@@ -14,17 +14,17 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from lucos.common.errors import InputError
+from lucos.common.plain import counted
+from lucos.common.texts import read_text, suggestion
+from lucos.common.tomlfile import Document
 from lucos.environments.vefile.options import ReadOptions
 from lucos.environments.vefile.reader import load_vjob, parse_fleet
-from lucos.errors import InputError
 from lucos.experiments.file import EVERY_STEP, RUNS_MAX, STEP_FIELDS, Run, Step, Tables, Value, label_of
 from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model.names import matches
 from lucos.model.vm.workload import check_workload
-from lucos.plain import counted
 from lucos.policies.source import with_copies
-from lucos.texts import read_text, suggestion
-from lucos.tomlfile import Document
 
 _PARAMETER = re.compile(r"\{\{\s*([\w-]+)\s*\}\}")
 _STARTS = ("deploy", "submit")

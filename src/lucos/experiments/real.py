@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from lucos.agent.config import dump_config, load_config
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, UnknownObject
 from lucos.experiments.file import Run
 from lucos.experiments.testbeds import Repair, T, Testbed, check_described, check_hosts
 from lucos.images.library import Library

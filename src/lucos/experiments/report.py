@@ -10,12 +10,12 @@ from typing import Any
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.plain import counted, listed, one_line
 from lucos.experiments.file import Hosts, Model, Published, Value, label_of
 from lucos.experiments.real import Lab
 from lucos.experiments.results import Results
 from lucos.experiments.testbeds import Simulator
-from lucos.plain import counted, listed, one_line
 from lucos.simulator.outputs.parquet import write_table
 from lucos.simulator.reports.compare import Spread
 from lucos.simulator.reports.html import REPORT, document, section

@@ -10,7 +10,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.experiments.file import About, Hosts, Published, Value, folder_of
 from lucos.simulator.reports.compare import Spread, spread
 from lucos.simulator.reports.digest import SUMMARY

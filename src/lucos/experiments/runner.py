@@ -13,15 +13,15 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from lucos.common.errors import InputError, LucError, OperationFailed, Refused
+from lucos.common.plain import listed
 from lucos.environments.vefile.options import ReadOptions
-from lucos.errors import InputError, LucError, OperationFailed, Refused
 from lucos.experiments.file import Run, folder_of, label_of
 from lucos.experiments.reader import read_runs
 from lucos.experiments.real import Lab, RunningLuc, clean_up
 from lucos.experiments.results import HEADING, Failure, Heading, Results, failed, finished
 from lucos.experiments.steps import Steps
 from lucos.experiments.testbeds import Simulator, Testbed
-from lucos.plain import listed
 from lucos.simulator.run import SUMMARY, write_atomically
 from lucos.simulator.sweep import FAILURE, RunState, SweepIndex
 

@@ -18,7 +18,7 @@ import msgspec
 from lucos import __version__
 from lucos.api import requests
 from lucos.api.answers import GuestRan, Outcome, VmRow
-from lucos.errors import LucError, OperationFailed, Unreachable
+from lucos.common.errors import LucError, OperationFailed, Unreachable
 from lucos.experiments.file import Run, Step
 from lucos.experiments.results import Batch, Guest, Result
 from lucos.experiments.testbeds import Testbed

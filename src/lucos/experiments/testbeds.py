@@ -11,7 +11,7 @@ from typing import Any, TypeVar, cast
 from msgspec.structs import replace
 
 from lucos.api.requests import Deploy, Request
-from lucos.errors import InputError, Refused
+from lucos.common.errors import InputError, Refused
 from lucos.experiments.file import Run
 from lucos.model import Resources
 from lucos.model.ve.fleet import check_memory

@@ -12,7 +12,7 @@ from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Interface
 
 from lucos.actors.links import FindPlace, HaveAddress, Place
-from lucos.errors import LucError, OperationFailed
+from lucos.common.errors import LucError, OperationFailed
 from lucos.hostnet.programs import read, run
 
 # This metric distinguishes our addresses from those that others configured on this host.

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from lucos.errors import LucError, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject
 from lucos.hostnet.taps import LAN_TAP, lan_bridge
 
 TRIAL_S = 20.0

@@ -39,7 +39,7 @@ from lucos.actors.links import (
     Neighbours,
     Segment,
 )
-from lucos.errors import LucError, OperationFailed
+from lucos.common.errors import LucError, OperationFailed
 from lucos.hostnet import dhcp6
 from lucos.hostnet.dhcp import DhcpServer
 from lucos.hostnet.etc_hosts import write_names

@@ -6,7 +6,7 @@ import asyncio
 import json
 from typing import Any
 
-from lucos.errors import EnvironmentMissing, OperationFailed
+from lucos.common.errors import EnvironmentMissing, OperationFailed
 
 _COMMAND_S = 10.0
 

@@ -24,8 +24,8 @@ from ipaddress import ip_network
 from pathlib import Path
 from shutil import which
 
-from lucos.actors.durable import write_durably
-from lucos.errors import EnvironmentMissing, OperationFailed
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import EnvironmentMissing, OperationFailed
 from lucos.hostnet.firewall.host_rules import HOST_PORTS, VXLAN_PORT
 from lucos.hostnet.lan_bridges import ip
 from lucos.hostnet.programs import read, run
@@ -78,7 +78,7 @@ def userspace_program() -> str | None:
 class WireGuard:
     """Of the host at `address`, whose link has `link_mtu`. Keys pass through the private `file`.
 
-    Both methods compare with the kernel, change only what differs, and raise classes of lucos.errors.
+    Both methods compare with the kernel, change only what differs, and raise classes of lucos.common.errors.
     """
 
     def __init__(self, address: str, port: int, link_mtu: int, file: Path) -> None:

@@ -10,9 +10,9 @@ from importlib.metadata import entry_points
 from typing import Protocol, cast
 
 from lucos.actors import Message
-from lucos.actors.durable import write_durably
 from lucos.api.findings import Check
-from lucos.errors import EnvironmentMissing, InputError, Refused
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import EnvironmentMissing, InputError, Refused
 from lucos.hypervisors.disk_client import Disks
 from lucos.hypervisors.settings import LIBVIRT_DRIVER, HypervisorSettings
 from lucos.hypervisors.timeouts import MigrationProgress

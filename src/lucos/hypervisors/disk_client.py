@@ -13,7 +13,7 @@ import msgspec
 
 from lucos.actors.keeping import Attachment, ImageTask, LocalDisk, StoredImage
 from lucos.actors.ports import LAST, LEFT
-from lucos.errors import LucError, Unreachable
+from lucos.common.errors import LucError, Unreachable
 from lucos.hypervisors.timeouts import Step
 from lucos.images.service import control, protocol
 from lucos.images.service.disks.folders import Label

@@ -6,7 +6,7 @@ from math import inf
 
 import msgspec
 
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 from lucos.model.migration_cost import COPIES_MAX, SLOWEST_MIBPS
 
 STALLED_S = 30.0

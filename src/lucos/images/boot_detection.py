@@ -9,7 +9,7 @@ from collections.abc import Callable
 from struct import iter_unpack, unpack_from
 from uuid import UUID
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.images.blobs import Snapshot
 from lucos.model.vm.hardware import WINDOWS
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from threading import RLock
 from typing import IO
 
-from lucos.errors import InputError, Refused, UnknownObject
+from lucos.common.errors import InputError, Refused, UnknownObject
 from lucos.images.blobs import CHUNK_BYTES
 from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.blobs.maintenance.hold import check_hold

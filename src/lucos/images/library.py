@@ -18,7 +18,7 @@ from typing import Protocol
 import msgspec
 
 from lucos.actors.private import private_folder
-from lucos.errors import AlreadyExists, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.common.errors import AlreadyExists, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.images.blobs import CHUNK_BYTES, Blobs, Snapshot, Version
 from lucos.images.blobs.catalogue import Catalogue, Named, Reference
 from lucos.images.blobs.maintenance.garbage_collection import Collected, collect

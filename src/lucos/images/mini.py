@@ -15,7 +15,7 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from lucos.errors import EnvironmentMissing, InputError, OperationFailed, UnknownObject
+from lucos.common.errors import EnvironmentMissing, InputError, OperationFailed, UnknownObject
 from lucos.images.blobs import Version
 from lucos.images.cpio import Cpio
 from lucos.images.formats.reader import DiskFile, open_disks

@@ -18,7 +18,7 @@ from lucos.api import answers, requests
 from lucos.api.answers import ImageVersion
 from lucos.api.client import Client, OnEvent
 from lucos.api.diskstream import IncomingDisk
-from lucos.errors import InputError, LucError, Refused
+from lucos.common.errors import InputError, LucError, Refused
 from lucos.images.backups.store.known_targets import KnownTargets
 from lucos.images.backups.store.recovery import Recovery
 from lucos.images.blobs import Version

@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from lucos.errors import EnvironmentMissing, OperationFailed
+from lucos.common.errors import EnvironmentMissing, OperationFailed
 
 
 def run_program(*command: str, cwd: Path, absent: str, failed: str = "") -> str:

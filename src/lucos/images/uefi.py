@@ -6,7 +6,7 @@ from pathlib import Path
 from struct import Struct, pack, unpack_from
 from uuid import UUID
 
-from lucos.errors import EnvironmentMissing
+from lucos.common.errors import EnvironmentMissing
 
 _OVMF = Path("/usr/share/OVMF")
 FIRMWARE_FILES = {

@@ -12,7 +12,7 @@ import os
 import signal
 from pathlib import Path
 
-from lucos.errors import EnvironmentMissing
+from lucos.common.errors import EnvironmentMissing
 from lucos.lab.processes import PATIENCE_S, wait_until
 
 # Short, so that the guests of a saturated host wait often and briefly, as for a busy core, and their waits

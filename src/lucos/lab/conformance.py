@@ -21,7 +21,7 @@ from lucos.actors import Message, UnderWay
 from lucos.actors.ports import DomainChanged, Subscribe
 from lucos.agent.config import dump_config, load_config
 from lucos.agent.disks import hypervisor_settings
-from lucos.errors import LucError, OperationFailed, UnknownObject
+from lucos.common.errors import LucError, OperationFailed, UnknownObject
 from lucos.hypervisors.adapters import check_platform, open_hypervisor
 from lucos.hypervisors.conformance import SCENARIOS, Client, Scenario
 from lucos.images.library import Library

@@ -18,7 +18,7 @@ import msgspec
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.api.requests import Request
-from lucos.errors import EnvironmentMissing, OperationFailed, Unreachable
+from lucos.common.errors import EnvironmentMissing, OperationFailed, Unreachable
 from lucos.images.library import Library
 from lucos.images.mini import install_mini
 from lucos.lab.demo_report import Account, Report, Say, ViolationEntry
@@ -36,7 +36,7 @@ Answer = TypeVar("Answer")
 
 
 def run_demo(*, simulated: bool = False, report: Path | None = None, say: Say = print) -> Report:
-    """Run the demo; raises classes of lucos.errors when it cannot, or when something did not happen."""
+    """Run the demo; raises `LucError` when it cannot, or when something did not happen."""
     if simulated:
         from lucos.lab.demo_simulated import run_simulated
 

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from lucos.actors import address
 from lucos.actors.ports import SetWorkload
 from lucos.actors.simulated import Link, Network
+from lucos.common.errors import OperationFailed
 from lucos.environments.messages import ENVIRONMENTS, RunVe
-from lucos.errors import OperationFailed
 from lucos.lab.demo_report import Account, Report, Say
 from lucos.lab.demo_scenario import BUSY_PCT, CPUS, HOSTS, RTT_MS, SITES, busy_hosts, demo_ve
 from lucos.model import Resources

@@ -26,7 +26,7 @@ from lucos.agent.config import (
 )
 from lucos.agent.config import Host as Capacity
 from lucos.agent.disks import hypervisor_settings, service_command
-from lucos.errors import LucError, OperationFailed
+from lucos.common.errors import LucError, OperationFailed
 from lucos.hostnet.wireguard import DEVICE, userspace_program
 from lucos.hypervisors.settings import LIBVIRT_DRIVER
 from lucos.hypervisors.watchdog_control import watchdog_command

@@ -19,7 +19,7 @@ from lucos.agent.cluster.join.setup import SetupOptions
 from lucos.agent.cluster.pki import create_authority, create_keyring
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.errors import AlreadyExists, LucError, OperationFailed, UnknownObject
+from lucos.common.errors import AlreadyExists, LucError, OperationFailed, UnknownObject
 from lucos.hypervisors.adapters import chosen_driver, find_driver
 from lucos.hypervisors.settings import LIBVIRT_DRIVER
 from lucos.lab import cgroups, host, network

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from lucos.errors import OperationFailed, Refused
+from lucos.common.errors import OperationFailed, Refused
 from lucos.lab import cgroups
 from lucos.lab.processes import run, start
 from lucos.lab.record import Cut, Host, LabRecord, data_dir

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import lucos
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 
 PATIENCE_S = 300.0
 """The bound of a wait for what should come in seconds. It ends a hang, and is no measure of speed."""

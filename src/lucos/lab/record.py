@@ -16,7 +16,7 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.errors import InputError, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import InputError, OperationFailed, Refused, UnknownObject
 from lucos.hypervisors.settings import LIBVIRT_DRIVER
 from lucos.lab.processes import wait_until
 from lucos.model.ready import ready

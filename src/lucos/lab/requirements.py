@@ -7,7 +7,7 @@ import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
-from lucos.errors import EnvironmentMissing
+from lucos.common.errors import EnvironmentMissing
 from lucos.lab import cgroups
 from lucos.lab.processes import environment
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import TypeVar
 
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 
 S = TypeVar("S", bound=StrEnum)
 

@@ -8,7 +8,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 
 TAGS_MAX = 32
 TAG_RULE = "1 to 63 of a-z, digits and - _ . : = /, beginning with a letter or digit"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import force_setattr
 
-from lucos.texts import cleaned
+from lucos.common.texts import cleaned
 
 
 class VeFile(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):

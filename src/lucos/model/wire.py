@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import actions, entities
 from lucos.model.ready import ready
 

@@ -9,7 +9,7 @@ from ipaddress import IPv4Network, collapse_addresses
 import msgspec
 from msgspec.structs import replace
 
-from lucos.errors import InputError, Refused
+from lucos.common.errors import InputError, Refused
 
 SETTINGS = "network/settings"
 HOST_NETWORKS = "network/host/"

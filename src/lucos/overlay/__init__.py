@@ -6,7 +6,7 @@ members from it.
 
 from typing import TYPE_CHECKING
 
-from lucos.deprecated import deprecated_names
+from lucos.compat.moved_modules import deprecated_names
 from lucos.overlay.members import Change, Coordinate, Member, Status, merge
 from lucos.overlay.membership import Membership
 from lucos.overlay.messages import (

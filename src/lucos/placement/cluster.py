@@ -11,7 +11,7 @@ from typing import TypeVar
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import VmState
 
 E = TypeVar("E", bound=StrEnum)

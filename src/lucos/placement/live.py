@@ -11,6 +11,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from lucos.common.plain import amount
 from lucos.model import HOST_CPU, Configuration, Constraint, Instance, Resources
 from lucos.model import Node as Host
 from lucos.model.lifecycle import HOLDING
@@ -27,7 +28,6 @@ from lucos.placement.preparation.overload import with_overload
 from lucos.placement.preparation.ve_rules import Owned
 from lucos.placement.problem import UNNAMED, Objective, Problem
 from lucos.placement.verification.instants import narrowed
-from lucos.plain import amount
 
 CPU = "cpu_pct"
 MEMORY = "memory_mib"

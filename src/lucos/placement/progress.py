@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
-from lucos.errors import InputError, UnknownObject
+from lucos.common.errors import InputError, UnknownObject
 from lucos.model import BootNode, Plan, PlannedAction, ShutdownNode
 from lucos.placement.cluster import Vm
 from lucos.placement.problem import Problem

@@ -15,7 +15,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from lucos.errors import ErrorKind, LucError
+from lucos.common.errors import ErrorKind, LucError
 from lucos.placement.problem import Budget, Problem, Solution
 
 # Behind the guests, but not last: on a host full of busy guests the last would get nothing at all, and its
@@ -33,7 +33,7 @@ class Request(msgspec.Struct, frozen=True):
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """The solution, or the error (`kind` is its class in lucos.errors) that kept it from being found."""
+    """The solution, or the error (`kind` is its `LucError` class) that kept it from being found."""
 
     solution: Solution | None = None
     error: str = ""

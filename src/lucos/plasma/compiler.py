@@ -8,9 +8,10 @@ from collections.abc import Callable, Collection, Mapping
 import msgspec
 from lark import Token, Tree
 
+from lucos.common.plain import counted
+from lucos.common.texts import suggestion
 from lucos.model import Constraint
 from lucos.model.signature import Signature
-from lucos.plain import counted
 from lucos.plasma.errors import Problem, Source
 from lucos.plasma.expressions import Enough, Expressions
 from lucos.plasma.rules import WEIGHT_MAX, Prefixes, Rules
@@ -27,7 +28,6 @@ from lucos.plasma.values import (
     combined,
     flat_names,
 )
-from lucos.texts import suggestion
 
 BLOCKS_MAX = 20
 STATEMENT_WORK = 20

@@ -9,7 +9,7 @@ from functools import cached_property
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 
 PROBLEMS_MAX = 20
 """No more problems than these are looked for in one script."""

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 
 from lark import Token, Tree
 
+from lucos.common.texts import suggestion
 from lucos.plasma.errors import PROBLEMS_MAX, Problem
 from lucos.plasma.scope import Scope
 from lucos.plasma.syntax import Node
@@ -26,7 +27,6 @@ from lucos.plasma.values import (
     negated,
     truth,
 )
-from lucos.texts import suggestion
 
 RANGE_MAX = 1_000_000
 NESTED_MAX = 32

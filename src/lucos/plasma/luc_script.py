@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Constraint
 from lucos.model.rules.script import LucRule, LucRules, written
 from lucos.model.rules.terms import Bar, Limit, word_of

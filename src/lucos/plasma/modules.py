@@ -8,7 +8,8 @@ from typing import Any
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.texts import read_text, suggestion
 from lucos.model import Constraint
 from lucos.model.rules.script import WITH_NAMES
 from lucos.model.signature import Signature
@@ -17,7 +18,6 @@ from lucos.plasma.errors import PlasmaErrors, Problem, Source
 from lucos.plasma.scope import Scope
 from lucos.plasma.syntax import Node, Script, parse
 from lucos.plasma.values import EMPTY, Group, Name, Value, WorkLimit, combined, flat_names, group_of
-from lucos.texts import read_text, suggestion
 
 IMPORTS_MAX = 1000
 IMPORT_DEPTH_MAX = 16

@@ -9,14 +9,14 @@ from typing import Any
 
 import msgspec
 
+from lucos.common.plain import listed
+from lucos.common.texts import suggestion
 from lucos.model import Constraint
 from lucos.model.signature import Modes, Role, Signature
-from lucos.plain import listed
 from lucos.plasma.errors import Source
 from lucos.plasma.expressions import Expressions, spacing_hint
 from lucos.plasma.syntax import Node
 from lucos.plasma.values import Atom, Group, Name, Text, Value, VmsOf, as_group, described
-from lucos.texts import suggestion
 
 WEIGHT_MAX = 10**9
 WORDS = {

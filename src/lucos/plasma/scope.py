@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
-from lucos.plain import listed
+from lucos.common.plain import listed
 from lucos.plasma.values import Group, Name, Value, WorkLimit, group_of
 
 

@@ -15,7 +15,7 @@ from contextlib import suppress
 
 import msgspec
 
-from lucos.plain import plain
+from lucos.common.plain import plain
 from lucos.policies.protocol import (
     ANSWER_BYTES_MAX,
     LENGTH_BYTES,

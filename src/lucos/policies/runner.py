@@ -8,15 +8,15 @@ from math import inf
 
 import msgspec
 
-from lucos.errors import InputError, LucError
-from lucos.plain import one_line
+from lucos.common.errors import InputError, LucError
+from lucos.common.plain import one_line
+from lucos.common.texts import suggestion
 from lucos.policies.process import PolicyProcess
 from lucos.policies.protocol import Answer
 from lucos.policies.settings import OwnPolicySettings
 from lucos.policies.source import read_policy, version_of
 from lucos.policies.state import State
 from lucos.policies.verdict import Verdict
-from lucos.texts import suggestion
 
 RETRY_S = 60.0
 """A policy that failed is not started again for so long, unless its files change."""

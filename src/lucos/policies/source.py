@@ -10,10 +10,10 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.errors import InputError, Refused
+from lucos.common.errors import InputError, Refused
+from lucos.common.texts import read_text, suggestion
 from lucos.policies.settings import FORMS, GROUP, OwnPolicySettings, file_of
 from lucos.policies.state import Table
-from lucos.texts import read_text, suggestion
 
 FOLDER = Path("/etc/luc")
 """Where agents look for files with relative names."""
@@ -42,7 +42,7 @@ def _digest(text: str) -> str:
 
 
 def read_policy(name: str, settings: OwnPolicySettings, *, live: bool) -> tuple[Source, Table]:
-    """Raises classes of `lucos.errors`. A `live` policy's files must be the administrator's."""
+    """Raises classes of `lucos.common.errors`. A `live` policy's files must be the administrator's."""
 
     def read(file: str) -> tuple[str, str]:
         if file in settings.copies:

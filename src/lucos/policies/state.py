@@ -9,9 +9,9 @@ from typing import Any, Literal, Protocol
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.spreadsheets import Numbers, table_in
 from lucos.model import Constraint
-from lucos.spreadsheets import Numbers, table_in
 
 
 class Host(msgspec.Struct, frozen=True):

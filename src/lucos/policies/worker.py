@@ -20,12 +20,12 @@ from typing import Any, BinaryIO
 import msgspec
 
 import lucos
-from lucos.errors import InputError, LucError
+from lucos.common.errors import InputError, LucError
+from lucos.common.texts import suggestion
 from lucos.policies.confinement import confine, limit
 from lucos.policies.protocol import LENGTH_BYTES, Answer, Question, Start, frame, own_line
 from lucos.policies.source import Source
 from lucos.policies.state import Decision, Host, Job, State, Vm
-from lucos.texts import suggestion
 
 # Given back when memory runs out, to tell where it did.
 _RESERVE_BYTES = 4 * 2**20

@@ -11,7 +11,7 @@ import msgspec
 
 from lucos.actors import Calls
 from lucos.actors.ports import RegistryReply
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.model import Node, Platform, Resources, VmSpec, shared
 from lucos.resources.records import amend, decode, failure, read
 

@@ -25,7 +25,7 @@ from lucos.actors.ports import (
     RegistryLease,
     RegistryReply,
 )
-from lucos.errors import ErrorKind, LucError, Refused, RegistryFailed
+from lucos.common.errors import ErrorKind, LucError, Refused, RegistryFailed
 from lucos.model import Kill
 from lucos.model.events import EventKind
 from lucos.resources.host.inventory import Inventory

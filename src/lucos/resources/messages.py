@@ -11,7 +11,7 @@ from lucos.actors import Message, Reminder
 from lucos.actors.attribution import By
 from lucos.actors.keeping import Attachment
 from lucos.actors.ports import Performed
-from lucos.errors import ErrorKind, cause_of
+from lucos.common.errors import ErrorKind, cause_of
 from lucos.model import AnyAction, Boot, Instance, Node, Resources, Resume, VmSpec
 from lucos.model.rules.terms import Terms
 from lucos.model.vm.redundancy import Redundancy

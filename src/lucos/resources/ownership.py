@@ -13,7 +13,7 @@ import msgspec
 
 from lucos.actors import Calls, World, address
 from lucos.actors.ports import Record
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.resources.messages import HOST, CheckClaim
 from lucos.resources.records import amend, amended, find_record, put, records, value_of
 

@@ -13,7 +13,7 @@ import msgspec
 
 from lucos.actors import Calls, Message, Reply, success
 from lucos.actors.ports import REGISTRY, Record, RegistryDelete, RegistryGet, RegistryPut, RegistryReply
-from lucos.errors import InputError, LucError, RegistryFailed
+from lucos.common.errors import InputError, LucError, RegistryFailed
 from lucos.model import from_json, to_json
 from lucos.model.wire import is_document
 

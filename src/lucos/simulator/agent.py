@@ -21,7 +21,7 @@ from lucos.agent.operations.journal import Journal
 from lucos.agent.overview.service import OverviewService
 from lucos.api.answers import KeyState
 from lucos.api.requests import Request
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
 from lucos.model import Event
 from lucos.overlay import Member
 from lucos.resources.records import TIMEOUT_S

@@ -15,7 +15,9 @@ import msgspec
 
 from lucos.actors.ports import SOLVER
 from lucos.actors.simulated.solver import SimulatedSolver
-from lucos.errors import InputError, OperationFailed
+from lucos.common.errors import InputError, OperationFailed
+from lucos.common.memory_usage import peak_rss_mb, use_huge_pages
+from lucos.common.tomlfile import to_toml
 from lucos.model import Resources
 from lucos.resources.host.settings import HostSettings
 from lucos.simulator.cluster import SimulatedLuc
@@ -31,8 +33,6 @@ from lucos.simulator.workload.faults import FaultPlan
 from lucos.simulator.workload.injectors import Driver, stream_of
 from lucos.simulator.workload.owners import hire
 from lucos.simulator.workload.users import invite
-from lucos.tomlfile import to_toml
-from lucos.usage import peak_rss_mb, use_huge_pages
 
 SUMMARY = "summary.json"
 SCENARIO = "scenario.toml"

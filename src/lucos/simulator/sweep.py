@@ -21,7 +21,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
-from lucos.errors import EnvironmentMissing, InputError, LucError, OperationFailed, Unreachable
+from lucos.common.errors import EnvironmentMissing, InputError, LucError, OperationFailed, Unreachable
 from lucos.simulator.inputs.scenario_files import Run
 from lucos.simulator.reports.digest import INDEX as INDEX
 from lucos.simulator.run import SUMMARY, LawsMode, Progress, run_one, write_atomically

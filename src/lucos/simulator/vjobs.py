@@ -17,7 +17,7 @@ from random import Random
 import msgspec
 
 from lucos.actors import address
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 from lucos.hypervisors.simulated.guest_program import Phase, Program
 from lucos.hypervisors.simulated.host import FleetSettings, Host
 from lucos.model import Constraint, Event, Resources, Vjob, VmSpec, VmState

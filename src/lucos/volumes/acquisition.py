@@ -12,13 +12,13 @@ from msgspec.structs import replace
 from lucos.actors import Calls, World
 from lucos.actors.keeping import BEHIND, Attachment, DisksListed, ImageTask, ListDisks, LocalDisk, Verb
 from lucos.actors.ports import HYPERVISOR, LAST, LEFT
-from lucos.errors import LucError, Refused, Unreachable
+from lucos.common.errors import LucError, Refused, Unreachable
+from lucos.common.plain import amount, lasted, listed
 from lucos.model import VmSpec
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.durability import REPLICATED
-from lucos.plain import amount, lasted, listed
 from lucos.resources.ownership import HOSTS
 from lucos.resources.records import find_record
 from lucos.volumes.lineage import Lineage, Volume, Why, said

@@ -26,7 +26,7 @@ from lucos.actors.keeping import (
     StoreDisk,
 )
 from lucos.actors.ports import HYPERVISOR, DomainChanged, Performed, Subscribe
-from lucos.errors import LucError, OperationFailed, Refused
+from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.redundancy import is_temporary

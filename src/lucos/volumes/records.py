@@ -14,7 +14,7 @@ from lucos.actors import Calls
 from lucos.actors.conversation import together
 from lucos.actors.keeping import ChangeImage, ImagesFound, ImageTask, LookUpImages, Verb
 from lucos.actors.ports import HYPERVISOR, Performed
-from lucos.errors import RegistryFailed, UnknownObject, Unreachable, from_wire
+from lucos.common.errors import RegistryFailed, UnknownObject, Unreachable, from_wire
 from lucos.model.lifecycle import VolumeState
 from lucos.resources.records import TRIES_MAX, put, records, value_of
 from lucos.volumes.lineage import Lineage

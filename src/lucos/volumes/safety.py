@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 
 from lucos.actors.keeping import LocalDisk
+from lucos.common.plain import amount, listed
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.redundancy import AT_RISK
-from lucos.plain import amount, listed
 from lucos.volumes.lineage import Lineage, Volume, Why, said
 
 UNTRACKED = "unknown: a host of an earlier release had it last"

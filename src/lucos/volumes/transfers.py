@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 from lucos.actors import Calls, World, address
 from lucos.actors.keeping import LocalDisk
-from lucos.errors import LucError, Refused, Unreachable
+from lucos.common.errors import LucError, Refused, Unreachable
+from lucos.common.plain import listed
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.volume import may_be_volume
-from lucos.plain import listed
 from lucos.resources.messages import KEEPER
 from lucos.volumes.lineage import Lineage, Volume, said
 from lucos.volumes.messages import CheckVolumes, VolumesChecked

@@ -11,8 +11,8 @@ import sys
 import msgspec
 
 from lucos.api.web import ServerTask
-from lucos.errors import LucError
-from lucos.jsonlines import encode_line
+from lucos.common.errors import LucError
+from lucos.common.jsonlines import encode_line
 from lucos.web.app import make_app
 from lucos.web.listener import Listener
 

@@ -14,8 +14,8 @@ from lucos.api.auth.sessions import Question, login_socket
 from lucos.api.protocol import API_VERSION, REQUEST_BYTES_MAX
 from lucos.api.requests import Request
 from lucos.api.web import Credentials
-from lucos.errors import Unreachable
-from lucos.jsonlines import LINE_BYTES_MAX, Failure, encode_line
+from lucos.common.errors import Unreachable
+from lucos.common.jsonlines import LINE_BYTES_MAX, Failure, encode_line
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.web.problems import Problem

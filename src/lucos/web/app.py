@@ -23,8 +23,8 @@ from starlette.websockets import WebSocket
 from lucos.api.metrics import CONTENT_TYPE
 from lucos.api.requests import Metrics, Request, ScrapeTargets
 from lucos.api.web import ServerTask
-from lucos.errors import LucError
-from lucos.jsonlines import Failure
+from lucos.common.errors import LucError
+from lucos.common.jsonlines import Failure
 from lucos.web import arguments, limits
 from lucos.web.agent_link import AgentLink, linked
 from lucos.web.clients import client_of, credentials_of

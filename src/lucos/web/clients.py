@@ -7,8 +7,8 @@ from ipaddress import ip_address
 from starlette.requests import HTTPConnection
 
 from lucos.api.web import TOKEN_LENGTH_MAX, Credentials
-from lucos.errors import Unauthenticated
-from lucos.jsonlines import Failure
+from lucos.common.errors import Unauthenticated
+from lucos.common.jsonlines import Failure
 from lucos.web import limits
 from lucos.web.problems import Problem
 

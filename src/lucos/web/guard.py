@@ -10,8 +10,8 @@ from starlette.requests import HTTPConnection
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from lucos.errors import Busy, Forbidden
-from lucos.jsonlines import Failure
+from lucos.common.errors import Busy, Forbidden
+from lucos.common.jsonlines import Failure
 from lucos.web import limits
 from lucos.web.clients import client_of
 from lucos.web.origins import PREFLIGHT, Origins

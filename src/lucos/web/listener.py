@@ -19,7 +19,7 @@ from uvicorn.server import ServerState
 
 from lucos.api.tls import server_context
 from lucos.api.web import ServerTask
-from lucos.errors import InputError, Refused
+from lucos.common.errors import InputError, Refused
 from lucos.model.host_port import at_port
 from lucos.web import limits
 

@@ -8,8 +8,8 @@ import msgspec
 from starlette.responses import Response
 
 from lucos.api.protocol import REQUEST_BYTES_MAX
-from lucos.errors import ErrorKind, InputError
-from lucos.jsonlines import Failure
+from lucos.common.errors import ErrorKind, InputError
+from lucos.common.jsonlines import Failure
 
 STATUSES = {
     ErrorKind.UNAUTHENTICATED: 401,

@@ -15,7 +15,7 @@ from real_nodes import KEY, LOCALHOST, NumberedDatagram, until
 from lucos.actors import Datagram, Message, WireError
 from lucos.actors.real import SealedDatagrams, datagrams
 from lucos.actors.real.datagrams import Keyring
-from lucos.errors import InputError, Refused
+from lucos.common.errors import InputError, Refused
 
 OTHER_KEY = b"o" * 32
 

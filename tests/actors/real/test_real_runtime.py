@@ -11,7 +11,7 @@ import pytest
 
 from lucos.actors import Actor, Message, Timer, World
 from lucos.actors.real import RealRuntime, runtime
-from lucos.errors import InputError, Unreachable
+from lucos.common.errors import InputError, Unreachable
 from lucos.model import Event
 
 

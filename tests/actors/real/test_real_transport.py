@@ -19,7 +19,7 @@ from real_nodes import LIMITS, LOCALHOST, RealDriver, RealNode, secrets_of, unti
 from lucos.actors import encode_frame
 from lucos.actors.real import GrpcTransport, Secrets, TransportLimits, Tunnel
 from lucos.actors.real.link import FRAMES, SERVICE, Dialler
-from lucos.errors import InputError, Refused, UnknownObject, Unreachable
+from lucos.common.errors import InputError, Refused, UnknownObject, Unreachable
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda s: s.__name__)

@@ -15,7 +15,7 @@ from lucos.agent.alerts.receivers import Receiver
 from lucos.agent.alerts.rules import TEXT_MAX
 from lucos.agent.alerts.webhooks import batch_size
 from lucos.api.alerts import AlertRow, Mail
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from support.monitoring.receivers import PASSWORD, USER, certified, mail_server, webhook
 
 LIMIT_S = 60.0

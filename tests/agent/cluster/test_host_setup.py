@@ -19,7 +19,7 @@ from lucos.agent.cluster.pki import create_authority
 from lucos.agent.config import AgentConfig, RegistryConfig, load_config
 from lucos.agent.disks import GUESTS
 from lucos.api.errors import Ending, write_ending
-from lucos.errors import EnvironmentMissing, InputError, Refused, Unreachable
+from lucos.common.errors import EnvironmentMissing, InputError, Refused, Unreachable
 from lucos.images.mirrors.base import FILE as MIRROR_STATE
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from lucos.agent.cluster.join import host_detection, setup, systemd
 from lucos.agent.cluster.join.host_detection import candidates
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 
 
 def link(name: str, *addresses: str, **more: Any) -> dict[str, Any]:

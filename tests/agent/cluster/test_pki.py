@@ -13,7 +13,7 @@ import pytest
 from cryptography import x509
 
 from lucos.agent.cluster.pki import create_authority, create_keyring, issue_certificate, read_keyring
-from lucos.errors import AlreadyExists, InputError
+from lucos.common.errors import AlreadyExists, InputError
 
 
 def _context(side: ssl.Purpose, ca: Path, certificate: Path, key: Path) -> ssl.SSLContext:

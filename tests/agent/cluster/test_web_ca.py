@@ -11,7 +11,7 @@ from cryptography import x509
 
 from lucos.agent.cluster import pki
 from lucos.api.tls import server_context
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 
 NAMES = ("h1", "dev", "rack", "h2.rack", "192.0.2.1", "192.0.2.2")
 

@@ -18,7 +18,7 @@ from lucos.actors import Message
 from lucos.actors.jobs import RunTasks, Task, TaskState, TaskStates
 from lucos.actors.ports import Ran
 from lucos.agent.guests import batch_jobs
-from lucos.errors import OperationFailed, UnknownObject
+from lucos.common.errors import OperationFailed, UnknownObject
 from lucos.images.jobfiles import JobFiles
 from lucos.images.library import Library
 from lucos.model.ve.vjob import Command, Exit

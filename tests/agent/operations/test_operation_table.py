@@ -16,7 +16,7 @@ from lucos.agent.operations import TABLE, Caller, Context, Permission, answer
 from lucos.api import requests
 from lucos.api.requests import REQUESTS
 from lucos.cli.main import app
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 
 SOURCES = Path(lucos.__file__).parent
 PAGE = Path(__file__).parents[3] / "docs/api.md"

@@ -15,11 +15,11 @@ from lucos.agent import operations
 from lucos.agent.operations import Caller, Context, Permission
 from lucos.agent.operations.arguments import selection, ve_files
 from lucos.api import requests
+from lucos.common.errors import InputError, Refused
 from lucos.environments.messages import ENVIRONMENTS, ApplyVe, TagVe
 from lucos.environments.validation import checked_ve
 from lucos.environments.vefile.options import ReadOptions
 from lucos.environments.vefile.reader import parse_ve, parse_vjob
-from lucos.errors import InputError, Refused
 from lucos.model import Constraint, Event, Network, Publish, VeState, VirtualEnvironment, from_json
 from lucos.model.vefile import VeFile
 from lucos.model.vm.features import features_of

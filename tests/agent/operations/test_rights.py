@@ -12,8 +12,8 @@ from lucos.agent.operations import Caller, Context, Permission
 from lucos.agent.operations.journal import Journal
 from lucos.api import requests
 from lucos.api.answers import OperationRow, OperationState
-from lucos.errors import ErrorKind, Forbidden, InputError
-from lucos.jsonlines import Failure
+from lucos.common.errors import ErrorKind, Forbidden, InputError
+from lucos.common.jsonlines import Failure
 from lucos.model import Event
 from lucos.model.vefile import VeFile
 from lucos.resources.schedulers.strategies import SchedulerSettings

@@ -17,7 +17,7 @@ from lucos.agent.overview.history import History, Load
 from lucos.agent.overview.watcher import IDLE_S, WAIT_S
 from lucos.api import requests
 from lucos.api.requests import HostWindow, LoadHistory, Overview, VmWindow
-from lucos.errors import Forbidden, UnknownObject
+from lucos.common.errors import Forbidden, UnknownObject
 from lucos.model import Restart
 from lucos.resources.messages import TakeSnapshot
 from lucos.simulator.cluster import SimulatedLuc

@@ -14,7 +14,7 @@ from lucos.agent.config import AgentConfig, Identity, RegistryConfig
 from lucos.agent.event_log import Events
 from lucos.agent.queries.event_history import past_events
 from lucos.agent.queries.trackers import all_hosts, explained, member_of
-from lucos.errors import LucError, Unreachable
+from lucos.common.errors import LucError, Unreachable
 from lucos.model import Event
 from lucos.overlay import Member, Status
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup

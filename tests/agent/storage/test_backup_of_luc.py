@@ -10,7 +10,7 @@ from lucos.agent.cluster import pki
 from lucos.agent.cluster.authorities import read_authorities
 from lucos.agent.cluster.join import setup
 from lucos.api.backups import OF_LUC, TargetAccess
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.images.backup_rows import target_of
 from lucos.images.backups import Repository, new_key
 

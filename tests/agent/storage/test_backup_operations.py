@@ -16,7 +16,7 @@ from lucos.api import requests
 from lucos.api.backups import OF_LUC
 from lucos.api.web import Role
 from lucos.cli.main import main
-from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused
+from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused
 from lucos.images.backups import Repository, Target, new_key, sessions
 from lucos.images.backups.store.restores import Following
 from lucos.images.backups.verify import Scrub

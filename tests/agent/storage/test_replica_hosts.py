@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from lucos.agent.doctor.checks.volumes import examine_volumes
 from lucos.api import requests
+from lucos.common.errors import Refused
 from lucos.environments.vefile.reader import parse_ve
-from lucos.errors import Refused
 from lucos.model import VirtualEnvironment
 from lucos.resources.messages import KEEPER, VolumesChanged
 from lucos.simulator import SimulatedLuc

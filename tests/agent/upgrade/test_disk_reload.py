@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.agent.disks import UNIT_VARIABLE, DiskService
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
 

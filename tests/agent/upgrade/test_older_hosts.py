@@ -15,7 +15,7 @@ from lucos.agent.cluster.older_hosts import hold_collections, note_upgraded, old
 from lucos.agent.upgrade.installer import Installer
 from lucos.agent.upgrade.messages import BeginInstall, PackagePiece, PlanReboot
 from lucos.api import requests
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.images.library import Library
 from lucos.model.vefile import VeFile
 from lucos.overlay import Member, Status

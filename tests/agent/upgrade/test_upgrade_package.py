@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from lucos.agent.upgrade.package import latest_package, misfit, read_package
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 
 ROOT = Path(__file__).parents[3]
 

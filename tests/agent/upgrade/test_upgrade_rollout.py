@@ -14,7 +14,7 @@ from lucos.agent.upgrade.rollout import PIECE_BYTES, Rollout
 from lucos.api import requests
 from lucos.api.answers import DrainReport, Finding, NodeRow, Status, VmRow
 from lucos.api.releases import HostRelease
-from lucos.errors import OperationFailed, Refused, Unreachable
+from lucos.common.errors import OperationFailed, Refused, Unreachable
 from lucos.images.blobs import Blobs
 from lucos.images.service.replication.copy_counter import ConfiguredStore
 from support.images.memory_store import MemoryStore

@@ -6,11 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.api.backups import OF_LUC, BackupRow, TargetAccess
+from lucos.common.errors import InputError, Refused
 from lucos.environments.backups.records import PRUNE, SCRUB, State, TagSchedule, TargetRecord
 from lucos.environments.backups.retention import choose, doubts, in_order, plan_prune
 from lucos.environments.backups.schedules import Duty, due, duties, schedule_in
 from lucos.environments.vefile.reader import parse_ve
-from lucos.errors import InputError, Refused
 from lucos.model.ve.backup import DAY_S, Keep, Schedule
 
 FILE = '[ve]\nname = "shop"\nimage = "mini"\ntags = ["prod"]\n[[vm]]\nname = "db"\n'

@@ -9,8 +9,8 @@ import pytest
 from ve_stories import Story
 
 from lucos.api import requests
+from lucos.common.errors import InputError, LucError
 from lucos.environments.vefile.reader import parse_ve
-from lucos.errors import InputError, LucError
 from lucos.model import Resources, VirtualEnvironment
 from lucos.model.events import EventKind
 from lucos.model.rules.script import LucRules, RulesChange

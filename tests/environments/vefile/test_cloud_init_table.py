@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from lucos.common.errors import InputError
 from lucos.environments.vefile.reader import load_ve
-from lucos.errors import InputError
 from lucos.model import CloudInit
 
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIB"

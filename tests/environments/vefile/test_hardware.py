@@ -7,9 +7,9 @@ from functools import partial
 import pytest
 from ve_stories import Story
 
+from lucos.common.errors import InputError
 from lucos.environments.messages import ENVIRONMENTS, ChangeCd, PlanVe
 from lucos.environments.vefile.reader import parse_ve
-from lucos.errors import InputError
 from lucos.model import VirtualEnvironment, from_json
 
 

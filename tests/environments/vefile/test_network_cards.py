@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from lucos.agent.cluster.older_hosts import lost_on_older_hosts
+from lucos.common.errors import InputError
 from lucos.environments.vefile.options import ReadOptions
 from lucos.environments.vefile.reader import parse_ve
-from lucos.errors import InputError
 
 VE = '[ve]\nname = "edge"\n[[vm]]\nname = "a"\n'
 ON_LAN = f'{VE}image = "debian"\nlan = "office"\n'

@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from lucos.common.errors import InputError
 from lucos.environments.vefile.cloud_config import KEYS
 from lucos.environments.vefile.options import ReadOptions
 from lucos.environments.vefile.reader import parse_ve
-from lucos.errors import InputError
 from lucos.hypervisors.cloud_init import seed_files
 from lucos.model import CloudInit, VmSpec
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from lucos.common.errors import InputError
 from lucos.environments.vefile.reader import load_ve, load_vjob, parse_ve
-from lucos.errors import InputError
 from lucos.model import CloudInit, Constraint, VmSpec
 from lucos.model.vm.workload import Step, Workload, parse_workload
 

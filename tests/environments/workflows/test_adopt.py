@@ -8,9 +8,9 @@ from ve_stories import Story, environment
 
 from lucos.actors import address
 from lucos.actors.ports import VmSample
+from lucos.common.errors import InputError
 from lucos.environments.messages import AdoptVm, CheckpointVe, Managed, ReleaseVm
 from lucos.environments.workflows.adopt import ve_name
-from lucos.errors import InputError
 from lucos.model import Adopted, VeState, VmSpec, VmState
 from lucos.resources.messages import HOST, SetDraining
 

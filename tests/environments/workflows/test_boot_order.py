@@ -12,8 +12,8 @@ from ve_stories import Story, environment
 
 from lucos.agent.queries.listings import vm_rows
 from lucos.api import requests
+from lucos.common.errors import InputError
 from lucos.environments.records.ves import PREFIX
-from lucos.errors import InputError
 from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model import Resources, Restart, to_json
 from lucos.model.vefile import VeFile

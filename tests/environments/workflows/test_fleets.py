@@ -10,9 +10,9 @@ from ve_stories import Story
 
 from lucos.actors import Message
 from lucos.actors.ports import Performed, RunCommand
+from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
 from lucos.environments.messages import ENVIRONMENTS, InterruptFleet
 from lucos.environments.vefile.reader import parse_fleet
-from lucos.errors import InputError, OperationFailed, Refused, Unreachable
 from lucos.hypervisors.simulated.adapter import SimulatedHypervisor
 from lucos.model import Event, Outcome
 from lucos.simulator.fleets import deploy_simulated

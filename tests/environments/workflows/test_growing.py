@@ -6,8 +6,8 @@ import pytest
 from test_change_ve import actions, applied, crowded, plan
 from ve_stories import Story
 
+from lucos.common.errors import InputError
 from lucos.environments.vefile.reader import parse_ve
-from lucos.errors import InputError
 from lucos.model.vm.limits import Limits
 
 FILE = """

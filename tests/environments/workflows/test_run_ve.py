@@ -8,8 +8,8 @@ from ve_stories import Story, environment
 
 from lucos.actors import node_of
 from lucos.actors.ports import Record
+from lucos.common.errors import InputError
 from lucos.environments.messages import ENVIRONMENTS, ManageVms
-from lucos.errors import InputError
 from lucos.model import Constraint, Kill, Migrate, Resources, VeState, VmSpec
 from lucos.resources.messages import HOST, Execute, Reserve, SetDraining
 

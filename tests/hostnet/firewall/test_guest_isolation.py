@@ -21,7 +21,7 @@ from lucos.actors.real.sqlite_registry import SqliteRecords
 from lucos.agent.backups import registry
 from lucos.agent.config import AgentConfig, Identity
 from lucos.agent.guests.uplinks import UplinkSync, read_hosts
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
 from lucos.hostnet import links as linux
 from lucos.hostnet.taps import lan_tap, ve_tap
 from lucos.lab.processes import PATIENCE_S

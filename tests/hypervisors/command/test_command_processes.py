@@ -19,7 +19,8 @@ from hosts import wait_for
 from msgspec.structs import replace
 
 from lucos.actors.ports import Checkpoint, Perform, Performed, Reboot, SetSpec
-from lucos.errors import LucError, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.common.jsonlines import encode_line
 from lucos.hypervisors.command import driver
 from lucos.hypervisors.command.adapter import CommandHypervisor
 from lucos.hypervisors.command.handover import Arrivals
@@ -32,7 +33,6 @@ from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.watchdog import RecordsWatchdog, birth_of, is_frozen
 from lucos.images.service.migration.tunnel import Way
 from lucos.images.service.qemu_user import QemuUser
-from lucos.jsonlines import encode_line
 from lucos.lab.processes import PATIENCE_S
 from lucos.model import Boot, DataDisk, Hardware, Kill, Migrate, Pause, Suspend, Unpause, VmSpec, VmState
 

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.agent.cluster.join.setup import SetupOptions
-from lucos.errors import EnvironmentMissing, LucError, OperationFailed
+from lucos.common.errors import EnvironmentMissing, LucError, OperationFailed
 from lucos.hypervisors.command import driver
 from lucos.hypervisors.command.program import Program
 from lucos.hypervisors.command.protocol import Nothing

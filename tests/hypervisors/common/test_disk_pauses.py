@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, VmSample
-from lucos.errors import ErrorKind, Unreachable
+from lucos.common.errors import ErrorKind, Unreachable
 from lucos.hypervisors.common import pauses
 from lucos.hypervisors.common.pauses import CALM_S, CALM_UNSEEN_S, DiskPauses, Health, ask_health
 from lucos.images.service import control, protocol

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from lucos.errors import UnknownObject, Unreachable
+from lucos.common.errors import UnknownObject, Unreachable
 from lucos.hypervisors.common.power import PowerControl
 from lucos.model import Shutdown, VmSpec
 from support.virtual_time import in_virtual_time

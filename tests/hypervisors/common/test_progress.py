@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.actors.ports import Perform
-from lucos.errors import OperationFailed, Refused, Unreachable
+from lucos.common.errors import OperationFailed, Refused, Unreachable
 from lucos.hypervisors.common.migration import Migrations
 from lucos.hypervisors.common.progress import Gauges
 from lucos.hypervisors.timeouts import STANDSTILL_S, Headway, MigrationProgress, Step

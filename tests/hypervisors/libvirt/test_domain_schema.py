@@ -10,8 +10,8 @@ from xml.etree import ElementTree
 
 import pytest
 
+from lucos.common.errors import InputError
 from lucos.environments.vefile.reader import parse_ve
-from lucos.errors import InputError
 from lucos.hypervisors.libvirt.capabilities import offers_cores
 from lucos.hypervisors.libvirt.xml.board import board_of, with_board
 from lucos.hypervisors.libvirt.xml.domain import domain_xml

@@ -19,7 +19,7 @@ from hosts import DISKS_PORT, DISKS_SOCKET, HostUnderTest
 from lucos.actors import Message, UnderWay
 from lucos.actors.keeping import CloseDisk, DropDisk, StoreDisk
 from lucos.actors.ports import AbortMigration, DomainChanged, Subscribe
-from lucos.errors import EnvironmentMissing, ErrorKind, Unreachable
+from lucos.common.errors import EnvironmentMissing, ErrorKind, Unreachable
 from lucos.hypervisors import HypervisorSettings, LibvirtHypervisor
 from lucos.hypervisors.common.guest.channels import ask_guest
 from lucos.hypervisors.conformance import BOARD, CREEPING_MIBPS, SCENARIOS, VM, Client, Scenario

@@ -12,7 +12,7 @@ from xml.sax.saxutils import escape
 import msgspec
 import pytest
 
-from lucos.errors import InputError, Unreachable
+from lucos.common.errors import InputError, Unreachable
 from lucos.hypervisors import settings
 from lucos.hypervisors.common.counters import parse_schedstat, run_delay_s
 from lucos.hypervisors.common.guest.channels import ask_guest

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from lucos.actors.ports import Perform
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.hypervisors.libvirt.adapter import LibvirtHypervisor
 from lucos.hypervisors.libvirt.domains import Domains
 from lucos.model import Migrate

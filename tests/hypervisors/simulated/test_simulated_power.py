@@ -6,7 +6,7 @@ import pytest
 from simulated_hosts import Hosts
 
 from lucos.actors.ports import Perform
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.hypervisors.simulated.energy import watts_at
 from lucos.hypervisors.simulated.guest_program import Phase, Program
 from lucos.hypervisors.simulated.host import Host

@@ -18,7 +18,8 @@ from pathlib import Path
 
 import pytest
 
-from lucos.errors import OperationFailed, Refused, UnknownObject
+from lucos.common.errors import OperationFailed, Refused, UnknownObject
+from lucos.common.plain import amount
 from lucos.images.backups import Damaged, Repository, Target, new_key
 from lucos.images.backups.store.images import restore_disk
 from lucos.images.blobs import CHUNK_BYTES, Blobs
@@ -28,7 +29,6 @@ from lucos.images.service import control, protocol
 from lucos.images.service.daemon import ServiceSettings
 from lucos.images.stores import FileStore
 from lucos.lab.processes import wait_until
-from lucos.plain import amount
 from support.images.backups import noise
 from support.images.minio import HOSTS, OWNER, Minio, free_port, running_minio
 

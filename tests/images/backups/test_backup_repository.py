@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from lucos.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
 from lucos.images.backups import Backup, Damaged, Repository, Target, check_key, mounts, new_key, writer
 from lucos.images.backups.repository import Source
 from lucos.images.backups.target import SPARE_BYTES

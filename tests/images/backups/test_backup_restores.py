@@ -11,7 +11,7 @@ from threading import Event, Thread
 
 import pytest
 
-from lucos.errors import AlreadyExists, Refused, UnknownObject
+from lucos.common.errors import AlreadyExists, Refused, UnknownObject
 from lucos.images.backups import Damaged, Target, new_key
 from lucos.images.backups.packs import Packs
 from lucos.images.backups.store.follower import Follower

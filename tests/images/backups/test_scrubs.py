@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from lucos.api import requests
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.images.backups import Damaged, Repository, Target, new_key, verify, writer
 from lucos.images.backups.repository import Source, quiet
 from lucos.images.blobs import Blobs, BlobSettings

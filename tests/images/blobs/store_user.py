@@ -12,7 +12,7 @@ from random import Random
 
 from blake3 import blake3
 
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect

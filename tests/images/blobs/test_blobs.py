@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from lucos.errors import InputError, Refused, UnknownObject
+from lucos.common.errors import InputError, Refused, UnknownObject
 from lucos.images.blobs import Blobs
 from lucos.images.stores import FileStore, StoreFailed
 from lucos.images.stores.base import Data

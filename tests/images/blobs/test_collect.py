@@ -15,7 +15,7 @@ from random import Random
 import msgspec
 import pytest
 
-from lucos.errors import LucError, Refused, UnknownObject
+from lucos.common.errors import LucError, Refused, UnknownObject
 from lucos.images.blobs import Blobs, BlobSettings
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.headers import TOMBSTONE_BYTES

@@ -11,7 +11,7 @@ import pytest
 from lucos.actors.ports import RegistryReply
 from lucos.actors.real.sqlite_registry import SqliteRecords
 from lucos.actors.records import Request
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.headers import HEADER_BYTES, check_record, unpack_header, version_key, versions_in

@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.images.blobs import Blobs, BlobSettings
 from lucos.images.stores import StoreFailed
 from support.images.memory_store import FaultyStore

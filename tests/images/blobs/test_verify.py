@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.images.blobs import Blobs, BlobSettings
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from disk_files import CHUNK_BYTES, PARTS, ova_of, ovf, qemu_img, write_out
 
-from lucos.errors import AlreadyExists, InputError, OperationFailed, Refused
+from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused
 from lucos.images.formats import export_disk, export_to_pipe, open_disks, reader
 from lucos.images.formats.qemu import FORMATS
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from disk_files import is_read, qemu_img
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.images.formats import open_disks
 from lucos.lab.processes import wait_until
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from disk_files import is_read, ova_of, ovf, qemu_img, write_out
 
-from lucos.errors import InputError, LucError
+from lucos.common.errors import InputError, LucError
 from lucos.images.formats import open_disks
 
 

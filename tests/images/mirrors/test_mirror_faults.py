@@ -15,7 +15,7 @@ from threading import Event
 
 import pytest
 
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 from lucos.images.mirrors import Mirror
 from lucos.images.mirrors.local import write_copies
 from lucos.images.mirrors.local.unflushed import NOTES_MAX

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 from lucos.images.blobs import Blobs
 from lucos.images.mirrors import Handover, Mirror, mirror, transfer
 from lucos.images.mirrors.base import Base

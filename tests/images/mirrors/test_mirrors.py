@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, UnknownObject
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect

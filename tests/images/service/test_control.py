@@ -12,7 +12,7 @@ from threading import Thread
 
 import pytest
 
-from lucos.errors import LucError, Refused, Unreachable
+from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.hypervisors.disk_client import Disks
 from lucos.images.service import protocol
 from lucos.images.service.control import NAME, Request, Unsupported, answering, ask, operation, request

@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.actors.keeping import BEHIND, ImageTask, Verb
-from lucos.errors import OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.common.errors import OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.disk_client import Disks
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.service import control, protocol

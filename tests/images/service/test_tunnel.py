@@ -16,7 +16,7 @@ from unittest.mock import Mock
 import pytest
 
 from lucos.agent.cluster.pki import create_authority, issue_certificate
-from lucos.errors import Refused, Unreachable
+from lucos.common.errors import Refused, Unreachable
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.service.disks.guest_disks import GuestDisks

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.images.blobs import Blobs
 from lucos.images.formats.checksums import compare
 from lucos.images.service.store.chunk_server import ChunkServer, store_handlers

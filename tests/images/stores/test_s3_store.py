@@ -14,7 +14,7 @@ import pytest
 from conformance_store import SCENARIOS, Scenario
 
 from lucos.cli.backup_access import full_address
-from lucos.errors import AlreadyExists, EnvironmentMissing
+from lucos.common.errors import AlreadyExists, EnvironmentMissing
 from lucos.images.backups import Repository, Target, new_key
 from lucos.images.backups.target import CONFIG, Objects
 from lucos.images.blobs import CHUNK_BYTES, Blobs

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from lucos.agent.cluster.pki import create_authority, issue_certificate
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.images.stores import open_store
 
 

@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, assume, given, settings
 from hypothesis import strategies as st
 from primitives_plainly import Place, holds
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Constraint, VmState
 from lucos.model.signature import Modes
 from lucos.placement.cluster import Cluster

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Constraint, Migrate, PlannedAction, VmState
 from lucos.placement.cluster import Cluster, Link, Network, Node, Switch, Vm
 from lucos.placement.durations import Durations, Linear

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from openpyxl import Workbook
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Migrate, VmState
 from lucos.placement import Problem, load, solve, with_rules
 from lucos.placement.exports import rvtools

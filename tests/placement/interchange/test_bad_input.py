@@ -17,7 +17,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lucos.errors import InputError, LucError
+from lucos.common.errors import InputError, LucError
 from lucos.model import Plan
 from lucos.placement.interchange import json_reader, load, load_plan, native
 from lucos.placement.problem import Budget

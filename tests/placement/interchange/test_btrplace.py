@@ -10,7 +10,7 @@ import instances
 import msgspec
 import pytest
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import (
     Allocate,
     Boot,

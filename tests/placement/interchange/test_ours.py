@@ -10,7 +10,7 @@ import instances
 import msgspec
 import pytest
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Boot, Plan, PlannedAction
 from lucos.placement.interchange import load, load_plan, native
 from lucos.placement.problem import Capacity, Core, Objective, Problem, Solution, Status

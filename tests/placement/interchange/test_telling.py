@@ -7,7 +7,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from lucos.errors import UnknownObject
+from lucos.common.errors import UnknownObject
 from lucos.model import (
     Allocate,
     Boot,

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Constraint, VmState
 from lucos.model.vm.exposure import Exposure
 from lucos.placement import Cluster, Node, Problem, Vm, write_problem

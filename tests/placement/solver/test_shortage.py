@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 from random_problems import random_problem
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmSpec, VmState
 from lucos.placement.live import CPU, problem_of
 from lucos.placement.preparation import overload

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 import msgspec
 import pytest
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Boot, Constraint, Migrate, Plan, Resume, Suspend, VmState
 from lucos.placement.cluster import Cluster, Link, Network, Node, Switch, Vm
 from lucos.placement.durations import Durations, Linear

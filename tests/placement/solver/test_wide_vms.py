@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Constraint, Migrate, Plan, PlannedAction
 from lucos.placement import Cluster, Node, Problem, Status, Vm, check, load, solve
 

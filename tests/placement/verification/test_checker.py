@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from plan_simulator import first_fault_s, goes_wrong_in_some_order
 
-from lucos.errors import InputError, UnknownObject
+from lucos.common.errors import InputError, UnknownObject
 from lucos.model import (
     Allocate,
     AnyAction,

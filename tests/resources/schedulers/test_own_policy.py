@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from queue_stories import QUICK, QueueLuc
 
 from lucos.actors import address
-from lucos.errors import InputError, OperationFailed
+from lucos.common.errors import InputError, OperationFailed
 from lucos.model import Boot, Constraint, VmSpec
 from lucos.policies.settings import OwnPolicySettings
 from lucos.resources.messages import HOST, Execute, SetDraining

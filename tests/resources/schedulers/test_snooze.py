@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from central_stories import Story, check_story
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.overlay import ring_position
 from lucos.resources.schedulers.snooze import SnoozeSettings
 from lucos.resources.schedulers.snooze.settings import Engine

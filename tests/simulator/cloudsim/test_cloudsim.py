@@ -10,7 +10,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.simulator.cloudsim.accounting import GONE, Account
 from lucos.simulator.cloudsim.datacenter import make_datacenter
 from lucos.simulator.cloudsim.experiment import CloudSimResult, run_cloudsim, run_day

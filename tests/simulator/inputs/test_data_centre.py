@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.tomlfile import to_toml
 from lucos.simulator.inputs.host_inventory import read_inventory
 from lucos.simulator.inputs.scenario_files import load_runs, load_scenario
 from lucos.simulator.run import LucRun, run_one
 from lucos.simulator.scenario import platform_of, settings_of
-from lucos.tomlfile import to_toml
 
 MIXED = """\
 name = "mixed"

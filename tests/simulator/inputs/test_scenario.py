@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.tomlfile import to_toml, unit_hint
 from lucos.simulator.inputs.scenario_files import SHIPPED, load_runs, load_scenario, scenario_path
 from lucos.simulator.scenario import Scenario, platform_of, settings_of
-from lucos.tomlfile import to_toml, unit_hint
 
 Write = Callable[..., Path]
 Small = Callable[..., Scenario]

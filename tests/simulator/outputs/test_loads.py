@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.simulator.inputs.scenario_files import SHIPPED, load_scenario
 from lucos.simulator.run import run_one
 

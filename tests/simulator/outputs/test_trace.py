@@ -14,7 +14,7 @@ from traced import WATTS, four_hosts, rows_of, states
 
 from lucos.actors import Message, actor_of, node_of
 from lucos.actors.ports import Perform
-from lucos.errors import EnvironmentMissing, InputError
+from lucos.common.errors import EnvironmentMissing, InputError
 from lucos.model import Event, ShutdownNode
 from lucos.simulator.outputs.schedule_states import ScheduleStates
 from lucos.simulator.outputs.trace import TraceWriter

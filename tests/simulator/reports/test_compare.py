@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from lucos.cli.main import main
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.simulator.reports.compare import Spread, compare, differences, remarks
 from lucos.simulator.reports.plots import View, comparison, save_comparison
 

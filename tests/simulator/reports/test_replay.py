@@ -10,7 +10,7 @@ from traced import rows_of
 
 from lucos.actors.ports import Sample
 from lucos.cli.main import main
-from lucos.errors import InputError, UnknownObject
+from lucos.common.errors import InputError, UnknownObject
 from lucos.model import Migrate, ShutdownNode
 from lucos.resources.messages import Execute
 from lucos.simulator.outputs.message_text import WORDS_MAX, in_words

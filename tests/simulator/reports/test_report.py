@@ -14,7 +14,7 @@ import pytest
 from traced import rows_of
 
 from lucos.cli.main import main
-from lucos.errors import EnvironmentMissing, InputError
+from lucos.common.errors import EnvironmentMissing, InputError
 from lucos.simulator.outputs.trace_rows import EVENTS, VIOLATIONS
 from lucos.simulator.reports.digest import Digest, timelines
 from lucos.simulator.reports.html import write_report

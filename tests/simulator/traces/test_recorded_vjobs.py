@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from lucos.errors import InputError, OperationFailed
+from lucos.common.errors import InputError, OperationFailed
 from lucos.simulator.inputs.scenario_files import load_scenario
 from lucos.simulator.run import run_one
 from lucos.simulator.traces.formats import import_trace

@@ -14,7 +14,7 @@ import pytest
 from typer.testing import CliRunner
 
 from lucos.cli.commands.simulation.trace import app
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.simulator.inputs.host_inventory import read_inventory
 from lucos.simulator.inputs.scenario_files import load_scenario
 from lucos.simulator.run import run_one

@@ -13,7 +13,7 @@ from zipfile import ZipFile
 import numpy as np
 import pytest
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.simulator.traces.columns import Trace
 from lucos.simulator.traces.formats import import_trace
 from lucos.simulator.traces.recorder import ImportOptions

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.simulator.inputs.platform_table import host_plans
 from lucos.simulator.inputs.scenario_files import load_runs, load_scenario
 from lucos.simulator.run import LucRun, run_one

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from lucos.actors.simulated import Simulation
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.hypervisors.simulated.adapter import SimulatedFleet
 from lucos.model import Resources, VmSpec
 from lucos.simulator.inputs.scenario_files import load_scenario

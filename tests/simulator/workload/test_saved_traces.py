@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.simulator.inputs.scenario_files import load_runs
 from lucos.simulator.run import run_one
 from lucos.simulator.workload.injectors import from_csv, planetlab, read_planetlab

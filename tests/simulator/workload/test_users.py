@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.simulator.run import run_one
 from lucos.simulator.scenario import Scenario
 

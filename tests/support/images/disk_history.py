@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.images.blobs import Blobs, BlobSettings
 from lucos.images.blobs.maintenance.repair import repair
 from lucos.images.mirrors import Mirror, mirror

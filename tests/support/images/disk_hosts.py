@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from lucos.actors.keeping import ImageTask, Verb
-from lucos.errors import LucError, Refused
+from lucos.common.errors import LucError, Refused
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.disk import Disk

@@ -27,7 +27,7 @@ from lucos.agent.cluster import etcd
 from lucos.agent.cluster.join import host_detection, leave, setup, systemd
 from lucos.agent.config import AgentConfig, Identity
 from lucos.agent.disks import GUESTS
-from lucos.errors import LucError, Refused
+from lucos.common.errors import LucError, Refused
 from lucos.images.blobs import Blobs, BlobSettings, intents
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import clear_dead, collect

@@ -16,7 +16,7 @@ from pathlib import Path
 from random import Random
 
 from lucos.actors.keeping import ImageTask, LocalDisk, Verb
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.images.backups import Repository, Target, new_key
 from lucos.images.backups.pages import sound
 from lucos.images.blobs import Blobs

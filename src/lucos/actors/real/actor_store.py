@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote
 
-from lucos.actors.durable import write_durably
+from lucos.common.atomic_files import write_durably
 
 
 class ActorStore:

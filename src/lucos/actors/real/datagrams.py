@@ -34,7 +34,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from lucos.actors.message import Datagram, Message, Stamp, WireError, decode_datagram, encode_frame, node_of
 from lucos.actors.real.limits import PeerStatistics
 from lucos.actors.real.stamps import OLD, SENDERS_MAX, Heard, begin_session
-from lucos.errors import InputError, Refused
+from lucos.common.errors import InputError, Refused
 
 PAYLOAD_BYTES_MAX = 1200
 """Without the stamp, which takes up to 26 bytes."""

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from lucos.actors.message import FRAME_BYTES_MAX
 from lucos.actors.real.limits import PeerStatistics, TransportLimits
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 
 SERVICE = "lucos.Transport"
 FRAMES = "Frames"

@@ -17,7 +17,7 @@ from lucos.actors.message import Datagram, Message, actor_of, address, node_of
 from lucos.actors.real.actor_store import ActorStore
 from lucos.actors.supervision import Decision, Supervisor
 from lucos.actors.world import ActorFactory, Random, Timer
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
 from lucos.model import Detail, Event
 from lucos.model.events import EventKind
 

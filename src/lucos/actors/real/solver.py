@@ -17,7 +17,7 @@ import msgspec
 
 from lucos.actors.message import Message
 from lucos.actors.ports import Solve, Solved, Warm
-from lucos.errors import ErrorKind
+from lucos.common.errors import ErrorKind
 from lucos.placement.worker import LENGTH_BYTES, Reply, Request, frame
 
 IDLE_S = 120.0

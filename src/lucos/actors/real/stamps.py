@@ -6,8 +6,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from lucos.actors.durable import write_durably
 from lucos.actors.message import Stamp
+from lucos.common.atomic_files import write_durably
 
 WINDOW = 1024
 """How many datagrams of a sender may overtake another one."""

@@ -28,7 +28,7 @@ from lucos.actors.message import (
 from lucos.actors.real.limits import PeerStatistics, TransportLimits
 from lucos.actors.real.link import FRAMES, SERVICE, Dialler, Link, Secrets, common_options
 from lucos.actors.real.tunnel import TUNNEL, OnTunnel, Tunnel, open_tunnel, serve_tunnel
-from lucos.errors import LucError, Refused, UnknownObject, Unreachable
+from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.model.host_port import at_port
 
 SHUTDOWN_GRACE_S = 0.2

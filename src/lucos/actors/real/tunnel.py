@@ -12,7 +12,7 @@ import grpc.aio
 import msgspec
 
 from lucos.actors.real.link import SERVICE, Dialler
-from lucos.errors import LucError, UnknownObject, Unreachable, from_wire
+from lucos.common.errors import LucError, UnknownObject, Unreachable, from_wire
 
 TUNNEL = "Tunnel"
 PIECE_BYTES_MAX = 256 * 1024

@@ -7,7 +7,7 @@ import sys
 from lucos.actors.message import Message
 from lucos.actors.policy import AskPolicy, PolicyAnswered
 from lucos.actors.world import Actor, World
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 from lucos.policies.runner import PolicyRunner
 from lucos.policies.settings import OwnPolicySettings
 from lucos.policies.state import State

@@ -36,10 +36,10 @@ from lucos.agent.backups.health import Overview
 from lucos.agent.backups.registry import Known
 from lucos.agent.cluster.join.roster import NAMES
 from lucos.api.alerts import AlertRow
+from lucos.common.errors import RegistryFailed
 from lucos.environments.backups.records import SCHEDULES, STATES, TARGETS, State, TagSchedule, TargetRecord
 from lucos.environments.backups.schedules import duties
 from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
-from lucos.errors import RegistryFailed
 from lucos.model.events import EventKind
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, SetTags, Watch
 from lucos.overlay.ring import Ring

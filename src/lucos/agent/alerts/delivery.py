@@ -19,8 +19,8 @@ from lucos.agent.alerts import wording
 from lucos.agent.alerts.receivers import Receiver
 from lucos.agent.alerts.webhooks import post_for
 from lucos.api.alerts import AlertRow, Mail
+from lucos.common.plain import one_line
 from lucos.model.host_port import at_port
-from lucos.plain import one_line
 
 
 class _Declined(Exception):

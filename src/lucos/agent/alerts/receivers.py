@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from lucos.api.alerts import Mail, ReceiverRow
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model.host_port import at_port, is_address
 
 RECEIVERS = "alert/receivers"

@@ -8,7 +8,7 @@ from functools import partial
 from lucos.agent.alerts.messages import ALERTER, AlertsTold, AskAlerts
 from lucos.agent.context import AgentContext
 from lucos.api.answers import Finding, Status
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
 
 ANSWER_S, LOOK_S = 4.0, 40.0
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from lucos.api.alerts import AlertRow
-from lucos.plain import lasted, one_line
+from lucos.common.plain import lasted, one_line
 
 TEST = "a test: alerts reach you"
 _TITLE_MAX = 120

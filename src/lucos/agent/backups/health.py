@@ -13,14 +13,14 @@ from lucos.agent.context import AgentContext
 from lucos.agent.queries.trackers import documents_of
 from lucos.api.answers import Finding, Status
 from lucos.api.backups import OF_LUC
+from lucos.common.errors import LucError
+from lucos.common.plain import amount, counted
 from lucos.environments.backups.records import DAMAGE, PRUNE, SCRUB, UPKEEP, State
 from lucos.environments.backups.retention import said
 from lucos.environments.backups.schedules import Duty, duties
 from lucos.environments.records.ves import PREFIX
-from lucos.errors import LucError
 from lucos.images.backups.store.restores import Following
 from lucos.model import VirtualEnvironment
-from lucos.plain import amount, counted
 
 CHECK = "backups"
 NAMED_MAX = 20

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lucos.actors import Message
-from lucos.jsonlines import Failure
+from lucos.common.jsonlines import Failure
 from lucos.model import Event
 
 BACKUPS = "backups"

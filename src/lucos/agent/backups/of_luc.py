@@ -9,7 +9,6 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.actors.durable import write_durably
 from lucos.agent.alerts.receivers import RECEIVERS
 from lucos.agent.backups import registry
 from lucos.agent.cluster import pki
@@ -20,6 +19,8 @@ from lucos.agent.cluster.join.token import fingerprint
 from lucos.agent.context import AgentContext
 from lucos.agent.web.records import ACCESS
 from lucos.api.backups import OF_LUC, BackupRow, TargetAccess
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import EnvironmentMissing, OperationFailed, Refused
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
 from lucos.environments.backups.records import SCHEDULES, TARGETS
 from lucos.environments.backups.retention import choose
@@ -27,7 +28,6 @@ from lucos.environments.luc_rules.record import KEY as RULES
 from lucos.environments.owners.accounts import ACCOUNTS, RESERVATIONS
 from lucos.environments.owners.hours import USAGE
 from lucos.environments.records.ves import PREFIX as VES
-from lucos.errors import EnvironmentMissing, OperationFailed, Refused
 from lucos.images.backup_rows import rows_of, target_of
 from lucos.images.backups import Repository
 from lucos.networks.settings import SETTINGS

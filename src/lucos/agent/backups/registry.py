@@ -15,6 +15,8 @@ from msgspec.structs import replace
 from lucos.actors import Message
 from lucos.actors.ports import REGISTRY, Record, RegistryGet, RegistryLease, RegistryReply
 from lucos.agent.context import AgentContext
+from lucos.common.errors import InputError, LucError, Refused, Unreachable
+from lucos.common.plain import listed
 from lucos.environments.backups.records import (
     LUC_ID,
     SCHEDULES,
@@ -25,9 +27,7 @@ from lucos.environments.backups.records import (
     TargetRecord,
 )
 from lucos.environments.name_lookup import unknown
-from lucos.errors import InputError, LucError, Refused, Unreachable
 from lucos.images.backups.sessions import new_id
-from lucos.plain import listed
 from lucos.resources.records import TIMEOUT_S, TRIES_MAX, failure, value_of, write
 
 LEASE_S = 30.0

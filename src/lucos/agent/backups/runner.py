@@ -32,10 +32,10 @@ from lucos.agent.operations.backups.upkeep import prune_by_schedules, scrub_targ
 from lucos.agent.operations.journal import Run
 from lucos.api import requests
 from lucos.api.backups import OF_LUC
+from lucos.common.errors import LucError, Refused
+from lucos.common.jsonlines import Failure, defect
 from lucos.environments.backups.records import PRUNE, SCRUB, TESTS, State, TargetRecord
 from lucos.environments.backups.schedules import Duty, due
-from lucos.errors import LucError, Refused
-from lucos.jsonlines import Failure, defect
 from lucos.model import Event
 from lucos.model.events import EventKind
 

@@ -12,7 +12,7 @@ from typing import TypeVar
 from lucos.agent.context import AgentContext
 from lucos.agent.disks import disks_dir
 from lucos.api.backups import TargetAccess
-from lucos.errors import OperationFailed, Refused
+from lucos.common.errors import OperationFailed, Refused
 from lucos.images.backup_rows import target_of
 from lucos.images.backups.store.restores import Following
 from lucos.images.service import control, protocol

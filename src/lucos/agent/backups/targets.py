@@ -17,13 +17,13 @@ from lucos.agent.backups.messages import BACKUPS, BackupsTold, ProbeTarget
 from lucos.agent.components import AgentComponents
 from lucos.agent.queries.trackers import all_hosts
 from lucos.api.backups import TargetAccess
-from lucos.errors import LucError, OperationFailed, Unreachable
+from lucos.common.errors import LucError, OperationFailed, Unreachable
+from lucos.common.plain import amount
 from lucos.images.backup_rows import target_of
 from lucos.images.backups import Repository
 from lucos.images.service import control, protocol
 from lucos.model import Detail, Event
 from lucos.model.events import EventKind
-from lucos.plain import amount
 
 PROBE_S = 20.0
 PROGRESS_S = 1.0

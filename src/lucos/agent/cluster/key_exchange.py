@@ -14,10 +14,10 @@ from pathlib import Path
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from lucos.actors.durable import write_durably
 from lucos.actors.real import GrpcTransport, Secrets
 from lucos.agent.config import AgentConfig
-from lucos.errors import LucError, Refused
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import LucError, Refused
 from lucos.hostnet.firewall.table_watch import TableWatch
 from lucos.hostnet.links import link_mtu
 from lucos.hostnet.wireguard import TABLE, WireGuard, device_index, hold_address, inside_address

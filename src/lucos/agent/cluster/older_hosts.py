@@ -13,11 +13,11 @@ from pathlib import Path
 from lucos.actors import Message
 from lucos.actors.ports import REGISTRY, Record, RegistryGet, RegistryReply
 from lucos.agent.context import AgentContext
-from lucos.errors import Refused, Unreachable
+from lucos.common.errors import Refused, Unreachable
+from lucos.common.plain import listed
 from lucos.images.blobs.maintenance.hold import hold
 from lucos.model import VirtualEnvironment
 from lucos.model.ve.network import UDP, port_name
-from lucos.plain import listed
 from lucos.resources.records import TIMEOUT_S, failure, write
 from lucos.volumes.keeper import VOLUMES_TAG
 

@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from lucos.errors import AlreadyExists, InputError
+from lucos.common.errors import AlreadyExists, InputError
 
 AUTHORITY_DAYS = 3650
 HOST_DAYS = 1825

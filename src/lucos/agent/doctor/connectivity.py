@@ -38,7 +38,7 @@ from lucos.agent.doctor.messages import DOCTOR, Examine, Examined, Knock, Meet, 
 from lucos.agent.doctor.packets import Ear, Voice
 from lucos.agent.queries.trackers import all_hosts, member_of
 from lucos.api.answers import Finding, Status
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.model.conditions import ConditionKind
 from lucos.networks.encryption import encrypts, endpoint_of
 from lucos.networks.underlay import MTU_TAG, MTU_USUAL, WIREGUARD_BYTES

@@ -11,7 +11,7 @@ import msgspec
 
 from lucos.api.answers import Finding
 from lucos.api.findings import Check, error, ok, warning
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 
 __all__ = ["Check", "error", "ok", "run_checks", "warning"]
 

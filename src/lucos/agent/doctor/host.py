@@ -23,7 +23,7 @@ from lucos.agent.doctor.checks.policy import check_policy
 from lucos.agent.doctor.findings import Check, error, run_checks, warning
 from lucos.agent.ganglia import check_ganglia
 from lucos.api.answers import Finding
-from lucos.errors import InputError, LucError
+from lucos.common.errors import InputError, LucError
 from lucos.hostnet.firewall.host_rules import VXLAN_PORT
 from lucos.hypervisors.adapters import find_driver
 

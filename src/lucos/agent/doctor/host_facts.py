@@ -14,7 +14,7 @@ from lucos.agent.cluster.etcd import known
 from lucos.agent.config import AgentConfig
 from lucos.agent.doctor.checks.policy import policy_of
 from lucos.agent.doctor.messages import About
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.hypervisors.settings import LIBVIRT_DRIVER
 

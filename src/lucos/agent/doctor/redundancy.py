@@ -11,7 +11,7 @@ from lucos.agent.cluster.etcd.health import health, missing_members
 from lucos.agent.cluster.etcd.member import keeps
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import disks_dir, shares_images
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.images.service import control, protocol
 from lucos.model.vm.redundancy import Degradation, Redundancy
 from lucos.overlay import Member

@@ -15,8 +15,8 @@ from lucos.actors import address
 from lucos.actors.ports import RunCommand
 from lucos.agent.queries.trackers import survey_of
 from lucos.api.answers import GuestRan
+from lucos.common.errors import LucError, OperationFailed, ResultLost, UnknownObject, Unreachable, from_wire
 from lucos.environments.name_lookup import known_vms, locations, resolve_target
-from lucos.errors import LucError, OperationFailed, ResultLost, UnknownObject, Unreachable, from_wire
 from lucos.model.names import matches
 from lucos.model.vm.guest_commands import FilePiece, Shell
 from lucos.resources.host.orders import COMMAND_MARGIN_S

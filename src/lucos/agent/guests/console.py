@@ -9,7 +9,7 @@ from typing import ClassVar
 
 from lucos.agent.components import AgentComponents
 from lucos.agent.guests.streams import OPENED, READ_BYTES, ByteStream, SocketStream, pump
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 
 BACKLOG_BYTES_MAX = 256 * 1024
 """A viewer that is further behind another one misses the oldest output."""

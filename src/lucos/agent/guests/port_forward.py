@@ -15,7 +15,7 @@ import msgspec
 
 from lucos.agent.components import AgentComponents
 from lucos.agent.guests.streams import ByteStream, SocketStream, pump
-from lucos.errors import InputError, OperationFailed, Refused, Unreachable
+from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
 from lucos.hostnet.links import host_device
 from lucos.hostnet.vm_connections import connect
 from lucos.model import Interface

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Protocol, cast
 
-from lucos.jsonlines import encode_line
+from lucos.common.jsonlines import encode_line
 
 READ_BYTES = 65536
 OPENED = encode_line({"ok": True, "result": None})

@@ -11,10 +11,10 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from lucos.actors.durable import write_durably
 from lucos.agent.backups import registry
 from lucos.agent.context import AgentContext
-from lucos.errors import LucError, Unreachable
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import LucError, Unreachable
 from lucos.hostnet.firewall.host_rules import UplinkFilter
 from lucos.hostnet.links import LinuxLinks, host_networks
 from lucos.networks.settings import HOST_NETWORKS, SETTINGS, HostNetworks, NetworkSettings

@@ -13,10 +13,10 @@ from lucos.agent.operations.trackers import ask_hosts, managed, placed
 from lucos.agent.queries.trackers import documents_of, lineages_of, survey_of
 from lucos.api import requests
 from lucos.api.answers import CheckpointRow, Outcome
+from lucos.common.errors import Refused, UnknownObject
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, RestoreVe
 from lucos.environments.name_lookup import find_ve, locations, resolve_target, unknown, ve_of
 from lucos.environments.records.checkpoints import PREFIX, choose, locate
-from lucos.errors import Refused, UnknownObject
 from lucos.model import VeCheckpoint
 from lucos.resources.host.orders import SILENCE_S
 

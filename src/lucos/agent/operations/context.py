@@ -12,7 +12,7 @@ from lucos.agent.components import AgentComponents
 from lucos.agent.guests.streams import ByteStream
 from lucos.agent.operations.journal import Cancellation
 from lucos.agent.queries.trackers import Emit
-from lucos.errors import Forbidden, InputError
+from lucos.common.errors import Forbidden, InputError
 from lucos.model import Event
 from lucos.model.events import EventKind
 

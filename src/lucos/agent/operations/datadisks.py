@@ -13,8 +13,8 @@ from lucos.agent.operations.table import answer, operation
 from lucos.agent.operations.trackers import managed
 from lucos.agent.operations.volumes import store
 from lucos.api import requests
+from lucos.common.errors import InputError
 from lucos.environments.messages import ManageDisk, TagDisk
-from lucos.errors import InputError
 from lucos.model import DataDisk, Outcome
 from lucos.model.tags import checked_tags
 

@@ -24,13 +24,13 @@ from lucos.agent.queries.trackers import (
 )
 from lucos.api import requests
 from lucos.api.answers import GuestRan, Login, Outcome
+from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.environments.name_lookup import (
     find_ve,
     locations,
     resolve_vm,
     ve_of,
 )
-from lucos.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.ssh_host_keys import host_key
 from lucos.model import Event
 from lucos.model.events import EventKind

@@ -13,7 +13,7 @@ from lucos.agent.image_worker import run_worker
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.api import answers, requests
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
 
 WORKERS_MAX = 8
 """So many transfers of disks run at once, and so many other requests. Further ones wait."""

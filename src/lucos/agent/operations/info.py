@@ -19,6 +19,7 @@ from lucos.agent.queries.trackers import (
 )
 from lucos.api import requests
 from lucos.api.answers import Info
+from lucos.common.errors import UnknownObject
 from lucos.environments.name_lookup import (
     find_ve,
     instances_of,
@@ -29,7 +30,6 @@ from lucos.environments.name_lookup import (
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.ves import revision_of
 from lucos.environments.vefile.recorded import recorded_file
-from lucos.errors import UnknownObject
 from lucos.model import Detail
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.redundancy import AT_RISK

@@ -23,6 +23,8 @@ from lucos.agent.queries.trackers import (
 )
 from lucos.agent.storage.image_checks import check_images, with_hardware, with_memory
 from lucos.api import requests
+from lucos.common.errors import AlreadyExists, Refused, UnknownObject
+from lucos.common.plain import counted
 from lucos.environments.addresses.job_networks import AddressVjobs, VjobsAddressed
 from lucos.environments.machine_state import with_board
 from lucos.environments.messages import (
@@ -33,11 +35,9 @@ from lucos.environments.name_lookup import (
     find_ve,
     unknown,
 )
-from lucos.errors import AlreadyExists, Refused, UnknownObject
 from lucos.model import VirtualEnvironment, Vjob, VjobRow
 from lucos.model.names import spelled
 from lucos.model.ve.vjob import INPUT_BYTES_MAX, PIECE_BYTES, VJOBS_MAX, meant_by
-from lucos.plain import counted
 from lucos.resources.messages import SCHEDULER
 from lucos.resources.schedulers.queue import CancelVjob, ListVjobs, Queued, SubmitVjob
 from lucos.resources.schedulers.queue.survey import never_fits

@@ -28,7 +28,7 @@ from lucos.agent.context import AgentContext
 from lucos.agent.queries.trackers import explained
 from lucos.api.answers import DrainReport, OperationRow, OperationState
 from lucos.api.requests import Request
-from lucos.errors import (
+from lucos.common.errors import (
     ErrorKind,
     InputError,
     LucError,
@@ -37,7 +37,7 @@ from lucos.errors import (
     UnknownObject,
     Unreachable,
 )
-from lucos.jsonlines import Failure, defect
+from lucos.common.jsonlines import Failure, defect
 from lucos.model import Event, Outcome
 from lucos.resources.records import TIMEOUT_S, failure, record_of, value_of, write
 

@@ -43,6 +43,8 @@ from lucos.api.answers import (
     NodeRow,
     Outcome,
 )
+from lucos.common.errors import LucError, Refused, Unreachable
+from lucos.common.plain import counted
 from lucos.environments.messages import (
     ENVIRONMENTS,
     EmptyHost,
@@ -53,7 +55,6 @@ from lucos.environments.name_lookup import (
     locations,
     unknown,
 )
-from lucos.errors import LucError, Refused, Unreachable
 from lucos.model import Event, VmState
 from lucos.model.actions import BY
 from lucos.model.conditions import ConditionKind
@@ -63,7 +64,6 @@ from lucos.model.migration_cost import move_cost
 from lucos.networks.encryption import RELAY_TAG
 from lucos.networks.messages import NETWORKS, PORTS, TakePorts
 from lucos.overlay.messages import MEMBERSHIP, Remove, Removed
-from lucos.plain import counted
 from lucos.resources.messages import HOST, SetDraining, Snapshot, TakeSnapshot, VmView
 from lucos.volumes.messages import TendVolumes
 

@@ -15,8 +15,8 @@ from lucos.agent.operations.table import answer, operation
 from lucos.agent.operations.trackers import QUIET_S, UNDER_WAY
 from lucos.api import requests
 from lucos.api.answers import OperationRow, OperationState
-from lucos.errors import ErrorKind, Refused, ResultLost, Unreachable
-from lucos.jsonlines import Failure
+from lucos.common.errors import ErrorKind, Refused, ResultLost, Unreachable
+from lucos.common.jsonlines import Failure
 from lucos.model import Event
 from lucos.model.events import EventKind
 

@@ -19,6 +19,8 @@ from lucos.agent.queries.trackers import documents_of, explained, survey_of
 from lucos.api import requests
 from lucos.api.answers import Outcome
 from lucos.api.networks import NetworkStatus
+from lucos.common.errors import InputError
+from lucos.common.texts import cleaned
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.luc_rules.change import not_there
 from lucos.environments.luc_rules.conflicts import Standing
@@ -26,11 +28,9 @@ from lucos.environments.luc_rules.followers import names_of, rebound
 from lucos.environments.luc_rules.messages import ApplyRules, PlanRules, RulesPlanned
 from lucos.environments.luc_rules.record import KEY, compiled
 from lucos.environments.messages import ENVIRONMENTS, Surveyed
-from lucos.errors import InputError
 from lucos.model.rules.script import LucRules, RulesChange, RulesProposal, RulesReport
 from lucos.model.rules.terms import EARLIER_RELEASE
 from lucos.networks.settings import SETTINGS, NetworkSettings
-from lucos.texts import cleaned
 
 
 @operation(requests.ShowRules, needs=Permission.LOOK)

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from lucos.agent.operations.context import Context, Permission
 from lucos.api.requests import Request
-from lucos.errors import Forbidden
+from lucos.common.errors import Forbidden
 
 T = TypeVar("T")
 Handler = TypeVar("Handler", bound=Callable[[Context, Any], Awaitable[Any]])

@@ -18,6 +18,7 @@ from lucos.agent.queries.trackers import (
     warn_of_overloads,
 )
 from lucos.api.answers import Outcome
+from lucos.common.errors import LucError, Refused, Unreachable, from_wire
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import (
     ENVIRONMENTS,
@@ -30,7 +31,6 @@ from lucos.environments.name_lookup import (
     instances_of,
     resolve_vm,
 )
-from lucos.errors import LucError, Refused, Unreachable, from_wire
 from lucos.model import Event, Migrate, VmSpec, VmState
 from lucos.model.events import EventKind
 from lucos.resources.messages import HOST, Execute, Executed

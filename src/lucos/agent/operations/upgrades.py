@@ -28,8 +28,8 @@ from lucos.agent.upgrade.messages import (
 from lucos.api import requests
 from lucos.api.answers import Finding
 from lucos.api.releases import HostRelease
+from lucos.common.errors import InputError, Refused, Unreachable
 from lucos.environments.name_lookup import unknown
-from lucos.errors import InputError, Refused, Unreachable
 from lucos.resources.records import TIMEOUT_S, failure, write
 from lucos.volumes.keeper import VOLUMES_TAG
 

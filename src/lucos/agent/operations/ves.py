@@ -31,6 +31,8 @@ from lucos.agent.queries.trackers import (
 from lucos.agent.storage.image_checks import check_images, warn_of_firmware, with_hardware, with_memory
 from lucos.api import requests
 from lucos.api.answers import Outcome, VeRow
+from lucos.common.errors import InputError, LucError
+from lucos.common.plain import listed
 from lucos.environments.durability import has_kept_disks
 from lucos.environments.messages import (
     ENVIRONMENTS,
@@ -49,14 +51,12 @@ from lucos.environments.ownership import select
 from lucos.environments.placement import SOLVE_TIMEOUT_S
 from lucos.environments.records.ves import PREFIX
 from lucos.environments.workflows.boot_order import checked_after
-from lucos.errors import InputError, LucError
 from lucos.hypervisors.ssh_host_keys import with_host_seed
 from lucos.model import VirtualEnvironment
 from lucos.model.ve.fleet import Fleet
 from lucos.model.ve.nearness import Nearness
 from lucos.model.ve.proposal import Proposal
 from lucos.model.vm.durability import REPLICATED
-from lucos.plain import listed
 
 
 @operation(requests.Ves, needs=Permission.LOOK)

@@ -23,6 +23,7 @@ from lucos.agent.queries.trackers import (
 from lucos.agent.storage.image_checks import check_cd
 from lucos.api import requests
 from lucos.api.answers import Outcome, VmRow
+from lucos.common.errors import Unreachable
 from lucos.environments.messages import (
     AdoptVm,
     ChangeCd,
@@ -42,7 +43,6 @@ from lucos.environments.name_lookup import (
 from lucos.environments.ownership import select
 from lucos.environments.workflows.adopt import ve_name
 from lucos.environments.workflows.power import moves_of
-from lucos.errors import Unreachable
 from lucos.model import VeState, VmState
 from lucos.resources.host.orders import SILENCE_S
 

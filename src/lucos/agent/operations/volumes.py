@@ -20,6 +20,7 @@ from lucos.agent.queries.trackers import documents_of, lineages_of, reports_of, 
 from lucos.agent.storage.image_checks import update_images
 from lucos.api import requests
 from lucos.api.answers import DiskRow, Outcome
+from lucos.common.errors import InputError, LucError
 from lucos.environments.durability import volumes_of
 from lucos.environments.messages import ListLosses, ManageAside, UndoVe
 from lucos.environments.name_lookup import locations, ve_of
@@ -27,7 +28,6 @@ from lucos.environments.ownership import none_tagged
 from lucos.environments.records import checkpoints
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.undo_log import UNDO, Undo
-from lucos.errors import InputError, LucError
 from lucos.model import VeCheckpoint
 from lucos.model.lifecycle import VolumeState
 from lucos.model.names import spelled

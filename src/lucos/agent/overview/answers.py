@@ -18,7 +18,7 @@ from lucos.agent.overview.summary import Summary
 from lucos.agent.overview.watcher import WAIT_S, Picture, Watcher
 from lucos.api import requests
 from lucos.api.overview import CONCERNS_SHOWN, SITES_SHOWN, HostRows, LoadSeries, LucOverview, VmRows
-from lucos.errors import Forbidden, InputError, UnknownObject
+from lucos.common.errors import Forbidden, InputError, UnknownObject
 
 HISTORIES_MAX = 128
 """How many hosts one request asks for their histories."""

@@ -12,11 +12,11 @@ from lucos.agent.overview.history import subject_of
 from lucos.agent.queries.data_at_risk import ClusterRedundancy
 from lucos.agent.queries.listings import node_rows, vm_rows
 from lucos.api.answers import NodeRow, VmRow
+from lucos.common.plain import listed
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import instances_of
 from lucos.model.vm.redundancy import Degradation
 from lucos.overlay.members import Status
-from lucos.plain import listed
 
 SILENT, UNKNOWN, LOST = "silent", "unknown", "lost"
 

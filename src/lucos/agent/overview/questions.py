@@ -10,8 +10,8 @@ from typing import Any
 
 from lucos.actors import Message
 from lucos.agent.context import AgentContext
+from lucos.common.errors import Unreachable
 from lucos.environments.surveyor import Found, Surveyor
-from lucos.errors import Unreachable
 
 AT_ONCE = 256
 

@@ -14,7 +14,7 @@ from lucos.actors import Message, address
 from lucos.agent.context import AgentContext
 from lucos.agent.overview.history import SPANS, History
 from lucos.agent.overview.messages import LOADS, AskLoads, Loads
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
 from lucos.resources.host.snapshots import AskLastSample, LastSample
 from lucos.resources.messages import HOST
 

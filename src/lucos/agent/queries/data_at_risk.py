@@ -9,8 +9,8 @@ from contextlib import suppress
 from lucos.actors import Message, address
 from lucos.actors.real import RealRuntime
 from lucos.agent.queries.description import AGENT
+from lucos.common.errors import LucError
 from lucos.environments.durability import volumes_of
-from lucos.errors import LucError
 from lucos.hypervisors.adapters import Hypervisor
 from lucos.model import VmSpec
 from lucos.model.vm.redundancy import UNCOUNTED, Degradation, StoreCopies

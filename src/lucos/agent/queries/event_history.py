@@ -12,7 +12,7 @@ from lucos.agent.context import AgentContext
 from lucos.agent.event_log import EVENTS, Events, QueryEvents
 from lucos.agent.queries.trackers import Emit, all_hosts, warn_of_silent
 from lucos.api import requests
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
 from lucos.model import Event
 from lucos.model.events import PROGRESS_KINDS
 

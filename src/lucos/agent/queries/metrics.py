@@ -9,11 +9,11 @@ import lucos
 from lucos.agent.backups.health import Overview
 from lucos.agent.queries.data_at_risk import ClusterRedundancy
 from lucos.agent.queries.listings import present_row
+from lucos.common.plain import one_line
 from lucos.environments.backups.records import UPKEEP
 from lucos.model import VeState, VirtualEnvironment
 from lucos.model.conditions import ConditionKind
 from lucos.model.vm.redundancy import PARTS
-from lucos.plain import one_line
 from lucos.resources.host.snapshots import LastSample
 from lucos.resources.repair_problem import holding
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from lucos.actors import Message
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.hypervisors.adapters import Hypervisor
 
 

@@ -7,10 +7,10 @@ from functools import partial
 from lucos.actors import address
 from lucos.agent.context import AgentContext
 from lucos.agent.queries.trackers import documents_of
+from lucos.common.errors import Refused, Unreachable
 from lucos.environments.name_lookup import unknown, ve_of
 from lucos.environments.near.messages import ExplainNear, NearExplained
 from lucos.environments.records.ves import PREFIX
-from lucos.errors import Refused, Unreachable
 from lucos.model import VirtualEnvironment
 from lucos.model.ve.nearness import Nearness, NearVm
 from lucos.networks.traffic import NEAR

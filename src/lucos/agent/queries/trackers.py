@@ -13,14 +13,14 @@ from lucos.actors import address
 from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
 from lucos.agent.cluster.etcd import health
 from lucos.agent.context import AgentContext
+from lucos.common.errors import ErrorKind, LucError, Unreachable, from_wire
+from lucos.common.plain import counted, listed
 from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
-from lucos.errors import ErrorKind, LucError, Unreachable, from_wire
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.overload import Overload, overload_of
 from lucos.overlay import Member
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
-from lucos.plain import counted, listed
 from lucos.resources.host.snapshots import AskRoom, Room
 from lucos.resources.messages import HOST, KEEPER
 from lucos.resources.records import TIMEOUT_S, decode

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from lucos.agent.components import AgentComponents
 from lucos.agent.queries.trackers import Emit, explained
+from lucos.common.errors import InputError, UnknownObject
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, Managed, StoreImages
-from lucos.errors import InputError, UnknownObject
 from lucos.images.boot_detection import CD, lacks_loader
 from lucos.model import Event, Hardware, VmSpec
 from lucos.model.events import EventKind

@@ -12,13 +12,13 @@ from lucos.agent.components import AgentComponents
 from lucos.agent.disks import LEAVES_TAG
 from lucos.agent.queries.description import AGENT
 from lucos.agent.queries.trackers import NAMED_MAX, Emit, lineages_of, reports_of, survey_of
+from lucos.common.errors import Refused
+from lucos.common.plain import amount, listed
 from lucos.environments.messages import Surveyed
-from lucos.errors import Refused
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import REPLICATED
-from lucos.plain import amount, listed
 from lucos.resources.messages import HOST, KEEPER, Snapshot, TakeSnapshot
 from lucos.volumes.lineage import Lineage, said
 from lucos.volumes.messages import CheckVolumes

@@ -9,9 +9,9 @@ from contextlib import suppress
 from lucos.agent.context import AgentContext
 from lucos.agent.disks import DiskService
 from lucos.agent.queries.trackers import all_hosts, documents_of
+from lucos.common.errors import Unreachable
 from lucos.environments.records import checkpoints
 from lucos.environments.records.ves import PREFIX as VES
-from lucos.errors import Unreachable
 from lucos.model import Restart, RestartFrom, VeCheckpoint, VeState, VirtualEnvironment
 
 LOOK_S = 10.0

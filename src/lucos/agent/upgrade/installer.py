@@ -16,7 +16,6 @@ from msgspec.structs import replace
 import lucos
 from lucos.actors import Message
 from lucos.actors.boot import boot_id
-from lucos.actors.durable import write_durably
 from lucos.agent.cluster.etcd import health
 from lucos.agent.cluster.etcd.member_plan import majority
 from lucos.agent.cluster.older_hosts import hold_collections, note_upgraded
@@ -36,9 +35,10 @@ from lucos.agent.upgrade.messages import (
 from lucos.agent.upgrade.package import FILE, FOLDER, LOG, NAME, UNIT, last_lines, misfit, read_package
 from lucos.api.answers import Status
 from lucos.api.releases import HostRelease
-from lucos.errors import InputError, LucError, OperationFailed, Refused
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import InputError, LucError, OperationFailed, Refused
+from lucos.common.jsonlines import Failure
 from lucos.images.service import control, protocol
-from lucos.jsonlines import Failure
 from lucos.resources.messages import HOST, SetDraining, Snapshot, TakeSnapshot
 
 log = logging.getLogger("lucos.agent")

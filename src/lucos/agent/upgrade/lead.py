@@ -10,7 +10,7 @@ from pathlib import Path
 
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.errors import LucError, Refused
+from lucos.common.errors import LucError, Refused
 
 LEAD_S = 60.0
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lucos.actors import Message
 from lucos.api.releases import HostRelease
-from lucos.jsonlines import Failure
+from lucos.common.jsonlines import Failure
 
 INSTALLER = "installer"
 

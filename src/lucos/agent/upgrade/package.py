@@ -10,7 +10,7 @@ from functools import reduce
 from pathlib import Path
 from typing import NamedTuple
 
-from lucos.errors import EnvironmentMissing, InputError
+from lucos.common.errors import EnvironmentMissing, InputError
 
 NAME = "luc"
 UNIT = "luc-upgrade.service"

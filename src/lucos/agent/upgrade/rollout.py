@@ -19,11 +19,11 @@ from lucos.api import requests
 from lucos.api.answers import Finding, Status
 from lucos.api.client import Client
 from lucos.api.releases import HostRelease
-from lucos.errors import OperationFailed, Refused, Unreachable
+from lucos.common.errors import OperationFailed, Refused, Unreachable
+from lucos.common.plain import amount, listed
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.vm.redundancy import is_temporary
-from lucos.plain import amount, listed
 
 T = TypeVar("T")
 

@@ -8,7 +8,7 @@ import subprocess
 
 from lucos.agent.upgrade.package import FILE, FOLDER, LOG, NAME, UNIT, Package, install_command, last_lines
 from lucos.api.releases import HostRelease
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 
 # It asks nothing, and trusts no host whose key root does not know yet.
 _OPTIONS = ("BatchMode=yes", "StrictHostKeyChecking=yes", "ConnectTimeout=10", "ServerAliveInterval=15")

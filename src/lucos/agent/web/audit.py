@@ -16,7 +16,7 @@ import msgspec
 
 from lucos.api.requests import Audit
 from lucos.api.web import AuditRow
-from lucos.jsonlines import encode_line
+from lucos.common.jsonlines import encode_line
 
 FILE_BYTES_MAX = 16 * 1024 * 1024
 ADMITTED, REFUSED, LOGINS = "audit.jsonl", "audit-refused.jsonl", "audit-logins.jsonl"

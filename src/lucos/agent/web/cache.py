@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Generic, TypeVar
 
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
 
 SLOW_S = 0.3
 

@@ -10,12 +10,12 @@ from pathlib import Path
 
 from cryptography import x509
 
-from lucos.actors.durable import write_durably
 from lucos.agent.cluster import pki
 from lucos.agent.cluster.renewal.exchange import request_web_certificate
 from lucos.agent.cluster.renewal.key_files import KeyFiles
 from lucos.agent.context import AgentContext
-from lucos.errors import LucError
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import LucError
 
 RENEW_BEFORE_S = 30 * 86_400.0
 FALL_BACK_BEFORE_S = 86_400.0

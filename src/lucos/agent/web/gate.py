@@ -25,8 +25,8 @@ from lucos.agent.web.cache import Cache
 from lucos.agent.web.records import Records, digest, read_records, session_name
 from lucos.api.requests import Request
 from lucos.api.web import Credentials, Role
-from lucos.errors import Busy, InputError, Unauthenticated, Unreachable
-from lucos.jsonlines import encode_line
+from lucos.common.errors import Busy, InputError, Unauthenticated, Unreachable
+from lucos.common.jsonlines import encode_line
 
 PERMISSIONS: dict[str, frozenset[Permission]] = {
     Role.LOOK: frozenset({Permission.LOOK}),

@@ -21,9 +21,9 @@ from lucos.agent.web.gate import BRIDGED_S
 from lucos.agent.web.records import NO_ROLE, Access, Records, SessionRecord, digest, session_name
 from lucos.api.auth import sessions as api
 from lucos.api.web import Credentials, WebSettings
-from lucos.errors import Forbidden, LucError, Unauthenticated, Unreachable
-from lucos.jsonlines import Failure, encode_line
-from lucos.plain import listed
+from lucos.common.errors import Forbidden, LucError, Unauthenticated, Unreachable
+from lucos.common.jsonlines import Failure, encode_line
+from lucos.common.plain import listed
 
 ADDRESSES_AGE_S = 2.0
 

@@ -21,7 +21,7 @@ from lucos.agent.context import AgentContext
 from lucos.agent.web.messages import WEB, AccessChanged
 from lucos.api.auth.sessions import OidcClient
 from lucos.api.web import TOKEN_PREFIX, Role, TokenRow, WebSettings, authority_mark
-from lucos.errors import EnvironmentMissing, Refused
+from lucos.common.errors import EnvironmentMissing, Refused
 from lucos.resources.records import value_of
 
 PREFIX = "web/"

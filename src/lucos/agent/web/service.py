@@ -24,8 +24,8 @@ from lucos.agent.web.records import SETTINGS, read_records
 from lucos.agent.web.urls import SPARES_MAX, host_url
 from lucos.api.requests import Audit
 from lucos.api.web import Offer, ServerTask, WebHost, WebSettings, has_web_ui
-from lucos.errors import LucError, Unreachable
-from lucos.jsonlines import encode_line
+from lucos.common.errors import LucError, Unreachable
+from lucos.common.jsonlines import encode_line
 
 if TYPE_CHECKING:
     from lucos.agent.web.logins import Logins

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from lucos.agent.web.records import NO_ROLE, Access, SessionRecord, Sessions, User, digest
 from lucos.api.auth.sessions import OidcProved
 from lucos.api.web import Role
-from lucos.errors import Busy, Refused, Unauthenticated
+from lucos.common.errors import Busy, Refused, Unauthenticated
 
 VALID_S = 12 * 3600.0
 SESSIONS_MAX = 2000

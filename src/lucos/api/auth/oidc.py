@@ -14,7 +14,7 @@ import msgspec
 
 import lucos
 from lucos.api.auth.sessions import OidcSettings
-from lucos.errors import InputError, Unauthenticated, Unreachable
+from lucos.common.errors import InputError, Unauthenticated, Unreachable
 from lucos.model.ready import ready
 
 ANSWER_S = 10.0

@@ -8,8 +8,8 @@ from lucos.api.alerts import AlertRow, ReceiverRow
 from lucos.api.answers import CheckpointRow, DiskRow, NodeRow, OperationRow, Outcome, VeRow, VjobRow, VmRow
 from lucos.api.networks import NetworkStatus
 from lucos.cli.output.render import Column
+from lucos.common.plain import amount, lasted, listed
 from lucos.model.migration_cost import LARGE_MIB
-from lucos.plain import amount, lasted, listed
 
 _STYLES = {
     "green": ("running", "alive", "up", "ok", "done"),

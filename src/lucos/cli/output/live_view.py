@@ -20,9 +20,9 @@ from lucos.api.client import Client
 from lucos.cli.output.columns import NODE_COLUMNS, VM_COLUMNS
 from lucos.cli.output.render import Column, event_line, rows_for_people
 from lucos.cli.output.terminal import key_by_key
-from lucos.errors import LucError, Unreachable
+from lucos.common.errors import LucError, Unreachable
+from lucos.common.plain import one_line
 from lucos.model import Event
-from lucos.plain import one_line
 
 EVENTS_SHOWN = 8
 SLOW_S = 0.25

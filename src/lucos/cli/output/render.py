@@ -14,9 +14,9 @@ from typing import Any, NamedTuple, TextIO
 import msgspec
 
 from lucos.cli.options import Format
+from lucos.common.plain import one_line
 from lucos.model import Event
 from lucos.model.events import EventKind
-from lucos.plain import one_line
 
 WIDTH_MAX = 100
 PROGRESS_S = 30.0

@@ -5,10 +5,10 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from lucos.actors import Message
+from lucos.common.errors import ErrorKind, LucError, Refused
 from lucos.environments.addresses.subnet_pool import read_pool
 from lucos.environments.addresses.ve_networks import give_addresses
 from lucos.environments.context import Luc
-from lucos.errors import ErrorKind, LucError, Refused
 from lucos.model import VirtualEnvironment, Vjob
 
 

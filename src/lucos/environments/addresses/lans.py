@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from lucos.actors.world import Random
+from lucos.common.errors import Refused
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import instances_of
-from lucos.errors import Refused
 from lucos.model import LanLink, VirtualEnvironment, VmSpec, lan_mac
 
 

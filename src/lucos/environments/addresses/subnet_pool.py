@@ -10,8 +10,8 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from ipaddress import IPv4Network
 
+from lucos.common.errors import Refused
 from lucos.environments.context import Luc
-from lucos.errors import Refused
 from lucos.model import VirtualEnvironment
 from lucos.networks.settings import HOST_NETWORKS, SETTINGS, HostNetworks, NetworkSettings
 from lucos.resources.records import find_record, records, value_of

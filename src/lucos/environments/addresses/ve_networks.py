@@ -14,13 +14,13 @@ from itertools import product
 from msgspec.structs import replace
 
 from lucos.actors import Calls
+from lucos.common.errors import InputError, Refused
 from lucos.environments.addresses.lans import with_lans
 from lucos.environments.addresses.subnet_pool import SubnetPool, is_routed, read_pool
 from lucos.environments.context import Luc
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve
 from lucos.environments.records.ves import PREFIX
-from lucos.errors import InputError, Refused
 from lucos.model import Interface, Network, Row, VirtualEnvironment, mac_of
 from lucos.model.names import host_name
 from lucos.model.ve.allow_rules import within

@@ -14,6 +14,8 @@ from msgspec.structs import replace
 
 from lucos.actors import Reminder
 from lucos.actors.conversation import together
+from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject
+from lucos.common.plain import counted
 from lucos.environments.addresses.lans import with_lans
 from lucos.environments.addresses.ve_networks import check_range, give_addresses, keep_network
 from lucos.environments.backups.contents import kept_volumes
@@ -31,11 +33,9 @@ from lucos.environments.workflows.power import manage
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.start import reserve, undo
 from lucos.environments.workflows.suspend_resume import switch
-from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject
 from lucos.model import DataDisk, Outcome, VeState, VirtualEnvironment, VmState
 from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.plain import counted
 from lucos.resources.records import amended
 from lucos.volumes.lineage import Lineage, Why, said
 from lucos.volumes.records import AT_ONCE, change, finish_tasks, look_up, read_named

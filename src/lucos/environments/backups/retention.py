@@ -14,10 +14,10 @@ from hashlib import blake2b
 from msgspec.structs import replace
 
 from lucos.api.backups import OF_LUC, BackupRow
-from lucos.errors import InputError, Refused, UnknownObject
+from lucos.common.errors import InputError, Refused, UnknownObject
+from lucos.common.plain import listed
 from lucos.model import VirtualEnvironment
 from lucos.model.ve.backup import Keep
-from lucos.plain import listed
 
 _PERIODS = {"daily": "%Y-%j", "weekly": "%G-%V", "monthly": "%Y-%m", "yearly": "%Y"}
 ID_MIN = 4

@@ -11,6 +11,10 @@ from functools import lru_cache
 import msgspec
 
 from lucos.api.backups import OF_LUC
+from lucos.common.errors import InputError
+from lucos.common.plain import lasted, listed
+from lucos.common.texts import parse_toml
+from lucos.common.tomlfile import to_toml
 from lucos.environments.backups.records import (
     DAMAGE,
     PRUNE,
@@ -20,12 +24,8 @@ from lucos.environments.backups.records import (
     TagSchedule,
     TargetRecord,
 )
-from lucos.errors import InputError
 from lucos.model import VeState, VirtualEnvironment
 from lucos.model.ve.backup import Schedule
-from lucos.plain import lasted, listed
-from lucos.texts import parse_toml
-from lucos.tomlfile import to_toml
 
 OF_THE_LUC = Schedule(keep_last=3, keep_daily=14, keep_monthly=12)
 RETRY_FIRST_S, RETRY_MAX_S = 60.0, 3600.0

@@ -13,6 +13,8 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.actors import address
+from lucos.common.errors import InputError, LucError, OperationFailed, Refused, Stale, Unreachable
+from lucos.common.plain import counted, listed
 from lucos.environments.context import Luc
 from lucos.environments.luc_rules.conflicts import Standing, hosts_under, never_holds
 from lucos.environments.luc_rules.followers import names_of, rebound, settle
@@ -22,7 +24,6 @@ from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import locations, unknown
 from lucos.environments.placement import Posed, ask_solver, solution_of
 from lucos.environments.workflows.change import CHANGED, copied_mib
-from lucos.errors import InputError, LucError, OperationFailed, Refused, Stale, Unreachable
 from lucos.model import Outcome, Plan, VirtualEnvironment, VmState
 from lucos.model.events import EventKind
 from lucos.model.rules.script import HostFacts, LucRules, RulesChange, RulesProposal, written
@@ -31,7 +32,6 @@ from lucos.model.tags import changed_tags
 from lucos.placement.live import CPU
 from lucos.placement.preparation.overload import overloads
 from lucos.placement.verification.checker import check
-from lucos.plain import counted, listed
 from lucos.resources.messages import RULES, ReadRules
 from lucos.resources.plan_execution import beyond_hosts
 from lucos.resources.records import TIMEOUT_S, amended

@@ -10,6 +10,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from lucos.actors.ports import SetSpec
+from lucos.common.errors import InputError, LucError, Refused, Unreachable
 from lucos.environments.context import Luc, check_answers
 from lucos.environments.luc_rules.messages import CatchUp, FollowRules
 from lucos.environments.luc_rules.record import KEY, compiled, read_rules
@@ -19,7 +20,6 @@ from lucos.environments.placement import with_rules
 from lucos.environments.records import ves
 from lucos.environments.vefile.reader import rules_in
 from lucos.environments.workflows.change import TELLING_TIMEOUT_S
-from lucos.errors import InputError, LucError, Refused, Unreachable
 from lucos.model import Outcome, VirtualEnvironment
 from lucos.model.events import EventKind
 from lucos.model.rules.script import HostFacts, LucRules, uses_names

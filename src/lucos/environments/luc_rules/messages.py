@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lucos.actors import Reminder
-from lucos.errors import ErrorKind
+from lucos.common.errors import ErrorKind
 from lucos.model import Plan
 from lucos.model.rules.script import RulesChange, RulesProposal
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from lucos.actors import Calls
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model.rules.script import LucRules
 from lucos.placement.constraints import SIGNATURES
 from lucos.resources import records

@@ -7,19 +7,19 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
+from lucos.common.errors import LucError
+from lucos.common.plain import lasted
 from lucos.environments.context import Luc, outcome_of
 from lucos.environments.near.distances import Sites, round_trips_s
 from lucos.environments.near.messages import PortUse, UsersSeen
 from lucos.environments.near.policy import MARGIN, Account, Demand, Waits, users_waits
 from lucos.environments.near.relocation import Busy, plan_move
-from lucos.errors import LucError
 from lucos.model import Instance, VeState, VirtualEnvironment, VmSpec, VmState
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import move_cost
 from lucos.model.ve.nearness import Nearness, NearVm, Sighting
 from lucos.model.vm.near import USERS, range_in, site_in
 from lucos.overlay.members import Member
-from lucos.plain import lasted
 from lucos.resources.messages import Snapshot
 
 LOOK_S = 30.0

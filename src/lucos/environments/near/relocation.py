@@ -7,13 +7,13 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from lucos.common.errors import Refused
+from lucos.common.plain import listed
 from lucos.environments.context import Luc
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, instances_of, locations
 from lucos.environments.placement import ask_solver, move_problem
-from lucos.errors import Refused
 from lucos.model import Instance, Migrate, VirtualEnvironment
-from lucos.plain import listed
 from lucos.resources.messages import Snapshot
 from lucos.resources.repair_problem import POLICY, holding, why_not
 

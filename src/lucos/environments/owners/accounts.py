@@ -6,7 +6,7 @@ from hashlib import sha256
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model.vm.data_disk import OF_DISK
 
 ACCOUNTS = "owner/"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
+from lucos.common.errors import Refused
 from lucos.environments.owners.accounts import Account
-from lucos.errors import Refused
 from lucos.model import DataDisk, VmSpec
 
 GIB = 2**30

@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from lucos.common.errors import Forbidden
 from lucos.environments.backups.schedules import schedule_in
 from lucos.environments.owners.accounts import Account, ports_in
-from lucos.errors import Forbidden
 from lucos.model import Constraint, DataDisk, Hardware, VirtualEnvironment, Vjob, VmSpec
 from lucos.model.entities import CloudInit, Reliability
 from lucos.model.ve.network import LanLink, Network, Publish

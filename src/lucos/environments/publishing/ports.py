@@ -12,12 +12,12 @@ import msgspec
 
 from lucos.actors import Calls, address
 from lucos.actors.links import FindListeners, FindPlace, Listeners, Place
+from lucos.common.errors import LucError, Refused
 from lucos.environments.addresses.ve_networks import check_apart, check_subnet6, number_of
 from lucos.environments.context import Luc
 from lucos.environments.messages import LookAgain
 from lucos.environments.publishing.floating_ips import ADDRESSES, PLACE_S
 from lucos.environments.records.ves import PREFIX
-from lucos.errors import LucError, Refused
 from lucos.model import Publish, Row, VirtualEnvironment
 from lucos.model.names import host_name
 from lucos.model.ve.allow_rules import callers

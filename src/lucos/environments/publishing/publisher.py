@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from lucos.actors import Actor, Calls, Message, Reminder, Timer, World, perform
 from lucos.actors.links import FindListeners, FindPlace, KnowNames, Listeners, Place
 from lucos.actors.ports import LINKS
+from lucos.common.errors import LucError
 from lucos.environments.messages import LookAgain
 from lucos.environments.publishing.floating_ips import PLACE_S, FloatingIps
 from lucos.environments.publishing.ports import (
@@ -25,7 +26,6 @@ from lucos.environments.publishing.ports import (
     Published,
     with_numbers,
 )
-from lucos.errors import LucError
 from lucos.model.events import EventKind
 from lucos.model.ve.network import TCP, UDP, Protocol, port_name
 from lucos.networks.messages import NETWORKS, NeedNumber, TakePorts

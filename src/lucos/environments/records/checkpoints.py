@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from lucos.actors import Calls, perform
 from lucos.actors.keeping import Forget
 from lucos.actors.ports import HYPERVISOR
-from lucos.errors import LucError, OperationFailed, UnknownObject, Unreachable
+from lucos.common.errors import LucError, OperationFailed, UnknownObject, Unreachable
 from lucos.model import VeCheckpoint, VeState, VirtualEnvironment, VmSpec
 from lucos.model.lifecycle import VolumeState
 from lucos.resources import records

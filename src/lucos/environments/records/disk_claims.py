@@ -11,10 +11,10 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
+from lucos.common.errors import Refused, UnknownObject
 from lucos.environments.context import Luc
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.records.ves import PREFIX
-from lucos.errors import Refused, UnknownObject
 from lucos.model import DataDisk, VirtualEnvironment, VmSpec
 from lucos.resources.records import amended, find_record, put, records, value_of
 

@@ -13,8 +13,8 @@ from typing import Self, TypeVar
 
 from lucos.actors import Calls, Reminder, Reply, World, perform
 from lucos.actors.ports import REGISTRY, RegistryLease, RegistryReply
+from lucos.common.errors import Refused, RegistryFailed
 from lucos.environments.records.ves import PREFIX
-from lucos.errors import Refused, RegistryFailed
 from lucos.resources.records import TIMEOUT_S, failure
 
 # At most a host's lease, so that a dead host's locks do not delay the restart of its VMs.

@@ -7,7 +7,7 @@ from hashlib import sha256
 
 from lucos.actors import Calls
 from lucos.actors.ports import RegistryReply
-from lucos.errors import AlreadyExists, RegistryFailed, UnknownObject
+from lucos.common.errors import AlreadyExists, RegistryFailed, UnknownObject
 from lucos.model import VirtualEnvironment, to_json
 from lucos.resources import records
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import msgspec
 
+from lucos.common.errors import InputError
+from lucos.common.plain import counted
+from lucos.common.tomlfile import Places
 from lucos.environments.vefile.options import ReadOptions
-from lucos.errors import InputError
 from lucos.model import CloudInit
-from lucos.plain import counted
-from lucos.tomlfile import Places
 
 # Each VM's spec has a copy of the data, and one registry record holds the specs of all VMs of a VE.
 TOLD_BYTES_MAX = 16 * 1024

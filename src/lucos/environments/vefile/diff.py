@@ -7,11 +7,11 @@ from collections.abc import Container, Iterator
 import msgspec
 from msgspec.structs import replace
 
+from lucos.common.errors import Refused
 from lucos.environments.backups.schedules import schedule_in
 from lucos.environments.durability import may_go_back
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import check_seen, check_sites, find_ve, instances_of
-from lucos.errors import Refused
 from lucos.model import Constraint, Reliability, VirtualEnvironment, VmSpec
 from lucos.model.rules.script import WITH_NAMES, uses_names
 from lucos.model.vm.durability import REPLICATED

@@ -7,11 +7,11 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from lucos.common.tomlfile import Places
 from lucos.model import VirtualEnvironment, Vjob
 from lucos.model.names import VeName
 from lucos.model.ve.vjob import KEEP_S, VJOBS_MAX, Command
 from lucos.model.vm.workload import parse_workload
-from lucos.tomlfile import Places
 
 _Line = Annotated[
     str,

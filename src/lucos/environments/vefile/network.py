@@ -9,12 +9,12 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from lucos.common.errors import InputError
+from lucos.common.tomlfile import Places
 from lucos.environments.addresses.ve_networks import NUMBER_BITS, NoAddress, number_vms
-from lucos.errors import InputError
 from lucos.model import Network, Publish, VmSpec
 from lucos.model.ve.allow_rules import Allow, callers, rule_of
 from lucos.model.ve.network import TCP, UDP, Protocol, TcpPort, port_name
-from lucos.tomlfile import Places
 
 T = TypeVar("T")
 SHARING_MAX = 64

@@ -9,10 +9,10 @@ from ipaddress import IPv4Address, IPv4Interface
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.tomlfile import Places
 from lucos.model import LanLink
 from lucos.model.safe_strings import LanName
-from lucos.tomlfile import Places
 
 CARDS_MAX = 10
 # VE networks use the first prefix for their VMs. libvirt uses the second for the host's end of a card.

@@ -8,9 +8,9 @@ from typing import Any
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.texts import read_text
 from lucos.model.vefile import VeFile
-from lucos.texts import read_text
 
 
 def read_file(path: Path) -> str:

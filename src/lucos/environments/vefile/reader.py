@@ -15,6 +15,9 @@ from typing import Annotated, Any
 import msgspec
 from msgspec.structs import replace
 
+from lucos.common.errors import InputError
+from lucos.common.texts import parse_toml, read_text
+from lucos.common.tomlfile import Document, Places
 from lucos.environments.vefile.cloud_init import CloudInitTable, read_cloud_init
 from lucos.environments.vefile.job import JobTable, read_job
 from lucos.environments.vefile.network import (
@@ -27,7 +30,6 @@ from lucos.environments.vefile.network import (
 )
 from lucos.environments.vefile.network_cards import Cards, CardTable
 from lucos.environments.vefile.options import ReadOptions
-from lucos.errors import InputError
 from lucos.model import (
     HOST_CPU,
     Constraint,
@@ -56,8 +58,6 @@ from lucos.model.vm.hardware import CD_DRIVES
 from lucos.model.vm.limits import Limits
 from lucos.model.vm.near import USERS, checked_near
 from lucos.model.vm.workload import check_workload
-from lucos.texts import parse_toml, read_text
-from lucos.tomlfile import Document, Places
 
 VMS_MAX = 20_000
 _WORD = r"[A-Za-z0-9][A-Za-z0-9_.+-]{0,127}"

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import msgspec
 
+from lucos.common.errors import InputError
+from lucos.common.texts import parse_toml
 from lucos.environments.own_rules import own_rules
 from lucos.environments.vefile.cloud_init import CloudInitTable
-from lucos.errors import InputError
 from lucos.model import VirtualEnvironment
 from lucos.model.vefile import VeFile
-from lucos.texts import parse_toml
 
 
 def recorded_file(ve: VirtualEnvironment) -> VeFile:

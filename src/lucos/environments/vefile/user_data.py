@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 import yaml
 
+from lucos.common.errors import InputError
 from lucos.environments.vefile.cloud_config import Config, config_warnings
-from lucos.errors import InputError
 from lucos.model import CloudInit
 
 _CONFIG, _ARCHIVE, _SCRIPT, _HOOK, _JINJA = (

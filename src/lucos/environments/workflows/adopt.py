@@ -13,12 +13,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from lucos.actors.ports import GiveBack
-from lucos.environments.context import Luc
-from lucos.environments.messages import AdoptVm, ReleaseVm, Surveyed
-from lucos.environments.name_lookup import find_ve, instances_of, locations, unknown
-from lucos.environments.records.ves import Gone, amend, create
-from lucos.environments.workflows.start import running
-from lucos.errors import (
+from lucos.common.errors import (
     AlreadyExists,
     InputError,
     LucError,
@@ -28,6 +23,11 @@ from lucos.errors import (
     Unreachable,
     from_wire,
 )
+from lucos.environments.context import Luc
+from lucos.environments.messages import AdoptVm, ReleaseVm, Surveyed
+from lucos.environments.name_lookup import find_ve, instances_of, locations, unknown
+from lucos.environments.records.ves import Gone, amend, create
+from lucos.environments.workflows.start import running
 from lucos.model import (
     Adopted,
     Boot,

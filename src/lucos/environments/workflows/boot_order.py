@@ -8,15 +8,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from lucos.actors import address
+from lucos.common.errors import InputError, RegistryFailed
+from lucos.common.plain import listed
 from lucos.environments.context import Luc
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve
 from lucos.environments.records.ves import PREFIX, decode
 from lucos.environments.workflows.restart import WAITING
-from lucos.errors import InputError, RegistryFailed
 from lucos.model import Outcome, VeState, VirtualEnvironment, VmState
 from lucos.model.names import spelled
-from lucos.plain import listed
 from lucos.resources.messages import HOST, CheckBoots
 from lucos.resources.records import read_each
 

@@ -14,6 +14,8 @@ from msgspec.structs import replace
 
 from lucos.actors import Message, perform
 from lucos.actors.ports import LEFT, SetSpec, SetWorkload
+from lucos.common.errors import AlreadyExists, LucError, Refused, Stale
+from lucos.common.plain import counted
 from lucos.environments.addresses.ve_networks import check_range, give_addresses, keep_addresses
 from lucos.environments.context import Luc, check_answers, outcome_of
 from lucos.environments.durability import holder, volumes_of, with_durability
@@ -36,7 +38,6 @@ from lucos.environments.workflows.power import end_moves, moves_of
 from lucos.environments.workflows.remove import finish_endings, gather_disks
 from lucos.environments.workflows.restart import WAITING
 from lucos.environments.workflows.start import boot, check_not_ending, new_volumes, reserve, running, undo
-from lucos.errors import AlreadyExists, LucError, Refused, Stale
 from lucos.model import (
     Boot,
     Constraint,
@@ -59,7 +60,6 @@ from lucos.placement.live import CPU
 from lucos.placement.preparation.overload import overloads
 from lucos.placement.problem import Problem
 from lucos.placement.verification.checker import check
-from lucos.plain import counted
 from lucos.resources.messages import Executed
 from lucos.resources.plan_execution import beyond_hosts, nodes_of
 from lucos.resources.repair_problem import drain_problem, evacuees, repair_problem, why_not

@@ -17,6 +17,8 @@ from msgspec.structs import replace
 from lucos.actors import Message, address, perform
 from lucos.actors.keeping import ImageTask, Verb
 from lucos.actors.ports import Checkpoint, Hold, LetGo, RenewHold
+from lucos.common.errors import LucError, OperationFailed, Refused, from_wire
+from lucos.common.plain import counted
 from lucos.environments.context import Luc, check_answers
 from lucos.environments.durability import volumes_of
 from lucos.environments.machine_state import with_machines
@@ -34,11 +36,9 @@ from lucos.environments.records.checkpoints import (
     write,
 )
 from lucos.environments.workflows.terminate import unstored
-from lucos.errors import LucError, OperationFailed, Refused, from_wire
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
-from lucos.plain import counted
 from lucos.resources.host.orders import SILENCE_S
 from lucos.resources.messages import HOST, Executed
 from lucos.volumes.records import change_image, finish_tasks, read_named

@@ -11,13 +11,13 @@ from functools import partial
 
 from lucos.actors import Calls, World, perform
 from lucos.actors.ports import HYPERVISOR, Sample, Sampled
+from lucos.common.errors import Refused
 from lucos.environments.context import ACTION_TIMEOUT_S, Luc, outcome_of
 from lucos.environments.machine_state import record_boards
 from lucos.environments.messages import ENVIRONMENTS, Managed, WakeVms
 from lucos.environments.name_lookup import find_ve
 from lucos.environments.workflows.boot_order import held_back
 from lucos.environments.workflows.restart import WAITING
-from lucos.errors import Refused
 from lucos.model import AnyAction, Kill, Outcome, Pause, Resume, VeState, VmSpec, VmState
 from lucos.model.events import EventKind
 from lucos.resources.messages import HOST, AskTurn, Execute, Turn

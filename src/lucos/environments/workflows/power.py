@@ -10,6 +10,7 @@ from math import inf
 from msgspec.structs import replace
 
 from lucos.actors.ports import CutPower
+from lucos.common.errors import ErrorKind, InputError, LucError, Refused
 from lucos.environments.context import ACTION_TIMEOUT_S, LOST, Luc, outcome_of
 from lucos.environments.durability import may_go_back
 from lucos.environments.machine_state import keep_boards
@@ -41,7 +42,6 @@ from lucos.environments.workflows.terminate import (
     unstored,
     whereabouts,
 )
-from lucos.errors import ErrorKind, InputError, LucError, Refused
 from lucos.model import (
     Kill,
     Migrate,

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from lucos.actors.conversation import together
 from lucos.actors.keeping import ImageTask, Verb
+from lucos.common.errors import Refused
 from lucos.environments.context import Luc
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, ve_of
@@ -22,7 +23,6 @@ from lucos.environments.records.undo_log import park_checkpoints, undo_key_of
 from lucos.environments.records.ves import Gone, amend
 from lucos.environments.workflows.restart import WAITING
 from lucos.environments.workflows.terminate import AGAIN, end_vms, has_ended, stop_vms
-from lucos.errors import Refused
 from lucos.model import Kill, Outcome, VeState, VirtualEnvironment
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState

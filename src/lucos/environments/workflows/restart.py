@@ -8,6 +8,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from lucos.actors.ports import LAST, LEFT
+from lucos.common.errors import LucError, Refused
 from lucos.environments.context import Luc, check_answers
 from lucos.environments.durability import holder, may_go_back, out_of_reach, volumes_of
 from lucos.environments.machine_state import cold, for_drivers, on_any_driver, with_board, with_machine_of
@@ -15,7 +16,6 @@ from lucos.environments.messages import Surveyed, SwitchVe
 from lucos.environments.name_lookup import without
 from lucos.environments.placement import Posed, solution_of, wake_problem
 from lucos.environments.records.checkpoints import Origins, newest
-from lucos.errors import LucError, Refused
 from lucos.model import (
     Boot,
     Constraint,

@@ -12,6 +12,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from lucos.actors.conversation import together
+from lucos.common.errors import LucError, Refused
 from lucos.environments.addresses.ve_networks import check_range
 from lucos.environments.context import Luc
 from lucos.environments.luc_rules.followers import renewed
@@ -29,7 +30,6 @@ from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.restart import GOES_ON, go_on_plan, kill_vms, starts_of
 from lucos.environments.workflows.suspend_resume import bring_about
 from lucos.environments.workflows.terminate import check_ended
-from lucos.errors import LucError, Refused
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmState, after_ve_event
 from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import OF_DISK

@@ -7,6 +7,16 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from lucos.common.errors import (
+    AlreadyExists,
+    ErrorKind,
+    LucError,
+    OperationFailed,
+    Refused,
+    Unreachable,
+    from_wire,
+)
+from lucos.common.plain import counted
 from lucos.environments.addresses.ve_networks import check_range, give_addresses
 from lucos.environments.context import Luc
 from lucos.environments.durability import with_durability
@@ -22,10 +32,8 @@ from lucos.environments.vefile.diff import check_disks
 from lucos.environments.workflows.disks.origins import origins_of, store_origins
 from lucos.environments.workflows.remove import only, retire
 from lucos.environments.workflows.suspend_resume import switch
-from lucos.errors import AlreadyExists, ErrorKind, LucError, OperationFailed, Refused, Unreachable, from_wire
 from lucos.model import Boot, Kill, Outcome, Plan, PlannedAction, VeState, VirtualEnvironment, VmState
 from lucos.model.events import EventKind
-from lucos.plain import counted
 from lucos.resources import ownership
 from lucos.resources.messages import Executed, Snapshot
 from lucos.resources.records import records

@@ -13,6 +13,8 @@ from msgspec.structs import replace
 
 from lucos.actors import address
 from lucos.actors.ports import LAST, LEFT
+from lucos.common.errors import LucError, OperationFailed, Refused, RegistryFailed
+from lucos.common.plain import counted
 from lucos.environments.context import Luc
 from lucos.environments.durability import out_of_reach, volumes_of
 from lucos.environments.machine_state import with_machines
@@ -34,7 +36,6 @@ from lucos.environments.workflows.disks.origins import origins_of, store_origins
 from lucos.environments.workflows.remove import finish_endings
 from lucos.environments.workflows.restart import WAITING, Restarter, go_on_plan
 from lucos.environments.workflows.terminate import check_ended
-from lucos.errors import LucError, OperationFailed, Refused, RegistryFailed
 from lucos.model import (
     AnyAction,
     Boot,
@@ -53,7 +54,6 @@ from lucos.model import (
 )
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import LARGE_MIB
-from lucos.plain import counted
 from lucos.resources.host.admission import NO_SLEEP
 from lucos.resources.messages import HOST, Execute, Executed
 from lucos.resources.plan_execution import nodes_of

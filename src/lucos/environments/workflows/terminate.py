@@ -11,17 +11,17 @@ from msgspec.structs import replace
 
 from lucos.actors import address
 from lucos.actors.conversation import together
+from lucos.common.errors import LucError, Refused
+from lucos.common.plain import listed
 from lucos.environments.context import LOST, Luc, outcome_of
 from lucos.environments.durability import volumes_of
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, hidden, instances_of, locations
 from lucos.environments.records.ves import Gone, amend
-from lucos.errors import LucError, Refused
 from lucos.model import AnyAction, Kill, Outcome, Shutdown, VeState, VirtualEnvironment, VmSpec, VmState
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import every_s
-from lucos.plain import listed
 from lucos.resources import ownership
 from lucos.resources.messages import KEEPER
 from lucos.volumes.lineage import Volume

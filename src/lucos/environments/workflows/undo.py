@@ -10,6 +10,8 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from lucos.common.errors import OperationFailed, Refused, UnknownObject
+from lucos.common.plain import listed
 from lucos.environments.addresses.ve_networks import check_range
 from lucos.environments.context import Luc
 from lucos.environments.luc_rules.followers import renewed
@@ -25,11 +27,9 @@ from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.start import reserve
 from lucos.environments.workflows.suspend_resume import switch
 from lucos.environments.workflows.terminate import check_ended, has_ended, stop_vms
-from lucos.errors import OperationFailed, Refused, UnknownObject
 from lucos.model import Kill, Outcome, VeState, VirtualEnvironment, VmSpec, VmState
 from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.plain import listed
 from lucos.volumes.lineage import Volume, Why, said
 from lucos.volumes.records import read_named
 

@@ -17,7 +17,7 @@ from ipaddress import ip_address, ip_interface
 from typing import NamedTuple
 
 from lucos.actors.links import Arrange
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.hostnet.firewall import netlink
 from lucos.hostnet.firewall.published_rules import target_of
 from lucos.hostnet.programs import read

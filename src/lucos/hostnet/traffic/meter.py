@@ -18,7 +18,7 @@ from ipaddress import ip_address
 from shutil import which
 from typing import NamedTuple
 
-from lucos.errors import LucError, OperationFailed
+from lucos.common.errors import LucError, OperationFailed
 from lucos.hostnet.programs import run
 from lucos.hostnet.traffic.handshakes import TIMING_RULES, Handshakes
 from lucos.networks.traffic import FLOWS_MAX, REPORT_S, Flow, TrafficReport

@@ -15,7 +15,7 @@ from hashlib import blake2b
 from pathlib import Path
 
 from lucos.actors.ports import LAST, LEFT, Checkpoint, Perform
-from lucos.errors import EnvironmentMissing, LucError, Refused, Unreachable
+from lucos.common.errors import EnvironmentMissing, LucError, Refused, Unreachable
 from lucos.hypervisors.adapters import Deliver
 from lucos.hypervisors.command.boards import check_buildable, features_in
 from lucos.hypervisors.command.guests import SocketGuests

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.hostnet.links import bridge_of
 from lucos.hostnet.taps import lan_bridge, lan_tap, ve_tap
 from lucos.hypervisors.command.protocol import Board, Card, Described, Disk

@@ -9,7 +9,8 @@ from functools import partial
 
 from lucos.api.answers import Finding, Status
 from lucos.api.findings import Check, ok
-from lucos.errors import EnvironmentMissing
+from lucos.common.errors import EnvironmentMissing
+from lucos.common.plain import one_line
 from lucos.hypervisors.command.adapter import CommandHypervisor, choose_accel, user_of
 from lucos.hypervisors.command.machines import read_records
 from lucos.hypervisors.command.program import Program
@@ -18,7 +19,6 @@ from lucos.hypervisors.common.kvm_checks import check_kvm
 from lucos.hypervisors.common.kvm_probe import QEMU
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.watchdog import birth_of
-from lucos.plain import one_line
 
 _CHECK_S = 25.0
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from lucos.actors.ports import AGENT_PORT, MINI_PORT
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
 from lucos.hypervisors.command.machines import Processes
 from lucos.hypervisors.command.process import Process
 from lucos.hypervisors.command.protocol import Activity

@@ -17,14 +17,14 @@ from typing import Annotated
 
 import msgspec
 
-from lucos.errors import LucError, OperationFailed, Refused, Unreachable
+from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
+from lucos.common.jsonlines import Failure, LineReader, encode_line
 from lucos.hypervisors.command.process import Phase, Process
 from lucos.hypervisors.command.saved_memory import Head
 from lucos.hypervisors.disk_client import Disks
 from lucos.hypervisors.timeouts import BEGINNING_S, blind_s
 from lucos.images.service.migration.tunnel import MEETING, Way
 from lucos.images.stores.requests import DISK_NAME
-from lucos.jsonlines import Failure, LineReader, encode_line
 from lucos.model.ready import ready
 
 _GO, _WAIT = b"go", b"wait"

@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.actors.ports import Perform, VmSample
-from lucos.errors import ErrorKind, LucError, Refused, UnknownObject, Unreachable
+from lucos.common.errors import ErrorKind, LucError, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.command import handover, saved_memory
 from lucos.hypervisors.command.boards import board_of, check_buildable
 from lucos.hypervisors.command.process import Phase, Process, Record

@@ -20,7 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.actors.ports import PANIC, SWITCHED_OFF
-from lucos.errors import LucError, OperationFailed, Refused
+from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.hypervisors.command import protocol
 from lucos.hypervisors.command.program import LOOK_S, OUTPUT_BYTES_MAX, Program, opened, readable
 from lucos.hypervisors.command.protocol import Board, Nothing, Started

@@ -14,10 +14,10 @@ from typing import IO, TypeVar
 
 import msgspec
 
-from lucos.errors import EnvironmentMissing, LucError, OperationFailed
+from lucos.common.errors import EnvironmentMissing, LucError, OperationFailed
+from lucos.common.plain import one_line
 from lucos.hypervisors.command.protocol import VERSION, Described, Failed
 from lucos.hypervisors.timeouts import STANDSTILL_S
-from lucos.plain import one_line
 
 OUTPUT_BYTES_MAX = 1024 * 1024
 LOOK_S = 0.25

@@ -13,12 +13,12 @@ from typing import IO
 import msgspec
 from msgspec.structs import replace
 
-from lucos.actors.durable import rename_durably
-from lucos.errors import OperationFailed, Refused
+from lucos.common.atomic_files import rename_durably
+from lucos.common.errors import OperationFailed, Refused
+from lucos.common.jsonlines import LINE_BYTES_MAX
 from lucos.hypervisors.command.boards import disks_of
 from lucos.hypervisors.command.process import Phase, Process, Record
 from lucos.images.service.qemu_user import QemuUser, reserve
-from lucos.jsonlines import LINE_BYTES_MAX
 from lucos.model import VmSpec
 from lucos.model.ready import ready
 

@@ -54,7 +54,7 @@ from lucos.actors.ports import (
     SetWorkload,
     Subscribe,
 )
-from lucos.errors import (
+from lucos.common.errors import (
     EnvironmentMissing,
     ErrorKind,
     InputError,

@@ -18,7 +18,7 @@ import msgspec
 
 from lucos.actors.keeping import Forget
 from lucos.actors.ports import Checkpoint, Hold
-from lucos.errors import LucError, Refused, UnknownObject, Unreachable
+from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.common.guest.agent import Guests
 from lucos.hypervisors.common.guest.fsfreeze import Freezes
 from lucos.hypervisors.common.litter import Litter

@@ -15,8 +15,8 @@ from typing import Any
 
 import msgspec
 
-from lucos.actors.durable import write_durably
-from lucos.errors import EnvironmentMissing
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import EnvironmentMissing
 from lucos.images.service.qemu_user import QemuUser
 
 QEMU = "qemu-system-x86_64"

@@ -10,8 +10,8 @@ from threading import RLock
 from typing import NamedTuple
 from uuid import uuid4
 
-from lucos.actors.durable import write_durably
-from lucos.errors import InputError
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import InputError
 from lucos.model import VmSpec, from_json, to_json
 
 

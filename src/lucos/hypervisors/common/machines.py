@@ -12,7 +12,7 @@ from typing import NamedTuple, Protocol, TypeVar
 from msgspec.structs import replace
 
 from lucos.actors.ports import Perform, VmSample
-from lucos.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
 from lucos.hypervisors.cloud_init import seed_files
 from lucos.hypervisors.common.counters import kernel_mib
 from lucos.hypervisors.common.ledger import Ledger, Left

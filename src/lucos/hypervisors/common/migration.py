@@ -10,7 +10,7 @@ from functools import partial
 from typing import TypeVar
 
 from lucos.actors.ports import DomainChanged, Perform
-from lucos.errors import LucError, OperationFailed, Refused, Unreachable
+from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.hypervisors.common.machines import Call
 from lucos.hypervisors.disk_client import Disks, names_of
 from lucos.hypervisors.settings import HypervisorSettings

@@ -15,7 +15,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, DomainChanged, VmSample
-from lucos.errors import ErrorKind, LucError, Unreachable
+from lucos.common.errors import ErrorKind, LucError, Unreachable
 from lucos.hypervisors.disk_client import names_of
 from lucos.images.service import control, protocol
 from lucos.images.service.nbd.faults import ExportHealth, Fault

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from lucos.errors import InputError, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.common.errors import InputError, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.common.machines import ENDS, Call, Machines
 from lucos.hypervisors.disk_client import Disks
 from lucos.hypervisors.timeouts import Step, power_cut, shutting_down

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
 
-from lucos.errors import LucError, OperationFailed, UnknownObject
+from lucos.common.errors import LucError, OperationFailed, UnknownObject
 from lucos.hypervisors.common.machines import Call
 from lucos.hypervisors.common.migration import Migrations
 from lucos.hypervisors.common.power import PowerControl

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 import msgspec
 
 from lucos.actors.ports import SetSpec, SetWorkload
-from lucos.errors import LucError, Refused
+from lucos.common.errors import LucError, Refused
 from lucos.hypervisors.common.machines import Call
 from lucos.hypervisors.disk_client import Disks
 from lucos.model import VmSpec

@@ -30,7 +30,7 @@ from lucos.actors.keeping import (
     StoreDisk,
 )
 from lucos.actors.ports import Performed
-from lucos.errors import LucError, OperationFailed, Refused
+from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.hypervisors.common.machines import Call, Machine
 from lucos.hypervisors.disk_client import Disks, labels_of, names_of
 from lucos.hypervisors.timeouts import report_pause_s

@@ -11,7 +11,7 @@ import logging
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
-from lucos.errors import LucError, UnknownObject
+from lucos.common.errors import LucError, UnknownObject
 from lucos.hypervisors.common.machines import Call, Machines
 from lucos.hypervisors.disk_client import Disks, lasting, names_of
 from lucos.model import VmSpec

@@ -14,7 +14,7 @@ from lucos.actors.ports import (
     DomainChanged,
     Perform,
 )
-from lucos.errors import (
+from lucos.common.errors import (
     LucError,
     Unreachable,
 )

@@ -8,7 +8,7 @@ from xml.etree import ElementTree
 
 from msgspec.structs import replace
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.images.service.qemu_user import QemuUser
 from lucos.model import Platform
 from lucos.model.platform import MITIGATION_FLAGS

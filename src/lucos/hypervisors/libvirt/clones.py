@@ -15,8 +15,8 @@ from xml.etree import ElementTree
 import msgspec
 
 from lucos.actors.ports import RunCommand
+from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.environments.workflows.fleets.guest_identity import identity_script
-from lucos.errors import LucError, OperationFailed, Refused
 from lucos.hypervisors.cloud_init import seed_files
 from lucos.hypervisors.common.guest.commands import Commands
 from lucos.hypervisors.common.guest.fsfreeze import Freezes

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any
 
-from lucos.errors import (
+from lucos.common.errors import (
     AlreadyExists,
     EnvironmentMissing,
     LucError,

@@ -18,7 +18,7 @@ from urllib.parse import quote
 import msgspec
 
 from lucos.actors.ports import Perform, VmSample
-from lucos.errors import AlreadyExists, ErrorKind, InputError, Refused, UnknownObject
+from lucos.common.errors import AlreadyExists, ErrorKind, InputError, Refused, UnknownObject
 from lucos.hypervisors.common.counters import kernel_mib
 from lucos.hypervisors.common.ledger import Left
 from lucos.hypervisors.common.machines import FETCHED, SAVING, Caller, Machine, Machines, Reading

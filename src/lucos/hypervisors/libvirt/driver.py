@@ -14,7 +14,7 @@ from uuid import uuid4
 
 from lucos.api.answers import Finding, Status
 from lucos.api.findings import Check, error, ok, warning
-from lucos.errors import EnvironmentMissing
+from lucos.common.errors import EnvironmentMissing
 from lucos.hypervisors.common.kvm_checks import check_kvm
 from lucos.hypervisors.common.kvm_probe import QEMU
 from lucos.hypervisors.libvirt.adapter import LibvirtHypervisor

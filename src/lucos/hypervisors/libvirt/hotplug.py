@@ -14,7 +14,7 @@ import msgspec
 
 from lucos.actors.keeping import Attachment
 from lucos.actors.ports import RunCommand, SetSpec
-from lucos.errors import LucError, Refused
+from lucos.common.errors import LucError, Refused
 from lucos.hypervisors.common.checkpoints import Checkpoints
 from lucos.hypervisors.common.guest.commands import Commands
 from lucos.hypervisors.common.spec_changes import SpecChanges

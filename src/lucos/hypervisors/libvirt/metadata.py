@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.hypervisors.common.guest.identity import shown
 from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.hypervisors.libvirt.statistics import state_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 from xml.etree import ElementTree
 
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.hypervisors.libvirt.domains import Domains
 from lucos.hypervisors.libvirt.qemu_processes import Processes

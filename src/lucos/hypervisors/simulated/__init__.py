@@ -1,6 +1,6 @@
 """The Hypervisor and Links ports in the simulated world: a fleet of hosts in virtual time."""
 
-from lucos.deprecated import deprecated_names
+from lucos.compat.moved_modules import deprecated_names
 
 __getattr__ = deprecated_names(
     __name__,

@@ -52,7 +52,7 @@ from lucos.actors.ports import (
     Subscribe,
 )
 from lucos.actors.world import Timer
-from lucos.errors import ErrorKind, LucError, Refused
+from lucos.common.errors import ErrorKind, LucError, Refused
 from lucos.hypervisors.simulated.disks import Superseded
 from lucos.hypervisors.simulated.fleet import SimulatedFleet
 

@@ -7,7 +7,7 @@ from copy import copy
 
 import msgspec
 
-from lucos.errors import LucError, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject
 from lucos.hypervisors.simulated.disks import Disks
 from lucos.hypervisors.simulated.guests import Guests
 from lucos.hypervisors.simulated.host import Domain, Host

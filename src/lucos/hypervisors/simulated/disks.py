@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from lucos.actors.keeping import Attachment, LocalDisk
 from lucos.actors.ports import LAST, LEFT
-from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.simulated.guests import Guests
 from lucos.hypervisors.simulated.host import Disk, Domain, FleetSettings, Host
 from lucos.hypervisors.simulated.progress import Tell, Then

@@ -15,7 +15,7 @@ import msgspec
 from lucos.actors.keeping import Attachment
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, Perform, Performed, VmSample
 from lucos.actors.simulated import Simulation
-from lucos.errors import ErrorKind, InputError, LucError, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import ErrorKind, InputError, LucError, OperationFailed, Refused, UnknownObject
 from lucos.hypervisors.simulated.checkpoints import HELD, Checkpoints
 from lucos.hypervisors.simulated.contention import Boots, SharedWork, cores_each
 from lucos.hypervisors.simulated.disks import Disks

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from lucos.actors.simulated.runtime import Scheduled
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model.vm.workload import parse_workload
 
 

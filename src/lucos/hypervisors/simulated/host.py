@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 
 from lucos.actors.ports import DomainChanged, VmSample
-from lucos.errors import AlreadyExists, ErrorKind, Refused, UnknownObject
+from lucos.common.errors import AlreadyExists, ErrorKind, Refused, UnknownObject
 from lucos.hypervisors.simulated.bandwidth import Link
 from lucos.hypervisors.simulated.energy import Meter, Power
 from lucos.hypervisors.simulated.guest_program import Run

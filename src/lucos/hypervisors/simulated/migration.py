@@ -11,7 +11,7 @@ from functools import partial
 
 from lucos.actors.ports import Perform
 from lucos.actors.simulated.runtime import Scheduled
-from lucos.errors import LucError, OperationFailed, Unreachable
+from lucos.common.errors import LucError, OperationFailed, Unreachable
 from lucos.hypervisors.simulated.bandwidth import Flow, Flows, Link
 from lucos.hypervisors.simulated.contention import SharedWork, cores_each
 from lucos.hypervisors.simulated.disks import STEP_S, Disks

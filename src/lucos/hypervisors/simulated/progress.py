@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from lucos.actors.simulated import Simulation
-from lucos.errors import LucError, OperationFailed
+from lucos.common.errors import LucError, OperationFailed
 from lucos.hypervisors.simulated.host import Domain, FleetSettings
 from lucos.hypervisors.timeouts import Headway, Step, power_cut, report_pause_s, shutting_down
 

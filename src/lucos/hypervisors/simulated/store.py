@@ -9,7 +9,7 @@ import msgspec
 
 from lucos.actors.keeping import BEHIND, ImageTask, StoredImage, Verb
 from lucos.actors.simulated import Simulation
-from lucos.errors import AlreadyExists, Refused, UnknownObject, Unreachable
+from lucos.common.errors import AlreadyExists, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.simulated.host import Disk, Domain, Host
 from lucos.model.vm.volume import OF_ASIDE, is_later, published_names
 

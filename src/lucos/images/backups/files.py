@@ -16,7 +16,7 @@ from typing import IO, Any, NamedTuple, cast
 
 import msgspec
 
-from lucos.errors import (
+from lucos.common.errors import (
     AlreadyExists,
     EnvironmentMissing,
     InputError,

@@ -11,7 +11,7 @@ from contextlib import closing, contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 from lucos.images.backups.packs import Packs, Slots, has_slot, list_packs, rows_of, size_of
 from lucos.images.backups.target import Damaged
 from lucos.images.formats.qemu import Progress

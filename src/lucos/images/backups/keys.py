@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.images.stores.base import Data
 
 SECRET_BYTES = 32

@@ -12,7 +12,7 @@ from contextlib import suppress
 
 import msgspec
 
-from lucos.errors import Refused, UnknownObject
+from lucos.common.errors import Refused, UnknownObject
 from lucos.images.backups.index import Index
 from lucos.images.backups.manifests import Stream, backup_ids, read_manifests
 from lucos.images.backups.notes import DAMAGE, Note, damaged_slots, read_notes, replacements

@@ -10,7 +10,7 @@ from typing import NamedTuple, Self
 
 import msgspec
 
-from lucos.errors import Refused, UnknownObject
+from lucos.common.errors import Refused, UnknownObject
 from lucos.images.backups.index import open_index
 from lucos.images.backups.manifests import BACKUPS, ID, Backup, Disk, backup_ids, read_manifests
 from lucos.images.backups.notes import add_note, damaged_backups, damaged_slots, read_notes

@@ -15,7 +15,7 @@ from typing import Literal
 
 import msgspec
 
-from lucos.errors import AlreadyExists, Refused
+from lucos.common.errors import AlreadyExists, Refused
 from lucos.images.backups.manifests import ID, Stream
 from lucos.images.backups.packs import Slots, slots_as_text, slots_from_text
 from lucos.images.backups.target import Damaged, Objects

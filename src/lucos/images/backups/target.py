@@ -15,7 +15,7 @@ from typing import TypeVar
 
 import msgspec
 
-from lucos.errors import AlreadyExists, InputError, Refused, UnknownObject
+from lucos.common.errors import AlreadyExists, InputError, Refused, UnknownObject
 from lucos.images.backups.keys import Keys
 from lucos.images.backups.mounts import unmounted
 from lucos.images.stores.addresses import S3, folder_of, open_bucket

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.images.backups.manifests import Backup, Stream, backup_ids, read_manifests
 from lucos.images.backups.notes import add_note, damaged_slots, read_notes
 from lucos.images.backups.packs import ALL_SLOTS, Slots, add_slots, has_slot, list_packs, pack_key

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 import msgspec
 
-from lucos.errors import InputError, Refused, UnknownObject
+from lucos.common.errors import InputError, Refused, UnknownObject
 from lucos.images.blobs.chunks import (
     CHUNK_BYTES,
     CHUNK_BYTES_MAX,

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from lucos.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.headers import Version
 from lucos.images.stores.base import NoObject

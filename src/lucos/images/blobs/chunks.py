@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from blake3 import blake3
 
-from lucos.errors import EnvironmentMissing, InputError
+from lucos.common.errors import EnvironmentMissing, InputError
 from lucos.images.stores.base import Data
 
 CODECS = {"none": 0, "lz4": 1, "zstd": 2}

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.images.blobs.chunks import digest
 from lucos.images.blobs.tree import seal
 from lucos.model.ready import ready

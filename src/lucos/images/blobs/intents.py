@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from lucos.actors.boot import boot_id
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.images.stores.base import ChunkStore, StoreFailed, objects_in
 from lucos.model.ready import ready
 

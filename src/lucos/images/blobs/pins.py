@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from contextlib import suppress
 
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.stores.base import NoObject
 

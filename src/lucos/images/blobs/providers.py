@@ -19,7 +19,7 @@ from typing import Literal, TypeVar
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.images.blobs.chunks import ChunkRef, digest, unpack
 from lucos.images.blobs.integrity import intact
 from lucos.images.blobs.standby import Standby

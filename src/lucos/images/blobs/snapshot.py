@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from concurrent.futures import Executor, wait
 from functools import partial
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.images.blobs.chunks import ChunkRef
 from lucos.images.blobs.headers import Version
 from lucos.images.blobs.pending import Pending, or_pending

@@ -11,7 +11,7 @@ from contextlib import suppress
 from itertools import islice
 from threading import Event
 
-from lucos.errors import UnknownObject
+from lucos.common.errors import UnknownObject
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue, Reference
 from lucos.images.blobs.chunks import ChunkRef, check_packed

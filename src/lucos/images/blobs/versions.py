@@ -16,7 +16,7 @@ from functools import lru_cache, partial
 
 import msgspec
 
-from lucos.errors import Refused, UnknownObject
+from lucos.common.errors import Refused, UnknownObject
 from lucos.images.blobs.chunks import ChunkRef, digest
 from lucos.images.blobs.headers import HEADER_BYTES, Version
 from lucos.images.blobs.intents import Intents

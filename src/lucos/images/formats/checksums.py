@@ -7,7 +7,7 @@ import posixpath
 import re
 from pathlib import Path
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.images.formats.qemu import Progress
 
 _ALGORITHMS = {128: "sha512", 96: "sha384", 64: "sha256"}

@@ -14,11 +14,11 @@ from typing import NamedTuple
 from urllib.parse import unquote
 from xml.etree.ElementTree import Element
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.texts import read_bytes, size_of
 from lucos.images.formats.ovf import attribute, drives
 from lucos.images.formats.qemu import Progress
 from lucos.images.formats.xmlfile import parse_xml
-from lucos.texts import read_bytes, size_of
 
 MAGIC = b"ustar"
 """Found at byte 257 of a tar archive, where a disk has boot code."""

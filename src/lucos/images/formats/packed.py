@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, cast
 
-from lucos.errors import EnvironmentMissing, InputError, OperationFailed
+from lucos.common.errors import EnvironmentMissing, InputError, OperationFailed
 from lucos.images.formats.ova import Member
 from lucos.images.formats.qemu import Progress
 

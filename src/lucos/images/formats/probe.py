@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.images.formats.qemu import FORMATS, Node, QemuFailed, lines, named, run
 
 FLAT = ("FLAT", "VMFS")

@@ -16,7 +16,7 @@ from typing import IO
 
 import msgspec
 
-from lucos.errors import EnvironmentMissing, InputError, OperationFailed
+from lucos.common.errors import EnvironmentMissing, InputError, OperationFailed
 
 Node = dict[str, object]
 """A block node in the terms of QEMU's `blockdev-add`."""

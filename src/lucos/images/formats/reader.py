@@ -13,7 +13,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.images.formats import vhd
 from lucos.images.formats.ova import MAGIC as OVA_MAGIC
 from lucos.images.formats.ova import Member, disk_members

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Protocol
 
-from lucos.errors import AlreadyExists, InputError, OperationFailed, Refused
+from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused
 from lucos.images.formats.qemu import FORMATS, Progress, check_format, convert
 from lucos.images.service.nbd.plain_file import write_all
 

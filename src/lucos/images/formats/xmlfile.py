@@ -6,8 +6,8 @@ import re
 from contextlib import suppress
 from xml.etree import ElementTree
 
-from lucos.errors import InputError
-from lucos.texts import decoded
+from lucos.common.errors import InputError
+from lucos.common.texts import decoded
 
 _ENCODING = re.compile(rb"""(?:<\?xml[^>]*|^\.)encoding\s*=\s*["']([\w-]+)""", re.MULTILINE | re.IGNORECASE)
 

@@ -21,7 +21,14 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from lucos.errors import EnvironmentMissing, InputError, LucError, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import (
+    EnvironmentMissing,
+    InputError,
+    LucError,
+    OperationFailed,
+    Refused,
+    UnknownObject,
+)
 from lucos.images.blobs import Blobs, Version
 from lucos.images.fuse import ioctls
 from lucos.images.fuse.shared_mirrors import SharedMirrors

@@ -15,7 +15,7 @@ import os
 import struct
 from pathlib import Path
 
-from lucos.errors import InputError, Refused
+from lucos.common.errors import InputError, Refused
 
 VERSION = struct.Struct("=16sQ")
 

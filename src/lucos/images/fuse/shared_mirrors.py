@@ -6,7 +6,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from threading import Lock
 
-from lucos.errors import Refused, UnknownObject
+from lucos.common.errors import Refused, UnknownObject
 from lucos.images.blobs import Blobs
 from lucos.images.mirrors import Mirror
 

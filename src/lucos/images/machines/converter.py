@@ -8,14 +8,14 @@ from hashlib import sha256
 from itertools import count
 from typing import NamedTuple
 
+from lucos.common.errors import InputError
+from lucos.common.plain import one_line
 from lucos.environments.vefile.network_cards import CARDS_MAX, is_assignable, parse_mac
 from lucos.environments.vefile.writer import Rows, Table, toml_of
-from lucos.errors import InputError
 from lucos.images.machines.boot import network_boot
 from lucos.images.machines.machine import Disk, Machine
 from lucos.model import HOST_CPU
 from lucos.model.vm.data_disk import DISKS_MAX
-from lucos.plain import one_line
 
 # Guests of other controllers may have no virtio drivers, and nearly all have one for SATA.
 _BUSES = {"virtio": "virtio", "virtio-scsi": "scsi", "sata": "sata"}

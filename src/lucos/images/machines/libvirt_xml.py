@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from xml.etree.ElementTree import Element
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.images.formats.ovf import attribute, kind_of
 from lucos.images.machines.machine import (
     CD,

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from uuid import UUID
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 
 MIB = 2**20
 DISK, CD, NETWORK, OTHER = "disk", "cd", "network", "other"

@@ -8,7 +8,7 @@ from math import prod
 from urllib.parse import unquote
 from xml.etree.ElementTree import Element
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.images.formats.ovf import (
     CD_DRIVES,
     DISK_DRIVES,

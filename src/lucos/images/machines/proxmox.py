@@ -6,7 +6,7 @@ import re
 from fractions import Fraction
 from math import ceil
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.images.machines.machine import (
     CD,
     DISK,

@@ -9,7 +9,8 @@ from collections.abc import Mapping
 from functools import partial
 from pathlib import Path, PurePosixPath
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.texts import TEXT_BYTES_MAX, read_bytes
 from lucos.images.formats import ova
 from lucos.images.formats.ovf import kind_of
 from lucos.images.formats.packed import packer_of
@@ -19,7 +20,6 @@ from lucos.images.machines.machine import Disk, Machine
 from lucos.images.machines.ovf import read_envelope
 from lucos.images.machines.proxmox import read_proxmox
 from lucos.images.machines.vmx import read_vmx
-from lucos.texts import TEXT_BYTES_MAX, read_bytes
 
 _ENDINGS = (".vmx", ".ovf", ".ova", ".xml", ".conf")
 _VMX = re.compile(r"(?im)^[ \t]*(\.encoding|config\.version|virtualhw\.version|memsize|guestos)\s*=")

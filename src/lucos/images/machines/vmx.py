@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Mapping
 from urllib.parse import unquote
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.images.machines.machine import (
     CD,
     DISK,

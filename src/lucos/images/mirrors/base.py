@@ -7,8 +7,8 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.actors.durable import write_durably
-from lucos.errors import OperationFailed, Refused, UnknownObject
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import OperationFailed, Refused, UnknownObject
 from lucos.images.blobs import Blobs, Snapshot, Version
 from lucos.images.blobs.blobs import SAVE
 from lucos.images.mirrors.handover import pack, unpack

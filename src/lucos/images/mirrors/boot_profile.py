@@ -7,7 +7,7 @@ from threading import Lock, Timer
 
 import msgspec
 
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.tree import place
 from lucos.images.stores import NoObject

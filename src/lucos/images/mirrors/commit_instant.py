@@ -10,7 +10,8 @@ from itertools import islice
 from pathlib import Path
 from random import Random
 
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
+from lucos.common.plain import amount
 from lucos.images.blobs.chunks import ChunkRef, digest, pack, zeros_digest
 from lucos.images.blobs.providers import Providers
 from lucos.images.mirrors.local.copy import LocalCopy
@@ -18,7 +19,6 @@ from lucos.images.mirrors.local.masks import FROZEN, TAKEN, WHOLE
 from lucos.images.service.drive import unreserved_bytes
 from lucos.images.service.nbd.plain_file import check_written, write_all
 from lucos.images.stores.base import FREE_SPACE, Data, StoreFull
-from lucos.plain import amount
 
 BATCH = 16
 """Chunks whose missing blocks are fetched at once."""

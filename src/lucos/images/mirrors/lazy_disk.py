@@ -14,7 +14,7 @@ from threading import Event
 from time import monotonic
 from typing import Protocol
 
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 from lucos.images.disk import Extent
 from lucos.images.mirrors.commit_instant import Instant
 from lucos.images.mirrors.fetcher import RETRY_S, Fetcher

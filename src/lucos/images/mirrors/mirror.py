@@ -17,7 +17,7 @@ from typing import Self
 import msgspec
 
 from lucos.actors.boot import boot_id
-from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused
+from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused
 from lucos.images.blobs import Blobs, Snapshot, Version
 from lucos.images.blobs.chunks import check_codec, digest
 from lucos.images.blobs.chunks import pack as pack_chunk

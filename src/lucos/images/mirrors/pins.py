@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.errors import OperationFailed, UnknownObject
+from lucos.common.errors import OperationFailed, UnknownObject
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.blobs import pin_key
 from lucos.images.blobs.pins import REMOVED, all_named, release_removed

@@ -14,7 +14,7 @@ from itertools import compress, count
 from pathlib import Path
 from threading import Thread
 
-from lucos.actors.durable import rename_durably
+from lucos.common.atomic_files import rename_durably
 from lucos.images.blobs import Snapshot, Version
 from lucos.images.mirrors.fetcher import Plan
 from lucos.images.mirrors.handover import Handover, Source

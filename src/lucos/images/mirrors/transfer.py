@@ -9,7 +9,7 @@ from itertools import chain
 from threading import Event, Lock
 from time import monotonic
 
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 from lucos.images.mirrors.handover import Source, StreamSource
 from lucos.images.mirrors.local.copy import LocalCopy
 from lucos.images.mirrors.local.masks import ELSEWHERE

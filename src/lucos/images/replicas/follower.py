@@ -9,7 +9,7 @@ from time import monotonic
 
 import msgspec
 
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.images.mirrors import Mirror
 from lucos.images.mirrors.handover import pack
 from lucos.images.replicas.bitmap import Bitmap

@@ -16,7 +16,8 @@ from threading import Condition, Event, Lock, RLock, Thread
 from time import monotonic
 from typing import NamedTuple, Protocol
 
-from lucos.errors import LucError, OperationFailed, Unreachable
+from lucos.common.errors import LucError, OperationFailed, Unreachable
+from lucos.common.plain import amount
 from lucos.images.mirrors import Mirror
 from lucos.images.mirrors.local.activity_log import HOT, UNSURE
 from lucos.images.mirrors.local.masks import DIRTY, ELSEWHERE, FROZEN, LOST, TAKEN
@@ -33,7 +34,6 @@ from lucos.images.replicas.writeback import LONG_BYTES, WriteBack
 from lucos.images.service.disks.generations import Superseded
 from lucos.images.stores.base import NoObject
 from lucos.images.stores.wire import Dialler
-from lucos.plain import amount
 
 LOOK_S, SOON_S = 2.0, 0.05
 PATIENCE_S = 8.0

@@ -15,7 +15,7 @@ from pathlib import Path
 from uuid import uuid4
 
 from lucos.actors.keeping import BEHIND
-from lucos.errors import LucError, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.mirrors import Mirror, MirrorSettings

@@ -13,8 +13,9 @@ from time import monotonic
 
 import msgspec
 
-from lucos.actors.durable import rename_durably, sync_folder, write_durably
-from lucos.errors import LucError, Refused, UnknownObject
+from lucos.common.atomic_files import rename_durably, sync_folder, write_durably
+from lucos.common.errors import LucError, Refused, UnknownObject
+from lucos.common.plain import amount
 from lucos.images.blobs import Blobs, Version
 from lucos.images.mirrors import Mirror, MirrorSettings
 from lucos.images.mirrors.base import FILE as MIRROR_STATE
@@ -31,7 +32,6 @@ from lucos.images.service.drive import measure_drive
 from lucos.images.service.store.chunk_server import Handler, handler
 from lucos.images.stores.base import NoObject, StoreFailed
 from lucos.images.stores.wire import Answer, Connection, Frame, Op
-from lucos.plain import amount
 
 PARTIAL = "partial"
 """An empty file in a replica's folder: a resync has begun and not ended."""

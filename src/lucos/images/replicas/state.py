@@ -6,7 +6,7 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.actors.durable import sync_folder, write_durably
+from lucos.common.atomic_files import sync_folder, write_durably
 from lucos.model.ready import ready
 
 FILE = "replicas.json"

@@ -18,7 +18,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from lucos.errors import LucError, OperationFailed, Refused
+from lucos.common.errors import LucError, OperationFailed, Refused
+from lucos.common.jsonlines import Failure, encode_line
 from lucos.images.backups import Pruned, Target
 from lucos.images.backups.store.known_targets import KnownTargets
 from lucos.images.backups.store.restores import Following, restores_in, room_bytes, save
@@ -26,7 +27,6 @@ from lucos.images.blobs import Blobs
 from lucos.images.blobs.maintenance import scrub
 from lucos.images.service import protocol
 from lucos.images.service.control import Operation, Request, request
-from lucos.jsonlines import Failure, encode_line
 from lucos.model.ready import ready
 
 FOLLOWERS = 4

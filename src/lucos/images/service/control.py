@@ -15,8 +15,8 @@ from typing import Any, ClassVar, Generic, NamedTuple, ParamSpec, TypeVar, get_a
 
 import msgspec
 
-from lucos.errors import ErrorKind, LucError, OperationFailed, Refused, Unreachable, from_wire
-from lucos.jsonlines import LineReader, LineTooLong, defect, encode_line
+from lucos.common.errors import ErrorKind, LucError, OperationFailed, Refused, Unreachable, from_wire
+from lucos.common.jsonlines import LineReader, LineTooLong, defect, encode_line
 from lucos.model.ready import ready
 
 NAME = "control.sock"

@@ -55,7 +55,7 @@ COPIES = "copies"
 
 
 def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None:
-    """Serve until `ended`, in place of the process `predecessor`. Raises classes of lucos.errors."""
+    """Serve until `ended`, in place of the process `predecessor`. Raises classes of lucos.common.errors."""
     certificates = settings.certificates
 
     def dial(address: str) -> Dialler:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.actors.durable import write_durably
+from lucos.common.atomic_files import write_durably
 from lucos.model.ready import ready
 
 _RECORD = "qemu-user"

@@ -10,7 +10,7 @@ import msgspec
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
-from lucos.actors.durable import write_durably
+from lucos.common.atomic_files import write_durably
 
 _RECORD = "voided"
 

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 from lucos.images.service.qemu_user import QemuUser, reserve
 
 PREDECESSOR = "LUC_DISKS_PREDECESSOR"

@@ -15,7 +15,8 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from lucos.errors import LucError, OperationFailed
+from lucos.common.errors import LucError, OperationFailed
+from lucos.common.jsonlines import Failure, defect, encode_line
 from lucos.images.backups import Repository
 from lucos.images.backups.store.follower import Follower
 from lucos.images.backups.store.images import is_readable, is_same, restore_disk, sources
@@ -36,7 +37,6 @@ from lucos.images.service.protocol import (
     ScrubTarget,
     VerifyBackups,
 )
-from lucos.jsonlines import Failure, defect, encode_line
 
 NICE = 5
 """People wait for these jobs. At 19, a backup on a crowded host got nowhere in nine minutes."""

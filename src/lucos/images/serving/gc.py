@@ -9,7 +9,7 @@ import logging
 import sys
 from contextlib import closing
 
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.blobs.maintenance.hold import check_hold
 from lucos.images.blobs.maintenance.repair import take_in

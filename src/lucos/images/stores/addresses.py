@@ -7,13 +7,13 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.parse import SplitResult, parse_qsl, urlsplit
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.texts import parse_toml, read_text
 from lucos.images.stores.base import ChunkStore
 from lucos.images.stores.files import FileStore
 from lucos.images.stores.remote import RemoteStore
 from lucos.images.stores.s3 import S3Settings, S3Store
 from lucos.images.stores.wire import Certificates
-from lucos.texts import parse_toml, read_text
 
 SHARED = "luc:"
 """Stands for the stores of all hosts that keep images for their LUC."""

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import NamedTuple, Protocol
 
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 
 Data = bytes | bytearray | memoryview
 

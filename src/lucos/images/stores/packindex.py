@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import quote
 
-from lucos.actors.durable import sync_folder
+from lucos.common.atomic_files import sync_folder
 from lucos.images.stores.packfile import Place
 
 KEPT = 8

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import msgspec
 
-from lucos.errors import EnvironmentMissing, InputError
+from lucos.common.errors import EnvironmentMissing, InputError
 from lucos.images.stores.base import Data, Entry, NoObject, StoreFailed
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.images.stores.base import Data, NoObject, StoreFailed, StoreFull
 
 _HEADER = struct.Struct(">BHQQQ")

@@ -15,9 +15,9 @@ from lucos.api import requests
 from lucos.api.answers import VmRow
 from lucos.api.client import Client
 from lucos.api.requests import Request
+from lucos.common.errors import LucError, OperationFailed, Unreachable
 from lucos.environments.durability import volumes_of
 from lucos.environments.vefile.reader import parse_ve
-from lucos.errors import LucError, OperationFailed, Unreachable
 from lucos.images.library import Library
 from lucos.images.mini import install_mini
 from lucos.lab import lab

@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.hypervisors.common.guest.channels import ask_guest
 from lucos.hypervisors.libvirt.xml.domain import GUEST_PORT
 from lucos.lab.campaign.testbed import DISK_MIB, GUESTS, Ground, Mend

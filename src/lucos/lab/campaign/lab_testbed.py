@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from lucos.api.client import Client
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.library import Library
 from lucos.lab import cgroups, lab

@@ -8,7 +8,7 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 
 _VE = "ve:"
 Allow = Annotated[

@@ -7,7 +7,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 
 DAY_S = 86_400.0
 _UNITS_S = {"min": 60.0, "h": 3600.0, "day": DAY_S, "days": DAY_S}

@@ -7,9 +7,9 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from lucos.errors import Refused
+from lucos.common.errors import Refused
+from lucos.common.plain import counted
 from lucos.model.entities import VirtualEnvironment, VmSpec
-from lucos.plain import counted
 
 
 class Rollout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -8,9 +8,9 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from lucos.common.plain import listed
 from lucos.model.safe_strings import Address, LanOrNothing, MacAddress, MacOrNothing, WithPrefix
 from lucos.model.ve.allow_rules import Allow
-from lucos.plain import listed
 
 
 def mac_of(network: int, number: int) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ipaddress import IPv4Network, IPv6Network, ip_network
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 
 USERS = "users"
 _SITE = "site:"

@@ -12,7 +12,7 @@ from functools import lru_cache
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 
 GRAMMAR = (
     "idle | cpu:PERCENT | dirty:MIB_PER_S | disk:MIB_PER_S | tick | blocks | ping:PEER | "

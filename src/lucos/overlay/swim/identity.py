@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from lucos.actors import World
-from lucos.errors import InputError, Refused
+from lucos.common.errors import InputError, Refused
 from lucos.overlay.members import Coordinate, Member, Status
 
 TAGS_BYTES_MAX = 256

@@ -12,7 +12,8 @@ from difflib import get_close_matches
 
 import msgspec
 
-from lucos.errors import UnknownObject
+from lucos.common.errors import UnknownObject
+from lucos.common.plain import listed
 from lucos.model import Constraint, Plan, PlannedAction
 from lucos.model.lifecycle import HOLDING
 from lucos.model.signature import Role
@@ -24,7 +25,6 @@ from lucos.placement.problem import Problem, Solution
 from lucos.placement.verification.common import Capacities, takers
 from lucos.placement.verification.replay import Replay
 from lucos.placement.verification.timeline import Step, VmStatus, kind_of, read
-from lucos.plain import listed
 
 LINES_MAX = 8
 

@@ -12,9 +12,9 @@ from enum import StrEnum
 from html import escape
 from typing import NamedTuple
 
+from lucos.common.plain import one_line
 from lucos.model import Plan, PlannedAction
 from lucos.placement.verification.timeline import kind_of
-from lucos.plain import one_line
 
 TEXT_ROWS_MAX = 30
 PICTURE_ROWS_MAX = 150

@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.texts import decoded, read_bytes
 from lucos.placement.exports import proxmox
 from lucos.placement.exports.inventory import Inventory
 from lucos.placement.exports.rvtools import is_rvtools, read_rvtools
-from lucos.texts import decoded, read_bytes
 
 _LIST = re.compile(rb'[\xef\xbb\xbf\xff\xfe\s]*(\[|\{\s*"data"\s*:)')
 _TABLE = "┌─".encode()

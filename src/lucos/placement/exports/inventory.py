@@ -9,11 +9,11 @@ from dataclasses import dataclass, field
 from math import ceil, floor
 from typing import NamedTuple
 
+from lucos.common.plain import counted, listed
 from lucos.model import Constraint, VmState
 from lucos.placement.cluster import Cluster, Node, Vm
 from lucos.placement.durations import Durations, Linear
 from lucos.placement.problem import Objective, Problem
-from lucos.plain import counted, listed
 
 CPU, MEMORY = "cpu", "memory_mib"
 HOSTS_MAX, GUESTS_MAX = 10_000, 200_000

@@ -14,7 +14,8 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.plain import listed, one_line
 from lucos.model import Boot, Constraint, Migrate, Plan, Shutdown, VmState
 from lucos.placement.exports.inventory import (
     GUESTS_MAX,
@@ -26,7 +27,6 @@ from lucos.placement.exports.inventory import (
     LocalDisks,
     Risks,
 )
-from lucos.plain import listed, one_line
 
 BYTES_MAX = 64 * 2**20
 _MIB = 2**20

@@ -8,13 +8,13 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from unicodedata import normalize
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.plain import listed
+from lucos.common.spreadsheets import TOTALS, Table, table_in
+from lucos.common.texts import decoded, read_bytes, spelling
+from lucos.common.workbooks import sheets_of
 from lucos.model import Constraint, VmState
 from lucos.placement.exports.inventory import GUESTS_MAX, HOSTS_MAX, Guest, Host, Inventory, Risks
-from lucos.plain import listed
-from lucos.spreadsheets import TOTALS, Table, table_in
-from lucos.texts import decoded, read_bytes, spelling
-from lucos.workbooks import sheets_of
 
 BYTES_MAX = 256 * 2**20
 _MEMORY_MIB_MAX = 2**28

@@ -11,7 +11,8 @@ from typing import TypeVar
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.texts import read_bytes
 from lucos.model import Plan
 from lucos.placement.exports.files import read_export
 from lucos.placement.interchange import btrplace, btrplace_plan, native
@@ -19,7 +20,6 @@ from lucos.placement.interchange.json_reader import SIZE_MAX, decoded, unpacked
 from lucos.placement.interchange.numbers import Numbered
 from lucos.placement.preparation.validation import validate
 from lucos.placement.problem import Problem
-from lucos.texts import read_bytes
 
 T = TypeVar("T")
 _ORDER = "name the cluster first, then its plan: luc check cluster.json plan.json"

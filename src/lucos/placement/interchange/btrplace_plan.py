@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 from msgspec import UNSET
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import (
     Allocate,
     Amounts,

@@ -14,9 +14,9 @@ from typing import Any, Literal, TypeVar, Union, get_args, get_origin, get_type_
 
 import msgspec
 
-from lucos.errors import InputError
-from lucos.texts import decoded as text_of
-from lucos.texts import size_of
+from lucos.common.errors import InputError
+from lucos.common.texts import decoded as text_of
+from lucos.common.texts import size_of
 
 SIZE_MAX = 512 * 2**20
 """Bytes that a document may have, unpacked."""

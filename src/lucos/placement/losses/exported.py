@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from lucos.common.plain import listed
 from lucos.model.lifecycle import HOLDING
 from lucos.placement.exports.inventory import Exported
 from lucos.placement.losses.survival import Loss, cases_of, losses
-from lucos.plain import listed
 
 
 def exported_losses(problem: Exported, what: str) -> Iterator[Loss]:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from lucos.common.plain import listed
 from lucos.model.vm.exposure import Exposure
 from lucos.placement.interchange.native import read_problem
 from lucos.placement.losses.survival import ADVISED_MAX, Loss, cases_of, losses
-from lucos.plain import listed
 
 NO_RESTART = "its VE file has no restart, so it waits for its host"
 

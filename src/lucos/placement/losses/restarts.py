@@ -11,6 +11,7 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
+from lucos.common.plain import listed
 from lucos.model import VmState
 from lucos.model.signature import Modes
 from lucos.placement.cluster import amount_text
@@ -21,7 +22,6 @@ from lucos.placement.problem import Problem
 from lucos.placement.solver.heuristics.assignment import Assignment
 from lucos.placement.solver.lowering import arrays_of
 from lucos.placement.solver.reasons import name_of
-from lucos.plain import listed
 
 # Placements that the exhaustive search may try: for one loss, and for all.
 STEPS_MAX, STEPS_IN_ALL_MAX = 3000, 6000

@@ -10,7 +10,9 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.plain import listed
+from lucos.common.texts import suggestion
 from lucos.model import Constraint, Migrate, Plan, Suspend
 from lucos.model.lifecycle import HOLDING
 from lucos.placement.cluster import Cluster
@@ -21,8 +23,6 @@ from lucos.placement.problem import Budget, Objective, Problem, Status
 from lucos.placement.solver.search import JOINT_MAX
 from lucos.placement.solver.solve import solve
 from lucos.placement.verification.checker import check
-from lucos.plain import listed
-from lucos.texts import suggestion
 
 LOSSES_MAX = 20_000
 ADVISED_MAX = 10

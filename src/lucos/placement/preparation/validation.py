@@ -11,7 +11,9 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.plain import listed, one_line
+from lucos.common.texts import suggestion
 from lucos.model import Constraint, VmState
 from lucos.model.lifecycle import HOLDING
 from lucos.model.signature import Modes, Role, Signature
@@ -19,8 +21,6 @@ from lucos.placement.cluster import Cluster, Node, Vm
 from lucos.placement.constraints import KINDS
 from lucos.placement.preparation.contradictions import contradictions, named
 from lucos.placement.problem import Problem
-from lucos.plain import listed, one_line
-from lucos.texts import suggestion
 
 __all__ = ["contradictions", "validate"]
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 from lucos.model import Plan
 from lucos.placement.clock import now_s
 from lucos.placement.numeric.arrays import RUNNING, Arrays, Target

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from lucos.errors import UnknownObject
+from lucos.common.errors import UnknownObject
+from lucos.common.plain import listed
 from lucos.model import Constraint
 from lucos.model.signature import Modes, Role
 from lucos.placement.cluster import amount_text
@@ -14,7 +15,6 @@ from lucos.placement.constraints.overbook import overbooking
 from lucos.placement.problem import Problem
 from lucos.placement.verification.replay import Replay
 from lucos.placement.verification.timeline import Fault, Step
-from lucos.plain import listed
 
 
 class HardRule:

@@ -29,7 +29,8 @@ from lucos.actors.ports import (
     Subscribe,
 )
 from lucos.actors.world import Timer
-from lucos.errors import ErrorKind
+from lucos.common.errors import ErrorKind
+from lucos.common.plain import amount
 from lucos.model import (
     Boot,
     BootNode,
@@ -49,7 +50,6 @@ from lucos.model.events import EventKind
 from lucos.model.migration_cost import migration_limit_s, move_cost
 from lucos.model.rules.terms import EARLIER_RELEASE
 from lucos.networks.vm_setup import connect
-from lucos.plain import amount
 from lucos.resources.cpu_models import Platforms
 from lucos.resources.host.actions_in_flight import Flight, Flights
 from lucos.resources.host.admission import Admission

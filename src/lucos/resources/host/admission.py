@@ -10,7 +10,7 @@ from collections.abc import Callable
 from msgspec import UNSET
 
 from lucos.actors import Calls, World
-from lucos.errors import ErrorKind
+from lucos.common.errors import ErrorKind
 from lucos.model import BootNode, Migrate, Resources, Resume, ShutdownNode, Suspend, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.overload import overload_of

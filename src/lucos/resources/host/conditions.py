@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from lucos.actors import Reminder, World
+from lucos.common.plain import lasted
 from lucos.model.conditions import Condition, ConditionKind
 from lucos.model.events import EventKind
-from lucos.plain import lasted
 from lucos.resources.host import symptoms
 from lucos.resources.host.symptoms import FLAPS_S, Probed, severity
 from lucos.resources.messages import ENVIRONMENTS

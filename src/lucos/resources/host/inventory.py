@@ -11,6 +11,7 @@ from math import inf
 import msgspec
 
 from lucos.actors.ports import Sampled, VmSample
+from lucos.common.plain import amount
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmSpec, VmState
 from lucos.model.conditions import Condition
 from lucos.model.migration_cost import MoveCost, move_cost
@@ -19,7 +20,6 @@ from lucos.model.vm.features import lacked_feature
 from lucos.placement.live import CPU, judged, moment_of, overbooked
 from lucos.placement.preparation.overload import forbids_overload
 from lucos.placement.verification.instants import broken, speaks_of
-from lucos.plain import amount
 from lucos.resources.host.drives import Drive
 from lucos.resources.host.unmanaged_load import Others
 from lucos.resources.load.anchors import is_tethered

@@ -20,7 +20,7 @@ from lucos.actors.ports import (
     SetSpec,
     SetWorkload,
 )
-from lucos.errors import ErrorKind
+from lucos.common.errors import ErrorKind
 from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.networks.messages import NETWORKS, Described

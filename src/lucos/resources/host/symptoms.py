@@ -11,9 +11,9 @@ from collections.abc import Collection, Iterable, Mapping
 import msgspec
 
 from lucos.actors import Reminder
+from lucos.common.plain import amount, lasted
 from lucos.model.conditions import Condition, ConditionKind, low_bytes, spare_bytes
 from lucos.model.vm.redundancy import Redundancy
-from lucos.plain import amount, lasted
 
 PROBE_S = 5.0
 RECOVERED = 1.25

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from lucos.common.plain import amount, lasted
 from lucos.model import Instance, VmState
 from lucos.model.lifecycle import HOLDING
 from lucos.model.migration_cost import move_cost
-from lucos.plain import amount, lasted
 from lucos.resources.load.demand import IDLE_CPU_PCT, OVERLOAD_END
 
 PAUSE_S = 60.0

@@ -10,7 +10,7 @@ import msgspec
 
 from lucos.actors import Reminder
 from lucos.actors.ports import VmSample
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Resources, VmSpec, VmState
 from lucos.model.vm.workload import parse_workload
 

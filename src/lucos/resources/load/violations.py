@@ -11,11 +11,11 @@ from math import inf
 import msgspec
 
 from lucos.actors import World
+from lucos.common.plain import counted
 from lucos.model import Instance, Resources, VmState
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import move_cost
 from lucos.networks.messages import PORTS, StandBack
-from lucos.plain import counted
 from lucos.resources.host.inventory import Inventory
 from lucos.resources.load.anchors import OverloadClock, deferred, why_anchored
 from lucos.resources.load.demand import OVERLOAD_END, Detector

@@ -15,12 +15,12 @@ from msgspec.structs import replace
 from lucos import policies
 from lucos.actors import Calls, World
 from lucos.actors.policy import POLICY, AskPolicy, PolicyAnswered
+from lucos.common.plain import amount, lasted, listed
 from lucos.model import Constraint, Instance, Migrate, Node, Plan, Resources, Resume, Suspend, VmState
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import move_cost
 from lucos.placement.live import with_lesser
 from lucos.placement.problem import UNNAMED, Problem
-from lucos.plain import amount, lasted, listed
 from lucos.policies.settings import GRACE_S, OwnPolicySettings
 from lucos.policies.verdict import Verdict
 

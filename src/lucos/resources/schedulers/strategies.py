@@ -24,7 +24,7 @@ from typing import Any
 import msgspec
 
 from lucos.actors import Actor, World
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.overlay import MembershipSettings
 from lucos.policies.settings import FORMS, OwnPolicySettings, is_policy
 from lucos.resources.schedulers.dvms import Dvms, DvmsSettings

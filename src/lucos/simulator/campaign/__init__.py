@@ -5,7 +5,7 @@ The same faults are drawn for the simulated world (`simulated`) and for real hos
 
 from typing import TYPE_CHECKING
 
-from lucos.deprecated import deprecated_names
+from lucos.compat.moved_modules import deprecated_names
 from lucos.simulator.campaign.faults import Fault, Kind, Meanwhile, draw
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.simulator.cloudsim.accounting import GONE, Account, Move
 from lucos.simulator.cloudsim.datacenter import VMS_PER_HOST_MAX, Bools, Datacenter, Floats, Ints
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.simulator.cloudsim.datacenter import DAY_S, STEP_S, Floats
 from lucos.simulator.workload.injectors import generator, read_planetlab
 

@@ -6,7 +6,7 @@ breaks a law; `tell` makes a story of it. `docs/development.md` says what is cov
 
 from typing import TYPE_CHECKING
 
-from lucos.deprecated import deprecated_names
+from lucos.compat.moved_modules import deprecated_names
 
 if TYPE_CHECKING:
     from lucos.simulator.explore.case import Bounds, Case, Told

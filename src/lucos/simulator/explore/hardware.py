@@ -21,7 +21,7 @@ from lucos.actors.ports import (
     Subscribe,
     VmSample,
 )
-from lucos.errors import ErrorKind
+from lucos.common.errors import ErrorKind
 from lucos.model import Migrate, VmSpec, VmState
 from lucos.overlay import Change, Member, MembersChanged, Status
 from lucos.overlay.messages import Watch

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.simulator.explore.explorer import OUTSIDE, Explorer, Finding, Move
 
 TEXT_MAX = 160

@@ -9,13 +9,13 @@ from unicodedata import normalize
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.plain import counted, listed
+from lucos.common.spreadsheets import TOTALS, Numbers, read_table
 from lucos.placement.exports.files import read_export
 from lucos.placement.exports.inventory import Inventory
 from lucos.placement.exports.rvtools import is_sheet
-from lucos.plain import counted, listed
 from lucos.simulator.inputs.platform_table import HostKind
-from lucos.spreadsheets import TOTALS, Numbers, read_table
 
 SPEED_MAX = 20.0
 """In a table, a higher speed is a clock rate."""

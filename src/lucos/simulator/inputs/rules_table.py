@@ -6,14 +6,14 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from lucos.common.errors import InputError
+from lucos.common.texts import suggestion
 from lucos.environments.luc_rules.record import compiled
-from lucos.errors import InputError
 from lucos.model import Node, Resources
 from lucos.model.rules.script import HostFacts, LucRules
 from lucos.model.tags import Tag
 from lucos.simulator.inputs.fields import Table
 from lucos.simulator.platform import HostPlan
-from lucos.texts import suggestion
 
 
 class RulesTable(Table, frozen=True):

@@ -15,7 +15,9 @@ from typing import Any
 import msgspec
 from msgspec.inspect import StructType
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.texts import suggestion
+from lucos.common.tomlfile import Document, field_info, read_value
 from lucos.policies.settings import file_of, is_policy
 from lucos.policies.source import with_copies
 from lucos.simulator.inputs.host_inventory import read_inventory
@@ -24,8 +26,6 @@ from lucos.simulator.scenario import TABLES, Scenario, guests_of, settings_of
 from lucos.simulator.traces.columns import Trace
 from lucos.simulator.traces.sample import there
 from lucos.simulator.workload.injectors import stream_of
-from lucos.texts import suggestion
-from lucos.tomlfile import Document, field_info, read_value
 
 SHIPPED = Path(__file__).parents[1] / "scenarios"
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.texts import suggestion
 from lucos.model.signature import Role
 from lucos.placement.constraints import SIGNATURES
 from lucos.simulator.inputs.platform_table import host_plans
@@ -13,7 +14,6 @@ from lucos.simulator.inputs.rules_table import rules_of
 from lucos.simulator.inputs.users_table import users_problems
 from lucos.simulator.inputs.vms_table import sizes_of
 from lucos.simulator.scenario import Scenario, first_hosts
-from lucos.texts import suggestion
 
 _WATTS = ("watts needs at least two values, at idle and at full load", "")
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.hypervisors.simulated.host import Domain, Host
 from lucos.model import VmState
 from lucos.simulator.cluster import SimulatedLuc

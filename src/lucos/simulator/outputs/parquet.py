@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from lucos.errors import EnvironmentMissing
+from lucos.common.errors import EnvironmentMissing
 from lucos.simulator.outputs.trace_rows import Row
 
 GROUP_ROWS = 100_000

@@ -9,7 +9,7 @@ import numpy as np
 
 from lucos.actors import Message, actor_of, node_of
 from lucos.actors.ports import SOLVER, Solve, Solved
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.hypervisors.simulated.host import Host
 from lucos.model import Detail, Event
 from lucos.model.events import EventKind

@@ -26,7 +26,7 @@ from typing import Protocol
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Detail
 
 EVENTS = "events.jsonl"

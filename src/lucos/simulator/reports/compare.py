@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
-from lucos.errors import InputError
-from lucos.plain import counted, one_line
+from lucos.common.errors import InputError
+from lucos.common.plain import counted, one_line
 from lucos.simulator.reports.digest import INDEX, Run, find_runs
 
 # Student's t for 95 %, by degrees of freedom from 1 on; beyond, it is nearly that of the normal distribution.

@@ -8,10 +8,10 @@ from typing import Any
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.texts import parse_toml, read_text
 from lucos.simulator.outputs.trace_rows import VIOLATIONS, Row, read_rows
 from lucos.simulator.traces.downloads import natural_order
-from lucos.texts import parse_toml, read_text
 
 INDEX = "sweep.json"
 SUMMARY = "summary.json"

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.simulator.outputs.trace_rows import EVENTS, NODE_STATES, SERVICE_STATES
 from lucos.simulator.reports.compare import (
     FIGURES,

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from lucos.errors import EnvironmentMissing, InputError
+from lucos.common.errors import EnvironmentMissing, InputError
 from lucos.simulator.reports.compare import FIGURES, Configuration, Spread
 from lucos.simulator.reports.digest import Digest
 

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from lucos.actors import Message, node_of
-from lucos.errors import InputError, UnknownObject
+from lucos.common.errors import InputError, UnknownObject
 from lucos.model import Event
 from lucos.resources.schedulers.dvms.messages import Renew
 from lucos.simulator.outputs.message_text import between_schedulers, in_words

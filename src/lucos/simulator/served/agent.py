@@ -24,7 +24,7 @@ from lucos.agent.queries.description import Describe, Description
 from lucos.agent.queries.migration_progress import AskProgress, Progress
 from lucos.agent.web.messages import WEB, AskAudit, AskWeb, WebTold
 from lucos.agent.web.service import WebService
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
 from lucos.model import Event
 from lucos.model.events import PROGRESS_KINDS
 from lucos.overlay import MEMBERSHIP, Member, Membership

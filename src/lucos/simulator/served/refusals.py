@@ -12,7 +12,7 @@ from lucos.agent import operations
 from lucos.agent.operations import TABLE, Context
 from lucos.api import requests
 from lucos.api.answers import ImageList, ImageRow
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 
 _TOPICS = (
     "checkpoints datadisks info monitoring.metrics monitoring.overview owners records rules ves vms volumes "

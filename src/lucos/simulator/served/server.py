@@ -19,8 +19,8 @@ from lucos.agent.web.records import SETTINGS
 from lucos.api import requests
 from lucos.api.overview import login_link
 from lucos.api.web import Role, WebSettings, require_web_ui
+from lucos.common.errors import InputError, Refused
 from lucos.environments.records.ves import PREFIX
-from lucos.errors import InputError, Refused
 from lucos.model import VeState, VirtualEnvironment, to_json
 from lucos.simulator.cluster import spec_of
 from lucos.simulator.run import COLLECT_AFTER, LucRun

@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 from pathlib import Path
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.simulator.traces.downloads import DOWNLOADS, files_in
 from lucos.simulator.traces.recorder import Recorder
 

@@ -22,7 +22,7 @@ from zipfile import BadZipFile, ZipFile, is_zipfile
 import numpy as np
 from numpy.typing import NDArray
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.simulator.workload.recorded_loads import Changes, Stream
 
 VMS = {"vm": "U", "owner": "U", "start_s": "f", "end_s": "f", "cpu": "f", "memory_mib": "f"}

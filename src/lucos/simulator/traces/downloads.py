@@ -16,7 +16,7 @@ from zipfile import BadZipFile, ZipFile
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.simulator.workload.recorded_loads import is_clutter
 
 DOWNLOADS = "the manual has a page on traces, which says what to download"

@@ -6,7 +6,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.texts import suggestion
 from lucos.simulator.traces.alibaba import alibaba
 from lucos.simulator.traces.azure import azure
 from lucos.simulator.traces.downloads import DOWNLOADS
@@ -15,7 +16,6 @@ from lucos.simulator.traces.measured import bitbrains, planetlab
 from lucos.simulator.traces.recorder import ImportOptions, Recorder
 from lucos.simulator.traces.swf import swf
 from lucos.simulator.traces.tabular import table
-from lucos.texts import suggestion
 
 FORMATS: dict[str, Callable[[Path, Recorder], None]] = {
     "planetlab": planetlab,

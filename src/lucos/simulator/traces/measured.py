@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from math import inf
 from pathlib import Path
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.simulator.traces.downloads import files_in
 from lucos.simulator.traces.recorder import Recorder
 from lucos.simulator.workload.recorded_loads import samples_of

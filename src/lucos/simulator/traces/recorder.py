@@ -12,10 +12,10 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.texts import spelling
 from lucos.simulator.traces.balance import Balance
 from lucos.simulator.traces.columns import VMS_MAX, write_trace
-from lucos.texts import spelling
 
 CHANGES_MAX = 100_000_000
 WITH_ITS_SAMPLES = -inf

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from math import ceil, isfinite
 from pathlib import Path, PurePath
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.simulator.traces.downloads import files_in
 from lucos.simulator.traces.recorder import OTHER_TIME, TWICE, Recorder
 

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import numpy as np
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.spreadsheets import read_table
+from lucos.common.texts import spelling
 from lucos.simulator.inputs.timestamps import Moments
 from lucos.simulator.traces.recorder import Recorder
 from lucos.simulator.workload.recorded_loads import COLUMNS, Rows
 from lucos.simulator.workload.trace_gaps import usual_step_s
-from lucos.spreadsheets import read_table
-from lucos.texts import spelling
 
 _OPTIONAL = ("owner", "cpus", "memory_mib")
 # Of a table whose rows all have one time.

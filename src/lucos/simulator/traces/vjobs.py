@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Vjob, VmSpec
 from lucos.simulator.traces.columns import Trace
 from lucos.simulator.vjobs import Job, Task, VjobsSettings

@@ -16,10 +16,10 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.spreadsheets import TABLE_BYTES_MAX, Numbers, read_table
+from lucos.common.texts import decoded, read_bytes, size_of, spelling
 from lucos.simulator.inputs.timestamps import EXCEL_DAYS, Moments, date_of, since_first
-from lucos.spreadsheets import TABLE_BYTES_MAX, Numbers, read_table
-from lucos.texts import decoded, read_bytes, size_of, spelling
 
 TRACE_FILES_MAX = 100_000
 COLUMNS = ("time_s", "vm", "cpu_pct")

@@ -19,7 +19,7 @@ from joserfc.jwk import KeySet
 
 from lucos.api.auth.oidc import Provider, discover, fetch
 from lucos.api.auth.sessions import OidcClient, OidcFinish, OidcProved, OidcRedirection, OidcSettings
-from lucos.errors import Unauthenticated
+from lucos.common.errors import Unauthenticated
 
 ALGORITHMS = [f"{family}{bits}" for family in ("RS", "PS", "ES") for bits in (256, 384, 512)]
 CLOCK_SKEW_S = 60

@@ -15,7 +15,7 @@ from starlette.requests import Request as HttpRequest
 from lucos.api import passwords
 from lucos.api.auth import sessions as api
 from lucos.api.requests import SetPassword
-from lucos.errors import Busy, Refused, Unauthenticated
+from lucos.common.errors import Busy, Refused, Unauthenticated
 from lucos.web import limits
 from lucos.web.agent_link import AgentLink, ask_without_token
 from lucos.web.clients import address_of, client_of, credentials_of

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
-from lucos.errors import Busy
+from lucos.common.errors import Busy
 from lucos.web import limits
 
 T = TypeVar("T")

@@ -24,7 +24,7 @@ from lucos.agent.cluster.etcd.messages import KeepRegistry
 from lucos.agent.cluster.pki import issue_certificate
 from lucos.agent.config import RegistryConfig
 from lucos.agent.doctor.redundancy import RedundancyProbe
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from support.etcd_members import address
 from support.registry_hosts import Host, Hosts, until
 

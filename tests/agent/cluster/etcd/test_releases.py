@@ -6,7 +6,7 @@ import pytest
 
 from lucos.agent.cluster.etcd.member_plan import Do, MemberChange, Seat, next_step
 from lucos.agent.cluster.etcd.releases import installed_release, numbers, refuse_too_old, too_old
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 
 
 def test_the_oldest_member_decides_who_can_keep_the_registry() -> None:

@@ -26,7 +26,7 @@ from lucos.agent.cluster.renewal.key_files import KeyFiles
 from lucos.agent.cluster.renewal.renewer import Renewer
 from lucos.agent.disks import certificates
 from lucos.api.web import authority_mark
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
 from lucos.lab.processes import PATIENCE_S
 from support.registry_hosts import Host, Hosts, until
 

@@ -13,8 +13,8 @@ from lucos.agent.operations.owners.rules import PUBLIC, REFUSED, RULES
 from lucos.agent.operations.owners.scope import Scope
 from lucos.api import requests as r
 from lucos.api.web import Role
+from lucos.common.errors import AlreadyExists, Forbidden, InputError, Refused, UnknownObject
 from lucos.environments.owners import fields
-from lucos.errors import AlreadyExists, Forbidden, InputError, Refused, UnknownObject
 from lucos.model import Kill, Plan, PlannedAction, VirtualEnvironment, Vjob, VmSpec
 from support.web.owners import OwnedLuc, add_image, ve_file
 

@@ -11,7 +11,7 @@ import pytest
 from lucos.agent.guests.streams import OPENED
 from lucos.agent.operations import Caller, Context, Permission, answer
 from lucos.api import requests as r
-from lucos.errors import AlreadyExists, Refused
+from lucos.common.errors import AlreadyExists, Refused
 from support.web.owners import OwnedLuc, ve_file
 
 

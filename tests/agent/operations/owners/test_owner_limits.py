@@ -13,7 +13,7 @@ from lucos.actors.keeping import ImageTask, Verb
 from lucos.agent.operations import Caller, Context, Permission, answer, images
 from lucos.api import requests as r
 from lucos.api.web import Role
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.hypervisors.simulated import disks
 from lucos.hypervisors.simulated.store import Store
 from lucos.model import Migrate

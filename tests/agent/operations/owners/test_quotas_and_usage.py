@@ -12,8 +12,8 @@ import pytest
 from lucos.agent.disks import open_images
 from lucos.agent.operations.owners import meter
 from lucos.api import requests as r
+from lucos.common.errors import AlreadyExists, LucError, Refused, Unreachable
 from lucos.environments.owners import hours
-from lucos.errors import AlreadyExists, LucError, Refused, Unreachable
 from lucos.model import VmSpec
 from support.web.owners import OwnedLuc, ve_file
 

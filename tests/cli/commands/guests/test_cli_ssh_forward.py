@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from lucos.agent.queries.listings import ways_to
 from lucos.api import requests
 from lucos.api.answers import Info, Login
+from lucos.common.errors import Refused
 from lucos.environments.vefile.reader import parse_ve
-from lucos.errors import Refused
 
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIE"
 

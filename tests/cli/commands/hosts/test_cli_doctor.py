@@ -13,7 +13,7 @@ from fake_agent import FakeAgent
 from lucos.api import requests
 from lucos.api.answers import Finding, Status
 from lucos.cli.commands.hosts import doctor
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Event
 
 Luc = Callable[..., Any]

@@ -24,7 +24,7 @@ from lucos.agent.config import AgentConfig, Identity, Images, RegistryConfig, du
 from lucos.api.answers import CheckpointRow
 from lucos.cli import image_client
 from lucos.cli.commands.storage import image
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.images.fuse.shared_mirrors import SharedMirrors
 from lucos.images.library import Library
 from lucos.images.mirrors.pins import renew_pins

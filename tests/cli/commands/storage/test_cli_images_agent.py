@@ -17,7 +17,7 @@ from lucos.agent.config import Images, dump_config
 from lucos.api import Client, requests
 from lucos.api.diskstream import export_image, import_image
 from lucos.cli import image_client
-from lucos.errors import InputError, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import InputError, OperationFailed, Refused, UnknownObject
 from lucos.images import operations
 from lucos.images.formats import export_disk
 from lucos.images.library import Library

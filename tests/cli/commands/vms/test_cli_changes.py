@@ -18,7 +18,7 @@ from fake_agent import ANSWERS, PLAN, PROPOSAL, FakeAgent
 
 from lucos.api import requests
 from lucos.api.answers import DrainReport, Outcome
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.model import Plan
 from lucos.model.ve.proposal import Proposal
 

@@ -21,8 +21,8 @@ from lucos.agent.operations.journal import AskOperation, Journal, OperationTold
 from lucos.agent.operations.table import Entry
 from lucos.api import Client, answers, requests
 from lucos.api.requests.base import Command
+from lucos.common.errors import InputError, OperationFailed, Unreachable
 from lucos.environments.messages import ENVIRONMENTS, Survey
-from lucos.errors import InputError, OperationFailed, Unreachable
 from lucos.model import Plan
 from lucos.model.rules.script import RulesChange
 from lucos.resources.schedulers.strategies import SchedulerSettings

@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from lucos.actors.process import login_name, user_name
 from lucos.api import requests
 from lucos.api.client import Client
+from lucos.common.errors import InputError
 from lucos.environments.vefile.reader import parse_ve
-from lucos.errors import InputError
 from lucos.model import Event, VirtualEnvironment, from_json
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent

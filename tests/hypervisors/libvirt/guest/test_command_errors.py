@@ -15,7 +15,14 @@ import libvirt
 import pytest
 
 from lucos.actors.ports import Ran, RunCommand
-from lucos.errors import EnvironmentMissing, InputError, LucError, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import (
+    EnvironmentMissing,
+    InputError,
+    LucError,
+    OperationFailed,
+    Refused,
+    UnknownObject,
+)
 from lucos.hypervisors.common.guest import powershell
 from lucos.hypervisors.common.guest.commands import Commands
 from lucos.hypervisors.libvirt.guest.agent import GuestAgents

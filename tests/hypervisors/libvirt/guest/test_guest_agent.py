@@ -14,7 +14,7 @@ import libvirt
 import pytest
 
 from lucos.actors.ports import Checkpoint, Hold
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 from lucos.hypervisors.common.checkpoints import MARK, Checkpoints
 from lucos.hypervisors.common.guest import fsfreeze
 from lucos.hypervisors.libvirt.guest.agent import GuestAgents, NoAgent

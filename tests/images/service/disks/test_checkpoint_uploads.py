@@ -12,7 +12,7 @@ from test_guests import HostOfDisks
 from test_guests import blobs as blobs
 from test_guests import hosts as hosts
 
-from lucos.errors import OperationFailed, Refused
+from lucos.common.errors import OperationFailed, Refused
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from test_guests import blobs as blobs
 from test_guests import hosts as hosts
 
 from lucos.actors.keeping import Verb
-from lucos.errors import Refused, UnknownObject
+from lucos.common.errors import Refused, UnknownObject
 from lucos.images.blobs import CHUNK_BYTES, Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.service.disks.commits import SAVED

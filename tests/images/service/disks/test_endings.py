@@ -18,7 +18,7 @@ from test_guests import blobs as blobs
 from test_guests import hosts as hosts
 
 from lucos.actors.keeping import LocalDisk, Verb
-from lucos.errors import AlreadyExists, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import AlreadyExists, OperationFailed, Refused, UnknownObject
 from lucos.hypervisors.disk_client import Disks
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue

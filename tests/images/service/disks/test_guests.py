@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from lucos.actors.keeping import ImageTask, LocalDisk, Verb
-from lucos.errors import OperationFailed, Refused, UnknownObject
+from lucos.common.errors import OperationFailed, Refused, UnknownObject
 from lucos.hypervisors.disk_client import Disks
 from lucos.images.blobs import CHUNK_BYTES, Blobs, BlobSettings
 from lucos.images.blobs.catalogue import Catalogue

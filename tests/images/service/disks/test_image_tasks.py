@@ -14,7 +14,7 @@ from test_guests import blobs as blobs
 from test_guests import hosts as hosts
 
 from lucos.actors.keeping import ImageTask, Verb
-from lucos.errors import AlreadyExists, Refused
+from lucos.common.errors import AlreadyExists, Refused
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect

@@ -11,7 +11,7 @@ import pytest
 from test_guests import SIZE, HostOfDisks
 
 from lucos.actors.keeping import Verb
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect

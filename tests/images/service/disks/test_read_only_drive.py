@@ -12,7 +12,7 @@ from test_guests import HostOfDisks
 from test_guests import blobs as blobs
 from test_guests import hosts as hosts
 
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 from lucos.images.service import control, protocol
 
 pytestmark = pytest.mark.lab

@@ -14,7 +14,7 @@ from struct import pack
 
 import pytest
 
-from lucos.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
 from lucos.images.service.nbd import protocol as wire
 from lucos.images.service.nbd.plain_file import PlainFile
 from lucos.images.service.nbd.protocol import Option, Reply

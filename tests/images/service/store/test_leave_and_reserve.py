@@ -21,7 +21,7 @@ from lucos.agent.config import AgentConfig, Identity, Images
 from lucos.agent.disks import DiskService
 from lucos.agent.doctor.redundancy import RedundancyProbe
 from lucos.api import requests
-from lucos.errors import OperationFailed, Refused
+from lucos.common.errors import OperationFailed, Refused
 from lucos.images.backups.repository import quiet
 from lucos.images.blobs import Blobs
 from lucos.images.blobs import blobs as blobs_module

@@ -11,7 +11,7 @@ import pytest
 from test_keepers import CHUNK, DATA, Host, free_port, make_image
 
 from lucos.actors.keeping import ImageTask, Verb
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.images.blobs import Blobs, intents
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import clear_dead, collect, last_collection

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from lucos.actors.keeping import ImageTask, Verb
-from lucos.errors import OperationFailed, Refused
+from lucos.common.errors import OperationFailed, Refused
 from lucos.hypervisors.disk_client import Disks
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.model import Constraint, Node, Resources, VeState, Vjob, VmSpec
 from lucos.resources.schedulers.queue import Candidate, Decision, PolicySettings, decide
 from lucos.resources.schedulers.queue.packing import Need, Packing, within

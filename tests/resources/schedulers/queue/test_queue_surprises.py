@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from queue_stories import QUICK, QueueLuc
 
 from lucos.actors.ports import REGISTRY, Perform, Performed, RegistryPut
-from lucos.errors import ErrorKind
+from lucos.common.errors import ErrorKind
 from lucos.model import Kill, Migrate, Resume
 from lucos.resources.messages import HOST, Execute
 

@@ -11,7 +11,7 @@
     luc doctor        health(config), also without an agent
     luc recover       recover(config)
 
-All raise classes of lucos.errors. Calling one twice does no harm.
+All raise classes of lucos.common.errors. Calling one twice does no harm.
 """
 
 from lucos.agent.cluster.etcd.from_sqlite import grow

@@ -16,7 +16,7 @@ from lucos.agent.cluster.etcd import identity, member
 from lucos.agent.config import AgentConfig
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.errors import OperationFailed, Refused, Unreachable
+from lucos.common.errors import OperationFailed, Refused, Unreachable
 
 ANSWER_TIMEOUT_S = 10.0
 

@@ -20,7 +20,7 @@ from lucos.agent.cluster.etcd.state_file import known
 from lucos.agent.cluster.etcd.survey import survey
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import certificates
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.networks.encryption import RELAY_TAG
 from lucos.overlay import Member
 

@@ -30,7 +30,7 @@ from lucos.agent.cluster.etcd.messages import KEEPER, Keeping, KeepRegistry, Thi
 from lucos.agent.cluster.etcd.state_file import KnownRegistry, endpoints_of, known, nearest_first, remember
 from lucos.agent.cluster.etcd.survey import survey
 from lucos.agent.context import AgentContext
-from lucos.errors import LucError, Refused, Unreachable
+from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.resources.records import record_of
 
 T = TypeVar("T")

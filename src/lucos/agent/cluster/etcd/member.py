@@ -9,7 +9,6 @@ from contextlib import closing, suppress
 from pathlib import Path
 from ssl import Purpose, SSLContext
 
-from lucos.actors.durable import write_durably
 from lucos.actors.ports import RegistryPut
 from lucos.actors.real.etcd.client import EtcdClient
 from lucos.actors.real.etcd.member import as_environment, member_options, revoking, url
@@ -20,7 +19,8 @@ from lucos.agent.cluster.etcd.service import UNIT, Service
 from lucos.agent.cluster.etcd.state_file import KnownRegistry, known, state_file, use
 from lucos.agent.config import REGISTRY_PEER_PORT, REGISTRY_PORT, AgentConfig
 from lucos.agent.disks import certificates
-from lucos.errors import OperationFailed, Refused
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import OperationFailed, Refused
 
 START_TIMEOUT_S = 60.0
 FIRST = "first"

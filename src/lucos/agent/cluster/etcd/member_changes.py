@@ -18,7 +18,7 @@ from lucos.agent.cluster.etcd.messages import KEEPER, Keeping, KeepRegistry
 from lucos.agent.cluster.etcd.releases import releases_of, too_old
 from lucos.agent.cluster.etcd.survey import MemberState, survey
 from lucos.agent.context import AgentContext
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
 from lucos.model.events import EventKind
 from lucos.networks.encryption import RELAY_TAG
 

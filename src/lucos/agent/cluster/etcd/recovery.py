@@ -8,7 +8,6 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.actors.durable import write_durably
 from lucos.actors.ports import RegistryPut
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster
@@ -18,7 +17,8 @@ from lucos.agent.cluster.etcd.from_sqlite import fill, refuse_running
 from lucos.agent.cluster.etcd.health import health
 from lucos.agent.cluster.etcd.state_file import known
 from lucos.agent.config import AgentConfig
-from lucos.errors import OperationFailed, Refused
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import OperationFailed, Refused
 
 ANSWER_TIMEOUT_S = 30.0
 SAVED = "registry.saved"

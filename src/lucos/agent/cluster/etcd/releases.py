@@ -11,7 +11,7 @@ import subprocess
 from collections.abc import Collection, Iterable, Mapping
 
 from lucos.agent.cluster.etcd.member_plan import seats_wanted
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.networks.encryption import RELAY_TAG
 from lucos.overlay import Member
 

@@ -10,8 +10,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from lucos.actors.durable import write_durably
 from lucos.agent.cluster.pki import AUTHORITY_DAYS, read_authority
+from lucos.common.atomic_files import write_durably
 
 
 def write_revoked(path: Path, authority: Path, serials: Collection[str]) -> None:

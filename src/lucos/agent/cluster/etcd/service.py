@@ -11,7 +11,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from lucos.errors import EnvironmentMissing, OperationFailed
+from lucos.common.errors import EnvironmentMissing, OperationFailed
 
 UNIT = "luc-registry.service"
 # The unit has this path built in, so a host with another state folder cannot use it.

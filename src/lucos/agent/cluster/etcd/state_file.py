@@ -6,9 +6,9 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.actors.durable import write_durably
 from lucos.agent.config import AgentConfig
-from lucos.errors import EnvironmentMissing, InputError, Refused
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import EnvironmentMissing, InputError, Refused
 from lucos.model.ready import ready
 
 FILE = "registry.json"

@@ -29,8 +29,8 @@ from lucos.agent.cluster.join.protocol import (
 from lucos.agent.cluster.join.token import Token
 from lucos.agent.cluster.pki import request_certificate
 from lucos.agent.config import TRANSPORT_PORT
-from lucos.errors import InputError, Refused, Unreachable
-from lucos.jsonlines import LineReader, LineTooLong, encode_line
+from lucos.common.errors import InputError, Refused, Unreachable
+from lucos.common.jsonlines import LineReader, LineTooLong, encode_line
 
 CONNECT_S = 5.0
 ANSWER_S = 50.0

@@ -9,8 +9,8 @@ import os
 import shutil
 from pathlib import Path
 
-from lucos.actors.durable import write_durably
-from lucos.errors import EnvironmentMissing
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import EnvironmentMissing
 
 CONFIG = "agent.toml"
 # The configuration comes last: with it this host is a member.

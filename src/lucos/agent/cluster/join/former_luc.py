@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from lucos.actors.durable import write_durably
 from lucos.agent.disks import GUESTS
-from lucos.errors import Refused
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import Refused
+from lucos.common.plain import counted
 from lucos.images.service.disks.folders import DiskFolder
-from lucos.plain import counted
 
 FORMER = "former-luc"
 """In the state folder: the fingerprint of that LUC's first authority."""

@@ -10,7 +10,7 @@ import socket
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from lucos.errors import EnvironmentMissing, InputError
+from lucos.common.errors import EnvironmentMissing, InputError
 from lucos.hostnet.lan_bridges import ip
 from lucos.hypervisors.adapters import find_driver
 from lucos.hypervisors.settings import HypervisorSettings

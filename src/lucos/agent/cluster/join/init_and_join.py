@@ -15,7 +15,7 @@ from lucos.agent.cluster.join.token import read_token
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import hypervisor_settings
 from lucos.api.errors import read_ending
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 
 Say = Callable[[str], None]
 

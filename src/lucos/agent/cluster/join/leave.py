@@ -16,13 +16,13 @@ from lucos.agent.leaving import progress_printer
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.api.errors import clear_ending, read_ending
-from lucos.errors import Refused, Unreachable
+from lucos.common.errors import Refused, Unreachable
+from lucos.common.plain import counted
 from lucos.hostnet import wireguard
 from lucos.hostnet.etc_hosts import write_names
 from lucos.hypervisors.adapters import find_driver
 from lucos.images.service.replication.roles import JOURNALS, REPLICAS
 from lucos.images.service.store.upkeep import GIVEN, WHOLE
-from lucos.plain import counted
 
 DEPARTURE_S = 180.0
 # A marker beside the configuration: the LUC has released this host, and only local cleanup remains.

@@ -13,7 +13,7 @@ import msgspec
 
 from lucos.agent.cluster.etcd import KnownRegistry
 from lucos.agent.config import RegistryConfig
-from lucos.errors import ErrorKind, LucError, from_wire
+from lucos.common.errors import ErrorKind, LucError, from_wire
 from lucos.model.ready import ready
 
 JOINING_OFFSET = 3

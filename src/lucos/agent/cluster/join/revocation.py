@@ -18,7 +18,7 @@ from lucos.agent.cluster.join.removal_notice import Notice, Question
 from lucos.agent.cluster.join.roster import Removal, Roster, named
 from lucos.agent.cluster.pki import CLOCK_SKEW, issued_s, name_of
 from lucos.api.errors import Removed
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.model.events import EventKind
 
 LOOK_S = 10.0

@@ -13,8 +13,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from lucos.actors import Message
 from lucos.actors.ports import Record, RegistryGet, RegistryReply
+from lucos.common.errors import AlreadyExists, Refused, Unreachable
 from lucos.environments.publishing.ports import NUMBERS, Numbers
-from lucos.errors import AlreadyExists, Refused, Unreachable
 from lucos.model.ready import ready
 from lucos.networks.settings import HOST_NETWORKS
 from lucos.overlay.members import Member, Status

@@ -38,8 +38,8 @@ from lucos.agent.cluster.join.protocol import (
 from lucos.agent.cluster.join.roster import Invitation, Roster, named, taken
 from lucos.agent.cluster.join.token import make_token
 from lucos.agent.config import AgentConfig, RegistryConfig
-from lucos.errors import AlreadyExists, InputError, LucError, Refused
-from lucos.jsonlines import encode_line
+from lucos.common.errors import AlreadyExists, InputError, LucError, Refused
+from lucos.common.jsonlines import encode_line
 from lucos.model.events import EventKind
 from lucos.model.host_port import at_port
 from lucos.networks.encryption import ENCRYPT_TAG

@@ -16,7 +16,6 @@ import msgspec
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from lucos.actors.durable import write_durably
 from lucos.agent.cluster import etcd, pki
 from lucos.agent.cluster.authorities import parse_authorities, read_authorities
 from lucos.agent.cluster.join import client, host_detection
@@ -39,7 +38,8 @@ from lucos.agent.config import (
     load_config,
 )
 from lucos.agent.disks import IMAGES, SHARED_IMAGES, hypervisor_settings
-from lucos.errors import AlreadyExists, InputError, Refused
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import AlreadyExists, InputError, Refused
 from lucos.hypervisors.adapters import chosen_driver, find_driver
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.images.stores.addresses import SHARED

@@ -12,7 +12,7 @@ from pathlib import Path
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.api.errors import read_ending
-from lucos.errors import EnvironmentMissing, OperationFailed, Unreachable
+from lucos.common.errors import EnvironmentMissing, OperationFailed, Unreachable
 from lucos.hypervisors.libvirt.apparmor import let_guests_in
 
 AGENT = "luc-agent.service"

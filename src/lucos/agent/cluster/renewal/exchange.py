@@ -21,7 +21,7 @@ from lucos.agent.cluster.renewal.messages import (
     SignWebCa,
 )
 from lucos.agent.context import AgentContext
-from lucos.errors import LucError, Refused, Unreachable
+from lucos.common.errors import LucError, Refused, Unreachable
 
 ASK_TIMEOUT_S = 5.0
 ASKED_MAX = 6

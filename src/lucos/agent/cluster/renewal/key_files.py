@@ -11,13 +11,13 @@ from pathlib import Path
 
 from cryptography import x509
 
-from lucos.actors.durable import rename_durably, sync_folder, write_durably
 from lucos.actors.real import Secrets
 from lucos.agent.cluster import pki
 from lucos.agent.cluster.authorities import Authorities, read_authorities
 from lucos.agent.cluster.join.config_files import PAIR
 from lucos.agent.config import Security
-from lucos.errors import EnvironmentMissing
+from lucos.common.atomic_files import rename_durably, sync_folder, write_durably
+from lucos.common.errors import EnvironmentMissing
 
 
 def key_id(membership_key: bytes) -> str:
@@ -25,7 +25,7 @@ def key_id(membership_key: bytes) -> str:
 
 
 class KeyFiles:
-    """Methods block. They raise classes of lucos.errors, `OSError`, or `ValueError` for a damaged file."""
+    """Methods block. They raise `LucError`, `OSError`, or `ValueError` for a damaged file."""
 
     def __init__(self, security: Security) -> None:
         self._ca, self._keyring = Path(security.ca), Path(security.keyring)

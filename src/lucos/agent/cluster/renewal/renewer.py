@@ -36,7 +36,7 @@ from lucos.agent.cluster.renewal.record import Read, read_renewal, with_due
 from lucos.agent.cluster.renewal.status import key_state
 from lucos.agent.context import AgentContext
 from lucos.api.answers import KeyState
-from lucos.errors import LucError, Refused, Unreachable
+from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.model.events import EventKind
 
 LOOK_S = 10.0

@@ -19,7 +19,7 @@ from lucos.agent.queries.trackers import member_of
 from lucos.agent.web.records import SETTINGS, read_records
 from lucos.api.answers import Finding, Holdup, KeyState, Status
 from lucos.api.web import authority_mark
-from lucos.errors import LucError, Unreachable
+from lucos.common.errors import LucError, Unreachable
 
 NAMED_MAX = 20
 

@@ -11,11 +11,11 @@ from lucos.agent.disks import disks_dir
 from lucos.agent.doctor import probes
 from lucos.agent.doctor.findings import error, ok, warning
 from lucos.api.answers import Finding
+from lucos.common.plain import amount
 from lucos.images.replicas.secondaries import lie_apart
 from lucos.images.service.replication.roles import REPLICAS
 from lucos.model import Node
 from lucos.model.conditions import Condition
-from lucos.plain import amount
 from lucos.resources.host import symptoms
 
 

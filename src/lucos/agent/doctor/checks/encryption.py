@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from lucos.api.answers import Finding, Status
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.networks.encryption import Keys, encrypts, endpoint_of
 from lucos.overlay import Member
 

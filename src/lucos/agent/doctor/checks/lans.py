@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 
 from lucos.agent.doctor.findings import ok, warning
 from lucos.api.answers import Finding
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.hostnet.lan_bridges import ip, presence
 from lucos.hostnet.taps import lan_bridge
 

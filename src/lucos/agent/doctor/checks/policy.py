@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 from lucos.agent.doctor.findings import error, ok
 from lucos.api.answers import Finding, Status
-from lucos.errors import LucError
-from lucos.plain import listed
+from lucos.common.errors import LucError
+from lucos.common.plain import listed
 from lucos.policies.runner import try_policy
 from lucos.policies.source import read_policy, version_of
 from lucos.resources.schedulers.strategies import SchedulerSettings

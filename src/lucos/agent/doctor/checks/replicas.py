@@ -13,14 +13,14 @@ from lucos.agent.context import AgentContext
 from lucos.agent.disks import disks_dir
 from lucos.agent.queries.data_at_risk import ClusterRedundancy
 from lucos.api.answers import Finding, Status
+from lucos.common.errors import LucError
+from lucos.common.plain import listed
 from lucos.environments.durability import has_kept_disks
-from lucos.errors import LucError
 from lucos.images.service import control, protocol
 from lucos.model import VmSpec
 from lucos.model.vm.durability import REPLICATED
 from lucos.overlay import Member
 from lucos.overlay.members import Status as MemberStatus
-from lucos.plain import listed
 from lucos.resources.messages import Snapshot
 
 CHECK = "replicas"

@@ -14,7 +14,7 @@ from lucos.api import requests
 from lucos.api.answers import Finding, Status
 from lucos.api.client import Client
 from lucos.api.errors import read_ending
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
 from lucos.images.service import control
 from lucos.resources.messages import VmView
 

@@ -15,13 +15,13 @@ from lucos.agent.doctor.checks.replicas import (
 )
 from lucos.agent.queries.trackers import lineages_of, reports_of, survey_of
 from lucos.api.answers import Finding, Status
+from lucos.common.errors import LucError
+from lucos.common.plain import counted, listed
+from lucos.common.texts import parse_toml
 from lucos.environments.durability import REPLICATING_HOSTS, has_kept_disks, may_go_back
-from lucos.errors import LucError
 from lucos.model import VirtualEnvironment
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import HOST
-from lucos.plain import counted, listed
-from lucos.texts import parse_toml
 from lucos.volumes.lineage import Lineage, said
 from lucos.volumes.messages import VolumesChecked
 from lucos.volumes.safety import safety

@@ -7,11 +7,11 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from lucos.agent.operations.context import Context
 from lucos.agent.queries.trackers import documents_of
+from lucos.common.errors import InputError, LucError, Refused
+from lucos.common.plain import listed
 from lucos.environments.ownership import select
 from lucos.environments.records.ves import PREFIX
-from lucos.errors import InputError, LucError, Refused
 from lucos.model import Outcome, VirtualEnvironment
-from lucos.plain import listed
 
 VES_AT_ONCE = 8
 

@@ -17,6 +17,7 @@ from lucos.agent.operations.context import Context, Permission
 from lucos.agent.queries.trackers import documents_of, explained, survey_of
 from lucos.api import requests
 from lucos.api.protocol import REQUEST_BYTES_MAX
+from lucos.common.errors import ErrorKind, InputError, Refused
 from lucos.environments.luc_rules.change import first_rules
 from lucos.environments.luc_rules.followers import follows, names_of, rebound
 from lucos.environments.luc_rules.record import KEY
@@ -25,7 +26,6 @@ from lucos.environments.validation import checked_ve, checked_vjob
 from lucos.environments.vefile.options import ReadOptions, reading_of
 from lucos.environments.vefile.reader import parse_fleet, parse_ve, parse_vjobs
 from lucos.environments.vefile.writer import Rows, Table, toml_of
-from lucos.errors import ErrorKind, InputError, Refused
 from lucos.model import Constraint, VirtualEnvironment, Vjob, VmSpec
 from lucos.model.rules.script import LucRules
 from lucos.model.ve.fleet import Fleet, Rollout

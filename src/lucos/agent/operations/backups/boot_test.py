@@ -17,11 +17,11 @@ from lucos.agent.operations.context import Context
 from lucos.agent.operations.trackers import managed
 from lucos.agent.queries.trackers import survey_of
 from lucos.api.backups import BackupRow
+from lucos.common.errors import LucError
 from lucos.environments.backups import contents
 from lucos.environments.backups.records import TESTS, TargetRecord
 from lucos.environments.backups.restore import DiscardVe
 from lucos.environments.name_lookup import locations
-from lucos.errors import LucError
 from lucos.model import Outcome, VmState
 
 ASK_S = 1.0

@@ -20,8 +20,8 @@ from lucos.agent.operations.journal import Cancellation
 from lucos.agent.operations.trackers import narrated, until_abort
 from lucos.api import requests
 from lucos.api.backups import BackupRow
+from lucos.common.errors import LucError, OperationFailed
 from lucos.environments.backups.records import TARGETS_MAX, TargetRecord
-from lucos.errors import LucError, OperationFailed
 from lucos.images.backup_rows import rows_of
 from lucos.images.backups import Backup
 

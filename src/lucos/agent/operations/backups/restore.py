@@ -26,6 +26,8 @@ from lucos.agent.queries.description import AGENT
 from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.backups import OF_LUC, BackupRow
+from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, UnknownObject
+from lucos.common.plain import amount, listed
 from lucos.environments.backups import contents
 from lucos.environments.backups.records import TARGETS, TargetRecord
 from lucos.environments.backups.restore import CheckNewVe, CreateVe
@@ -34,7 +36,6 @@ from lucos.environments.backups.schedules import with_schedule_of
 from lucos.environments.messages import ManageAside
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.ves import PREFIX as VES
-from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, UnknownObject
 from lucos.images.backup_rows import rows_of, target_of
 from lucos.images.backups import Damaged
 from lucos.images.service import protocol
@@ -44,7 +45,6 @@ from lucos.model.events import EventKind
 from lucos.model.names import VE_NAME_RULE, is_ve_name
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import OF_ASIDE, may_be_volume
-from lucos.plain import amount, listed
 from lucos.resources.records import value_of
 
 TRIES, AWAY_S, ASK_S = 5, 3600.0, 10.0

@@ -17,20 +17,20 @@ from lucos.agent.operations.trackers import managed
 from lucos.agent.queries.trackers import documents_of, lineages_of
 from lucos.api import requests
 from lucos.api.backups import OF_LUC
+from lucos.common.errors import LucError, Refused, UnknownObject
+from lucos.common.plain import amount
 from lucos.environments.backups.contents import DOCUMENT, IMAGE, kept_volumes, needed_images
 from lucos.environments.backups.records import TargetRecord
 from lucos.environments.backups.retention import boards_of, said
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
 from lucos.environments.name_lookup import unknown
 from lucos.environments.records import checkpoints, ves
-from lucos.errors import LucError, Refused, UnknownObject
 from lucos.images.backup_rows import BOARDS, HOST, LUC, NOTE, NUMBER, target_of
 from lucos.images.backups import Backup
 from lucos.images.service import protocol
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, to_json
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
-from lucos.plain import amount
 from lucos.volumes import lineage
 
 AT_ONCE = 2

@@ -20,6 +20,8 @@ from lucos.agent.operations.trackers import managed
 from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.backups import ScheduleRow, TargetAccess, TargetRow
+from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
+from lucos.common.plain import listed
 from lucos.environments.backups.records import (
     PRUNE,
     SCRUB,
@@ -31,14 +33,12 @@ from lucos.environments.backups.records import (
 )
 from lucos.environments.messages import RemoveCheckpoint
 from lucos.environments.records import checkpoints
-from lucos.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
 from lucos.images.backup_rows import target_of
 from lucos.images.backups import Repository, check_key, new_key
 from lucos.images.stores.addresses import S3
 from lucos.model import VeCheckpoint
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
-from lucos.plain import listed
 
 SCHEDULES_MAX = 256
 # The units of the agent and of the disk service hide these.

@@ -18,10 +18,11 @@ from lucos.agent.operations.table import operation
 from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.backups import OF_LUC, BackupRow, BackupsPruned, BackupVerification
+from lucos.common.errors import LucError
+from lucos.common.plain import amount, counted, listed
 from lucos.environments.backups.records import DAMAGE, PRUNE, SCRUB, SCRUB_DAYS, State, TargetRecord
 from lucos.environments.backups.retention import choose, is_of, of_name, plan_prune
 from lucos.environments.records.ves import PREFIX as VES
-from lucos.errors import LucError
 from lucos.images.backup_rows import pruned_of, target_of, verification_of
 from lucos.images.backups import Repository
 from lucos.images.service import protocol
@@ -29,7 +30,6 @@ from lucos.model import VirtualEnvironment
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
 from lucos.model.ve.backup import Keep
-from lucos.plain import amount, counted, listed
 
 
 @operation(requests.Backups, needs=Permission.LOOK)

@@ -19,8 +19,8 @@ from lucos.agent.queries.description import AGENT
 from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.alerts import AlertRow, ReceiverRow
+from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
 from lucos.environments.name_lookup import unknown
-from lucos.errors import InputError, OperationFailed, Refused, Unreachable
 from lucos.model import Event
 from lucos.model.actions import BY
 from lucos.model.events import EventKind

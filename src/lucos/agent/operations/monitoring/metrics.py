@@ -13,8 +13,8 @@ from lucos.agent.queries.metrics import Series, exposition, of_host, of_records
 from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.metrics import ScrapeTarget
+from lucos.common.errors import LucError
 from lucos.environments.records.ves import PREFIX
-from lucos.errors import LucError
 from lucos.model import VirtualEnvironment
 from lucos.model.host_port import at_port
 from lucos.overlay.ring import Ring

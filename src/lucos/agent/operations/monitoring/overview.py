@@ -9,7 +9,7 @@ from lucos.agent.operations.table import operation
 from lucos.agent.queries.trackers import NAMED_MAX
 from lucos.api import requests
 from lucos.api.overview import HostRows, LoadSeries, LucOverview, VmRows
-from lucos.plain import listed
+from lucos.common.plain import listed
 
 if TYPE_CHECKING:
     from lucos.agent.overview.answers import Answers

@@ -22,9 +22,9 @@ from lucos.agent.components import AgentComponents
 from lucos.agent.operations.owners.ledger import accounts_of, change_names, take_names
 from lucos.agent.operations.owners.reservations import reserved_for_others
 from lucos.agent.operations.owners.stock import amounts_of, read_stock
+from lucos.common.errors import AlreadyExists, Busy, Forbidden, LucError, Refused, Unreachable
 from lucos.environments.owners.accounts import NAMES_MAX
 from lucos.environments.owners.amounts import Amount, Amounts, check_quota, merged
-from lucos.errors import AlreadyExists, Busy, Forbidden, LucError, Refused, Unreachable
 from lucos.model.vm.data_disk import OF_DISK
 
 HOLDS = "owner-holds"

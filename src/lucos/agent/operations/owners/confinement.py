@@ -22,9 +22,9 @@ from lucos.agent.operations.owners.stock import read_live
 from lucos.agent.operations.owners.view import View
 from lucos.agent.operations.trackers import UNDER_WAY
 from lucos.api.requests import Request
+from lucos.common.errors import Forbidden, InputError, LucError, UnknownObject, Unreachable
 from lucos.environments.owners.accounts import Account
 from lucos.environments.owners.fields import defaults_of
-from lucos.errors import Forbidden, InputError, LucError, UnknownObject, Unreachable
 from lucos.model import Event
 from lucos.model.events import EventKind
 

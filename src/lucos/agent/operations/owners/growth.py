@@ -23,13 +23,13 @@ from lucos.agent.operations.owners.stock import amounts_of, images_in, of_upload
 from lucos.agent.queries.trackers import SURVEY_TIMEOUT_S, documents_of, explained
 from lucos.agent.storage.image_checks import update_images, with_memory
 from lucos.api import requests
+from lucos.common.errors import Forbidden, InputError, Refused, UnknownObject
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.owners.accounts import ACCOUNTS
 from lucos.environments.owners.amounts import Amount, Amounts, of_disk, of_vms
 from lucos.environments.owners.fields import check_earlier, check_fields, check_ve
 from lucos.environments.records.checkpoints import choose
 from lucos.environments.records.undo_log import UNDO, Undo
-from lucos.errors import Forbidden, InputError, Refused, UnknownObject
 from lucos.model import Boot, DataDisk, Migrate, Plan, Shutdown, VirtualEnvironment, VjobRow, VmSpec
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import published_names

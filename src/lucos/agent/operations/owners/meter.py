@@ -9,9 +9,9 @@ import time
 from lucos.agent.backups import registry
 from lucos.agent.context import AgentContext
 from lucos.agent.queries.trackers import documents_of, survey_of
+from lucos.common.errors import LucError
 from lucos.environments.name_lookup import instances_of
 from lucos.environments.owners.hours import MONTHS_KEPT, USAGE, Hours, with_sample
-from lucos.errors import LucError
 from lucos.model import VmState
 from lucos.resources.schedulers.queue.records import VJOBS
 from lucos.resources.schedulers.queue.vjob import VjobRecord
@@ -19,7 +19,7 @@ from lucos.resources.schedulers.queue.vjob import VjobRecord
 SAMPLE_S = 60
 METER = "usage-meter"
 
-log = logging.getLogger("lucos.usage")
+log = logging.getLogger("lucos.common.memory_usage")
 
 
 async def keep_metering(agent: AgentContext) -> None:

@@ -24,15 +24,15 @@ from lucos.agent.operations.trackers import managed
 from lucos.agent.operations.web.trail import also_from_socket
 from lucos.agent.web.records import read_records
 from lucos.api import requests
+from lucos.common.errors import Refused
+from lucos.common.plain import listed
 from lucos.environments.messages import GiveAway
 from lucos.environments.name_lookup import unknown
 from lucos.environments.owners.accounts import ACCOUNTS, ACCOUNTS_MAX, Account, Quota, ports_in, stem_of
 from lucos.environments.owners.amounts import GIB, check_quota, total
-from lucos.errors import Refused
 from lucos.model.ve.owners import NO_LIMIT, QuotaRow
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import may_be_volume
-from lucos.plain import listed
 
 
 @operation(requests.Quotas, needs=Permission.LOOK, open_to_owners=True)

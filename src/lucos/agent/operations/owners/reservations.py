@@ -17,8 +17,8 @@ from lucos.agent.components import AgentComponents
 from lucos.agent.operations.owners.ledger import accounts_of, change_names
 from lucos.agent.operations.owners.stock import read_live
 from lucos.agent.queries.trackers import documents_of
+from lucos.common.errors import LucError
 from lucos.environments.owners.accounts import ACCOUNTS, RESERVATIONS, Account, Reservation
-from lucos.errors import LucError
 from lucos.model.vm.data_disk import OF_DISK
 
 

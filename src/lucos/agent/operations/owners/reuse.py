@@ -16,6 +16,7 @@ from lucos.agent.operations.owners.ledger import accounts_of, change_names, name
 from lucos.agent.operations.owners.reservations import end_reservations
 from lucos.agent.operations.owners.stock import read_live
 from lucos.agent.queries.trackers import lineages_of
+from lucos.common.errors import InputError, LucError, OperationFailed, Refused
 from lucos.environments.backups.restore import CreateVe
 from lucos.environments.messages import (
     AdoptVm,
@@ -28,7 +29,6 @@ from lucos.environments.messages import (
 )
 from lucos.environments.owners.accounts import ACCOUNTS, Account, stem_of
 from lucos.environments.workflows.adopt import ve_name
-from lucos.errors import InputError, LucError, OperationFailed, Refused
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.resources.schedulers.queue import SubmitVjob
 from lucos.volumes.lineage import Lineage

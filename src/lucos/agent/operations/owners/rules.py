@@ -15,12 +15,12 @@ from lucos.agent.operations.owners.ledger import accounts_of
 from lucos.agent.operations.owners.scope import Scope
 from lucos.api import requests as r
 from lucos.api.answers import ImageList
+from lucos.common.errors import Refused, UnknownObject, Unreachable
+from lucos.common.plain import listed
 from lucos.environments.name_lookup import ve_of
-from lucos.errors import Refused, UnknownObject, Unreachable
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.ve.vjob import meant_by
-from lucos.plain import listed
 
 EVENTS_SEARCHED = 4000
 RECHECK_S = 5.0

@@ -12,11 +12,11 @@ from lucos.agent.operations.owners.stock import Stock, is_plain, read_stock
 from lucos.agent.operations.owners.view import View
 from lucos.agent.queries.trackers import survey_of
 from lucos.api.requests import Request
+from lucos.common.errors import Forbidden, InputError
 from lucos.environments.name_lookup import known_vms, resolve_target, resolve_vm, unknown, ve_of
 from lucos.environments.owners.accounts import stem_of
 from lucos.environments.owners.amounts import Amounts
 from lucos.environments.owners.fields import Reach
-from lucos.errors import Forbidden, InputError
 from lucos.model.names import spelled
 from lucos.model.tags import checked_tags
 from lucos.model.ve.owners import SHARED

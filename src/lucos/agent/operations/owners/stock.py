@@ -14,12 +14,12 @@ from lucos.agent.disks import open_images
 from lucos.agent.operations.owners.ledger import names_in
 from lucos.agent.operations.owners.versions import versions_bytes
 from lucos.agent.queries.trackers import documents_of, lineages_of, reports_of
+from lucos.common.errors import InputError, UnknownObject
 from lucos.environments.owners.accounts import Account, stem_of
 from lucos.environments.owners.amounts import Amount, Amounts, merged, of_disk, of_vms
 from lucos.environments.records import checkpoints, ves
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.undo_log import UNDO, Undo
-from lucos.errors import InputError, UnknownObject
 from lucos.images.blobs.catalogue import Named
 from lucos.model import VeCheckpoint, VirtualEnvironment, Vjob, VmSpec
 from lucos.model.lifecycle import VolumeState

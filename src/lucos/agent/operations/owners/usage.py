@@ -12,9 +12,9 @@ from lucos.agent.operations.owners.ledger import accounts_of
 from lucos.agent.operations.table import operation
 from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
+from lucos.common.plain import one_line
 from lucos.environments.owners.hours import USAGE, Hours
 from lucos.model.ve.owners import UsageRow
-from lucos.plain import one_line
 
 
 @operation(requests.Usage, needs=Permission.LOOK, open_to_owners=True)

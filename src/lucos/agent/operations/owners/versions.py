@@ -8,7 +8,7 @@ from itertools import pairwise
 
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import open_images
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.headers import Version
 

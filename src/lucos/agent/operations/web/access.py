@@ -25,8 +25,8 @@ from lucos.agent.web.records import (
 )
 from lucos.api import requests
 from lucos.api.web import TOKEN_PREFIX, Identity, NewToken, Role, TokenRow, UserRow
+from lucos.common.errors import AlreadyExists, InputError, Refused, UnknownObject
 from lucos.environments.name_lookup import unknown
-from lucos.errors import AlreadyExists, InputError, Refused, UnknownObject
 
 
 @operation(requests.WhoAmI, needs=Permission.LOOK)

@@ -22,7 +22,7 @@ from lucos.agent.queries.event_history import EVENTS_S, MANY_EVENTS_S
 from lucos.agent.queries.trackers import all_hosts
 from lucos.api import requests
 from lucos.api.web import EventPage
-from lucos.errors import InputError, Unreachable
+from lucos.common.errors import InputError, Unreachable
 from lucos.model import Event
 from lucos.model.events import PROGRESS_KINDS
 

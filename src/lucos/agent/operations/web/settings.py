@@ -26,9 +26,9 @@ from lucos.agent.web.records import SETTINGS, read_records
 from lucos.api import requests
 from lucos.api.tls import server_context
 from lucos.api.web import DOMAIN_PATTERN, AuditRow, WebHost, WebSettings, WebState
-from lucos.errors import InputError, Refused, Unreachable
+from lucos.common.errors import InputError, Refused, Unreachable
+from lucos.common.plain import listed
 from lucos.hostnet.firewall.host_rules import HOST_PORTS
-from lucos.plain import listed
 
 ANSWER_S = 100.0
 """A host answers when its server has started, or has failed to."""

@@ -18,7 +18,7 @@ from lucos.agent.operations.table import check_permission
 from lucos.agent.web import audit
 from lucos.api.requests import Request
 from lucos.api.web import AuditRow
-from lucos.errors import Forbidden, LucError, Unreachable
+from lucos.common.errors import Forbidden, LucError, Unreachable
 
 SUBJECT_MAX = 200
 

@@ -13,8 +13,8 @@ from lucos.cli.commands.guests.exec import named
 from lucos.cli.guest_files import copy_from, copy_to, is_windows
 from lucos.cli.options import Socket, TimeoutS, examples
 from lucos.cli.output.render import byte_bar, say
-from lucos.errors import InputError, OperationFailed
-from lucos.plain import one_line
+from lucos.common.errors import InputError, OperationFailed
+from lucos.common.plain import one_line
 
 app = typer.Typer()
 

@@ -21,9 +21,9 @@ from lucos.api.client import Client
 from lucos.cli.commands.guests.ssh_forward import ssh_command
 from lucos.cli.options import Format, Output, Socket, Tagged, TimeoutS, examples, tags_of
 from lucos.cli.output.render import say, show
-from lucos.errors import InputError, OperationFailed, UnknownObject
+from lucos.common.errors import InputError, OperationFailed, UnknownObject
+from lucos.common.plain import one_line, plain
 from lucos.model.names import matches
-from lucos.plain import one_line, plain
 
 app = typer.Typer()
 

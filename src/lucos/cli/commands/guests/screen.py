@@ -19,8 +19,8 @@ from lucos.api.client import Client
 from lucos.cli.options import Socket, examples
 from lucos.cli.output.render import say
 from lucos.cli.ve_files import user_of_sudo
-from lucos.errors import InputError, LucError, OperationFailed, Unreachable
-from lucos.plain import one_line
+from lucos.common.errors import InputError, LucError, OperationFailed, Unreachable
+from lucos.common.plain import one_line
 from lucos.screens.relay import Relay
 from lucos.screens.rfb import Screen
 

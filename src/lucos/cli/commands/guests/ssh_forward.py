@@ -20,8 +20,8 @@ from lucos.api.client import Client
 from lucos.cli.options import Socket, examples
 from lucos.cli.output.render import say
 from lucos.cli.streams import READ_BYTES, pump, write_all
-from lucos.errors import EnvironmentMissing, InputError, LucError, Refused
-from lucos.plain import one_line
+from lucos.common.errors import EnvironmentMissing, InputError, LucError, Refused
+from lucos.common.plain import one_line
 
 app = typer.Typer()
 

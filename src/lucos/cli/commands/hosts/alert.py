@@ -16,10 +16,10 @@ from lucos.api.alerts import AlertKind, Mail, ReceiverName, Tls
 from lucos.cli.commands.vms.lifecycle import act
 from lucos.cli.options import Socket, examples, group
 from lucos.cli.output.render import say
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.plain import one_line
+from lucos.common.texts import decoded, read_text
 from lucos.model.host_port import is_address
-from lucos.plain import one_line
-from lucos.texts import decoded, read_text
 
 SECRET_MAX, CA_MAX = 2000, 16_384
 

@@ -19,8 +19,8 @@ from lucos.api.client import Client, find_login
 from lucos.cli.commands.placement.losses import examine_losses
 from lucos.cli.options import CONFIG, Format, Output, Socket, examples
 from lucos.cli.output.render import paint, say, show
-from lucos.errors import LucError, OperationFailed
-from lucos.plain import counted, one_line
+from lucos.common.errors import LucError, OperationFailed
+from lucos.common.plain import counted, one_line
 
 app = typer.Typer()
 

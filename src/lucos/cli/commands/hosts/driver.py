@@ -9,8 +9,8 @@ from typing import Annotated
 import typer
 
 from lucos.cli.options import examples, group
-from lucos.errors import AlreadyExists, InputError, OperationFailed
-from lucos.plain import counted, one_line
+from lucos.common.errors import AlreadyExists, InputError, OperationFailed
+from lucos.common.plain import counted, one_line
 
 app = typer.Typer()
 driver_app = group("Write and test a driver for another hypervisor.", "luc driver example my-qemu")

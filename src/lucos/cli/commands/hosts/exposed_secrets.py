@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.cli.output.render import say
-from lucos.errors import LucError
-from lucos.plain import one_line
+from lucos.common.errors import LucError
+from lucos.common.plain import one_line
 
 _UNLISTED = (
     "API tokens that clients have sent to the host: luc token ls, then luc token rm and luc token create",

@@ -16,8 +16,8 @@ from lucos.api.login import read_login, save_login
 from lucos.cli.options import Format, Output, Socket, Yes, confirm, examples, group
 from lucos.cli.output.columns import moment
 from lucos.cli.output.render import fact_lines, say, show
-from lucos.errors import LucError, OperationFailed, Unreachable
-from lucos.plain import counted, one_line
+from lucos.common.errors import LucError, OperationFailed, Unreachable
+from lucos.common.plain import counted, one_line
 
 app = typer.Typer()
 keys = group("The LUC's authority and keys. They renew themselves.", "luc keys show")

@@ -14,9 +14,9 @@ from lucos.api.client import Client, find_login
 from lucos.api.login import SavedLogin, login_file, read_login, save_login
 from lucos.cli.options import Socket, examples, group
 from lucos.cli.output.render import say
-from lucos.errors import InputError, LucError
-from lucos.plain import listed, one_line
-from lucos.texts import read_text
+from lucos.common.errors import InputError, LucError
+from lucos.common.plain import listed, one_line
+from lucos.common.texts import read_text
 
 app = typer.Typer()
 users = group("Users of the page and the HTTPS API.", "luc user add anna --role operate")

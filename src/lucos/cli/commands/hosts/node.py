@@ -30,9 +30,9 @@ from lucos.cli.options import (
 )
 from lucos.cli.output.columns import NODE_COLUMNS, VE_COLUMNS, disks_copied
 from lucos.cli.output.render import say, show, show_rows, warn
-from lucos.errors import LucError, OperationFailed
+from lucos.common.errors import LucError, OperationFailed
+from lucos.common.plain import one_line
 from lucos.model.rules.script import RulesChange
-from lucos.plain import one_line
 
 app = typer.Typer()
 node = group("Hosts: list, empty, take out.", "luc node ls")

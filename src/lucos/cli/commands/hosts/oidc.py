@@ -15,9 +15,9 @@ from lucos.cli.commands.hosts.alert import read_secret
 from lucos.cli.commands.vms.lifecycle import act
 from lucos.cli.options import Format, Output, Socket, examples, group
 from lucos.cli.output.render import show
-from lucos.errors import InputError
-from lucos.plain import listed, one_line
-from lucos.texts import read_text
+from lucos.common.errors import InputError
+from lucos.common.plain import listed, one_line
+from lucos.common.texts import read_text
 
 _EXAMPLE = "luc web oidc enable https://id.example.org --client-id luc --group admins=govern"
 oidc = group("Logins to the page by a provider of OpenID Connect.", _EXAMPLE)

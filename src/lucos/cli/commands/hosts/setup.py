@@ -17,8 +17,8 @@ from lucos.cli.commands.hosts.driver import Driver, Program
 from lucos.cli.options import CONFIG, DIRECTORY, Format, Output, Socket, Yes, confirm, examples
 from lucos.cli.output.columns import moment
 from lucos.cli.output.render import say, show
-from lucos.errors import InputError, LucError, Refused
-from lucos.plain import listed, one_line
+from lucos.common.errors import InputError, LucError, Refused
+from lucos.common.plain import listed, one_line
 
 app = typer.Typer()
 

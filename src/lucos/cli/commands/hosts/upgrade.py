@@ -10,7 +10,7 @@ import typer
 from lucos.agent import admin
 from lucos.cli.options import Socket, examples
 from lucos.cli.output.render import say
-from lucos.plain import one_line
+from lucos.common.plain import one_line
 
 app = typer.Typer()
 

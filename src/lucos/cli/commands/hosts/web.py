@@ -19,8 +19,8 @@ from lucos.cli.commands.vms.status import duration_s
 from lucos.cli.options import Format, Output, Socket, examples, group
 from lucos.cli.output.columns import moment
 from lucos.cli.output.render import Column, rows_for_people, say, show, show_rows, warn
-from lucos.errors import InputError, OperationFailed
-from lucos.plain import listed, one_line
+from lucos.common.errors import InputError, OperationFailed
+from lucos.common.plain import listed, one_line
 
 app = typer.Typer()
 web = group("The page, and the HTTPS API for programs and for luc on other machines.", "luc web enable")

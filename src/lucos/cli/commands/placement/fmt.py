@@ -9,8 +9,8 @@ from typing import Annotated
 import typer
 
 from lucos.cli.options import examples
-from lucos.errors import InputError, LucError
-from lucos.plain import one_line, plain
+from lucos.common.errors import InputError, LucError
+from lucos.common.plain import one_line, plain
 
 app = typer.Typer()
 

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from lucos.api import requests
 from lucos.api.answers import Finding, Status
 from lucos.api.client import Client
-from lucos.errors import LucError
-from lucos.plain import counted, listed
+from lucos.common.errors import LucError
+from lucos.common.plain import counted, listed
 
 if TYPE_CHECKING:
     from lucos.placement.losses.survival import Loss

@@ -19,10 +19,10 @@ from typer.core import TyperCommand
 
 from lucos.cli.options import Socket, examples
 from lucos.cli.output.render import Column, colours_on, rows_for_people, width_of, working
-from lucos.errors import InputError, LucError
+from lucos.common.errors import InputError, LucError
+from lucos.common.memory_usage import peak_rss_mb
+from lucos.common.plain import counted, listed, one_line
 from lucos.model import Event, Plan
-from lucos.plain import counted, listed, one_line
-from lucos.usage import peak_rss_mb
 
 if TYPE_CHECKING:
     from lucos.placement.problem import Problem, Solution

@@ -12,8 +12,8 @@ import typer
 
 from lucos.cli.options import Format, examples, group
 from lucos.cli.output.render import Column, rows_for_people, say, show, working
-from lucos.errors import InputError, Refused
-from lucos.plain import one_line
+from lucos.common.errors import InputError, Refused
+from lucos.common.plain import one_line
 
 if TYPE_CHECKING:
     from lucos.experiments import Results
@@ -68,9 +68,9 @@ def run(
     Type the same command again to finish an experiment that was interrupted. Exits with 6 when a run failed.
     """
     from lucos.cli.ve_files import read_as_typed, user_of_sudo
+    from lucos.common.tomlfile import read_value
     from lucos.environments.vefile.options import ReadOptions
     from lucos.experiments import Experiment
-    from lucos.tomlfile import read_value
 
     values = {}
     for text in sets or ():
@@ -124,7 +124,7 @@ def fit(
 ) -> None:
     """Fit the simulator's migrations and boots to results, and show its errors on held-out runs."""
     from lucos import experiments
-    from lucos.tomlfile import to_toml
+    from lucos.common.tomlfile import to_toml
 
     results = [experiments.Results(directory) for directory in directories]
     with working("fitting"):

@@ -15,7 +15,7 @@ from lucos.cli.commands.simulation.sim import Port, tell_link
 from lucos.cli.options import Format, Output, examples, group
 from lucos.cli.output.columns import mib, state_style
 from lucos.cli.output.render import Column, rows_for_people, say, show, show_rows
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 
 if TYPE_CHECKING:
     from lucos.lab import LabState

@@ -15,8 +15,8 @@ import typer
 
 from lucos.cli.options import Format, examples, group
 from lucos.cli.output.render import Column, colours_on, rows_for_people, say, show, table, width_of, working
-from lucos.errors import EnvironmentMissing, InputError, OperationFailed
-from lucos.plain import one_line
+from lucos.common.errors import EnvironmentMissing, InputError, OperationFailed
+from lucos.common.plain import one_line
 
 if TYPE_CHECKING:
     from lucos.simulator.inputs.scenario_files import Run

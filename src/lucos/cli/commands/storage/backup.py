@@ -19,10 +19,10 @@ from lucos.cli.commands.vms.lifecycle import act, report, selection
 from lucos.cli.options import Format, Output, Socket, Tagged, Watch, Yes, confirm, examples, group
 from lucos.cli.output.columns import OUTCOME_COLUMNS, moment, seconds, size
 from lucos.cli.output.render import Column, byte_bar, rows_for_people, say, show, show_rows
-from lucos.errors import InputError, OperationFailed
+from lucos.common.errors import InputError, OperationFailed
+from lucos.common.plain import counted, listed, one_line
 from lucos.model.ve.backup import Keep
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.plain import counted, listed, one_line
 
 if TYPE_CHECKING:
     from lucos.images.backups import Repository

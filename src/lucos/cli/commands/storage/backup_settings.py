@@ -17,9 +17,9 @@ from lucos.cli.commands.vms.lifecycle import act
 from lucos.cli.options import Format, Output, Socket, Yes, confirm, examples, group, tags_of
 from lucos.cli.output.columns import moment
 from lucos.cli.output.render import Column, say, show_rows
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.plain import one_line
 from lucos.model.ve.backup import At, Every, Schedule, TargetName
-from lucos.plain import one_line
 
 target = group("Targets: the folders and buckets to which backups go.", "luc backup target ls")
 schedule = group("Schedules: those of VE files, and those by tag.", "luc backup schedule ls")

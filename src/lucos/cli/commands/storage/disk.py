@@ -28,11 +28,11 @@ from lucos.cli.options import (
 )
 from lucos.cli.output.columns import ASIDE_COLUMNS, DISK_COLUMNS
 from lucos.cli.output.render import show, show_rows
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.plain import counted
 from lucos.model import Outcome
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import DISK_NAME_RULE, OF_DISK, DiskName
-from lucos.plain import counted
 
 app = typer.Typer()
 disk = group("Disks: those of VMs, data disks, and what is set aside.", "luc disk ls")

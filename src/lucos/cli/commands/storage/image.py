@@ -18,9 +18,9 @@ from lucos.cli.image_client import ImageClient
 from lucos.cli.options import Format, Output, Yes, confirm, examples, group
 from lucos.cli.output.columns import moment, size
 from lucos.cli.output.render import Column, byte_bar, fact_lines, say, show, show_rows
-from lucos.errors import InputError, OperationFailed, UnknownObject
+from lucos.common.errors import InputError, OperationFailed, UnknownObject
+from lucos.common.plain import counted, one_line
 from lucos.model.tags import checked_tags
-from lucos.plain import counted, one_line
 
 app = typer.Typer()
 image = group("Versioned disk images, from which VMs boot.", "luc image ls")

@@ -16,7 +16,7 @@ from lucos.cli.image_client import ImageClient
 from lucos.cli.options import examples
 from lucos.cli.output.columns import size
 from lucos.cli.output.render import byte_bar, say, working
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 
 if TYPE_CHECKING:
     from lucos.images.library import Library

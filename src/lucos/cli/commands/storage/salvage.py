@@ -9,8 +9,8 @@ from typing import Annotated
 
 import typer
 
-from lucos.errors import OperationFailed
-from lucos.plain import amount, counted
+from lucos.common.errors import OperationFailed
+from lucos.common.plain import amount, counted
 
 Salvage = Annotated[
     bool, typer.Option("--salvage", help="Write zeros for damaged ranges, list them, and exit with 6.")

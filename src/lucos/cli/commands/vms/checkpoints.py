@@ -12,7 +12,7 @@ from lucos.cli.commands.vms.lifecycle import act, report, say_undo
 from lucos.cli.options import Format, Output, Socket, Watch, Yes, confirm, examples
 from lucos.cli.output.columns import CHECKPOINT_COLUMNS
 from lucos.cli.output.render import say, show_rows
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 
 app = typer.Typer()
 

@@ -13,10 +13,10 @@ from lucos.cli.commands.guests.exec import named
 from lucos.cli.options import ForAll, Format, Output, Socket, Watch, examples
 from lucos.cli.output.render import say, show, working
 from lucos.cli.ve_files import packed
+from lucos.common.errors import InputError, OperationFailed
+from lucos.common.plain import counted, one_line
 from lucos.environments.vefile.options import reading_of
-from lucos.errors import InputError, OperationFailed
 from lucos.model import Outcome
-from lucos.plain import counted, one_line
 
 app = typer.Typer()
 

@@ -18,9 +18,9 @@ from lucos.cli.options import Yes, confirm, examples
 from lucos.cli.output.columns import size
 from lucos.cli.output.render import byte_bar
 from lucos.cli.restart_option import RestartCommand, Restarts
-from lucos.errors import AlreadyExists, InputError, LucError
+from lucos.common.errors import AlreadyExists, InputError, LucError
+from lucos.common.plain import one_line
 from lucos.model.names import VE_NAME_RULE
-from lucos.plain import one_line
 
 if TYPE_CHECKING:
     from lucos.images.formats import DiskFile

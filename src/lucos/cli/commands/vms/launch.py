@@ -13,7 +13,7 @@ from lucos.cli.options import Format, NewTags, Output, Socket, WaitS, Watch, exa
 from lucos.cli.output.render import say
 from lucos.cli.restart_option import RestartCommand, Restarts
 from lucos.cli.ve_files import read_as_typed
-from lucos.errors import AlreadyExists, InputError
+from lucos.common.errors import AlreadyExists, InputError
 
 app = typer.Typer()
 

@@ -30,9 +30,9 @@ from lucos.cli.options import (
 from lucos.cli.output.columns import OUTCOME_COLUMNS, VE_COLUMNS, VM_COLUMNS
 from lucos.cli.output.render import say, show_rows, working
 from lucos.cli.ve_files import client_for, packed
-from lucos.errors import InputError, OperationFailed
+from lucos.common.errors import InputError, OperationFailed
+from lucos.common.plain import counted, one_line
 from lucos.model.vm.fields import SHUTDOWN_MAX_S
-from lucos.plain import counted, one_line
 
 app = typer.Typer()
 

@@ -10,8 +10,8 @@ from lucos.api import requests
 from lucos.api.client import Client
 from lucos.cli.options import Format, Output, Socket, examples
 from lucos.cli.output.render import Column, rows_for_people, show
+from lucos.common.plain import one_line
 from lucos.model.ve.nearness import Nearness
-from lucos.plain import one_line
 
 app = typer.Typer()
 

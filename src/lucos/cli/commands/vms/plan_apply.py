@@ -17,10 +17,10 @@ from lucos.cli.options import ForAll, Format, Output, Socket, WaitS, Watch, Yes,
 from lucos.cli.output.columns import disks_copied, seconds
 from lucos.cli.output.render import Column, colours_on, rows_for_people, say, show, width_of, working
 from lucos.cli.ve_files import Packed, client_for, packed
-from lucos.errors import OperationFailed, Refused
+from lucos.common.errors import OperationFailed, Refused
+from lucos.common.plain import counted, one_line
 from lucos.placement.display import gantt
 from lucos.placement.verification.timeline import kind_of
-from lucos.plain import counted, one_line
 
 app = typer.Typer()
 

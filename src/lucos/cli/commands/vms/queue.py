@@ -22,9 +22,9 @@ from lucos.cli.options import ForAll, Format, Output, Socket, Yes, confirm, exam
 from lucos.cli.output.columns import VJOB_COLUMNS, mib, state_word, whole_seconds
 from lucos.cli.output.render import Column, rows_for_people, say, show, show_rows, working
 from lucos.cli.ve_files import packed, user_of_sudo
-from lucos.errors import InputError, OperationFailed, Refused, Unreachable
+from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
+from lucos.common.plain import counted, one_line
 from lucos.model import Event
-from lucos.plain import counted, one_line
 
 app = typer.Typer()
 queue = group(

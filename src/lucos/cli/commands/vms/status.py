@@ -17,11 +17,11 @@ from lucos.cli.commands.guests.exec import named
 from lucos.cli.options import Format, Output, Socket, Tagged, examples, tags_of
 from lucos.cli.output.columns import COLUMNS, VM_COLUMNS, workload_word
 from lucos.cli.output.render import event_line, fact_lines, rows_for_people, show, show_rows, warn
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.plain import one_line, plain
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.vm.limits import NO_LIMITS
-from lucos.plain import one_line, plain
 
 app = typer.Typer()
 

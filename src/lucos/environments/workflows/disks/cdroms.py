@@ -7,12 +7,12 @@ from functools import partial
 from msgspec.structs import replace
 
 from lucos.actors.ports import SetSpec
+from lucos.common.errors import Refused, from_wire
 from lucos.environments.context import Luc
 from lucos.environments.messages import ChangeCd
 from lucos.environments.name_lookup import find_ve, instances_of, locations, resolve_vm, ve_of
 from lucos.environments.ownership import check_own
 from lucos.environments.workflows.disks.data_disks import TELLING_S, look_up, record_change
-from lucos.errors import Refused, from_wire
 from lucos.model import Outcome
 from lucos.model.events import EventKind
 

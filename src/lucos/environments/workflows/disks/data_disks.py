@@ -12,6 +12,15 @@ from msgspec.structs import replace
 from lucos.actors import address
 from lucos.actors.keeping import Revert
 from lucos.actors.ports import HYPERVISOR, LAST, Checkpoint, Performed, SetSpec
+from lucos.common.errors import (
+    AlreadyExists,
+    ErrorKind,
+    InputError,
+    LucError,
+    OperationFailed,
+    Refused,
+    from_wire,
+)
 from lucos.environments.context import Luc
 from lucos.environments.messages import ManageDisk, Surveyed
 from lucos.environments.name_lookup import (
@@ -41,7 +50,6 @@ from lucos.environments.records.ves import amend
 from lucos.environments.workflows.disks.origins import store_origins
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.terminate import check_ended
-from lucos.errors import AlreadyExists, ErrorKind, InputError, LucError, OperationFailed, Refused, from_wire
 from lucos.model import DataDisk, Outcome, VirtualEnvironment, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import DISKS_MAX

@@ -12,14 +12,14 @@ from math import inf
 
 from msgspec.structs import replace
 
+from lucos.common.errors import LucError
+from lucos.common.plain import lasted, listed
 from lucos.environments.context import Luc
 from lucos.environments.records import checkpoints
 from lucos.environments.records.undo_log import Undo, drop_undo, read_undos
 from lucos.environments.workflows.disks.set_aside import delete_volumes
-from lucos.errors import LucError
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
-from lucos.plain import lasted, listed
 from lucos.resources.records import amended
 from lucos.volumes.lineage import Lineage, Volume, Why, said
 from lucos.volumes.records import change, finish_tasks, look_up, read_lineages, release_pins

@@ -10,6 +10,8 @@ from msgspec.structs import replace
 
 from lucos.actors.conversation import perform, together
 from lucos.actors.keeping import ImageTask, Verb
+from lucos.common.errors import AlreadyExists, LucError, Refused, UnknownObject
+from lucos.common.plain import listed
 from lucos.environments.context import Luc
 from lucos.environments.durability import volumes_of
 from lucos.environments.messages import ManageAside, ManageVms, SwitchVe
@@ -21,13 +23,11 @@ from lucos.environments.workflows.power import manage
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.suspend_resume import switch
 from lucos.environments.workflows.terminate import check_ended
-from lucos.errors import AlreadyExists, LucError, Refused, UnknownObject
 from lucos.model import DataDisk, Outcome, VeState
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import OF_ASIDE
-from lucos.plain import listed
 from lucos.resources.records import amended
 from lucos.volumes.lineage import Lineage, Volume, Why, said
 from lucos.volumes.records import (

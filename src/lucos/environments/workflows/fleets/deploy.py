@@ -11,6 +11,8 @@ import msgspec
 from lucos.actors import perform
 from lucos.actors.keeping import Forget
 from lucos.actors.ports import HYPERVISOR
+from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed
+from lucos.common.plain import counted
 from lucos.environments.addresses.ve_networks import give_addresses
 from lucos.environments.context import Luc
 from lucos.environments.durability import with_durability
@@ -26,12 +28,10 @@ from lucos.environments.records.ves import amend, create
 from lucos.environments.workflows.fleets.rolling_start import INTERRUPTED, STRIKES, RollingStart
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.start import new_volumes, undo
-from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed
 from lucos.model import Boot, Constraint, Outcome, VeState, VirtualEnvironment, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.ve.fleet import Fleet, check_memory
 from lucos.placement.constraints.overbook import overbooking
-from lucos.plain import counted
 from lucos.resources import ownership
 from lucos.resources.repair_problem import holding
 from lucos.volumes.lineage import Why

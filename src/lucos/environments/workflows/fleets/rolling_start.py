@@ -15,11 +15,7 @@ import msgspec
 
 from lucos.actors import Message, Reply, perform
 from lucos.actors.ports import Checkpoint, Hold, RunCommand
-from lucos.environments.context import ACTION_TIMEOUT_S, Luc
-from lucos.environments.name_lookup import locations
-from lucos.environments.workflows.checkpoint import READY_S, with_renewals
-from lucos.environments.workflows.fleets.guest_identity import AFTER_CLOUD_INIT, identity_script
-from lucos.errors import (
+from lucos.common.errors import (
     EnvironmentMissing,
     LucError,
     OperationFailed,
@@ -28,6 +24,10 @@ from lucos.errors import (
     Unreachable,
     from_wire,
 )
+from lucos.environments.context import ACTION_TIMEOUT_S, Luc
+from lucos.environments.name_lookup import locations
+from lucos.environments.workflows.checkpoint import READY_S, with_renewals
+from lucos.environments.workflows.fleets.guest_identity import AFTER_CLOUD_INIT, identity_script
 from lucos.model import Boot, Kill, Node, Outcome, Resume, VmSpec, VmState
 from lucos.model.events import EventKind
 from lucos.model.ve.fleet import Fleet

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import Any
 
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 
 ANSWER_S = 10
 SYNC_S = 3

@@ -8,7 +8,7 @@ import secrets
 import tty
 from pathlib import Path
 
-from lucos.errors import InputError, OperationFailed, Unreachable
+from lucos.common.errors import InputError, OperationFailed, Unreachable
 
 # A guest announces with this prefix that it is up. Such a line may come at any moment.
 ANNOUNCEMENT = "lucos-guest "

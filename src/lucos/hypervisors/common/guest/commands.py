@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 from lucos.actors.ports import Ran, RunCommand
-from lucos.errors import (
+from lucos.common.errors import (
     EnvironmentMissing,
     InputError,
     LucError,

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from lucos.actors.ports import FREEZE_S
-from lucos.errors import LucError, Refused, UnknownObject
+from lucos.common.errors import LucError, Refused, UnknownObject
 from lucos.hypervisors.common.guest.agent import Guests, NoAgent, NoAnswer, Rejected
 
 NO_AGENT = "its guest runs no qemu-guest-agent"

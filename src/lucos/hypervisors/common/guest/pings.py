@@ -6,7 +6,7 @@ from contextlib import suppress
 from functools import partial
 
 from lucos.actors.ports import AGENT_PORT, MINI_PORT, Ping, Pinged
-from lucos.errors import Unreachable
+from lucos.common.errors import Unreachable
 from lucos.hypervisors.common.guest.agent import SYNC_S, Guests, NoAgent, NoAnswer, Rejected
 from lucos.hypervisors.common.guest.channels import ask_guest
 

@@ -7,7 +7,7 @@ import shlex
 from base64 import b64encode
 from contextlib import suppress
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 
 PROGRAM = "powershell.exe"
 # Windows takes 32,767 characters for a program and its arguments.

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from xml.etree import ElementTree
 
 from lucos.actors.ports import AGENT_PORT, MINI_PORT
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.hypervisors.common.guest.agent import ANSWER_S, SYNC_S, Guests, NoAgent, NoAnswer, Rejected
 from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.hypervisors.libvirt.domains import Call, Domains

@@ -18,7 +18,7 @@ from xml.sax.saxutils import escape
 import msgspec
 
 from lucos.actors.ports import DomainChanged, VmSample
-from lucos.errors import ErrorKind, LucError, Refused, UnknownObject
+from lucos.common.errors import ErrorKind, LucError, Refused, UnknownObject
 from lucos.hypervisors.common.machines import Reading
 from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.hypervisors.libvirt.domains import Call, Domains

@@ -16,7 +16,7 @@ from xml.sax.saxutils import escape, quoteattr
 import msgspec
 
 from lucos.actors.ports import MINI_PORT
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.hostnet.links import bridge_of
 from lucos.hostnet.taps import lan_bridge, lan_tap, ve_tap
 from lucos.hypervisors.common.guest.identity import shown, words_of

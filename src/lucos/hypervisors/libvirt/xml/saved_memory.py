@@ -7,7 +7,7 @@ from struct import Struct
 from xml.etree import ElementTree
 from xml.sax.saxutils import quoteattr
 
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.hypervisors.libvirt.xml.board import board_of, with_board
 from lucos.hypervisors.libvirt.xml.domain import spec_of_domain, uuid_of_domain
 from lucos.model import VmSpec

@@ -11,7 +11,7 @@ from typing import Any
 from xml.etree import ElementTree
 from xml.etree.ElementTree import Element, SubElement
 
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.model import VmSpec
 from lucos.model.vm.limits import MEMORY_STEP_MIB, NO_LIMITS, USUAL_SHARES, Limits

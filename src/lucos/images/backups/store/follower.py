@@ -12,7 +12,7 @@ from itertools import islice
 
 import msgspec
 
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.images.backups.pages import Entry
 from lucos.images.backups.repository import Repository, quiet
 from lucos.images.backups.store.grafts import Graft, ref_of

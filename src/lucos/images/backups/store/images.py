@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, suppress
 from itertools import zip_longest
 
-from lucos.errors import AlreadyExists
+from lucos.common.errors import AlreadyExists
 from lucos.images.backups.manifests import Disk, Stream
 from lucos.images.backups.pages import Pages, sound
 from lucos.images.backups.repository import Repository, Source

@@ -8,7 +8,7 @@ from threading import Lock
 
 import msgspec
 
-from lucos.actors.durable import write_durably
+from lucos.common.atomic_files import write_durably
 from lucos.images.backups.keys import Keys
 from lucos.images.backups.target import Target
 from lucos.images.stores.base import StoreAway

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from functools import cached_property
 
-from lucos.errors import Refused, UnknownObject
+from lucos.common.errors import Refused, UnknownObject
 from lucos.images.backups.index import Index, open_index
 from lucos.images.backups.notes import damaged_slots, read_notes
 from lucos.images.backups.packs import Slots

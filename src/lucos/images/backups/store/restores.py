@@ -12,7 +12,7 @@ from typing import TypeVar
 
 import msgspec
 
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.images.backups.manifests import Disk
 from lucos.images.backups.pages import Pages, sound
 from lucos.images.backups.repository import Repository

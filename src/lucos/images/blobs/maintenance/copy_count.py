@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from lucos.actors.durable import write_durably
+from lucos.common.atomic_files import write_durably
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.chunks import ChunkRef
 from lucos.images.blobs.headers import Version, version_key

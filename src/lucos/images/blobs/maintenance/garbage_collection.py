@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.headers import version_key
 from lucos.images.blobs.integrity import intact

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 
 _FILE = "older-hosts"
 

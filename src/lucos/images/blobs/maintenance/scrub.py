@@ -9,13 +9,13 @@ from itertools import islice
 
 import msgspec
 
+from lucos.common.plain import counted
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.integrity import intact
 from lucos.images.blobs.standby_copies import RATE_BYTES_S
 from lucos.images.stores.base import Data, NoObject, StoreFailed
 from lucos.images.stores.files import FileStore
 from lucos.model.ready import ready
-from lucos.plain import counted
 
 SLICES = 256
 """By the first byte of a chunk's hash."""

@@ -9,7 +9,7 @@ from threading import Lock
 
 import msgspec
 
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.chunks import ChunkRef, check_packed

@@ -18,7 +18,7 @@ from threading import Lock
 
 from blake3 import blake3
 
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 from lucos.images.mirrors.local.copy import LocalCopy
 from lucos.images.mirrors.local.masks import WHOLE, Words
 from lucos.images.mirrors.local.write_copies import WRITES_MAX, Kept

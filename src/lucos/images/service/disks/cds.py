@@ -11,7 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from threading import Lock
 
-from lucos.errors import AlreadyExists, InputError, LucError, UnknownObject
+from lucos.common.errors import AlreadyExists, InputError, LucError, UnknownObject
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue, Reference
 from lucos.images.boot_detection import CD

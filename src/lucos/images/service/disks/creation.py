@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-from lucos.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
+from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue, Reference
 from lucos.images.mirrors import Mirror, MirrorSettings, Source

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import msgspec
 
-from lucos.actors.durable import write_durably
+from lucos.common.atomic_files import write_durably
 from lucos.images.mirrors.base import FILE as MIRROR_STATE
 from lucos.model.ready import ready
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from lucos.actors.keeping import BEHIND
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.images.blobs import Blobs
 from lucos.images.service.disks.folders import FRESH, Label
 from lucos.images.stores.base import NoObject

@@ -17,8 +17,8 @@ from threading import Event, Lock
 
 import msgspec
 
-from lucos.actors.durable import sync_folder
-from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject
+from lucos.common.atomic_files import sync_folder
+from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject
 from lucos.images.blobs import Blobs, Version
 from lucos.images.mirrors import Mirror, MirrorSettings
 from lucos.images.mirrors.base import Base

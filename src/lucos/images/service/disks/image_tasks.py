@@ -11,7 +11,7 @@ from contextlib import suppress
 from math import inf
 
 from lucos.actors.keeping import BEHIND, ImageTask, StoredImage, Verb
-from lucos.errors import AlreadyExists, Refused, UnknownObject
+from lucos.common.errors import AlreadyExists, Refused, UnknownObject
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue, Named, unpack_name
 from lucos.images.blobs.pins import release_removed

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from lucos.actors.boot import boot_id
 from lucos.actors.keeping import LocalDisk
-from lucos.errors import LucError, OperationFailed, UnknownObject
+from lucos.common.errors import LucError, OperationFailed, UnknownObject
 from lucos.images.blobs import Blobs, Version
 from lucos.images.mirrors import Mirror
 from lucos.images.mirrors.base import FILE as MIRROR_STATE

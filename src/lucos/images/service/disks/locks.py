@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from threading import Condition, Event, get_ident
 
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 
 UPLOADS_MAX = 4
 """At once in each size class; the others wait."""

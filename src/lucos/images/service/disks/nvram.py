@@ -16,7 +16,7 @@ from threading import Lock
 
 import msgspec
 
-from lucos.actors.durable import write_durably
+from lucos.common.atomic_files import write_durably
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.stores.base import NoObject

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.mirrors import Mirror

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from lucos.errors import AlreadyExists, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import AlreadyExists, OperationFailed, Refused, UnknownObject
 from lucos.images.blobs import CHUNK_BYTES, Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.formats.reader import DiskFile

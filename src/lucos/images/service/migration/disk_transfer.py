@@ -11,7 +11,7 @@ from typing import Annotated, Protocol
 
 import msgspec
 
-from lucos.errors import LucError, Refused
+from lucos.common.errors import LucError, Refused
 from lucos.images.blobs import Version
 from lucos.images.mirrors.handover import LISTED_MAX, Handover
 from lucos.images.replicas.choice import Policy

@@ -10,7 +10,7 @@ from __future__ import annotations
 import secrets
 from contextlib import suppress
 
-from lucos.actors.durable import write_durably
+from lucos.common.atomic_files import write_durably
 from lucos.images.blobs import Blobs
 from lucos.images.service.disks.folders import LEFT, OFFERED, DiskFolder
 from lucos.images.stores import StoreFailed

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from threading import Lock
 
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.images.disk import Extent
 from lucos.images.mirrors import Mirror
 from lucos.images.mirrors.local.copy import DISK

@@ -17,7 +17,7 @@ from threading import Event, Thread
 
 import msgspec
 
-from lucos.errors import LucError, OperationFailed, Refused, Unreachable
+from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.images.service.disks.guest_disks import GuestDisks
 from lucos.images.service.qemu_user import QemuUser, reserve
 from lucos.images.service.store.chunk_server import Handler

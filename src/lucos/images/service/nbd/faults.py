@@ -8,7 +8,7 @@ from time import monotonic
 
 import msgspec
 
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 
 
 class Fault(msgspec.Struct, frozen=True):

@@ -12,7 +12,7 @@ from threading import Condition, Event, Lock, Thread
 from time import monotonic
 from urllib.parse import quote
 
-from lucos.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
 from lucos.images.service.nbd.faults import ExportHealth
 from lucos.images.service.nbd.handshake import Handshake
 from lucos.images.service.nbd.io_shares import Shares

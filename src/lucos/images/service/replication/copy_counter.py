@@ -14,7 +14,8 @@ from pathlib import Path
 from threading import Event, Lock, Thread
 from time import monotonic
 
-from lucos.errors import LucError, UnknownObject
+from lucos.common.errors import LucError, UnknownObject
+from lucos.common.plain import listed
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import unpack_name
 from lucos.images.blobs.maintenance.copy_count import CopyCount, generation_of
@@ -22,7 +23,6 @@ from lucos.images.blobs.pending import RESTORES
 from lucos.images.service.store.keepers import Keepers
 from lucos.images.stores.base import keys_in, objects_in
 from lucos.model.vm.redundancy import SAFE_COPIES, UNCOUNTED, UNREPLICATED, StoreCopies
-from lucos.plain import listed
 
 COPY_COUNT = "copy-count"
 """The file, beside the folder of the disks, that keeps the count while no service runs."""

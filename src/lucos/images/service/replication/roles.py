@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from threading import Event, Thread
 
-from lucos.errors import LucError, Refused
+from lucos.common.errors import LucError, Refused
 from lucos.images.blobs import Blobs
 from lucos.images.mirrors import Mirror
 from lucos.images.mirrors.local.activity_log import UNSURE

@@ -13,7 +13,7 @@ from threading import Lock, Thread
 
 import msgspec
 
-from lucos.errors import LucError, Refused
+from lucos.common.errors import LucError, Refused
 from lucos.images.blobs.integrity import intact
 from lucos.images.stores.base import NoObject, StoreFailed, StoreFull
 from lucos.images.stores.files import FileStore

@@ -11,7 +11,7 @@ import subprocess
 from collections.abc import Callable
 from threading import Event, Lock, Thread
 
-from lucos.errors import LucError
+from lucos.common.errors import LucError
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.maintenance.garbage_collection import clear_dead, last_collection
 

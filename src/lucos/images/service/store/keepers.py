@@ -13,7 +13,7 @@ from contextlib import suppress
 
 import msgspec
 
-from lucos.errors import OperationFailed
+from lucos.common.errors import OperationFailed
 from lucos.images.blobs import Blobs, BlobSettings
 from lucos.images.blobs.standby import Standby
 from lucos.images.stores import ChunkStore, Entry, NoObject, StoreAway, StoreFailed

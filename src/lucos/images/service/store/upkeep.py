@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from threading import Event, Lock, Thread
 
-from lucos.errors import LucError, Refused
+from lucos.common.errors import LucError, Refused
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.maintenance.evacuation import evacuate
 from lucos.images.blobs.maintenance.garbage_collection import clear_dead

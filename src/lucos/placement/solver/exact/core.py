@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 import msgspec
 import numpy as np
 
+from lucos.common.plain import listed
 from lucos.placement.cluster import Cluster, amount_text
 from lucos.placement.constraints import KINDS, meaning_of
 from lucos.placement.constraints.states import WantedVmState
@@ -18,7 +19,6 @@ from lucos.placement.preparation.contradictions import contradictions
 from lucos.placement.primitives import Allow, Amounts, Ints, Mask, ints
 from lucos.placement.problem import Capacity, Core, Problem
 from lucos.placement.solver.lowering import arrays_of
-from lucos.plain import listed
 
 Feasible = Callable[[Problem], bool | None]
 """Whether a problem (fewer rules, some capacities unlimited) has a result; None: not known."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
+from lucos.common.plain import listed
 from lucos.placement.primitives import Timing, When
 from lucos.placement.solver.planner.actions import Work
 from lucos.placement.solver.planner.list_scheduler import NEVER, Times
-from lucos.plain import listed
 
 
 class Deadlock(msgspec.Struct, frozen=True):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from heapq import heappop, heappush
 
+from lucos.common.plain import listed
 from lucos.model import (
     Allocate,
     AnyAction,
@@ -25,7 +26,6 @@ from lucos.placement.numeric.arrays import NOWHERE
 from lucos.placement.solver.planner.actions import Step, Work
 from lucos.placement.solver.planner.list_scheduler import Times
 from lucos.placement.solver.planner.network import mibps
-from lucos.plain import listed
 
 SHOWN_MAX = 3
 

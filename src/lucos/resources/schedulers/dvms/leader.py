@@ -13,10 +13,10 @@ from __future__ import annotations
 from lucos.actors import Message, address
 from lucos.actors.ports import SOLVER, Solve, Solved
 from lucos.actors.world import Timer
+from lucos.common.plain import counted
 from lucos.model import Plan
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import favours_replica
-from lucos.plain import counted
 from lucos.resources.messages import SCHEDULER, Snapshot
 from lucos.resources.plan_execution import Execution, beyond_hosts, nodes_of
 from lucos.resources.repair_problem import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.resources.repair_problem import RepairPolicy
 from lucos.resources.schedulers.dvms.neighbours import VARIANTS
 

@@ -19,9 +19,9 @@ from typing import Annotated
 
 import msgspec
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
+from lucos.common.plain import listed
 from lucos.model import Constraint, Resources, VeState
-from lucos.plain import listed
 from lucos.policies.settings import FORMS, is_policy
 from lucos.resources.schedulers.queue.packing import Need, Packing
 

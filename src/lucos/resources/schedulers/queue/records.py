@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from lucos.actors import Calls
 from lucos.actors.ports import REGISTRY, Record
-from lucos.errors import RegistryFailed
+from lucos.common.errors import RegistryFailed
 from lucos.model import VjobRow
 from lucos.resources.records import TIMEOUT_S, amended, failure, records, value_of, write
 from lucos.resources.schedulers.queue.vjob import Ended, Head, VjobRecord

@@ -10,11 +10,11 @@ from msgspec.structs import replace
 from lucos.actors import Calls, World
 from lucos.actors.conversation import Reply
 from lucos.actors.ports import SOLVER, Solve
-from lucos.errors import RegistryFailed
+from lucos.common.errors import RegistryFailed
+from lucos.common.plain import counted
 from lucos.model import Migrate, Plan, PlannedAction, VeState
 from lucos.model.events import EventKind
 from lucos.placement.problem import Budget, Problem
-from lucos.plain import counted
 from lucos.policies.verdict import Verdict
 from lucos.resources.plan_execution import Execution, beyond_hosts
 from lucos.resources.records import amended

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from lucos.actors import Calls, World, address
 from lucos.actors.jobs import JOBS, KeepJobFiles, RunTasks, Task, TaskState
-from lucos.errors import Refused
+from lucos.common.errors import Refused
 from lucos.model import AnyAction, Kill, Pause, Unpause, VeState, VmState
 from lucos.model.events import EventKind
 from lucos.resources.messages import HOST, TakeSnapshot

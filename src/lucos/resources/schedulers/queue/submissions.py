@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from lucos.actors import Calls, World, address
 from lucos.actors.attribution import on_behalf
 from lucos.actors.ports import SWITCHED_OFF, DomainChanged
-from lucos.errors import (
+from lucos.common.errors import (
     AlreadyExists,
     ErrorKind,
     InputError,
@@ -20,10 +20,10 @@ from lucos.errors import (
     RegistryFailed,
     UnknownObject,
 )
+from lucos.common.plain import counted
 from lucos.model import Vjob, VjobRow
 from lucos.model.events import EventKind
 from lucos.model.ve.vjob import Exit, meant_by
-from lucos.plain import counted
 from lucos.resources.messages import SCHEDULER
 from lucos.resources.records import amended, records
 from lucos.resources.schedulers.queue.records import (

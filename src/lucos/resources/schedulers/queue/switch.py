@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec
 
-from lucos.errors import ErrorKind
+from lucos.common.errors import ErrorKind
 from lucos.model import (
     Boot,
     Configuration,

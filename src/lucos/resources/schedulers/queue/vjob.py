@@ -6,7 +6,7 @@ import msgspec
 
 from lucos.actors import Message
 from lucos.actors.attribution import By
-from lucos.errors import ErrorKind
+from lucos.common.errors import ErrorKind
 from lucos.model import VeState, Vjob, VjobRow
 from lucos.model.ve.vjob import Exit
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal, get_args
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 from lucos.resources.schedulers.rounds import RoundSettings
 
 Engine = Literal["placement", "greedy"]

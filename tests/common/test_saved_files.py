@@ -12,12 +12,12 @@ import msgspec
 import pytest
 
 from lucos.agent.config import load_config
+from lucos.common.errors import InputError
+from lucos.common.texts import TEXT_BYTES_MAX, read_text
 from lucos.environments.vefile.reader import load_ve
-from lucos.errors import InputError
 from lucos.placement.interchange import load
 from lucos.plasma import read_source
 from lucos.simulator.inputs.scenario_files import load_scenario
-from lucos.texts import TEXT_BYTES_MAX, read_text
 
 VE = """[ve]
 name = "kaese"

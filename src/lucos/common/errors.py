@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from enum import StrEnum
 
-from lucos.plain import one_line
+from lucos.common.plain import one_line
 
 
 class ErrorKind(StrEnum):

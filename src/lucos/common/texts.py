@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 from unicodedata import normalize
 
-from lucos.errors import InputError
+from lucos.common.errors import InputError
 
 TEXT_BYTES_MAX = 2 * 1024 * 1024
 """Of one text that a person writes."""

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 from zipfile import BadZipFile, ZipFile
 
-from lucos.errors import EnvironmentMissing, InputError
-from lucos.texts import size_of
+from lucos.common.errors import EnvironmentMissing, InputError
+from lucos.common.texts import size_of
 
 ROWS_MAX = 1_048_576
 """As in Excel."""

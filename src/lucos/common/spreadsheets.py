@@ -9,8 +9,8 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from lucos.errors import InputError
-from lucos.texts import read_text
+from lucos.common.errors import InputError
+from lucos.common.texts import read_text
 
 TABLE_BYTES_MAX = 512 * 1024 * 1024
 TITLE_LINES_MAX = 50

@@ -16,6 +16,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "lucos.agent.protocol": ("lucos.api.answers", "lucos.api.protocol"),
     "lucos.agent.registry": ("lucos.agent.cluster.etcd",),
     "lucos.agent.requests": ("lucos.api.requests", "lucos.api.protocol"),
+    "lucos.errors": ("lucos.common.errors",),
     "lucos.hypervisors.flows": ("lucos.hypervisors.simulated.bandwidth",),
     "lucos.hypervisors.precopy_rounds": ("lucos.hypervisors.simulated.precopy",),
     "lucos.images.serving.nbd": ("lucos.images.service.nbd.server",),

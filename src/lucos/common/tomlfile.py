@@ -17,8 +17,8 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import inspect
 
-from lucos.errors import InputError
-from lucos.texts import parse_toml, read_text, suggestion
+from lucos.common.errors import InputError
+from lucos.common.texts import parse_toml, read_text, suggestion
 
 T = TypeVar("T")
 Step = str | int

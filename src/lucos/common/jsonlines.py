@@ -11,14 +11,14 @@ from typing import Self
 
 import msgspec
 
-from lucos.errors import ErrorKind, LucError, from_wire
+from lucos.common.errors import ErrorKind, LucError, from_wire
 
 LINE_BYTES_MAX = 64 * 1024 * 1024
 _READ_BYTES = 65536
 
 
 class Failure(msgspec.Struct, frozen=True):
-    """An error on the wire. `kind` is the name of its class in `lucos.errors`. `cause` may say more."""
+    """An error on the wire. `kind` names its class in `lucos.common.errors`. `cause` may say more."""
 
     kind: ErrorKind = ErrorKind.OTHER
     message: str = ""

@@ -7,9 +7,10 @@ import csv
 import pstats
 from pathlib import Path
 
-from lucos import spreadsheets, workbooks
 from lucos.actors.real.etcd import registry
 from lucos.api import protocol
+from lucos.common import spreadsheets, workbooks
+from lucos.common.texts import TEXT_BYTES_MAX, TOML_DEPTH_MAX, size_of
 from lucos.environments.vefile import cloud_init, reader
 from lucos.environments.vefile.reader import parse_ve
 from lucos.images.formats import ova
@@ -20,7 +21,6 @@ from lucos.placement.interchange import json_reader
 from lucos.plasma import compiler, modules, syntax, values
 from lucos.simulator.traces import columns, recorder
 from lucos.simulator.workload import recorded_loads
-from lucos.texts import TEXT_BYTES_MAX, TOML_DEPTH_MAX, size_of
 
 PAGE = Path(__file__).parents[2] / "docs/limits.md"
 

@@ -1,0 +1,1 @@
+"""Helpers that every package may use: errors, text files, TOML, tables and atomic writes."""

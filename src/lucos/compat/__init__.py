@@ -1,0 +1,1 @@
+"""Code that serves only earlier releases: moved names, old records and old peers."""
