@@ -85,7 +85,7 @@ test-servers-mixed: deb  ## stock servers with Debian 12 and 13 in one LUC (as r
 	@$(BIN)/pytest -q tests/servers/both_releases.py </dev/null
 
 test-backups: deb image  ## backups of real guests to a folder and to S3, and the loss of all servers (as root; needs minio and mc)
-	@$(BIN)/pytest -q tests/images/backups/real_targets.py </dev/null
+	@$(BIN)/pytest -q tests/backups/repository/real_targets.py </dev/null
 	@$(BIN)/pytest -q tests/servers/backup_files.py </dev/null
 	@$(BIN)/pytest -q -x tests/servers/backups.py </dev/null
 

@@ -25,11 +25,11 @@ from typing import NamedTuple, TypeVar
 
 import numpy as np
 
-from lucos.images.backups import Repository, Target, new_key
+from lucos.backups.repository import Repository, Target, new_key
+from lucos.disks.service import control, protocol
+from lucos.disks.service.daemon import ServiceSettings
 from lucos.images.blobs import CHUNK_BYTES
 from lucos.images.blobs.catalogue import Catalogue
-from lucos.images.service import control, protocol
-from lucos.images.service.daemon import ServiceSettings
 from lucos.lab.processes import wait_until
 
 T = TypeVar("T")

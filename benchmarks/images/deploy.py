@@ -14,11 +14,11 @@ from benchmarks.images.links import Host, hosts
 from rich.console import Console
 from rich.table import Table
 
+from lucos.disks.mirrors import Mirror
 from lucos.images.blobs import Blobs
-from lucos.images.mirrors import Mirror
 from lucos.images.peers import Peer, Peers
-from lucos.images.service.store.chunk_server import ChunkServer, store_handlers
 from lucos.images.stores import FileStore
+from lucos.images.stores.chunk_server import ChunkServer, store_handlers
 from lucos.images.stores.remote import RemoteStore
 
 HOSTS = 64

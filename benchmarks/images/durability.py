@@ -31,13 +31,13 @@ from rich.table import Table
 from lucos.actors.keeping import ImageTask, Verb
 from lucos.agent.cluster.pki import create_authority, issue_certificate
 from lucos.common.errors import Refused
+from lucos.disks.mirrors.base import FILE as MIRROR_STATE
+from lucos.disks.replication.roles import REPLICAS
+from lucos.disks.service import control, protocol
+from lucos.disks.service.daemon import ServiceSettings
+from lucos.disks.store.upkeep import LOOK_S
 from lucos.hypervisors.disk_client import Disks
-from lucos.images.mirrors.base import FILE as MIRROR_STATE
 from lucos.images.peers import Peer
-from lucos.images.service import control, protocol
-from lucos.images.service.daemon import ServiceSettings
-from lucos.images.service.replication.roles import REPLICAS
-from lucos.images.service.store.upkeep import LOOK_S
 from lucos.images.stores.addresses import SHARED
 from lucos.images.stores.wire import Certificates
 from lucos.lab.processes import wait_until

@@ -26,8 +26,8 @@ from benchmarks.sim.runs import verdict
 from rich.console import Console
 from rich.table import Table
 
-from lucos.images.mirrors.local.masks import DIRTY
-from lucos.images.service import control, protocol
+from lucos.disks.mirrors.local.masks import DIRTY
+from lucos.disks.service import control, protocol
 from lucos.model.vm.durability import HOST, REPLICATED
 
 COPY_BYTES = 1024 * MIB

@@ -24,10 +24,10 @@ from benchmarks.sim.runs import verdict
 from rich.console import Console
 from rich.table import Table
 
+from lucos.disks.mirrors import Mirror, MirrorSettings
+from lucos.disks.nbd.server import Export, NbdServer
 from lucos.images.blobs import CHUNK_BYTES, Blobs
-from lucos.images.mirrors import Mirror, MirrorSettings
-from lucos.images.service.nbd.plain_file import PlainFile
-from lucos.images.service.nbd.server import Export, NbdServer
+from lucos.images.plain_file import PlainFile
 from lucos.images.stores import FileStore
 
 SIZE_BYTES = 512 * MIB

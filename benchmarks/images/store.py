@@ -18,7 +18,7 @@ from rich.console import Console
 from rich.table import Table
 
 from lucos.images.blobs import CHUNK_BYTES, Blobs, Snapshot
-from lucos.images.service.nbd.plain_file import drop_cached
+from lucos.images.plain_file import drop_cached
 from lucos.images.stores import FileStore
 from lucos.images.stores.packs import begin_packs
 

@@ -15,7 +15,7 @@ from rich.console import Console
 from rich.table import Table
 
 from lucos.agent.cluster.pki import create_authority, issue_certificate
-from lucos.images.service.streams import relay
+from lucos.disks.service.streams import relay
 from lucos.images.stores.wire import Certificates
 
 MEMORY_MIB = 2048

@@ -16,13 +16,13 @@ from typing import NamedTuple
 from rich.console import Console
 from rich.table import Table
 
+from lucos.disks.guest.commits import Committer
+from lucos.disks.guest.generations import Generations
+from lucos.disks.guest.vm_images import VmImages
 from lucos.images.blobs import CHUNK_BYTES, Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.blobs.tree import FANOUT
-from lucos.images.service.disks.commits import Committer
-from lucos.images.service.disks.generations import Generations
-from lucos.images.service.disks.vm_images import VmImages
 from lucos.images.stores.base import Data, Entry, NoObject, RecordLister
 
 SMALL = 4096

@@ -15,7 +15,7 @@ import pytest
 from lucos.agent.cluster.pki import create_authority, issue_certificate
 from lucos.agent.config import AgentConfig, Identity, Images, Security, dump_config
 from lucos.agent.disks import disks_dir
-from lucos.images.service import control, protocol
+from lucos.disks.service import control, protocol
 
 HOST = "127.0.0.1"
 

@@ -15,14 +15,14 @@ import pytest
 from anything import TEXTS, any_of
 from seeded import damaged, seeded
 
+from lucos.disks.guest.folders import Label
+from lucos.disks.migration.disk_transfer import Expected, Frozen, disk_handlers
+from lucos.disks.replicas.protocol import Probe, Promotion
 from lucos.images.peers import Peers
 from lucos.images.peers.messages import Ask, Read
-from lucos.images.replicas.protocol import Probe, Promotion
-from lucos.images.service.disks.folders import Label
-from lucos.images.service.migration.disk_transfer import Expected, Frozen, disk_handlers
-from lucos.images.service.store.chunk_server import ChunkServer, store_handlers
 from lucos.images.stores import FileStore, StoreFailed
 from lucos.images.stores.base import NoObject
+from lucos.images.stores.chunk_server import ChunkServer, store_handlers
 from lucos.images.stores.remote import RemoteStore
 from lucos.images.stores.requests import DISK_NAME
 from lucos.images.stores.wire import Connection, Op
@@ -84,7 +84,7 @@ class Server:
             self.port = stack.enter_context(closing(ChunkServer(LOCALHOST, 0, handlers))).port
             self.good = stack.enter_context(closing(RemoteStore(LOCALHOST, self.port)))
             self.complaints = Complaints()
-            log = logging.getLogger("lucos.images.service.store.chunk_server")
+            log = logging.getLogger("lucos.images.stores.chunk_server")
             log.addHandler(self.complaints)
             stack.callback(log.removeHandler, self.complaints)
             self.close = stack.pop_all().close

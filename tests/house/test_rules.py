@@ -22,10 +22,24 @@ from documents import ROOT
 SOURCES = sorted((ROOT / "src").rglob("*.py"))
 PYTHON = [*SOURCES, *sorted((ROOT / "tests").rglob("*.py")), *sorted((ROOT / "scripts").glob("*.py"))]
 
-SANS_IO = ("model", "plasma", "placement", "overlay", "networks", "resources", "volumes", "environments")
+SANS_IO = (
+    "model",
+    "plasma",
+    "placement",
+    "overlay",
+    "networks",
+    "resources",
+    "volumes",
+    "environments",
+    "backups/environments",
+)
 FORBIDDEN = {"time", "random", "socket", "asyncio", "threading", "subprocess"}
 # Time budgets and statistics of the solver; what is decided under a work budget never asks for the time.
 CLOCK = "src/lucos/placement/clock.py"
+
+THREADED = tuple(
+    f"src/lucos/{name}" for name in ("images", "disks", "backups/repository", "backups/store", "backups/jobs")
+)
 
 MODULES_MAX = 17
 ONE_MODULE_FOR_EACH_KIND = {"src/lucos/placement/constraints"}
@@ -162,7 +176,7 @@ def test_what_threads_decode_is_ready() -> None:
                 case ast.Call(
                     func=ast.Attribute(attr="decode"), keywords=[*_, ast.keyword("type", ast.Name(name))]
                 ):
-                    if path.is_relative_to(ROOT / "src" / "lucos" / "images"):
+                    if _name(path).startswith(THREADED):
                         decoded.add(name)
     assert decoded & structs
     assert decoded & structs <= prepared

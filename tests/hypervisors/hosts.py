@@ -16,8 +16,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from lucos.agent.cluster.pki import issue_certificate
-from lucos.images.service import control
-from lucos.images.service.daemon import ServiceSettings
+from lucos.disks.service import control
+from lucos.disks.service.daemon import ServiceSettings
 from lucos.images.stores.wire import Certificates
 
 DISKS_SOCKET = Path("/run/libvirt/disks.sock")

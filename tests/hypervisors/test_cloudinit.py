@@ -7,9 +7,9 @@ from pathlib import Path
 
 import yaml
 
+from lucos.disks.guest.cloud_init_seeds import seed_disk
 from lucos.hypervisors.cloud_init import seed_files
 from lucos.hypervisors.ssh_host_keys import host_key
-from lucos.images.service.disks.cloud_init_seeds import seed_disk
 from lucos.model import CloudInit, Interface, LanLink, Row, VmSpec
 
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIB anna@home"

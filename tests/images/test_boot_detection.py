@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from lucos.common.errors import InputError, Refused
+from lucos.disks.guest.cds import Cds
+from lucos.disks.nbd import protocol as wire
+from lucos.disks.nbd.server import NbdServer
 from lucos.images.formats.reader import DiskFile
 from lucos.images.library import Library
-from lucos.images.service.disks.cds import Cds
-from lucos.images.service.nbd import protocol as wire
-from lucos.images.service.nbd.server import NbdServer
 from support.images.nbd_client import Client
 
 BIOS, UEFI, CD = {"firmware": "bios"}, {"firmware": "uefi"}, {"cd": "yes", "machine": "q35"}

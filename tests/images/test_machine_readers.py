@@ -14,11 +14,11 @@ import pytest
 from lucos.common.errors import InputError
 from lucos.environments.vefile.reader import parse_ve
 from lucos.images.formats.ovf import drives
-from lucos.images.machines.converter import convert
-from lucos.images.machines.libvirt_xml import read_domain
-from lucos.images.machines.ovf import read_envelope
-from lucos.images.machines.proxmox import read_proxmox
-from lucos.images.machines.vmx import read_vmx
+from lucos.importers.converter import convert
+from lucos.importers.libvirt_xml import read_domain
+from lucos.importers.ovf import read_envelope
+from lucos.importers.proxmox import read_proxmox
+from lucos.importers.vmx import read_vmx
 
 SAMPLES = Path(__file__).parents[1] / "support/machines"
 Edit = tuple[str, str]

@@ -15,12 +15,12 @@ import msgspec
 import pytest
 
 from lucos.agent.cluster.pki import create_authority, issue_certificate
-from lucos.images.mirrors import Mirror, MirrorSettings
+from lucos.disks.mirrors import Mirror, MirrorSettings
 from lucos.images.peers import PeerSettings
 from lucos.images.peers.messages import Ask, News, Read
 from lucos.images.peers.presence import Held
 from lucos.images.peers.uploads import Uploads
-from lucos.images.service.store.chunk_server import Handler
+from lucos.images.stores.chunk_server import Handler
 from lucos.images.stores.wire import Answer, Certificates, Connection, Frame, Op
 from support.images.peers import PATIENT, Site
 

@@ -7,12 +7,12 @@ from xml.etree.ElementTree import fromstring
 import pytest
 
 from lucos.environments.vefile.reader import parse_ve
-from lucos.images.machines.converter import convert
-from lucos.images.machines.libvirt_xml import read_domain
-from lucos.images.machines.machine import Disk, Machine
-from lucos.images.machines.ovf import read_envelope
-from lucos.images.machines.proxmox import read_proxmox
-from lucos.images.machines.vmx import read_vmx
+from lucos.importers.converter import convert
+from lucos.importers.libvirt_xml import read_domain
+from lucos.importers.machine import Disk, Machine
+from lucos.importers.ovf import read_envelope
+from lucos.importers.proxmox import read_proxmox
+from lucos.importers.vmx import read_vmx
 
 SMT = "<cpu><topology sockets='2' dies='1' cores='2' threads='2'/></cpu>"
 OSINFO = (

@@ -2,8 +2,8 @@
 
 import pytest
 
-from lucos.images.replicas import writeback
-from lucos.images.replicas.writeback import WriteBack
+from lucos.disks.replicas import writeback
+from lucos.disks.replicas.writeback import WriteBack
 
 MIB = 1 << 20
 

@@ -17,7 +17,7 @@ from lucos.agent.cluster.join.roster import NAMES, Named
 from lucos.agent.queries.metrics import MEANINGS
 from lucos.api import requests
 from lucos.api.backups import TargetAccess
-from lucos.environments.backups.records import State, TargetRecord
+from lucos.backups.environments.records import State, TargetRecord
 from lucos.lab.processes import wait_until
 from lucos.model.vefile import VeFile
 from lucos.overlay import Member

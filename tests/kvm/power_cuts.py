@@ -19,10 +19,10 @@ import pytest
 from whole_server import NETWORK, PATIENCE_S, Rack, Server
 
 from lucos.actors.keeping import ImageTask, LocalDisk, Verb
+from lucos.disks.nbd import protocol as wire
+from lucos.disks.service import control, protocol
+from lucos.disks.service.daemon import ServiceSettings
 from lucos.images.peers import Peer
-from lucos.images.service import control, protocol
-from lucos.images.service.daemon import ServiceSettings
-from lucos.images.service.nbd import protocol as wire
 from lucos.lab.processes import wait_until
 from support.images.nbd_client import Client
 

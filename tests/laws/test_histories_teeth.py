@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from lucos.agent.cluster.join import leave
+from lucos.disks.store import upkeep
 from lucos.environments import durability
 from lucos.environments.records import checkpoints
 from lucos.environments.workflows import checkpoint, remove, terminate
@@ -20,7 +21,6 @@ from lucos.images.blobs import Blobs, pins
 from lucos.images.blobs.maintenance import garbage_collection
 from lucos.images.blobs.versions import Versions
 from lucos.images.library import Library
-from lucos.images.service.store import upkeep
 from lucos.simulator.laws.cluster import LawBroken
 from lucos.volumes import reports, transfers
 from lucos.volumes.acquisition import Acquisition

@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 from machines import Bed
 
-from lucos.images.backups import Target, new_key
+from lucos.backups.repository import Target, new_key
 from lucos.images.blobs import Blobs
 from servers import Servers
 from support.images.backups import Site, flip, noise

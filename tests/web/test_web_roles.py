@@ -12,7 +12,6 @@ import msgspec
 import pytest
 from msgspec import inspect
 
-from lucos.agent.backups import of_luc
 from lucos.agent.operations import TABLE
 from lucos.agent.operations.owners.rules import RULES, Rule
 from lucos.agent.web import audit, gate
@@ -23,6 +22,7 @@ from lucos.api.login import SavedLogin
 from lucos.api.remote import open_remote
 from lucos.api.requests import REQUESTS
 from lucos.api.web import AuditRow, Role
+from lucos.backups.control import cluster_backup
 from lucos.common.errors import AlreadyExists, InputError, Refused, Unauthenticated, Unreachable
 from lucos.common.jsonlines import LineReader, encode_line
 from lucos.lab.processes import PATIENCE_S
@@ -235,7 +235,7 @@ def test_users_and_tokens_are_in_the_backup_of_the_luc(luc: WebLuc, look: str) -
     found = []
 
     async def collect() -> None:
-        found.append(msgspec.json.decode(await of_luc.collect(luc), type=of_luc.Saved))
+        found.append(msgspec.json.decode(await cluster_backup.collect(luc), type=cluster_backup.Saved))
 
     luc._in_loop(collect())
     assert [key for key in found[0].records if key.startswith("web/")] == [ACCESS]

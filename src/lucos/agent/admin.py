@@ -101,11 +101,11 @@ def init(directory: Path, options: HostOptions, say: Say) -> str:
 
 def put_authority(directory: Path, access: TargetAccess, backup: str) -> BackupRow:
     """Before `init`: give this host an authority for the LUC in a backup, the newest if none is named."""
-    from lucos.agent.backups import of_luc
     from lucos.agent.cluster.join.host_detection import check_root
+    from lucos.backups.control import cluster_backup
 
     check_root("luc init")
-    return of_luc.put_authority(directory, access, backup)
+    return cluster_backup.put_authority(directory, access, backup)
 
 
 def join(

@@ -33,8 +33,6 @@ from lucos.agent.alerts.alerter import Alerter
 from lucos.agent.alerts.courier import Courier
 from lucos.agent.alerts.messages import ALERTER, COURIER
 from lucos.agent.api_server import Api
-from lucos.agent.backups.messages import BACKUPS
-from lucos.agent.backups.runner import BackupRunner
 from lucos.agent.capacity import capacity, machine
 from lucos.agent.cluster.etcd.connection import open_registry
 from lucos.agent.cluster.etcd.keeper import Keeper
@@ -80,6 +78,8 @@ from lucos.agent.upgrade.installer import Installer
 from lucos.agent.upgrade.messages import INSTALLER
 from lucos.agent.web.messages import WEB
 from lucos.agent.web.service import WebService
+from lucos.backups.control.messages import BACKUPS
+from lucos.backups.control.runner import BackupRunner
 from lucos.common.errors import LucError, UnknownObject, Unreachable
 from lucos.environments.luc_rules.keeper import RulesKeeper
 from lucos.environments.messages import ENVIRONMENTS

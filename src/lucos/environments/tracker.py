@@ -12,9 +12,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from lucos.actors import Actor, Message, Reminder, Timer, UnderWay, World, perform
-from lucos.common.errors import LucError, Stale
-from lucos.environments.addresses.job_networks import AddressVjobs, address_vjobs
-from lucos.environments.backups.restore import (
+from lucos.backups.environments.restore import (
     CheckNewVe,
     CreateVe,
     DiscardVe,
@@ -22,6 +20,8 @@ from lucos.environments.backups.restore import (
     create_ve,
     discard_ve,
 )
+from lucos.common.errors import LucError, Stale
+from lucos.environments.addresses.job_networks import AddressVjobs, address_vjobs
 from lucos.environments.context import Luc
 from lucos.environments.drive_relief import DriveRelief
 from lucos.environments.luc_rules.change import apply_rules, plan_rules

@@ -14,10 +14,10 @@ import msgspec
 from lucos.actors.keeping import Attachment, ImageTask, LocalDisk, StoredImage
 from lucos.actors.ports import LAST, LEFT
 from lucos.common.errors import LucError, Unreachable
+from lucos.disks.guest.folders import Label
+from lucos.disks.migration.tunnel import Way
+from lucos.disks.service import control, protocol
 from lucos.hypervisors.timeouts import Step
-from lucos.images.service import control, protocol
-from lucos.images.service.disks.folders import Label
-from lucos.images.service.migration.tunnel import Way
 from lucos.model import DataDisk, VmSpec
 from lucos.model.vm.durability import REPLICATED
 

@@ -19,16 +19,16 @@ import msgspec
 
 from lucos.actors.private import private_folder
 from lucos.common.errors import AlreadyExists, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.disks.guest.generations import Generations
+from lucos.disks.mirrors import Mirror
+from lucos.disks.mirrors.base import FILE as MIRROR_STATE
+from lucos.disks.service import control
 from lucos.images.blobs import CHUNK_BYTES, Blobs, Snapshot, Version
 from lucos.images.blobs.catalogue import Catalogue, Named, Reference
 from lucos.images.blobs.maintenance.garbage_collection import Collected, collect
 from lucos.images.blobs.maintenance.hold import check_hold
 from lucos.images.boot_detection import CD, examine
 from lucos.images.formats.qemu import Progress
-from lucos.images.mirrors import Mirror
-from lucos.images.mirrors.base import FILE as MIRROR_STATE
-from lucos.images.service import control
-from lucos.images.service.disks.generations import Generations
 from lucos.images.stores.files import FileStore
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import OF_ASIDE

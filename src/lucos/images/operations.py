@@ -18,9 +18,11 @@ from lucos.api import answers, requests
 from lucos.api.answers import ImageVersion
 from lucos.api.client import Client, OnEvent
 from lucos.api.diskstream import IncomingDisk
+from lucos.backups.store.known_targets import KnownTargets
+from lucos.backups.store.recovery import Recovery
 from lucos.common.errors import InputError, LucError, Refused
-from lucos.images.backups.store.known_targets import KnownTargets
-from lucos.images.backups.store.recovery import Recovery
+from lucos.disks.guest.generations import Generations
+from lucos.disks.service.settings import TARGETS
 from lucos.images.blobs import Version
 from lucos.images.blobs.catalogue import Named
 from lucos.images.blobs.chunks import check_codec
@@ -31,8 +33,6 @@ from lucos.images.blobs.pins import orphans
 from lucos.images.formats.qemu import Progress
 from lucos.images.library import Library, Source
 from lucos.images.salvage import DiskExport
-from lucos.images.service.disks.generations import Generations
-from lucos.images.service.settings import TARGETS
 from lucos.images.stores.base import StoreFull
 from lucos.model import Event
 from lucos.model.events import EventKind

@@ -27,14 +27,14 @@ from lucos.agent.config import (
 from lucos.agent.config import Host as Capacity
 from lucos.agent.disks import hypervisor_settings, service_command
 from lucos.common.errors import LucError, OperationFailed
+from lucos.disks.mirrors import Mirror
+from lucos.disks.mirrors.base import FILE as MIRROR_STATE
+from lucos.disks.service import control
 from lucos.hostnet.wireguard import DEVICE, userspace_program
 from lucos.hypervisors.settings import LIBVIRT_DRIVER
 from lucos.hypervisors.watchdog_control import watchdog_command
 from lucos.images.jobfiles import JobFiles
 from lucos.images.library import Library
-from lucos.images.mirrors import Mirror
-from lucos.images.mirrors.base import FILE as MIRROR_STATE
-from lucos.images.service import control
 from lucos.lab import cgroups
 from lucos.lab.etcd import HEALTH_PORT, client_url, member_command
 from lucos.lab.network import connect_host, holder_pid

@@ -21,7 +21,7 @@ from lucos.agent.queries.trackers import survey_of
 from lucos.api import requests
 from lucos.api.alerts import AlertKind
 from lucos.api.backups import OF_LUC, TargetAccess
-from lucos.environments.backups.records import State, TargetRecord
+from lucos.backups.environments.records import State, TargetRecord
 from lucos.environments.messages import Surveyed
 from lucos.model.vefile import VeFile
 from lucos.model.vm.redundancy import Degradation, Redundancy, StoreCopies

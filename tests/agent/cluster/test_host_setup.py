@@ -20,7 +20,7 @@ from lucos.agent.config import AgentConfig, RegistryConfig, load_config
 from lucos.agent.disks import GUESTS
 from lucos.api.errors import Ending, write_ending
 from lucos.common.errors import EnvironmentMissing, InputError, Refused, Unreachable
-from lucos.images.mirrors.base import FILE as MIRROR_STATE
+from lucos.disks.mirrors.base import FILE as MIRROR_STATE
 
 
 @pytest.fixture

@@ -38,8 +38,8 @@ from lucos.agent.cluster.renewal.record import is_settled
 from lucos.agent.config import AgentConfig, Relay, load_config
 from lucos.agent.disks import GUESTS
 from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, Unreachable
+from lucos.disks.mirrors.base import FILE as MIRROR_STATE
 from lucos.environments.name_lookup import left_behind
-from lucos.images.mirrors.base import FILE as MIRROR_STATE
 from lucos.images.stores import FileStore
 from lucos.images.stores.packs import begin_packs
 from lucos.networks.encryption import ENCRYPT_TAG

@@ -9,9 +9,9 @@ import pytest
 from lucos.agent.disks import LEAVES_TAG, PEERS_MAX, SITE_PEERS, peers_of
 from lucos.agent.doctor.checks.replicas import judge_replicas, judge_store_sites
 from lucos.common.errors import InputError
+from lucos.disks.service import control, protocol
 from lucos.environments.vefile.reader import parse_ve
 from lucos.hypervisors.disk_client import Disks
-from lucos.images.service import control, protocol
 from lucos.model import VmSpec
 from lucos.overlay import Member
 

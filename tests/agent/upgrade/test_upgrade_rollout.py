@@ -15,8 +15,8 @@ from lucos.api import requests
 from lucos.api.answers import DrainReport, Finding, NodeRow, Status, VmRow
 from lucos.api.releases import HostRelease
 from lucos.common.errors import OperationFailed, Refused, Unreachable
+from lucos.disks.replication.copy_counter import ConfiguredStore
 from lucos.images.blobs import Blobs
-from lucos.images.service.replication.copy_counter import ConfiguredStore
 from support.images.memory_store import MemoryStore
 
 OLD, NEW = "0.1.0+1", "0.1.0+2"

@@ -21,6 +21,8 @@ from msgspec.structs import replace
 from lucos.actors.ports import Checkpoint, Perform, Performed, Reboot, SetSpec
 from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.common.jsonlines import encode_line
+from lucos.disks.migration.tunnel import Way
+from lucos.disks.service.qemu_user import QemuUser
 from lucos.hypervisors.command import driver
 from lucos.hypervisors.command.adapter import CommandHypervisor
 from lucos.hypervisors.command.handover import Arrivals
@@ -31,8 +33,6 @@ from lucos.hypervisors.command.protocol import Described
 from lucos.hypervisors.command.saved_memory import Head
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.watchdog import RecordsWatchdog, birth_of, is_frozen
-from lucos.images.service.migration.tunnel import Way
-from lucos.images.service.qemu_user import QemuUser
 from lucos.lab.processes import PATIENCE_S
 from lucos.model import Boot, DataDisk, Hardware, Kill, Migrate, Pause, Suspend, Unpause, VmSpec, VmState
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from lucos.disks.service.qemu_user import QemuUser
 from lucos.hypervisors.common import kvm_probe
 from lucos.hypervisors.common.kvm_probe import Verdict, decide
-from lucos.images.service.qemu_user import QemuUser
 
 ME = QemuUser(os.geteuid(), os.getegid())
 

@@ -11,9 +11,9 @@ from unittest.mock import Mock
 
 from lucos.actors import Message, UnderWay
 from lucos.actors.keeping import Attachment, CloseDisk, DiskStored, ListDisks, LocalDisk, StoreDisk
+from lucos.disks.guest.locks import UPLOADS_MAX
 from lucos.hypervisors.common.volumes import Storage
 from lucos.hypervisors.disk_client import Disks
-from lucos.images.service.disks.locks import UPLOADS_MAX
 from lucos.model import VmSpec
 
 

@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 from lucos.common.errors import InputError, Unreachable
+from lucos.disks.service.qemu_user import QemuUser
 from lucos.hypervisors import settings
 from lucos.hypervisors.common.counters import parse_schedstat, run_delay_s
 from lucos.hypervisors.common.guest.channels import ask_guest
@@ -22,7 +23,6 @@ from lucos.hypervisors.libvirt.events import Changes
 from lucos.hypervisors.libvirt.metadata import Specs
 from lucos.hypervisors.libvirt.statistics import memory_used_mib, state_of
 from lucos.hypervisors.libvirt.xml.domain import domain_xml, guest_socket, serial_pty, spec_of_domain
-from lucos.images.service.qemu_user import QemuUser
 from lucos.model import CloudInit, Constraint, VmSpec, VmState, to_json
 
 SPEC = VmSpec(

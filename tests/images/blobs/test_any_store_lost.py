@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from lucos.disks.guest.generations import Generations
 from lucos.images.blobs import Blobs, BlobSettings
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.blobs.maintenance.repair import repair
 from lucos.images.blobs.maintenance.verify import verify
-from lucos.images.service.disks.generations import Generations
 from lucos.images.stores import FileStore
 from support.images.memory_store import FaultyStore, HookedStore, MemoryStore, Stopped
 

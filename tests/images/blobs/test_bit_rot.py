@@ -9,8 +9,8 @@ import pytest
 
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.maintenance.verify import verify
-from lucos.images.service.store.chunk_server import ChunkServer, handler, store_handlers
 from lucos.images.stores import StoreFailed
+from lucos.images.stores.chunk_server import ChunkServer, handler, store_handlers
 from lucos.images.stores.remote import RemoteStore
 from lucos.images.stores.wire import Op
 from support.images.backups import CHUNK, Site, bad_sector, flip, locate, noise, packed_store

@@ -26,8 +26,8 @@ from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.blobs.maintenance.repair import repair
 from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.blobs.tree import FANOUT, LEAF_BYTES
-from lucos.images.service.store.chunk_server import ChunkServer, store_handlers
 from lucos.images.stores import Entry, FileStore
+from lucos.images.stores.chunk_server import ChunkServer, store_handlers
 from lucos.images.stores.remote import RemoteStore
 from support.images.memory_store import MemoryStore
 

@@ -12,6 +12,8 @@ from lucos.actors.ports import RegistryReply
 from lucos.actors.real.sqlite_registry import SqliteRecords
 from lucos.actors.records import Request
 from lucos.common.errors import Refused
+from lucos.disks.guest.generations import Generations
+from lucos.disks.guest.vm_images import VmImages
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.headers import HEADER_BYTES, check_record, unpack_header, version_key, versions_in
@@ -19,8 +21,6 @@ from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.blobs.maintenance.repair import stand_alone, take_in
 from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.blobs.standby import Standby
-from lucos.images.service.disks.generations import Generations
-from lucos.images.service.disks.vm_images import VmImages
 from lucos.images.stores import FileStore
 from lucos.images.stores.base import Data
 from lucos.images.stores.registry import RegistryStore

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from lucos.disks.guest.generations import Generations
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.blobs.maintenance.repair import repair
-from lucos.images.service.disks.generations import Generations
 from support.images.memory_store import MemoryStore
 
 

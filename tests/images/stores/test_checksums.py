@@ -11,8 +11,8 @@ import pytest
 from lucos.common.errors import InputError
 from lucos.images.blobs import Blobs
 from lucos.images.formats.checksums import compare
-from lucos.images.service.store.chunk_server import ChunkServer, store_handlers
 from lucos.images.stores import FileStore, StoreFailed
+from lucos.images.stores.chunk_server import ChunkServer, store_handlers
 from lucos.images.stores.remote import RemoteStore
 
 SMALL = 4096

@@ -15,12 +15,12 @@ from random import Random
 
 import pytest
 
+from lucos.images import plain_file
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.chunks import CHUNK_BYTES, ChunkRef, digest
 from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.blobs.maintenance.verify import verify
-from lucos.images.service.nbd import plain_file
 from lucos.images.stores import FileStore, NoObject, StoreFailed, packs
 from lucos.images.stores.packs import begin_packs, link_packs
 

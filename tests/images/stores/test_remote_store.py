@@ -17,8 +17,8 @@ from conformance_store import SCENARIOS, Scenario
 
 from lucos.agent.cluster.pki import create_authority, issue_certificate
 from lucos.images.blobs import Blobs, BlobSettings
-from lucos.images.service.store.chunk_server import ChunkServer, store_handlers
 from lucos.images.stores import ChunkStore, FileStore, StoreAway, StoreFailed
+from lucos.images.stores.chunk_server import ChunkServer, store_handlers
 from lucos.images.stores.remote import RemoteStore
 from lucos.images.stores.wire import Certificates, Timeouts
 
@@ -125,7 +125,7 @@ def test_a_host_killed_in_the_middle_is_told_at_once(tmp_path: Path) -> None:
     program = """if True:
         import os, signal, sys
         from pathlib import Path
-        from lucos.images.service.store.chunk_server import ChunkServer, store_handlers
+        from lucos.images.stores.chunk_server import ChunkServer, store_handlers
         from lucos.images.stores import FileStore
         from lucos.images.stores.wire import Connection
 

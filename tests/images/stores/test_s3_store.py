@@ -13,10 +13,10 @@ from urllib.request import Request, urlopen
 import pytest
 from conformance_store import SCENARIOS, Scenario
 
+from lucos.backups.repository import Repository, Target, new_key
+from lucos.backups.repository.target import CONFIG, Objects
 from lucos.cli.backup_access import full_address
 from lucos.common.errors import AlreadyExists, EnvironmentMissing
-from lucos.images.backups import Repository, Target, new_key
-from lucos.images.backups.target import CONFIG, Objects
 from lucos.images.blobs import CHUNK_BYTES, Blobs
 from lucos.images.stores import ChunkStore, StoreFailed, open_store, open_stores
 from lucos.images.stores.s3 import S3Settings, S3Store

@@ -5,7 +5,6 @@ import shlex
 from functools import partial
 
 from backups import LONG_S, SHOP, guest, home, sh
-
 from guests.debian_disk import bios_disk
 from lucos.lab.processes import PATIENCE_S, wait_until
 from support.stock_debian import ROOT, run

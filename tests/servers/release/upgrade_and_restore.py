@@ -9,10 +9,10 @@ import shutil
 from contextlib import closing
 
 import pytest
-from backups import LONG_S, NAS, SHOP, home, read, sh, wait_for_backups, wait_for_data, write
 from upgrade import VE, boot, check_nothing_is_lost, move, previous_package, wait_flushed
 from upgrade_command import versions
 
+from backups import LONG_S, NAS, SHOP, home, read, sh, wait_for_backups, wait_for_data, write
 from lucos.lab.processes import wait_until
 from servers import Servers
 from support.stock_debian import newest_package, run, with_package

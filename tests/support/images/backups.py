@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from lucos.images.backups import Backup, Repository, Target, new_key
-from lucos.images.backups.repository import Source
+from lucos.backups.repository import Backup, Repository, Target, new_key
+from lucos.backups.repository.repository import Source
 from lucos.images.blobs import Blobs, Snapshot
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.formats.qemu import Progress

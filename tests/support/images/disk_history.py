@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from lucos.common.errors import LucError
+from lucos.disks.mirrors import Mirror, mirror
+from lucos.disks.mirrors.base import Base
+from lucos.disks.mirrors.local import write_copies
 from lucos.images.blobs import Blobs, BlobSettings
 from lucos.images.blobs.maintenance.repair import repair
-from lucos.images.mirrors import Mirror, mirror
-from lucos.images.mirrors.base import Base
-from lucos.images.mirrors.local import write_copies
 from support.images.medium import Medium
 from support.images.memory_store import MemoryStore
 from support.images.mirrors import QUIET, LosingStore, read

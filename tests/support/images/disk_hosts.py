@@ -13,18 +13,18 @@ import pytest
 
 from lucos.actors.keeping import ImageTask, Verb
 from lucos.common.errors import LucError, Refused
+from lucos.disks.guest.guest_disks import GuestDisks
+from lucos.disks.guest.image_tasks import ImageTasks
+from lucos.disks.guest.uploads import Uploads
+from lucos.disks.migration.disk_transfer import disk_handlers
+from lucos.disks.nbd.server import NbdServer
+from lucos.disks.replicas import link, primary, secondaries
+from lucos.disks.replication.durability import Durability
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.disk import Disk
 from lucos.images.peers import Peer, Peers
-from lucos.images.replicas import link, primary, secondaries
-from lucos.images.service.disks.guest_disks import GuestDisks
-from lucos.images.service.disks.image_tasks import ImageTasks
-from lucos.images.service.disks.uploads import Uploads
-from lucos.images.service.migration.disk_transfer import disk_handlers
-from lucos.images.service.nbd.server import NbdServer
-from lucos.images.service.replication.durability import Durability
-from lucos.images.service.store.chunk_server import ChunkServer, Handler
+from lucos.images.stores.chunk_server import ChunkServer, Handler
 from lucos.images.stores.wire import Dialler, Timeouts
 from lucos.lab.processes import wait_until
 from support.images.medium import Medium

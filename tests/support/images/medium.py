@@ -16,8 +16,8 @@ from threading import RLock
 
 import pytest
 
-from lucos.images.mirrors.local import activity_log
-from lucos.images.service.nbd import plain_file
+from lucos.disks.mirrors.local import activity_log
+from lucos.images import plain_file
 
 PAGE = 512
 FILES = ("disk", "flushed", "masks", "states", "activity")

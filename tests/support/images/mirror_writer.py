@@ -11,8 +11,8 @@ import threading
 from itertools import count
 from pathlib import Path
 
+from lucos.disks.mirrors import Mirror
 from lucos.images.blobs import Blobs
-from lucos.images.mirrors import Mirror
 from lucos.images.stores.files import FileStore
 
 CHUNK = 16 * 1024

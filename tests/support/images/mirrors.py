@@ -6,7 +6,7 @@ import os
 import threading
 from collections.abc import Callable
 
-from lucos.images.mirrors import Mirror, MirrorSettings
+from lucos.disks.mirrors import Mirror, MirrorSettings
 from lucos.images.stores import StoreFailed
 from lucos.images.stores.base import Data
 from support.images.memory_store import MemoryStore

@@ -7,8 +7,8 @@ from struct import pack, unpack
 from types import TracebackType
 from typing import NamedTuple
 
-from lucos.images.service.nbd import protocol as wire
-from lucos.images.service.nbd.protocol import Info, Option, Reply
+from lucos.disks.nbd import protocol as wire
+from lucos.disks.nbd.protocol import Info, Option, Reply
 
 
 class Answer(NamedTuple):

@@ -13,7 +13,7 @@ from threading import Lock
 
 from lucos.images.blobs import Blobs, Snapshot
 from lucos.images.peers import Peer, Peers, PeerSettings
-from lucos.images.service.store.chunk_server import ChunkServer, Handler
+from lucos.images.stores.chunk_server import ChunkServer, Handler
 from lucos.images.stores.wire import Certificates
 from support.images.memory_store import MemoryStore
 

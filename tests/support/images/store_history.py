@@ -28,12 +28,12 @@ from lucos.agent.cluster.join import host_detection, leave, setup, systemd
 from lucos.agent.config import AgentConfig, Identity
 from lucos.agent.disks import GUESTS
 from lucos.common.errors import LucError, Refused
+from lucos.disks.mirrors.pins import renew_pins
+from lucos.disks.store.upkeep import release
 from lucos.images.blobs import Blobs, BlobSettings, intents
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import clear_dead, collect
 from lucos.images.library import Library
-from lucos.images.mirrors.pins import renew_pins
-from lucos.images.service.store.upkeep import release
 from lucos.images.stores import StoreFailed
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import OF_ASIDE, Token

@@ -25,15 +25,15 @@ import lucos.actors.real.sqlite_registry
 import lucos.images.serving.backup
 import lucos.images.serving.mender  # noqa: F401 - no fork has to import these
 from lucos.actors.real import sqlite_wal
-from lucos.images.backups import target
+from lucos.backups.repository import target
+from lucos.disks.mirrors import lazy_disk
+from lucos.disks.nbd import protocol as nbd
+from lucos.disks.replicas import primary
+from lucos.disks.replication import copy_counter
+from lucos.disks.service import control, daemon, protocol
+from lucos.disks.service.settings import ServiceSettings
 from lucos.images.blobs import Blobs, BlobSettings, providers
-from lucos.images.mirrors import lazy_disk
 from lucos.images.peers import Peer
-from lucos.images.replicas import primary
-from lucos.images.service import control, daemon, protocol
-from lucos.images.service.nbd import protocol as nbd
-from lucos.images.service.replication import copy_counter
-from lucos.images.service.settings import ServiceSettings
 from lucos.images.stores import FileStore, packindex, remote
 from lucos.images.stores.addresses import SHARED
 from lucos.lab.processes import PATIENCE_S, wait_until

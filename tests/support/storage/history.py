@@ -16,18 +16,18 @@ from pathlib import Path
 from random import Random
 
 from lucos.actors.keeping import ImageTask, LocalDisk, Verb
+from lucos.backups.repository import Repository, Target, new_key
+from lucos.backups.repository.pages import sound
 from lucos.common.errors import LucError
-from lucos.images.backups import Repository, Target, new_key
-from lucos.images.backups.pages import sound
+from lucos.disks.guest.generations import Generations
+from lucos.disks.mirrors import Mirror
+from lucos.disks.replication.roles import REPLICAS
+from lucos.disks.service import protocol
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.library import Library
-from lucos.images.mirrors import Mirror
 from lucos.images.salvage import DiskExport
-from lucos.images.service import protocol
-from lucos.images.service.disks.generations import Generations
-from lucos.images.service.replication.roles import REPLICAS
 from lucos.model.vm.volume import OF_ASIDE, Token
 from support.images.mirrors import QUIET, read
 from support.storage.cluster import BAD_SECTOR, DRIVE_BYTES, KIB, Cluster, Drive, Host, damage

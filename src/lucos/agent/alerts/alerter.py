@@ -32,13 +32,13 @@ from lucos.agent.alerts.messages import (
 from lucos.agent.alerts.receivers import RECEIVERS, Receiver, Receivers
 from lucos.agent.alerts.rules import Sight
 from lucos.agent.alerts.webhooks import batch_size
-from lucos.agent.backups.health import Overview
-from lucos.agent.backups.registry import Known
 from lucos.agent.cluster.join.roster import NAMES
 from lucos.api.alerts import AlertRow
+from lucos.backups.control.health import Overview
+from lucos.backups.control.registry import Known
+from lucos.backups.environments.records import SCHEDULES, STATES, TARGETS, State, TagSchedule, TargetRecord
+from lucos.backups.environments.schedules import duties
 from lucos.common.errors import RegistryFailed
-from lucos.environments.backups.records import SCHEDULES, STATES, TARGETS, State, TagSchedule, TargetRecord
-from lucos.environments.backups.schedules import duties
 from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
 from lucos.model.events import EventKind
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, SetTags, Watch

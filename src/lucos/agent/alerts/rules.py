@@ -9,13 +9,13 @@ from typing import NamedTuple
 
 import msgspec
 
-from lucos.agent.backups.health import Overview
 from lucos.agent.queries.data_at_risk import ClusterRedundancy
 from lucos.agent.queries.listings import vm_rows
 from lucos.api.alerts import AlertKind
+from lucos.backups.control.health import Overview
+from lucos.backups.environments.records import UPKEEP
+from lucos.backups.environments.retention import said
 from lucos.common.plain import listed, one_line
-from lucos.environments.backups.records import UPKEEP
-from lucos.environments.backups.retention import said
 from lucos.environments.messages import Surveyed
 from lucos.model.conditions import ConditionKind
 from lucos.overlay.members import Status

@@ -13,7 +13,6 @@ from typing import Any
 from lucos.actors import Message, address
 from lucos.actors.message import node_of
 from lucos.agent.alerts.status import examine_alerts
-from lucos.agent.backups.health import examine_backups
 from lucos.agent.cluster.etcd import known
 from lucos.agent.cluster.etcd.releases import releases_of
 from lucos.agent.cluster.key_exchange import KeyExchange
@@ -38,6 +37,7 @@ from lucos.agent.doctor.messages import DOCTOR, Examine, Examined, Knock, Meet, 
 from lucos.agent.doctor.packets import Ear, Voice
 from lucos.agent.queries.trackers import all_hosts, member_of
 from lucos.api.answers import Finding, Status
+from lucos.backups.control.health import examine_backups
 from lucos.common.errors import LucError
 from lucos.model.conditions import ConditionKind
 from lucos.networks.encryption import encrypts, endpoint_of

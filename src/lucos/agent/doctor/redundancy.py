@@ -12,7 +12,7 @@ from lucos.agent.cluster.etcd.member import keeps
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import disks_dir, shares_images
 from lucos.common.errors import LucError
-from lucos.images.service import control, protocol
+from lucos.disks.service import control, protocol
 from lucos.model.vm.redundancy import Degradation, Redundancy
 from lucos.overlay import Member
 

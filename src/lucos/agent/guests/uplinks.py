@@ -11,8 +11,8 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from lucos.agent.backups import registry
 from lucos.agent.context import AgentContext
+from lucos.backups.control import registry
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import LucError, Unreachable
 from lucos.hostnet.firewall.host_rules import UplinkFilter

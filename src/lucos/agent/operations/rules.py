@@ -10,7 +10,6 @@ from functools import partial
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from lucos.agent.backups import registry
 from lucos.agent.guests.uplinks import read_hosts, read_settings
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
@@ -19,6 +18,7 @@ from lucos.agent.queries.trackers import documents_of, explained, survey_of
 from lucos.api import requests
 from lucos.api.answers import Outcome
 from lucos.api.networks import NetworkStatus
+from lucos.backups.control import registry
 from lucos.common.errors import InputError
 from lucos.common.texts import cleaned
 from lucos.environments.context import ACTION_TIMEOUT_S

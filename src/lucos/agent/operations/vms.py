@@ -9,7 +9,6 @@ from functools import partial
 import msgspec
 
 from lucos.actors.ports import Reboot
-from lucos.agent.backups.health import troubles_of
 from lucos.agent.operations.arguments.selection import for_each
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import check_name, vjobs_of
@@ -23,6 +22,7 @@ from lucos.agent.queries.trackers import (
 from lucos.agent.storage.image_checks import check_cd
 from lucos.api import requests
 from lucos.api.answers import Outcome, VmRow
+from lucos.backups.control.health import troubles_of
 from lucos.common.errors import Unreachable
 from lucos.environments.messages import (
     AdoptVm,

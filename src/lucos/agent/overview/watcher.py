@@ -16,7 +16,6 @@ from functools import partial
 from typing import Any, TypeVar
 
 from lucos.actors.ports import REGISTRY, Record, RegistryGet, RegistryReply
-from lucos.agent.backups.health import troubles_of
 from lucos.agent.cluster.join.roster import NAMES, forgotten
 from lucos.agent.context import AgentContext
 from lucos.agent.overview.census import Census, census_of
@@ -24,6 +23,7 @@ from lucos.agent.overview.history import OF_HOST, History, Load, load_of
 from lucos.agent.overview.moves import Moves
 from lucos.agent.overview.questions import Questions
 from lucos.agent.overview.summary import Summary
+from lucos.backups.control.health import troubles_of
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import left_behind, once_each
 from lucos.environments.records.ves import PREFIX, decode

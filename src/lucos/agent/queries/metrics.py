@@ -6,11 +6,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import lucos
-from lucos.agent.backups.health import Overview
 from lucos.agent.queries.data_at_risk import ClusterRedundancy
 from lucos.agent.queries.listings import present_row
+from lucos.backups.control.health import Overview
+from lucos.backups.environments.records import UPKEEP
 from lucos.common.plain import one_line
-from lucos.environments.backups.records import UPKEEP
 from lucos.model import VeState, VirtualEnvironment
 from lucos.model.conditions import ConditionKind
 from lucos.model.vm.redundancy import PARTS

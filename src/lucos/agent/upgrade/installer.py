@@ -38,7 +38,7 @@ from lucos.api.releases import HostRelease
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import InputError, LucError, OperationFailed, Refused
 from lucos.common.jsonlines import Failure
-from lucos.images.service import control, protocol
+from lucos.disks.service import control, protocol
 from lucos.resources.messages import HOST, SetDraining, Snapshot, TakeSnapshot
 
 log = logging.getLogger("lucos.agent")

@@ -15,12 +15,12 @@ import msgspec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from lucos.actors import address
-from lucos.agent.backups import registry
 from lucos.agent.cluster.authorities import read_authorities
 from lucos.agent.context import AgentContext
 from lucos.agent.web.messages import WEB, AccessChanged
 from lucos.api.auth.sessions import OidcClient
 from lucos.api.web import TOKEN_PREFIX, Role, TokenRow, WebSettings, authority_mark
+from lucos.backups.control import registry
 from lucos.common.errors import EnvironmentMissing, Refused
 from lucos.resources.records import value_of
 

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from lucos.backups.environments.schedules import schedule_in
 from lucos.common.errors import Forbidden
-from lucos.environments.backups.schedules import schedule_in
 from lucos.environments.owners.accounts import Account, ports_in
 from lucos.model import Constraint, DataDisk, Hardware, VirtualEnvironment, Vjob, VmSpec
 from lucos.model.entities import CloudInit, Reliability

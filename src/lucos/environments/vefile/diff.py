@@ -7,8 +7,8 @@ from collections.abc import Container, Iterator
 import msgspec
 from msgspec.structs import replace
 
+from lucos.backups.environments.schedules import schedule_in
 from lucos.common.errors import Refused
-from lucos.environments.backups.schedules import schedule_in
 from lucos.environments.durability import may_go_back
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import check_seen, check_sites, find_ve, instances_of

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from lucos.actors.ports import LAST, LEFT, Checkpoint, Perform
 from lucos.common.errors import EnvironmentMissing, LucError, Refused, Unreachable
+from lucos.disks.service.qemu_user import QemuUser, admit
 from lucos.hypervisors.adapters import Deliver
 from lucos.hypervisors.command.boards import check_buildable, features_in
 from lucos.hypervisors.command.guests import SocketGuests
@@ -28,7 +29,6 @@ from lucos.hypervisors.common import kvm_probe
 from lucos.hypervisors.common.adapter import Adapter
 from lucos.hypervisors.common.guest.channels import open_console
 from lucos.hypervisors.settings import HypervisorSettings
-from lucos.images.service.qemu_user import QemuUser, admit
 from lucos.model import Boot, Migrate, Platform, Resume, Suspend, VmSpec, VmState
 
 _SETTLE_S = 1.0

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from lucos.common.errors import Refused
+from lucos.disks.guest.cloud_init_seeds import SEED
 from lucos.hostnet.links import bridge_of
 from lucos.hostnet.taps import lan_bridge, lan_tap, ve_tap
 from lucos.hypervisors.command.protocol import Board, Card, Described, Disk
 from lucos.hypervisors.common.guest.identity import words_of
-from lucos.images.service.disks.cloud_init_seeds import SEED
 from lucos.model import Hardware, VmSpec
 from lucos.model.platform import split_machine
 from lucos.model.vm.features import MIGRATION, features_of, hardware_feature

@@ -19,11 +19,11 @@ import msgspec
 
 from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.common.jsonlines import Failure, LineReader, encode_line
+from lucos.disks.migration.tunnel import MEETING, Way
 from lucos.hypervisors.command.process import Phase, Process
 from lucos.hypervisors.command.saved_memory import Head
 from lucos.hypervisors.disk_client import Disks
 from lucos.hypervisors.timeouts import BEGINNING_S, blind_s
-from lucos.images.service.migration.tunnel import MEETING, Way
 from lucos.images.stores.requests import DISK_NAME
 from lucos.model.ready import ready
 

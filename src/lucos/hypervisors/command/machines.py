@@ -15,6 +15,8 @@ from msgspec.structs import replace
 
 from lucos.actors.ports import Perform, VmSample
 from lucos.common.errors import ErrorKind, LucError, Refused, UnknownObject, Unreachable
+from lucos.disks.migration.tunnel import MEETING, Way
+from lucos.disks.service.qemu_user import QemuUser, open_way
 from lucos.hypervisors.command import handover, saved_memory
 from lucos.hypervisors.command.boards import board_of, check_buildable
 from lucos.hypervisors.command.process import Phase, Process, Record
@@ -27,8 +29,6 @@ from lucos.hypervisors.common.machines import ENDS, SAVING, Machines, Reading
 from lucos.hypervisors.disk_client import Disks
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.timeouts import MigrationProgress
-from lucos.images.service.migration.tunnel import MEETING, Way
-from lucos.images.service.qemu_user import QemuUser, open_way
 from lucos.model import AnyAction, Kill, VmSpec, VmState
 
 _PROGRESS_S = 4.0

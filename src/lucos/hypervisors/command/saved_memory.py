@@ -16,9 +16,9 @@ from msgspec.structs import replace
 from lucos.common.atomic_files import rename_durably
 from lucos.common.errors import OperationFailed, Refused
 from lucos.common.jsonlines import LINE_BYTES_MAX
+from lucos.disks.service.qemu_user import QemuUser, reserve
 from lucos.hypervisors.command.boards import disks_of
 from lucos.hypervisors.command.process import Phase, Process, Record
-from lucos.images.service.qemu_user import QemuUser, reserve
 from lucos.model import VmSpec
 from lucos.model.ready import ready
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from lucos.api.answers import Finding
 from lucos.api.findings import error, ok, warning
+from lucos.disks.service.qemu_user import QemuUser, known_user
 from lucos.hypervisors.common.kvm_probe import KVM_DEVICE, Verdict, decide
-from lucos.images.service.qemu_user import QemuUser, known_user
 
 
 def check_kvm(wanted: str, state_dir: Path, *, as_root: bool = False) -> list[Finding]:

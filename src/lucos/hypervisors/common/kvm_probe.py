@@ -17,7 +17,7 @@ import msgspec
 
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import EnvironmentMissing
-from lucos.images.service.qemu_user import QemuUser
+from lucos.disks.service.qemu_user import QemuUser
 
 QEMU = "qemu-system-x86_64"
 KVM_DEVICE = Path("/dev/kvm")

@@ -13,13 +13,13 @@ from msgspec.structs import replace
 
 from lucos.actors.ports import Perform, VmSample
 from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
+from lucos.disks.migration.tunnel import Way
 from lucos.hypervisors.cloud_init import seed_files
 from lucos.hypervisors.common.counters import kernel_mib
 from lucos.hypervisors.common.ledger import Ledger, Left
 from lucos.hypervisors.disk_client import Disks
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.timeouts import MigrationProgress
-from lucos.images.service.migration.tunnel import Way
 from lucos.model import AnyAction, BootNode, Kill, ShutdownNode, VmSpec, VmState, after_vm_event
 
 SAVING, FETCHED = ".saving", ".partial"

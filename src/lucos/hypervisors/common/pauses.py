@@ -16,9 +16,9 @@ from msgspec.structs import replace
 
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, DomainChanged, VmSample
 from lucos.common.errors import ErrorKind, LucError, Unreachable
+from lucos.disks.nbd.faults import ExportHealth, Fault
+from lucos.disks.service import control, protocol
 from lucos.hypervisors.disk_client import names_of
-from lucos.images.service import control, protocol
-from lucos.images.service.nbd.faults import ExportHealth, Fault
 from lucos.model import VmSpec, VmState
 
 ANSWER_S = 3.0

@@ -31,10 +31,10 @@ from lucos.actors.keeping import (
 )
 from lucos.actors.ports import Performed
 from lucos.common.errors import LucError, OperationFailed, Refused
+from lucos.disks.guest.locks import UPLOADS_MAX, size_class
 from lucos.hypervisors.common.machines import Call, Machine
 from lucos.hypervisors.disk_client import Disks, labels_of, names_of
 from lucos.hypervisors.timeouts import report_pause_s
-from lucos.images.service.disks.locks import UPLOADS_MAX, size_class
 
 _CALLS_MAX = 8
 """Of each kind, at the disk service at once."""

@@ -18,6 +18,7 @@ from lucos.common.errors import (
     LucError,
     Unreachable,
 )
+from lucos.disks.service.qemu_user import QemuUser, admit
 from lucos.hypervisors.adapters import Deliver
 from lucos.hypervisors.common import kvm_probe
 from lucos.hypervisors.common.adapter import Adapter
@@ -33,7 +34,6 @@ from lucos.hypervisors.libvirt.hotplug import Hotplug
 from lucos.hypervisors.libvirt.vnc import open_screen
 from lucos.hypervisors.libvirt.xml.domain import serial_pty
 from lucos.hypervisors.settings import HypervisorSettings
-from lucos.images.service.qemu_user import QemuUser, admit
 from lucos.model import Migrate, VmSpec
 
 _RECONNECT_FIRST_S, _RECONNECT_MAX_S = 0.2, 5.0

@@ -9,7 +9,7 @@ from xml.etree import ElementTree
 from msgspec.structs import replace
 
 from lucos.common.errors import InputError
-from lucos.images.service.qemu_user import QemuUser
+from lucos.disks.service.qemu_user import QemuUser
 from lucos.model import Platform
 from lucos.model.platform import MITIGATION_FLAGS
 

@@ -19,6 +19,7 @@ import msgspec
 
 from lucos.actors.ports import Perform, VmSample
 from lucos.common.errors import AlreadyExists, ErrorKind, InputError, Refused, UnknownObject
+from lucos.disks.migration.tunnel import Way
 from lucos.hypervisors.common.counters import kernel_mib
 from lucos.hypervisors.common.ledger import Left
 from lucos.hypervisors.common.machines import FETCHED, SAVING, Caller, Machine, Machines, Reading
@@ -34,7 +35,6 @@ from lucos.hypervisors.libvirt.xml.saved_memory import renew, snapshot_xml
 from lucos.hypervisors.settings import HypervisorSettings, uri_of_running
 from lucos.hypervisors.timeouts import MigrationProgress
 from lucos.hypervisors.watchdog import LIBVIRT
-from lucos.images.service.migration.tunnel import Way
 from lucos.model import (
     Adopted,
     Platform,

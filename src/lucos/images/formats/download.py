@@ -28,9 +28,9 @@ from lucos import __version__
 from lucos.actors.private import private_folder
 from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
 from lucos.common.texts import decoded, read_text, size_of
+from lucos.images.drive import unreserved_bytes
 from lucos.images.formats.checksums import compare, find_checksum
 from lucos.images.formats.qemu import Progress
-from lucos.images.service.drive import unreserved_bytes
 
 STALLED_S = 30.0
 """After so long without a byte a connection is given up."""

@@ -14,7 +14,7 @@ from typing import IO, Protocol
 
 from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused
 from lucos.images.formats.qemu import FORMATS, Progress, check_format, convert
-from lucos.images.service.nbd.plain_file import write_all
+from lucos.images.plain_file import write_all
 
 _SUFFIXES = {**{f".{name}": name for name in FORMATS}, ".img": "raw"}
 _BLOCK_BYTES = 8 * 1024 * 1024

@@ -29,11 +29,11 @@ from lucos.common.errors import (
     Refused,
     UnknownObject,
 )
+from lucos.disks.mirrors import Mirror
 from lucos.images.blobs import Blobs, Version
 from lucos.images.fuse import ioctls
 from lucos.images.fuse.shared_mirrors import SharedMirrors
-from lucos.images.mirrors import Mirror
-from lucos.images.service.nbd.plain_file import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE
+from lucos.images.plain_file import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE
 
 DISK = "disk"
 SERVED = 7

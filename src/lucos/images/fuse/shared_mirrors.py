@@ -7,8 +7,8 @@ from pathlib import Path
 from threading import Lock
 
 from lucos.common.errors import Refused, UnknownObject
+from lucos.disks.mirrors import Mirror
 from lucos.images.blobs import Blobs
-from lucos.images.mirrors import Mirror
 
 LOCKS = 64
 """Versions share locks, held while a mirror is opened or closed, which may take long."""

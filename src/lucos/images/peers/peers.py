@@ -18,8 +18,8 @@ from lucos.images.blobs.chunks import digest
 from lucos.images.peers.images import Fetch, Holder, Image
 from lucos.images.peers.messages import Ask, News, Read
 from lucos.images.peers.uploads import Uploads
-from lucos.images.service.store.chunk_server import IDLE_S
 from lucos.images.stores.base import NoObject, StoreFailed
+from lucos.images.stores.chunk_server import IDLE_S
 from lucos.images.stores.wire import Answer, Certificates, Connection, Dialler, Frame, Op, Timeouts
 from lucos.model.ready import ready
 

@@ -1,4 +1,4 @@
-"""One job of `lucos.images.service.backups`. Its one argument is `ServiceSettings` as JSON."""
+"""One job of `lucos.backups.jobs`. Its one argument is `ServiceSettings` as JSON."""
 
 from __future__ import annotations
 
@@ -15,20 +15,18 @@ from typing import Any, NoReturn
 
 import msgspec
 
+from lucos.backups.jobs import Follow, Report
+from lucos.backups.repository import Repository
+from lucos.backups.repository.verify import Scrub
+from lucos.backups.store.follower import Follower
+from lucos.backups.store.images import is_readable, is_same, restore_disk, sources
+from lucos.backups.store.recovery import Recovery
+from lucos.backups.store.restores import restores_in
 from lucos.common.errors import LucError, OperationFailed
 from lucos.common.jsonlines import Failure, defect, encode_line
-from lucos.images.backups import Repository
-from lucos.images.backups.store.follower import Follower
-from lucos.images.backups.store.images import is_readable, is_same, restore_disk, sources
-from lucos.images.backups.store.recovery import Recovery
-from lucos.images.backups.store.restores import restores_in
-from lucos.images.backups.verify import Scrub
-from lucos.images.blobs.maintenance.scrub import local_stores, scrub
-from lucos.images.formats.qemu import Progress
-from lucos.images.service.backups import Follow, Report
-from lucos.images.service.control import Request
-from lucos.images.service.daemon import ServiceSettings, begin_background
-from lucos.images.service.protocol import (
+from lucos.disks.service.control import Request
+from lucos.disks.service.daemon import ServiceSettings, begin_background
+from lucos.disks.service.protocol import (
     BackUp,
     CompareDisk,
     PruneBackups,
@@ -37,6 +35,8 @@ from lucos.images.service.protocol import (
     ScrubTarget,
     VerifyBackups,
 )
+from lucos.images.blobs.maintenance.scrub import local_stores, scrub
+from lucos.images.formats.qemu import Progress
 
 NICE = 5
 """People wait for these jobs. At 19, a backup on a crowded host got nowhere in nine minutes."""

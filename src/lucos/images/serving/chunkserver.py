@@ -1,3 +1,3 @@
 """Keeps the import path that earlier releases had for this module."""
 
-from lucos.images.service.store.chunk_server import *  # noqa: F403
+from lucos.images.stores.chunk_server import *  # noqa: F403

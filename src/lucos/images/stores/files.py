@@ -32,7 +32,7 @@ from typing import TypeVar
 
 from lucos.actors.boot import boot_id
 from lucos.actors.private import close_to_others
-from lucos.images.service.drive import measure_drive, unreserved_bytes
+from lucos.images.drive import measure_drive, unreserved_bytes
 from lucos.images.stores.base import FREE_SPACE, GENERATION, Data, Entry, NoObject, StoreFailed, StoreFull
 from lucos.images.stores.packfile import BLOCK_BYTES, checksum, fill, read_range, whole_blocks
 from lucos.images.stores.packindex import sync_folders

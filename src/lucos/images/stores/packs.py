@@ -20,7 +20,7 @@ from itertools import chain, groupby, islice
 from pathlib import Path
 from typing import TypeVar
 
-from lucos.images.service.nbd import plain_file
+from lucos.images import plain_file
 from lucos.images.stores.base import Data, Entry
 from lucos.images.stores.packfile import (
     HEADER_BYTES,

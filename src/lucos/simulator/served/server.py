@@ -14,11 +14,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from lucos.actors.ports import Record
-from lucos.agent.backups import registry
 from lucos.agent.web.records import SETTINGS
 from lucos.api import requests
 from lucos.api.overview import login_link
 from lucos.api.web import Role, WebSettings, require_web_ui
+from lucos.backups.control import registry
 from lucos.common.errors import InputError, Refused
 from lucos.environments.records.ves import PREFIX
 from lucos.model import VeState, VirtualEnvironment, to_json

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from lucos.agent.backups import registry
+from lucos.backups.control import registry
 from lucos.networks.settings import HOST_NETWORKS, HostNetworks, NetworkSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent

@@ -18,10 +18,10 @@ from lucos.api import Client, requests
 from lucos.api.diskstream import export_image, import_image
 from lucos.cli import image_client
 from lucos.common.errors import InputError, OperationFailed, Refused, UnknownObject
+from lucos.disks.guest.generations import Generations
 from lucos.images import operations
 from lucos.images.formats import export_disk
 from lucos.images.library import Library
-from lucos.images.service.disks.generations import Generations
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent
 

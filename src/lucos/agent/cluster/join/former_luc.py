@@ -8,7 +8,7 @@ from lucos.agent.disks import GUESTS
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import Refused
 from lucos.common.plain import counted
-from lucos.images.service.disks.folders import DiskFolder
+from lucos.disks.guest.folders import DiskFolder
 
 FORMER = "former-luc"
 """In the state folder: the fingerprint of that LUC's first authority."""

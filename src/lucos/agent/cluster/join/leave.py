@@ -18,11 +18,11 @@ from lucos.api.client import Client
 from lucos.api.errors import clear_ending, read_ending
 from lucos.common.errors import Refused, Unreachable
 from lucos.common.plain import counted
+from lucos.disks.replication.roles import JOURNALS, REPLICAS
+from lucos.disks.store.upkeep import GIVEN, WHOLE
 from lucos.hostnet import wireguard
 from lucos.hostnet.etc_hosts import write_names
 from lucos.hypervisors.adapters import find_driver
-from lucos.images.service.replication.roles import JOURNALS, REPLICAS
-from lucos.images.service.store.upkeep import GIVEN, WHOLE
 
 DEPARTURE_S = 180.0
 # A marker beside the configuration: the LUC has released this host, and only local cleanup remains.

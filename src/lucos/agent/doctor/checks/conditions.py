@@ -12,8 +12,8 @@ from lucos.agent.doctor import probes
 from lucos.agent.doctor.findings import error, ok, warning
 from lucos.api.answers import Finding
 from lucos.common.plain import amount
-from lucos.images.replicas.secondaries import lie_apart
-from lucos.images.service.replication.roles import REPLICAS
+from lucos.disks.replicas.secondaries import lie_apart
+from lucos.disks.replication.roles import REPLICAS
 from lucos.model import Node
 from lucos.model.conditions import Condition
 from lucos.resources.host import symptoms

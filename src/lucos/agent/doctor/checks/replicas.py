@@ -15,8 +15,8 @@ from lucos.agent.queries.data_at_risk import ClusterRedundancy
 from lucos.api.answers import Finding, Status
 from lucos.common.errors import LucError
 from lucos.common.plain import listed
+from lucos.disks.service import control, protocol
 from lucos.environments.durability import has_kept_disks
-from lucos.images.service import control, protocol
 from lucos.model import VmSpec
 from lucos.model.vm.durability import REPLICATED
 from lucos.overlay import Member

@@ -15,7 +15,7 @@ from lucos.api.answers import Finding, Status
 from lucos.api.client import Client
 from lucos.api.errors import read_ending
 from lucos.common.errors import Unreachable
-from lucos.images.service import control
+from lucos.disks.service import control
 from lucos.resources.messages import VmView
 
 ANSWER_S = 2.0

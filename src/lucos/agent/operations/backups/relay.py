@@ -12,18 +12,18 @@ from typing import Any, TypeVar
 import msgspec
 
 from lucos.actors import address
-from lucos.agent.backups import registry
-from lucos.agent.backups.messages import BACKUPS, AbortBackups, AskBackups, BackupsTold
-from lucos.agent.backups.targets import hosts_without, in_repository, probe
 from lucos.agent.operations.context import Context
 from lucos.agent.operations.journal import Cancellation
 from lucos.agent.operations.trackers import narrated, until_abort
 from lucos.api import requests
 from lucos.api.backups import BackupRow
+from lucos.backups.control import registry
+from lucos.backups.control.messages import BACKUPS, AbortBackups, AskBackups, BackupsTold
+from lucos.backups.control.targets import hosts_without, in_repository, probe
+from lucos.backups.environments.records import TARGETS_MAX, TargetRecord
+from lucos.backups.repository import Backup
+from lucos.backups.rows import rows_of
 from lucos.common.errors import LucError, OperationFailed
-from lucos.environments.backups.records import TARGETS_MAX, TargetRecord
-from lucos.images.backup_rows import rows_of
-from lucos.images.backups import Backup
 
 RELAYED = (
     requests.RunBackup,

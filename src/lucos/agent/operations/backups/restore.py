@@ -12,9 +12,6 @@ from msgspec.structs import replace
 
 from lucos.actors.ports import Record
 from lucos.agent.alerts.messages import ALERTER, ReadReceivers
-from lucos.agent.backups import of_luc, registry
-from lucos.agent.backups.service import store_room
-from lucos.agent.backups.targets import hosts_without, in_repository, job, note, probe
 from lucos.agent.cluster.older_hosts import older_hosts
 from lucos.agent.operations.backups.relay import at_target, quiet, rows_at
 from lucos.agent.operations.context import Context, Permission
@@ -26,19 +23,22 @@ from lucos.agent.queries.description import AGENT
 from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.backups import OF_LUC, BackupRow
+from lucos.backups.control import cluster_backup, registry
+from lucos.backups.control.service import store_room
+from lucos.backups.control.targets import hosts_without, in_repository, job, note, probe
+from lucos.backups.environments import contents
+from lucos.backups.environments.records import TARGETS, TargetRecord
+from lucos.backups.environments.restore import CheckNewVe, CreateVe
+from lucos.backups.environments.retention import choose, describe, doubts
+from lucos.backups.environments.schedules import with_schedule_of
+from lucos.backups.repository import Damaged
+from lucos.backups.rows import rows_of, target_of
 from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, UnknownObject
 from lucos.common.plain import amount, listed
-from lucos.environments.backups import contents
-from lucos.environments.backups.records import TARGETS, TargetRecord
-from lucos.environments.backups.restore import CheckNewVe, CreateVe
-from lucos.environments.backups.retention import choose, describe, doubts
-from lucos.environments.backups.schedules import with_schedule_of
+from lucos.disks.service import protocol
 from lucos.environments.messages import ManageAside
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.ves import PREFIX as VES
-from lucos.images.backup_rows import rows_of, target_of
-from lucos.images.backups import Damaged
-from lucos.images.service import protocol
 from lucos.model import Outcome, VirtualEnvironment, from_json
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
@@ -218,7 +218,7 @@ async def _images_for(
 @operation(requests.RestoreLuc, needs=Permission.GOVERN, local=True)
 async def restore_luc(context: Context, request: requests.RestoreLuc) -> list[str]:
     access = request.access
-    saved = await in_repository(access, partial(of_luc.saved_in, backup=request.backup))
+    saved = await in_repository(access, partial(cluster_backup.saved_in, backup=request.backup))
     targets = [
         value_of(Record(*each, 0), TargetRecord)
         for each in saved.records.items()

@@ -7,8 +7,6 @@ import time
 from contextlib import suppress
 from functools import partial
 
-from lucos.agent.backups import of_luc, registry
-from lucos.agent.backups.targets import in_repository, job, note
 from lucos.agent.operations.arguments.selection import for_each
 from lucos.agent.operations.backups.relay import at_target, quiet, rows_at
 from lucos.agent.operations.context import Context, Permission
@@ -17,17 +15,19 @@ from lucos.agent.operations.trackers import managed
 from lucos.agent.queries.trackers import documents_of, lineages_of
 from lucos.api import requests
 from lucos.api.backups import OF_LUC
+from lucos.backups.control import cluster_backup, registry
+from lucos.backups.control.targets import in_repository, job, note
+from lucos.backups.environments.contents import DOCUMENT, IMAGE, kept_volumes, needed_images
+from lucos.backups.environments.records import TargetRecord
+from lucos.backups.environments.retention import boards_of, said
+from lucos.backups.repository import Backup
+from lucos.backups.rows import BOARDS, HOST, LUC, NOTE, NUMBER, target_of
 from lucos.common.errors import LucError, Refused, UnknownObject
 from lucos.common.plain import amount
-from lucos.environments.backups.contents import DOCUMENT, IMAGE, kept_volumes, needed_images
-from lucos.environments.backups.records import TargetRecord
-from lucos.environments.backups.retention import boards_of, said
+from lucos.disks.service import protocol
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
 from lucos.environments.name_lookup import unknown
 from lucos.environments.records import checkpoints, ves
-from lucos.images.backup_rows import BOARDS, HOST, LUC, NOTE, NUMBER, target_of
-from lucos.images.backups import Backup
-from lucos.images.service import protocol
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, to_json
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
@@ -84,7 +84,7 @@ async def _ve_called(context: Context, name: str) -> VirtualEnvironment:
 
 
 async def _of_luc(context: Context, target: TargetRecord, labels: dict[str, str]) -> Backup:
-    documents = {of_luc.DOCUMENT: await of_luc.collect(context.agent)}
+    documents = {cluster_backup.DOCUMENT: await cluster_backup.collect(context.agent)}
     return await in_repository(target.access, lambda it: it.write(OF_LUC, documents=documents, labels=labels))
 
 

@@ -9,10 +9,6 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import unquote
 
-from lucos.agent.backups import registry
-from lucos.agent.backups.health import overview
-from lucos.agent.backups.service import restores
-from lucos.agent.backups.targets import at_address, hosts_without, note, probe
 from lucos.agent.disks import TEMPORARY, UNIT_VARIABLE
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
@@ -20,9 +16,11 @@ from lucos.agent.operations.trackers import managed
 from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.backups import ScheduleRow, TargetAccess, TargetRow
-from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
-from lucos.common.plain import listed
-from lucos.environments.backups.records import (
+from lucos.backups.control import registry
+from lucos.backups.control.health import overview
+from lucos.backups.control.service import restores
+from lucos.backups.control.targets import at_address, hosts_without, note, probe
+from lucos.backups.environments.records import (
     PRUNE,
     SCRUB,
     SCRUB_DAYS,
@@ -31,10 +29,12 @@ from lucos.environments.backups.records import (
     TagSchedule,
     TargetRecord,
 )
+from lucos.backups.repository import Repository, check_key, new_key
+from lucos.backups.rows import target_of
+from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
+from lucos.common.plain import listed
 from lucos.environments.messages import RemoveCheckpoint
 from lucos.environments.records import checkpoints
-from lucos.images.backup_rows import target_of
-from lucos.images.backups import Repository, check_key, new_key
 from lucos.images.stores.addresses import S3
 from lucos.model import VeCheckpoint
 from lucos.model.actions import BY

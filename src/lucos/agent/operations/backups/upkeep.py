@@ -8,9 +8,6 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from lucos.agent.backups import registry
-from lucos.agent.backups.health import overview
-from lucos.agent.backups.targets import in_repository, job, note
 from lucos.agent.operations.backups.boot_test import boot_test
 from lucos.agent.operations.backups.relay import at_target, cancellable, rows_at
 from lucos.agent.operations.context import Context, Permission
@@ -18,14 +15,17 @@ from lucos.agent.operations.table import operation
 from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.backups import OF_LUC, BackupRow, BackupsPruned, BackupVerification
+from lucos.backups.control import registry
+from lucos.backups.control.health import overview
+from lucos.backups.control.targets import in_repository, job, note
+from lucos.backups.environments.records import DAMAGE, PRUNE, SCRUB, SCRUB_DAYS, State, TargetRecord
+from lucos.backups.environments.retention import choose, is_of, of_name, plan_prune
+from lucos.backups.repository import Repository
+from lucos.backups.rows import pruned_of, target_of, verification_of
 from lucos.common.errors import LucError
 from lucos.common.plain import amount, counted, listed
-from lucos.environments.backups.records import DAMAGE, PRUNE, SCRUB, SCRUB_DAYS, State, TargetRecord
-from lucos.environments.backups.retention import choose, is_of, of_name, plan_prune
+from lucos.disks.service import protocol
 from lucos.environments.records.ves import PREFIX as VES
-from lucos.images.backup_rows import pruned_of, target_of, verification_of
-from lucos.images.backups import Repository
-from lucos.images.service import protocol
 from lucos.model import VirtualEnvironment
 from lucos.model.actions import BY
 from lucos.model.events import EventKind

@@ -12,13 +12,13 @@ from msgspec.structs import replace
 from lucos.agent.alerts.messages import ALERTER, COURIER, DELIVERY_S, AlertsSent, Deliver, ReadReceivers
 from lucos.agent.alerts.receivers import RECEIVERS, RECEIVERS_MAX, Receiver, Receivers
 from lucos.agent.alerts.status import ask_sender
-from lucos.agent.backups import registry
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.queries.description import AGENT
 from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.alerts import AlertRow, ReceiverRow
+from lucos.backups.control import registry
 from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
 from lucos.environments.name_lookup import unknown
 from lucos.model import Event

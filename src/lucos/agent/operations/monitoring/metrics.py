@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 
-from lucos.agent.backups.health import overview
 from lucos.agent.context import AgentContext
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
@@ -13,6 +12,7 @@ from lucos.agent.queries.metrics import Series, exposition, of_host, of_records
 from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.metrics import ScrapeTarget
+from lucos.backups.control.health import overview
 from lucos.common.errors import LucError
 from lucos.environments.records.ves import PREFIX
 from lucos.model import VirtualEnvironment

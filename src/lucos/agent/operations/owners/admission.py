@@ -16,12 +16,12 @@ from contextlib import asynccontextmanager, suppress
 import msgspec
 from msgspec.structs import replace
 
-from lucos.agent.backups import registry
 from lucos.agent.cluster.older_hosts import check_upgraded
 from lucos.agent.components import AgentComponents
 from lucos.agent.operations.owners.ledger import accounts_of, change_names, take_names
 from lucos.agent.operations.owners.reservations import reserved_for_others
 from lucos.agent.operations.owners.stock import amounts_of, read_stock
+from lucos.backups.control import registry
 from lucos.common.errors import AlreadyExists, Busy, Forbidden, LucError, Refused, Unreachable
 from lucos.environments.owners.accounts import NAMES_MAX
 from lucos.environments.owners.amounts import Amount, Amounts, check_quota, merged

@@ -12,7 +12,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from lucos.agent.backups import registry
 from lucos.agent.operations.arguments.selection import selected
 from lucos.agent.operations.arguments.ve_files import fleet_from, launched, ve_from, vjobs_from
 from lucos.agent.operations.context import Context
@@ -23,6 +22,7 @@ from lucos.agent.operations.owners.stock import amounts_of, images_in, of_upload
 from lucos.agent.queries.trackers import SURVEY_TIMEOUT_S, documents_of, explained
 from lucos.agent.storage.image_checks import update_images, with_memory
 from lucos.api import requests
+from lucos.backups.control import registry
 from lucos.common.errors import Forbidden, InputError, Refused, UnknownObject
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.owners.accounts import ACCOUNTS

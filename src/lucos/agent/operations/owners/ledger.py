@@ -7,9 +7,9 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from lucos.agent.backups import registry
 from lucos.agent.context import AgentContext
 from lucos.agent.queries.trackers import documents_of
+from lucos.backups.control import registry
 from lucos.environments.owners.accounts import ACCOUNTS, Account
 from lucos.model import VirtualEnvironment
 

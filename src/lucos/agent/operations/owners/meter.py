@@ -6,9 +6,9 @@ import asyncio
 import logging
 import time
 
-from lucos.agent.backups import registry
 from lucos.agent.context import AgentContext
 from lucos.agent.queries.trackers import documents_of, survey_of
+from lucos.backups.control import registry
 from lucos.common.errors import LucError
 from lucos.environments.name_lookup import instances_of
 from lucos.environments.owners.hours import MONTHS_KEPT, USAGE, Hours, with_sample

@@ -8,7 +8,6 @@ from functools import partial
 
 from msgspec.structs import asdict, replace
 
-from lucos.agent.backups import registry
 from lucos.agent.cluster.older_hosts import check_upgraded
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.owners.ledger import (
@@ -24,6 +23,7 @@ from lucos.agent.operations.trackers import managed
 from lucos.agent.operations.web.trail import also_from_socket
 from lucos.agent.web.records import read_records
 from lucos.api import requests
+from lucos.backups.control import registry
 from lucos.common.errors import Refused
 from lucos.common.plain import listed
 from lucos.environments.messages import GiveAway

@@ -12,11 +12,11 @@ from contextlib import suppress
 import msgspec
 from msgspec.structs import replace
 
-from lucos.agent.backups import registry
 from lucos.agent.components import AgentComponents
 from lucos.agent.operations.owners.ledger import accounts_of, change_names
 from lucos.agent.operations.owners.stock import read_live
 from lucos.agent.queries.trackers import documents_of
+from lucos.backups.control import registry
 from lucos.common.errors import LucError
 from lucos.environments.owners.accounts import ACCOUNTS, RESERVATIONS, Account, Reservation
 from lucos.model.vm.data_disk import OF_DISK

@@ -9,15 +9,15 @@ from functools import partial
 from msgspec.structs import replace
 
 from lucos.actors import Message
-from lucos.agent.backups import registry
 from lucos.agent.components import AgentComponents
 from lucos.agent.operations.context import Context
 from lucos.agent.operations.owners.ledger import accounts_of, change_names, names_in, take_names
 from lucos.agent.operations.owners.reservations import end_reservations
 from lucos.agent.operations.owners.stock import read_live
 from lucos.agent.queries.trackers import lineages_of
+from lucos.backups.control import registry
+from lucos.backups.environments.restore import CreateVe
 from lucos.common.errors import InputError, LucError, OperationFailed, Refused
-from lucos.environments.backups.restore import CreateVe
 from lucos.environments.messages import (
     AdoptVm,
     ApplyVe,

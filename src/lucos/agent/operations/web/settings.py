@@ -13,7 +13,6 @@ import msgspec
 from cryptography import x509
 
 from lucos.actors import Message, address
-from lucos.agent.backups import registry
 from lucos.agent.cluster.older_hosts import older_hosts
 from lucos.agent.cluster.renewal.exchange import request_web_ca
 from lucos.agent.operations.context import Context, Permission
@@ -26,6 +25,7 @@ from lucos.agent.web.records import SETTINGS, read_records
 from lucos.api import requests
 from lucos.api.tls import server_context
 from lucos.api.web import DOMAIN_PATTERN, AuditRow, WebHost, WebSettings, WebState
+from lucos.backups.control import registry
 from lucos.common.errors import InputError, Refused, Unreachable
 from lucos.common.plain import listed
 from lucos.hostnet.firewall.host_rules import HOST_PORTS

@@ -160,7 +160,7 @@ def leave(
 
 def _begin_from(address: str, backup: str, key_file: Path | None, options: admin.HostOptions) -> str:
     """Returns the socket of the new agent."""
-    from lucos.environments.backups.retention import describe
+    from lucos.backups.environments.retention import describe
 
     access = access_to(address, key_file)
     row = admin.put_authority(DIRECTORY, access, backup)

@@ -25,7 +25,7 @@ from lucos.model.ve.backup import Keep
 from lucos.model.vm.data_disk import OF_DISK
 
 if TYPE_CHECKING:
-    from lucos.images.backups import Repository
+    from lucos.backups.repository import Repository
 
 app = typer.Typer()
 backup = group("Backups of VEs and of the LUC, in a folder or on S3.", "luc backup run shop")
@@ -79,8 +79,8 @@ _MADE = (
 
 @contextmanager
 def _opened(target: str, key_file: Path | None, socket: str = "") -> Iterator[Repository]:
-    from lucos.images.backup_rows import target_of
-    from lucos.images.backups import Repository
+    from lucos.backups.repository import Repository
+    from lucos.backups.rows import target_of
 
     given = is_address(target)
     access = access_to(target, key_file) if given else Client(socket).call(requests.ShowTargetKey(target))
@@ -89,14 +89,14 @@ def _opened(target: str, key_file: Path | None, socket: str = "") -> Iterator[Re
 
 
 def _rows(repository: Repository, ve: str = "") -> list[BackupRow]:
-    from lucos.environments.backups.retention import of_name
-    from lucos.images.backup_rows import rows_of
+    from lucos.backups.environments.retention import of_name
+    from lucos.backups.rows import rows_of
 
     return of_name(rows_of(repository), ve)
 
 
 def _chosen(rows: Sequence[BackupRow], ve: str, backup_id: str) -> BackupRow:
-    from lucos.environments.backups.retention import choose
+    from lucos.backups.environments.retention import choose
 
     return choose(rows, ve, backup_id)
 
@@ -105,7 +105,7 @@ def _with_disk(
     repository: Repository, disk: str, backup_id: str, *, salvage: bool = False
 ) -> tuple[BackupRow, str]:
     """That backup, or the newest with the disk, and the disk's name in it."""
-    from lucos.environments.backups.retention import check_one_origin, choose, describe, doubts
+    from lucos.backups.environments.retention import check_one_origin, choose, describe, doubts
 
     rows = [_chosen(_rows(repository), "", backup_id)] if backup_id else _rows(repository)
     known = sorted({name for row in rows for name in row.disks})
@@ -237,7 +237,7 @@ def files(
 
     libguestfs reads them in a small VM, so this host's kernel mounts nothing.
     """
-    from lucos.images.backups.files import check_new, open_files
+    from lucos.backups.files import check_new, open_files
 
     if to:
         check_new(to)
@@ -272,7 +272,7 @@ def verify(
 ) -> None:
     """Read backups back, check every byte, and repair damage: all, those of a VE, or one."""
     if is_address(target) and not boot:
-        from lucos.images.backup_rows import verification_of
+        from lucos.backups.rows import verification_of
 
         with _opened(target, key_file) as repository, byte_bar("backups") as progress:
             rows = _rows(repository, ve) if ve or backup_id else []
@@ -329,7 +329,7 @@ def prune(
         return None if dry_run else ids
 
     if is_address(target):
-        from lucos.environments.backups.retention import plan_prune
+        from lucos.backups.environments.retention import plan_prune
 
         with _opened(target, key_file) as repository:
             if (ids := going(plan_prune(_rows(repository, ve), lambda _: [keep]))) is not None:
@@ -375,7 +375,7 @@ def _delete(
     if repository is None:
         pruned = act(request, "pruning", False, socket)
     else:
-        from lucos.images.backup_rows import pruned_of
+        from lucos.backups.rows import pruned_of
 
         repository.remove(request.remove)
         with byte_bar("backups") as progress:

@@ -19,8 +19,8 @@ from lucos.cli.output.render import byte_bar, say, working
 from lucos.common.errors import InputError
 
 if TYPE_CHECKING:
+    from lucos.disks.mirrors import Mirror
     from lucos.images.library import Library
-    from lucos.images.mirrors import Mirror
 
 Reference = Annotated[str, typer.Argument(help="NAME, NAME@VERSION or NAME@TAG.")]
 
@@ -68,7 +68,7 @@ def serve(
 
 def _serve_nbd(images: Library, name: str, mirror: Mirror, address: str) -> None:
     from lucos.actors.process import asked_to_end
-    from lucos.images.service.nbd.server import Export, NbdServer
+    from lucos.disks.nbd.server import Export, NbdServer
 
     ended = asked_to_end()
     with (

@@ -25,7 +25,7 @@ from lucos.model.names import VE_NAME_RULE
 if TYPE_CHECKING:
     from lucos.images.formats import DiskFile
     from lucos.images.formats.qemu import Progress
-    from lucos.images.machines.machine import Machine
+    from lucos.importers.machine import Machine
     from lucos.model import VmSpec
 
 app = typer.Typer()
@@ -60,8 +60,8 @@ def import_(
     Shut the VM down first. luc writes NAME.luc in this folder, and lists all that differs from the old VM.
     """
     from lucos.environments.vefile.reader import parse_ve
-    from lucos.images.machines.converter import convert
-    from lucos.images.machines.reader import description_at, read_machine
+    from lucos.importers.converter import convert
+    from lucos.importers.reader import description_at, read_machine
 
     file = description_at(file)
     machine = read_machine(file)
@@ -120,7 +120,7 @@ def _check_free(images: ImageClient, vm: VmSpec, target: Path) -> None:
 
 def _files(machine: Machine, file: Path, pairs: Sequence[str], yes: bool) -> dict[Path, str]:
     """The files with the VM's disks, each with its format if the description says raw."""
-    from lucos.images.machines.reader import find_disks, is_archive
+    from lucos.importers.reader import find_disks, is_archive
 
     if is_archive(file):
         if pairs:

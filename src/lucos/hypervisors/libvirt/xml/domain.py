@@ -17,6 +17,7 @@ import msgspec
 
 from lucos.actors.ports import MINI_PORT
 from lucos.common.errors import InputError
+from lucos.disks.guest.cloud_init_seeds import SEED
 from lucos.hostnet.links import bridge_of
 from lucos.hostnet.taps import lan_bridge, lan_tap, ve_tap
 from lucos.hypervisors.common.guest.identity import shown, words_of
@@ -32,7 +33,6 @@ from lucos.hypervisors.libvirt.xml.hardware import (
     topology_xml,
 )
 from lucos.hypervisors.libvirt.xml.size import sized
-from lucos.images.service.disks.cloud_init_seeds import SEED
 from lucos.model import HOST_CPU, DataDisk, Hardware, VmSpec, from_json, to_json
 from lucos.model.platform import split_cpu
 from lucos.model.vm.hardware import CD_EXPORT

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from lucos.images.service.disks.nvram import places
+from lucos.disks.guest.nvram import places
 from lucos.images.uefi import FIRMWARE_FILES
 from lucos.model import Hardware
 

@@ -1,0 +1,1 @@
+"""Backups: the repository format, schedules, retention and restore."""

@@ -1,0 +1,108 @@
+"""The backup of the LUC itself: who it is, and those records that mean something without its hosts.
+
+It has no key by which hosts know each other: a stolen host has the target's key, and may still read there.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+
+from lucos.agent.alerts.receivers import RECEIVERS
+from lucos.agent.cluster import pki
+from lucos.agent.cluster.authorities import Authorities, parse_authorities, read_authorities
+from lucos.agent.cluster.join.config_files import CONFIG, OURS, unwritable
+from lucos.agent.cluster.join.roster import REMOVED
+from lucos.agent.cluster.join.token import fingerprint
+from lucos.agent.context import AgentContext
+from lucos.agent.web.records import ACCESS
+from lucos.api.backups import OF_LUC, BackupRow, TargetAccess
+from lucos.backups.control import registry
+from lucos.backups.environments.records import SCHEDULES, TARGETS
+from lucos.backups.environments.retention import choose
+from lucos.backups.repository import Repository
+from lucos.backups.rows import rows_of, target_of
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import EnvironmentMissing, OperationFailed, Refused
+from lucos.environments.addresses.ve_networks import LAST_NUMBER
+from lucos.environments.luc_rules.record import KEY as RULES
+from lucos.environments.owners.accounts import ACCOUNTS, RESERVATIONS
+from lucos.environments.owners.hours import USAGE
+from lucos.environments.records.ves import PREFIX as VES
+from lucos.networks.settings import SETTINGS
+
+DOCUMENT = "luc"
+RECORDS = (
+    RULES,
+    REMOVED,
+    LAST_NUMBER,
+    SETTINGS,
+    RESERVATIONS,
+    ACCESS,
+    ACCOUNTS,
+    USAGE,
+    RECEIVERS,
+    SCHEDULES,
+    TARGETS,
+)
+"""In the order in which they come back. Once a target is there, backups begin."""
+
+
+class Saved(msgspec.Struct, frozen=True):
+    """`authorities` is ca.pem. `ves` are names: a VE comes back from a backup of its own."""
+
+    authorities: bytes
+    records: dict[str, bytes]
+    ves: list[str]
+
+
+async def collect(agent: AgentContext) -> bytes:
+    try:
+        authorities = Path(agent.config.security.ca).read_bytes()
+    except OSError as error:
+        raise EnvironmentMissing(f"cannot read {error.filename}: {error.strerror}") from None
+    records = {record.key: record.value for each in RECORDS for record in await registry.read(agent, each)}
+    ves = [record.key.removeprefix(VES) for record in await registry.read(agent, VES)]
+    return msgspec.json.encode(Saved(authorities, records, ves))
+
+
+def saved_in(repository: Repository, backup: str) -> Saved:
+    try:
+        return msgspec.json.decode(repository.document(repository.backup(backup), DOCUMENT), type=Saved)
+    except msgspec.MsgspecError as error:
+        hint = "use the release of LUC OS that made it, or a later one"
+        raise OperationFailed(f"the backup {backup} cannot be read: {error}", hint=hint) from None
+
+
+def _authorities_in(directory: Path) -> Authorities | None:
+    try:
+        return read_authorities(directory / "ca.pem")
+    except (OSError, ValueError):
+        return None
+
+
+def put_authority(directory: Path, access: TargetAccess, backup: str) -> BackupRow:
+    """Write a successor of the backup's authority, with which `luc init` begins. It may be repeated."""
+    with Repository.open(target_of(access)) as repository:
+        row = choose(rows_of(repository), OF_LUC, backup)
+        old = parse_authorities(saved_in(repository, row.id).authorities)
+    own = _authorities_in(directory)
+    begun = own is not None and own.luc == old.luc and not old.has_or_had(bytes.fromhex(own.used))
+    there = [name for name in OURS if (directory / name).exists()]
+    if CONFIG in there and not begun:
+        hint = "luc leave takes it out; to restore only VEs here, use luc backup target add"
+        raise Refused("this host is a member of a LUC already", hint=hint)
+    if there and not begun:
+        raise Refused(f"{directory / there[0]} is there already", hint="move it away")
+    if CONFIG in there or "ca.key" in there:
+        return row
+    new = pki.next_authority(old.certificates[old.used])
+    text = old.with_new(new.certificate).text([fingerprint(new.certificate).hex()])
+    try:
+        directory.mkdir(mode=0o711, parents=True, exist_ok=True)
+        write_durably(directory / "ca.pem", text)
+        write_durably(directory / "ca.key", pki.key_text(new.key))
+    except OSError as error:
+        raise unwritable(error) from None
+    return row

@@ -1,0 +1,172 @@
+"""Reads and writes the records about backups. Everything here raises `Unreachable` without the registry."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+from msgspec.structs import replace
+
+from lucos.actors import Message
+from lucos.actors.ports import REGISTRY, Record, RegistryGet, RegistryLease, RegistryReply
+from lucos.agent.context import AgentContext
+from lucos.backups.environments.records import (
+    LUC_ID,
+    SCHEDULES,
+    STATES,
+    TARGETS,
+    State,
+    TagSchedule,
+    TargetRecord,
+)
+from lucos.backups.repository.sessions import new_id
+from lucos.common.errors import InputError, LucError, Refused, Unreachable
+from lucos.common.plain import listed
+from lucos.environments.name_lookup import unknown
+from lucos.resources.records import TIMEOUT_S, TRIES_MAX, failure, value_of, write
+
+LEASE_S = 30.0
+ERROR_MAX = 500
+UNFINISHED_MAX = 256
+INTERRUPTED = "it was interrupted"
+
+T = TypeVar("T")
+
+
+async def _ask(agent: AgentContext, question: Callable[[int], Message]) -> RegistryReply:
+    reply = await agent.runtime.ask(REGISTRY, question, TIMEOUT_S)
+    assert isinstance(reply, RegistryReply)
+    if why := failure(reply):
+        raise Unreachable(why, hint="luc doctor says what to do")
+    return reply
+
+
+async def read(agent: AgentContext, prefix: str) -> tuple[Record, ...]:
+    return (await _ask(agent, partial(RegistryGet, prefix=prefix))).records
+
+
+async def add(agent: AgentContext, key: str, value: object) -> bool:
+    """Returns False if the key has a record."""
+    return (await _ask(agent, write(key, value, 0))).ok
+
+
+async def amend(agent: AgentContext, key: str, kind: type[T], change: Callable[[T | None], T | None]) -> None:
+    """None stands for no record, in both directions."""
+    for _ in range(TRIES_MAX):
+        record = next((each for each in await read(agent, key) if each.key == key), None)
+        before = value_of(record, kind) if record else None
+        after = change(before)
+        if after == before or (await _ask(agent, write(key, after, record.version if record else 0))).ok:
+            return
+    raise Refused(f"others keep changing the record {key}", hint="try again")
+
+
+async def delete(agent: AgentContext, key: str) -> None:
+    await amend(agent, key, bytes, lambda _: None)
+
+
+async def lease(agent: AgentContext, key: str, holder: str, ttl_s: float) -> RegistryReply:
+    return await _ask(agent, partial(RegistryLease, key=key, holder=holder, ttl_s=ttl_s))
+
+
+@asynccontextmanager
+async def leased(agent: AgentContext, key: str, what: str) -> AsyncIterator[None]:
+    """Hold the lease of a record. Raises `Refused` while another has it, also on this host.
+
+    Work goes on if the lease is lost: a target takes several writers.
+    """
+    holder = f"{agent.node} {secrets.token_hex(4)}"
+    if not (reply := await lease(agent, key, holder, LEASE_S)).ok:
+        where = "".join(f" on {record.holder.partition(' ')[0]}" for record in reply.records)
+        raise Refused(f"{what} is under way{where}", hint="luc operation ls shows it")
+
+    async def renew() -> None:
+        while True:
+            await asyncio.sleep(LEASE_S / 3)
+            with suppress(Unreachable):
+                await lease(agent, key, holder, LEASE_S)
+
+    renewing = asyncio.create_task(renew())
+    try:
+        yield
+    finally:
+        renewing.cancel()
+        with suppress(Unreachable):
+            await lease(agent, key, holder, 0.0)
+
+
+@asynccontextmanager
+async def attempt(agent: AgentContext, target: str, name: str, what: str) -> AsyncIterator[str]:
+    """Put a backup or a prune on record, with a new id. It counts as failed until it has ended well."""
+    new, began_s, own = State(target, name), time.time(), new_id()
+
+    async def note(change: Callable[[State], State]) -> None:
+        await amend(agent, new.key, State, lambda state: change(state or new))
+
+    await add(agent, new.key, new)
+    async with leased(agent, new.key, what):
+        await note(
+            lambda s: replace(
+                s,
+                tried_s=began_s,
+                failures=s.failures + 1,
+                error=s.error or INTERRUPTED,
+                unfinished=(*s.unfinished, own)[-UNFINISHED_MAX:],
+            )
+        )
+        try:
+            yield own
+        except LucError as error:
+            why = error.message[:ERROR_MAX]
+            with suppress(LucError):
+                await note(lambda state: replace(state, error=why, tried_s=time.time()))
+            raise
+        with suppress(LucError):  # the target has it all the same
+            await note(
+                lambda s: replace(s, done_s=began_s, tried_s=began_s, failures=0, error="", unfinished=())
+            )
+
+
+async def luc_id(agent: AgentContext) -> str:
+    """By it a LUC knows its own backups. One that begins from a backup gets a new id: the old may live."""
+    if not (found := await read(agent, LUC_ID)):
+        await add(agent, LUC_ID, secrets.token_hex(4))
+        found = await read(agent, LUC_ID)
+    return value_of(found[0], str)
+
+
+class Known(NamedTuple):
+    """A target, and the host that makes its scheduled backups; "" if none does."""
+
+    record: TargetRecord
+    runner: str
+
+
+async def targets(agent: AgentContext) -> list[Known]:
+    return [Known(value_of(record, TargetRecord), record.holder) for record in await read(agent, TARGETS)]
+
+
+async def find_target(agent: AgentContext, name: str) -> Known:
+    """Without a `name`, the only one."""
+    known = {each.record.name: each for each in await targets(agent)}
+    if not known:
+        raise InputError("the LUC has no target for backups", hint="luc backup target add nas /mnt/nas/luc")
+    if not name and len(known) > 1:
+        raise InputError(f"the LUC has the targets {listed(known)}", hint="name one with --target")
+    if name and name.lower() not in known:
+        raise unknown("target", name, known)
+    return known[name.lower() or min(known)]
+
+
+async def tag_schedules(agent: AgentContext) -> list[TagSchedule]:
+    return [value_of(record, TagSchedule) for record in await read(agent, SCHEDULES)]
+
+
+async def states(agent: AgentContext) -> list[tuple[State, bool]]:
+    """Each with whether a host is at work."""
+    return [(value_of(record, State), bool(record.holder)) for record in await read(agent, STATES)]

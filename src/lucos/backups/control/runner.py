@@ -1,0 +1,226 @@
+"""Makes the scheduled backups. Of the hosts that reach a target, the one with its lease does that.
+
+All that it knows is on record, so another host goes on where it has ended. It also carries out the requests
+of hosts that do not reach the target.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Coroutine
+from contextlib import suppress
+from dataclasses import replace
+from math import inf
+from typing import Any
+
+import msgspec
+
+from lucos.actors import Message, UnderWay
+from lucos.agent import operations
+from lucos.agent.components import AgentComponents
+from lucos.agent.operations import Caller, Context, Permission
+from lucos.agent.operations.backups.boot_test import discard_test
+from lucos.agent.operations.backups.relay import RELAYED, UNDER_WAY_S
+from lucos.agent.operations.backups.upkeep import prune_by_schedules, scrub_target
+from lucos.agent.operations.journal import Run
+from lucos.api import requests
+from lucos.api.backups import OF_LUC
+from lucos.backups.control import registry
+from lucos.backups.control.health import overview
+from lucos.backups.control.messages import BACKUPS, AbortBackups, AskBackups, BackupsTold, ProbeTarget
+from lucos.backups.control.service import hand_over
+from lucos.backups.control.targets import in_repository, note, probe
+from lucos.backups.environments.records import PRUNE, SCRUB, TESTS, State, TargetRecord
+from lucos.backups.environments.schedules import Duty, due
+from lucos.common.errors import LucError, Refused
+from lucos.common.jsonlines import Failure, defect
+from lucos.model import Event
+from lucos.model.events import EventKind
+
+LOOK_S = 10.0
+LEASE_S = 45.0
+AT_ONCE = 2
+"""Backups of VEs to one target. Its prune, its scrub and the backup of the cluster wait for none of them."""
+SESSIONS_S = 3600.0
+"""How often a host ends the sessions of its dead processes, for which prunes on other hosts wait."""
+_BESIDE = (PRUNE, SCRUB, OF_LUC)
+_SCHEDULE = Caller("schedule", permissions=frozenset(Permission))
+
+log = logging.getLogger("lucos.agent")
+
+
+async def _unheard(_event: Event) -> None:
+    pass
+
+
+class BackupRunner:
+    def __init__(self, agent: AgentComponents) -> None:
+        self._agent = agent
+        self._context = Context(agent, _SCHEDULE, _unheard)
+        self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  # by target and VE, or by kind and id
+        self._had_targets = False
+        self._room = asyncio.Event()
+        self._tidied_s: dict[str, float] = {}
+
+    def start(self) -> None:
+        self._begin(("+runner", ""), self._keep_looking())
+
+    def close(self) -> None:
+        for task in [*self._tasks.values()]:
+            task.cancel()
+
+    def receive(self, message: Message, sender: str) -> None:
+        match message:
+            case ProbeTarget():
+                self._begin(("+probe", sender), self._tell(message.call_id, sender, self._probe(message), []))
+            case AskBackups():
+                warnings: list[Event] = []
+                work = self._carry_out(message, warnings)
+                self._begin(("+asked", message.id), self._tell(message.call_id, sender, work, warnings))
+            case AbortBackups() if task := self._tasks.get(("+asked", message.id)):
+                task.cancel()
+            case _:
+                pass
+
+    def _begin(self, key: tuple[str, str], work: Coroutine[Any, Any, None]) -> None:
+        if key in self._tasks:
+            work.close()
+            return
+        self._tasks[key] = asyncio.create_task(_logged(work))
+        self._tasks[key].add_done_callback(lambda _: self._tasks.pop(key))
+
+    # --- schedules --------------------------------------------------------------------------------------
+
+    async def _keep_looking(self) -> None:
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LOOK_S):
+                    await self._room.wait()
+            self._room.clear()
+            with suppress(LucError):
+                targets = await registry.targets(self._agent)
+                if targets or self._had_targets:
+                    self._begin(("+keys", ""), self._hand_over(targets))
+                for known in targets:
+                    # Each by itself: a share that hangs must not hold up the others.
+                    self._begin(("+look", known.record.name), self._look(known))
+                    self._begin(("+sessions", known.record.name), self._end_dead_sessions(known.record))
+
+    async def _end_dead_sessions(self, target: TargetRecord) -> None:
+        if (now_s := asyncio.get_running_loop().time()) > self._tidied_s.get(target.name, -inf) + SESSIONS_S:
+            self._tidied_s[target.name] = now_s
+            await in_repository(target.access, lambda it: it.sessions.open())
+
+    async def _hand_over(self, targets: list[registry.Known]) -> None:
+        await hand_over(self._agent, [each.record.access for each in targets])
+        self._had_targets = bool(targets)
+
+    async def _look(self, known: registry.Known) -> None:
+        agent, name = self._agent, known.record.name
+        if not await self._is_runner(known):
+            return
+        seen = await overview(agent)
+        waiting = [
+            duty for duty in due(seen.duties, name, time.time()) if (name, duty.state.name) not in self._tasks
+        ]
+        room = max(AT_ONCE - sum(target == name and ve not in _BESIDE for target, ve in self._tasks), 0)
+        if waiting:  # also without room: the backups under way may hang
+            try:
+                await probe(known.record.access)
+            except LucError as error:
+                note(agent, EventKind.BACKUP_FAILED, name, f"{error.message}; another host may go on")
+                await registry.lease(agent, known.record.key, agent.node, 0.0)
+                return
+        of_ves = [duty for duty in waiting if duty.state.name not in _BESIDE]
+        for duty in (*(duty for duty in waiting if duty.state.name in _BESIDE), *of_ves[:room]):
+            self._begin((name, duty.state.name), self._do(duty))
+        await self._tidy(name, seen.gone)
+
+    async def _is_runner(self, known: registry.Known) -> bool:
+        agent = self._agent
+        if known.runner not in ("", agent.node):
+            return False
+        if not known.runner:
+            await probe(known.record.access)
+        return (await registry.lease(agent, known.record.key, agent.node, LEASE_S)).ok
+
+    async def _do(self, duty: Duty) -> None:
+        """As an operation, which users can see and cancel."""
+        name, target = duty.state.name, duty.state.target
+        upkeep: dict[str, requests.Request[Any]] = {
+            PRUNE: requests.PruneBackups(target),
+            SCRUB: requests.VerifyBackups(target=target),
+        }
+        request = upkeep.get(name) or requests.RunBackup(name, target)
+
+        async def work(run: Run) -> object:
+            async def tell(event: Event) -> None:
+                run.tell(event)
+
+            context = replace(self._context, id=run.row.id, emit=tell, cancellation=run.cancellation)
+            if name == SCRUB:
+                return await scrub_target(context, duty.state)
+            return await (
+                prune_by_schedules(context, target) if name == PRUNE else operations.answer(context, request)
+            )
+
+        journal = self._agent.journal
+        run = await journal.start(_SCHEDULE.name, request, "", work, keeps_result=True, interruptible=False)
+        assert isinstance(run, Run)  # it has no key
+        await run.result()
+        if name not in _BESIDE:
+            self._room.set()
+
+    async def _tidy(self, target: str, gone: list[State]) -> None:
+        """Forget VEs that are gone, and delete those that an interrupted `verify --boot` has left."""
+        for state in gone:
+            if state.target == target:
+                await registry.delete(self._agent, state.key)
+        for record in await registry.read(self._agent, TESTS):
+            if not record.holder:
+                name = record.key.removeprefix(TESTS)
+                self._begin(("+test", name), discard_test(self._context, name))
+
+    # --- for other hosts --------------------------------------------------------------------------------
+
+    async def _probe(self, message: ProbeTarget) -> None:
+        await probe((await registry.find_target(self._agent, message.target)).record.access)
+        await self._hand_over(await registry.targets(self._agent))
+
+    async def _carry_out(self, message: AskBackups, warnings: list[Event]) -> object:
+        async def emit(event: Event) -> None:
+            if event.kind == EventKind.WARNING:  # the asker follows the other events by itself
+                warnings.append(event)
+
+        if (kind := requests.REQUESTS.get(message.op)) not in RELAYED:
+            raise Refused(f"{self._agent.node} carries out no {message.op} for other hosts")
+        assert kind is not None
+        context = Context(self._agent, replace(_SCHEDULE, name=message.user), emit)
+        return await operations.answer(context, msgspec.json.decode(message.request, type=kind))
+
+    async def _tell(
+        self, call_id: int, asker: str, work: Coroutine[Any, Any, object], warnings: list[Event]
+    ) -> None:
+        deliver, task = self._agent.runtime.deliver, asyncio.create_task(work)
+        try:
+            while not (await asyncio.wait([task], timeout=UNDER_WAY_S))[0]:
+                deliver(asker, UnderWay(call_id), BACKUPS)
+            told = BackupsTold(call_id, msgspec.json.encode(task.result()), warnings=tuple(warnings))
+        except Exception as error:
+            told = BackupsTold(
+                call_id, error=Failure.of(error if isinstance(error, LucError) else defect(error))
+            )
+        finally:
+            task.cancel()
+        deliver(asker, told, BACKUPS)
+
+
+async def _logged(work: Coroutine[Any, Any, None]) -> None:
+    try:
+        await work
+    except LucError as error:  # it is on record, or the next look tries again
+        log.debug("backups: %s", error.message)
+    except Exception:
+        log.exception("backups")

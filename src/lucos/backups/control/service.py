@@ -1,0 +1,67 @@
+"""What an agent asks its disk service about backups."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future
+from functools import partial
+from threading import Thread
+from typing import TypeVar
+
+from lucos.agent.context import AgentContext
+from lucos.agent.disks import disks_dir
+from lucos.api.backups import TargetAccess
+from lucos.backups.rows import target_of
+from lucos.backups.store.restores import Following
+from lucos.common.errors import OperationFailed, Refused
+from lucos.disks.service import control, protocol
+
+ASK_S = 20.0
+
+T = TypeVar("T")
+
+
+def in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
+    """Unlike a thread of the loop, it keeps neither the calls for disks nor the agent's end waiting."""
+    done: Future[T] = Future()
+    done.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            done.set_result(work())
+        except BaseException as error:
+            done.set_exception(error)
+
+    Thread(target=run, name="backups", daemon=True).start()
+    return asyncio.wrap_future(done)
+
+
+async def ask_service(agent: AgentContext, request: control.Request[T], silence_s: float | None = None) -> T:
+    try:
+        return await in_thread(partial(control.ask, disks_dir(agent.config), request, silence_s))
+    except control.Unsupported:
+        why = f"the disk service of {agent.node} is of an earlier release, which cannot do this"
+        raise Refused(
+            why, hint="systemctl restart luc-disks; guests wait for their disks meanwhile"
+        ) from None
+    except control.NoAnswer:
+        why = f"the disk service of {agent.node} has ended, or does not answer"
+        raise OperationFailed(
+            why, hint="try again; what has arrived at the target is not sent twice"
+        ) from None
+
+
+async def hand_over(agent: AgentContext, targets: Iterable[TargetAccess]) -> None:
+    """Give this host's disk service what it needs to read restored disks."""
+    await ask_service(agent, protocol.UseTargets([*map(target_of, targets)]), ASK_S)
+
+
+async def restores(agent: AgentContext, silence_s: float = ASK_S) -> list[Following]:
+    """The restored disks of the whole LUC whose data is not all in the store."""
+    return await ask_service(agent, protocol.Restores(), silence_s)
+
+
+async def store_room(agent: AgentContext) -> int | None:
+    """How many bytes more restores may bring. None if there is no limit."""
+    return await ask_service(agent, protocol.RestoreRoom())

@@ -1,0 +1,112 @@
+"""Work on a target. Short calls get threads of their own, as a share may hang. The disk service does jobs."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from lucos.actors import address
+from lucos.agent.components import AgentComponents
+from lucos.agent.queries.trackers import all_hosts
+from lucos.api.backups import TargetAccess
+from lucos.backups.control import service
+from lucos.backups.control.messages import BACKUPS, BackupsTold, ProbeTarget
+from lucos.backups.repository import Repository
+from lucos.backups.rows import target_of
+from lucos.common.errors import LucError, OperationFailed, Unreachable
+from lucos.common.plain import amount
+from lucos.disks.service import control, protocol
+from lucos.model import Detail, Event
+from lucos.model.events import EventKind
+
+PROBE_S = 20.0
+PROGRESS_S = 1.0
+CALLS_MAX = 16
+"""For one target. More than that hang."""
+
+T = TypeVar("T")
+
+_calls = Counter[str]()
+
+
+async def at_address(where: str, work: Callable[[], T]) -> T:
+    if _calls[where] >= CALLS_MAX:
+        raise _silent(where)
+
+    def ended(call: asyncio.Future[T]) -> None:
+        _calls.subtract([where])
+        call.exception()  # nobody may wait for it any more
+
+    _calls[where] += 1
+    (call := service.in_thread(work)).add_done_callback(ended)
+    return await asyncio.shield(call)
+
+
+async def in_repository(access: TargetAccess, work: Callable[[Repository], T]) -> T:
+    def opened() -> T:
+        with Repository.open(target_of(access)) as repository:
+            return work(repository)
+
+    return await at_address(access.address, opened)
+
+
+async def probe(access: TargetAccess) -> None:
+    """Raise why this host cannot open the target."""
+    try:
+        await asyncio.wait_for(in_repository(access, lambda _: None), PROBE_S)
+    except TimeoutError:
+        raise _silent(access.address) from None
+
+
+def _silent(where: str) -> Unreachable:
+    return Unreachable(f"the target {where} does not answer", hint="see whether its server runs")
+
+
+async def hosts_without(agent: AgentComponents, target: str) -> dict[str, str]:
+    """The hosts that cannot open the target, each with why."""
+
+    async def ask(node: str) -> str:
+        try:
+            told = await agent.runtime.ask(
+                address(node, BACKUPS), partial(ProbeTarget, target=target), PROBE_S + 5.0
+            )
+        except Unreachable:
+            return "it does not answer, or runs an earlier release"
+        assert isinstance(told, BackupsTold)
+        return told.error.message if told.error else ""
+
+    hosts, unknown = await all_hosts(agent)
+    found = zip(hosts, await asyncio.gather(*map(ask, hosts)), strict=True)
+    return {node: why for node, why in found if why} | dict.fromkeys(unknown, "unknown")
+
+
+async def job(agent: AgentComponents, subject: str, request: Callable[[str], control.Request[T]]) -> T:
+    """The result of a job of the disk service, whose id `request` gets. To cancel this ends the job."""
+    name = secrets.token_hex(6)
+    work = asyncio.ensure_future(service.ask_service(agent, request(name)))
+    try:
+        while not (await asyncio.wait([work], timeout=PROGRESS_S))[0]:
+            with suppress(LucError, KeyError):
+                step, done_bytes, total_bytes = (
+                    await service.ask_service(agent, protocol.BackupJobs(), PROBE_S)
+                )[name]
+                text = f"{step}: {amount(done_bytes)} of {amount(total_bytes)}" if total_bytes else step
+                note(agent, EventKind.VM_PROGRESS, subject, text)
+        return work.result()
+    except Unreachable as error:  # it is known to have failed
+        raise OperationFailed(error.message, hint=error.hint) from None
+    except asyncio.CancelledError:
+        work.cancel()
+        with suppress(LucError):
+            await service.ask_service(agent, protocol.CancelBackupJob(name), PROBE_S)
+        raise
+
+
+def note(agent: AgentComponents, kind: EventKind, subject: str, text: str, **data: Detail) -> None:
+    agent.events.record(Event(time.time(), agent.node, kind, subject, text, data))

@@ -1,0 +1,148 @@
+"""Which backups are due, and which are old. All times are Unix times."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import lru_cache
+
+import msgspec
+
+from lucos.api.backups import OF_LUC
+from lucos.backups.environments.records import (
+    DAMAGE,
+    PRUNE,
+    SCRUB,
+    UPKEEP,
+    State,
+    TagSchedule,
+    TargetRecord,
+)
+from lucos.common.errors import InputError
+from lucos.common.plain import lasted, listed
+from lucos.common.texts import parse_toml
+from lucos.common.tomlfile import to_toml
+from lucos.model import VeState, VirtualEnvironment
+from lucos.model.ve.backup import Schedule
+
+OF_THE_LUC = Schedule(keep_last=3, keep_daily=14, keep_monthly=12)
+RETRY_FIRST_S, RETRY_MAX_S = 60.0, 3600.0
+CLOCKS_APART_S = 300.0
+_TABLE = re.compile(r"^[ \t]*\[ *backup *\].*(\n(?![ \t]*\[).*)*\n?", re.MULTILINE)
+
+
+@dataclass(frozen=True)
+class Duty:
+    """What the schedules ask for one VE and one target. `schedules` has each with its tag, or with ""."""
+
+    state: State
+    schedules: tuple[tuple[str, Schedule], ...]
+    running: bool = False
+
+    def due_s(self, now_s: float) -> float:
+        """A backup that was missed is due at once, and only once."""
+        state = self.state
+        # A time in the future comes from a wrong clock. It must not put backups off.
+        done_s, tried_s = (s if s <= now_s + CLOCKS_APART_S else 0.0 for s in (state.done_s, state.tried_s))
+        due_s = min(schedule.due_s(done_s) for _, schedule in self.schedules) if done_s else now_s
+        if not state.failures:
+            return due_s
+        return max(due_s, tried_s + min(RETRY_FIRST_S * 2.0 ** min(state.failures - 1, 16), RETRY_MAX_S))
+
+    def trouble(self, now_s: float) -> str:
+        """Why its owner should look; "" if all is well. A backup is old when a whole interval was missed."""
+        state = self.state
+        if state.name == DAMAGE:
+            return f"these backups on {state.target} are damaged: {state.error}"
+        what = {PRUNE: "prune of ", SCRUB: "scrub of "}.get(state.name, "backup to ") + state.target
+        age = lasted(now_s - state.done_s)
+        if state.error and not (self.running and state.failures == 1):
+            last = f"; the last good one is {age} old" if state.done_s else ""
+            return f"the {what} failed: {state.error}{last}"
+        if state.stuck:
+            return f"the {what} frees no room, as it waits for {listed(state.stuck.values(), 3)}"
+        if not self.schedules or state.name in UPKEEP:
+            return ""
+        if not state.done_s:
+            return "" if self.running else f"there is no {what} yet"
+        old = any(now_s > each.due_s(state.done_s) + each.every_s for _, each in self.schedules)
+        return f"the newest {what} is {age} old" if old else ""
+
+
+def schedule_in(source: str) -> Schedule | None:
+    """The [backup] of a VE's file. Its record has no field for it, as agents of b20ff81 would drop that."""
+    return _parsed(source) if "backup" in source else None
+
+
+@lru_cache(maxsize=4096)
+def _parsed(source: str) -> Schedule | None:
+    try:
+        return msgspec.convert(parse_toml(source).get("backup"), Schedule | None)
+    except (InputError, ValueError):  # a program has sent a record with a text of its own
+        return None
+
+
+def with_schedule_of(now: str, earlier: str) -> str:
+    """The text of an `earlier` file, with the [backup] that the file has `now`."""
+    if (schedule := schedule_in(now)) == schedule_in(earlier):
+        return earlier
+    table = {} if schedule is None else {"backup": msgspec.to_builtins(schedule)}
+    try:
+        wanted = {key: value for key, value in parse_toml(earlier).items() if key != "backup"} | table
+    except ValueError:
+        return earlier
+    edited = f"{_TABLE.sub('', earlier).rstrip()}\n{to_toml(table)}"
+    with suppress(ValueError):
+        if parse_toml(edited) == wanted:
+            return edited
+    return to_toml(wanted)  # without its comments, as [backup] is not written in the usual way
+
+
+def duties(
+    ves: Iterable[VirtualEnvironment],
+    targets: Sequence[TargetRecord],
+    tagged: Sequence[TagSchedule],
+    states: Iterable[tuple[State, bool]],
+) -> list[Duty]:
+    """All that is scheduled, and all that was begun by hand. `states` has each with whether it is running.
+
+    A schedule whose target does not exist is a duty, too. Its state says so.
+    """
+    names = [target.name for target in targets]
+    asked: dict[tuple[str, str], list[tuple[str, Schedule]]] = {}
+    existing = {OF_LUC, *UPKEEP}
+    for ve in ves:
+        existing.add(ve.name)
+        for tag, schedule in _schedules_of(ve, tagged):
+            for name in [schedule.target] if schedule.target else names or [""]:
+                asked.setdefault((name, ve.name), []).append((tag, schedule))
+    for target in targets:
+        asked[target.name, OF_LUC] = [("", OF_THE_LUC)]
+        if target.scrub_days:
+            asked[target.name, SCRUB] = [("", Schedule())]
+        if not target.append_only:
+            asked[target.name, PRUNE] = [("", Schedule())]
+    known = {(s.target, s.name): (s, runs) for s, runs in states if s.target in names and s.name in existing}
+    found = []
+    for to, name in sorted({*asked, *(key for key in known if key[1] != SCRUB)}):
+        error = "" if to in names else "there is no such target" if to else "the LUC has no target"
+        state, running = known.get((to, name), (State(to or "a target", name, error=error), False))
+        found.append(Duty(state, tuple(asked.get((to, name), ())), running))
+    return found
+
+
+def _schedules_of(ve: VirtualEnvironment, tagged: Sequence[TagSchedule]) -> Iterator[tuple[str, Schedule]]:
+    if ve.state is VeState.TERMINATED:
+        return
+    if own := schedule_in(ve.source):
+        yield "", own
+    yield from ((each.tag, each.schedule) for each in tagged if each.tag in (ve.tags or ()))
+
+
+def due(all_duties: Iterable[Duty], target: str, now_s: float) -> list[Duty]:
+    """What the runner of a target is to begin, the most overdue first."""
+    mine = [duty for duty in all_duties if duty.state.target == target and duty.schedules]
+    waiting = [duty for duty in mine if not duty.running and duty.due_s(now_s) <= now_s]
+    return sorted(waiting, key=lambda duty: duty.state.done_s)

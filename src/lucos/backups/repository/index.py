@@ -1,0 +1,122 @@
+"""A host's copy of the indexes of all packs, by which a backup finds the chunks that the target has.
+
+It counts only for packs that the target lists with the same size, so it may be old, shared or deleted.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Collection, Iterator
+from contextlib import closing, contextmanager, suppress
+from itertools import islice
+from pathlib import Path
+
+from lucos.backups.repository.packs import Packs, Slots, has_slot, list_packs, rows_of, size_of
+from lucos.backups.repository.target import Damaged
+from lucos.common.errors import OperationFailed
+from lucos.images.formats.qemu import Progress
+
+LOT = 256
+"""Packs in one transaction."""
+BUSY_S = 600.0
+
+_SCHEMA = """
+PRAGMA journal_mode = WAL;
+PRAGMA synchronous = NORMAL;
+PRAGMA cache_size = -32768;
+CREATE TABLE IF NOT EXISTS packs (number INTEGER PRIMARY KEY AUTOINCREMENT, name BLOB UNIQUE, size INTEGER);
+CREATE TABLE IF NOT EXISTS indexes (pack INTEGER PRIMARY KEY, data BLOB);
+CREATE TABLE IF NOT EXISTS chunks (id BLOB, pack INTEGER, slot INTEGER, PRIMARY KEY (id, pack)) WITHOUT ROWID;
+"""
+
+
+@contextmanager
+def open_index(packs: Packs, folder: Path | None) -> Iterator[Index]:
+    """Without a folder it is temporary."""
+    path = folder and folder / f"{packs.objects.id.encode().hex()[:32]}.db"
+    try:
+        if folder:
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with closing(sqlite3.connect(path or "", timeout=BUSY_S, isolation_level="IMMEDIATE")) as db:
+            db.executescript(_SCHEMA)
+            yield Index(packs, db)
+    except sqlite3.Error as error:
+        if path and not isinstance(error, sqlite3.OperationalError):
+            for suffix in ("", "-wal", "-shm"):
+                with suppress(OSError):
+                    Path(f"{path}{suffix}").unlink()
+        text = f"this host's index of the target ({path or 'a temporary file'}) failed: {error}"
+        raise OperationFailed(text, hint="see that its drive has room, and try again") from None
+
+
+class Index:
+    """For one thread. It knows no pack before `refresh` or `add`."""
+
+    def __init__(self, packs: Packs, db: sqlite3.Connection) -> None:
+        self._packs = packs
+        self._db = db
+        self.sizes: dict[bytes, int] = {}
+        """The bytes of each pack in the target."""
+
+    def refresh(self, progress: Progress) -> None:
+        # In this order: what another process adds meanwhile is not taken for gone.
+        known = dict(self._db.execute("SELECT name, size FROM packs"))
+        self.sizes = list_packs(self._packs.objects)
+        gone = iter(known.keys() - self.sizes.keys())
+        while lot := [*islice(gone, LOT)]:
+            with self._db:
+                for pack in lot:
+                    self._forget(pack)
+        new = [pack for pack, size_bytes in self.sizes.items() if known.get(pack) != size_bytes]
+        for at in range(0, len(new), LOT):
+            progress("reading the target's indexes", 0, 0)
+            lot = new[at : at + LOT]
+            found = [*self._packs.objects.threads.map(self._read, lot)]
+            with self._db:
+                for pack, index in zip(lot, found, strict=True):
+                    # A smaller one was thinned just now, and a larger one is cut off.
+                    if index is not None and size_of(index) <= self.sizes[pack]:
+                        self._insert(pack, index)
+
+    def add(self, pack: bytes, index: bytes) -> None:
+        with self._db:
+            self._insert(pack, index)
+
+    def find(self, ids: Collection[bytes], avoided: Slots) -> dict[bytes, tuple[bytes, int]]:
+        """The pack and slot of those chunks that are there. Of several, all hosts choose the same."""
+        found: dict[bytes, tuple[bytes, int]] = {}
+        marks = ",".join("?" * len(ids))
+        query = (
+            f"SELECT id, name, size, slot FROM chunks CROSS JOIN packs ON number = pack WHERE id IN ({marks})"
+        )
+        for chunk, pack, size_bytes, slot in self._db.execute(query, [*ids]).fetchall():
+            if self.sizes.get(pack) == size_bytes and not has_slot(avoided, pack, slot):
+                found[chunk] = min(found.get(chunk, (pack, slot)), (pack, slot))
+        return found
+
+    def of(self, pack: bytes) -> bytes | None:
+        """The index of a pack, unless that is damaged."""
+        query = "SELECT data FROM packs JOIN indexes ON pack = number WHERE name = ? AND size = ?"
+        return next((data for (data,) in self._db.execute(query, (pack, self.sizes[pack])).fetchall()), None)
+
+    def _read(self, pack: bytes) -> bytes | None:
+        try:
+            return self._packs.index(pack)
+        except Damaged:
+            return None
+
+    def _insert(self, pack: bytes, index: bytes) -> None:
+        self._forget(pack)
+        self.sizes[pack] = size_of(index)
+        number = self._db.execute("INSERT INTO packs VALUES (NULL, ?, ?)", (pack, self.sizes[pack])).lastrowid
+        self._db.execute("INSERT INTO indexes VALUES (?, ?)", (number, index))
+        rows = ((row.id, number, row.slot) for row in rows_of(index))
+        self._db.executemany("INSERT INTO chunks VALUES (?, ?, ?)", rows)
+
+    def _forget(self, pack: bytes) -> None:
+        for (number,) in self._db.execute(
+            "DELETE FROM packs WHERE name = ? RETURNING number", (pack,)
+        ).fetchall():
+            [(index,)] = self._db.execute("DELETE FROM indexes WHERE pack = ? RETURNING data", (number,))
+            rows = ((row.id, number) for row in rows_of(index))
+            self._db.executemany("DELETE FROM chunks WHERE id = ? AND pack = ?", rows)

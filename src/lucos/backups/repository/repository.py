@@ -1,0 +1,258 @@
+"""A repository of backups: all that needs only its target and its key."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple, Self
+
+import msgspec
+
+from lucos.backups.repository.index import open_index
+from lucos.backups.repository.manifests import BACKUPS, ID, Backup, Disk, backup_ids, read_manifests
+from lucos.backups.repository.notes import add_note, damaged_backups, damaged_slots, read_notes
+from lucos.backups.repository.packs import Packs, add_slots
+from lucos.backups.repository.pages import Pages, Sequential
+from lucos.backups.repository.prune import Prune, Pruned
+from lucos.backups.repository.sessions import Sessions
+from lucos.backups.repository.target import Damaged, Objects, Target, create, exists
+from lucos.backups.repository.verify import Lost, Scrub, Verified, verify
+from lucos.backups.repository.writer import Writer
+from lucos.common.errors import Refused, UnknownObject
+from lucos.images.blobs import Snapshot
+from lucos.images.formats.qemu import Progress
+from lucos.images.formats.writer import export_disk
+from lucos.images.stores.base import NoObject, StoreFailed
+
+
+class Source(NamedTuple):
+    """A disk to back up; see `Disk`."""
+
+    snapshot: Snapshot
+    about: Mapping[str, str] = {}
+    parts: Mapping[str, Snapshot] = {}
+    nvram: Mapping[str, bytes] = {}
+
+
+def quiet(_step: str, _done_bytes: int, _total_bytes: int) -> None:
+    """A `Progress` that shows nothing."""
+
+
+class Repository:
+    """Calls block. Any number of processes and hosts may use one repository at once."""
+
+    def __init__(self, objects: Objects, cache: Path | None) -> None:
+        self._objects = objects
+        self._cache = cache
+        self.id, self.address = objects.id, objects.address
+        self.pages = Pages(Packs(objects))
+        self.sessions = Sessions(objects)
+
+    @staticmethod
+    def exists(address: str, credentials: Mapping[str, str] | None = None) -> bool:
+        return exists(address, credentials or {})
+
+    @staticmethod
+    def create(target: Target) -> None:
+        """Raises `AlreadyExists`, and `Refused` for a folder on a file system that is not mounted."""
+        create(target)
+
+    @classmethod
+    def open(cls, target: Target, cache: Path | None = None) -> Self:
+        """Raises `UnknownObject` where no repository is, and `Refused` for a wrong key.
+
+        Without a folder for a `cache`, each backup of disks and each prune reads the indexes of all packs.
+        """
+        return cls(Objects(target), cache)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        with closing(self._objects), suppress(StoreFailed):  # a read-only target
+            failed, self.pages.failed = self.pages.failed, {}
+            if failed:
+                add_note(self._objects, failed)
+
+    def backups(self) -> list[Backup]:
+        """The oldest first. Those whose manifest is damaged are left out: `verify` names them."""
+        found = [each for each in read_manifests(self._objects).values() if isinstance(each, Backup)]
+        return sorted(found, key=lambda backup: (backup.time_s, backup.id))
+
+    def manifests(self, known: dict[str, Backup] | None = None) -> dict[str, Backup | Damaged]:
+        """All, by id. Manifests never change, so those `known` are not read again. It updates `known`."""
+        ids, had = backup_ids(self._objects), dict(known or {})
+        found: dict[str, Backup | Damaged] = {each: had[each] for each in ids if each in had}
+        found |= read_manifests(self._objects, [each for each in ids if each not in had])
+        if known is not None:
+            known.clear()
+            known.update({name: each for name, each in found.items() if isinstance(each, Backup)})
+        return found
+
+    def backup(self, backup_id: str) -> Backup:
+        with suppress(NoObject):
+            if ID.fullmatch(backup_id):
+                return self._objects.read(BACKUPS + backup_id, Backup)
+        raise self._unknown(backup_id)
+
+    def damaged(self) -> set[str]:
+        """The ids of the backups that were damaged when they were last verified."""
+        found = damaged_backups(read_notes(self._objects))
+        return found and found & {*backup_ids(self._objects)}
+
+    def disk(self, backup: Backup, name: str) -> Disk:
+        if name not in backup.disks:
+            hint = f"it has {', '.join(backup.disks) or 'none'}"
+            raise UnknownObject(f"the backup {backup.id} has no disk {name}", hint=hint)
+        return backup.disks[name]
+
+    def document(self, backup: Backup, name: str) -> bytes:
+        if name not in backup.documents:
+            raise UnknownObject(f"the backup {backup.id} has no document {name}")
+        return self.pages.content(backup.documents[name])
+
+    def export(
+        self,
+        backup: Backup,
+        disk: str,
+        path: Path,
+        progress: Progress | None = None,
+        *,
+        format: str = "raw",
+        force: bool = False,
+        salvage: bool = False,
+    ) -> list[tuple[int, int]]:
+        """Write a disk to a file or a device, as `export_disk` does.
+
+        With `salvage`, damaged ranges become zeros. Returns their (offset, size) in bytes.
+        """
+        with closing(Sequential(self.pages, self.disk(backup, disk), salvage=salvage)) as stream:
+            export_disk(stream, path, format, force=force, cached=False, progress=progress or quiet)
+            return stream.unreadable()
+
+    def write(
+        self,
+        name: str,
+        disks: Mapping[str, Source] | None = None,
+        documents: Mapping[str, bytes] | None = None,
+        labels: Mapping[str, str] | None = None,
+        *,
+        time_s: float = 0.0,
+        backup_id: str = "",
+        progress: Progress | None = None,
+    ) -> Backup:
+        """Make a backup. If that fails, the next one uses the packs that arrived."""
+        disks, progress, time_s = disks or {}, progress or quiet, time_s or time.time()
+        with self._writing(name, backup_id, progress, refresh=bool(disks)) as (session, writer):
+            written = _write_disks(writer, disks, progress)
+            streams = {key: writer.document(data) for key, data in (documents or {}).items()}
+            writer.flush()
+            backup = Backup(
+                id=session,
+                name=name,
+                time_s=time_s,
+                labels={**(labels or {})},
+                disks=written,
+                documents=streams,
+                read_bytes=writer.read_bytes,
+                sent_bytes=writer.sent_bytes,
+            )
+            self._publish(backup)
+            return backup
+
+    def remove(self, ids: Sequence[str]) -> None:
+        """Delete backups; those that are not there are fine. `prune` frees their room."""
+        if wrong := [each for each in ids if not ID.fullmatch(each)]:
+            raise self._unknown(wrong[0])
+        self._objects.delete(BACKUPS + each for each in ids)
+
+    def verify(
+        self,
+        ids: Sequence[str] = (),
+        progress: Progress | None = None,
+        *,
+        fetch: Callable[[bytes], bytes | None] = lambda _: None,
+        scrub: Scrub | None = None,
+    ) -> Verified:
+        """Read these backups back, or all, and repair them.
+
+        Good copies come from later backups, or from `fetch`, which gets a chunk's hash.
+        """
+
+        def repair(lost: Lost) -> int:
+            with self._writing("", "", progress or quiet, refresh=True) as (session, writer):
+                copies = {each[1:]: writer.copy(each.hash, fetch, page=page) for each, page in lost.items()}
+                replaced = {old: new for old, new in copies.items() if new}
+                writer.flush()
+                self.sessions.check(session)
+                add_note(self._objects, {}, replaced=replaced)
+                return len(replaced)
+
+        if unknown := ids and {*ids} - {*backup_ids(self._objects)}:
+            raise self._unknown(min(unknown))
+        return verify(self.pages, ids, progress or quiet, repair, scrub)
+
+    def prune(
+        self, abandon: Sequence[str] = (), progress: Progress | None = None, spare: Sequence[str] = ()
+    ) -> Pruned:
+        """Free the room that no backup needs. `abandon` ends sessions, as of a host that is gone.
+
+        What the failed backups `spare` have sent stays, for the next try.
+        """
+        with open_index(self.pages.packs, self._cache) as index:
+            # With its own reader: `close` must not note damage that was pruned.
+            return Prune(Pages(self.pages.packs), index, progress or quiet).run(abandon, spare)
+
+    @contextmanager
+    def _writing(
+        self, name: str, session_id: str, progress: Progress, *, refresh: bool
+    ) -> Iterator[tuple[str, Writer]]:
+        """A session, and a writer that uses no chunk that is damaged or about to be pruned."""
+        self.sessions.open()  # for a prune on another host, which cannot see that a process here is dead
+        plans = {plan: slots for plan, slots in self.sessions.plans().items() if slots is not None}
+        with (
+            self.sessions.during("backup", name, plans, session_id) as session,
+            open_index(self.pages.packs, self._cache) as index,
+        ):
+            # In this order: once a plan has gone, the packs are as it left them.
+            avoided = damaged_slots(read_notes(self._objects))
+            for slots in (*plans.values(), *self.sessions.plans().values()):
+                add_slots(avoided, slots or {})
+            if refresh:
+                index.refresh(progress)
+            with closing(Writer(self.pages.packs, index, avoided, session)) as writer:
+                yield session, writer
+
+    def _publish(self, backup: Backup) -> None:
+        self.sessions.check(backup.id)
+        self._objects.write(BACKUPS + backup.id, backup)
+        try:
+            self.sessions.check(backup.id)
+        except Refused:
+            with suppress(StoreFailed):
+                self.remove([backup.id])
+            raise
+
+    def _unknown(self, backup_id: str) -> UnknownObject:
+        return UnknownObject(f"there is no backup {backup_id!r} in {self.address}", hint="luc backup ls")
+
+
+def _write_disks(writer: Writer, disks: Mapping[str, Source], progress: Progress) -> dict[str, Disk]:
+    written, done_bytes = {}, 0
+    total_bytes = sum(source.snapshot.size_bytes for source in disks.values())
+    for name, source in disks.items():
+        stream = writer.disk(source.snapshot, lambda at: progress("sending", done_bytes + at, total_bytes))  # noqa: B023
+        done_bytes += stream.size_bytes
+        written[name] = Disk(
+            **msgspec.structs.asdict(stream),
+            codec=source.snapshot.codec,
+            about={**source.about},
+            parts={key: writer.disk(part) for key, part in source.parts.items()},
+            nvram={key: writer.document(data) for key, data in source.nvram.items()},
+        )
+    return written

@@ -1,0 +1,60 @@
+"""The backups of a repository as users see them, with or without an agent."""
+
+from __future__ import annotations
+
+from lucos.api.backups import BackupRow, BackupsPruned, BackupVerification, TargetAccess
+from lucos.backups.environments.retention import in_order
+from lucos.backups.repository import Backup, Pruned, Repository, Target, Verified
+
+LUC, NOTE, NUMBER, BOARDS, HOST = "luc", "note", "number", "boards", "host"
+"""Labels of a backup."""
+
+
+def target_of(access: TargetAccess) -> Target:
+    return Target(access.address, access.key, access.credentials)
+
+
+def rows_of(repository: Repository, luc: str = "", known: dict[str, Backup] | None = None) -> list[BackupRow]:
+    """Oldest first. With the id of a `luc`, those of others are `foreign`. See `manifests` for `known`."""
+    damaged, found = repository.damaged(), repository.manifests(known)
+    whole = [each for each in found.values() if isinstance(each, Backup)]
+    lucs = {each.labels.get(LUC, "") for each in whole}
+    own = {luc} if luc else lucs if len(lucs) == 1 else set()
+    rows = [BackupRow(name, "", 0.0, damaged=True) for name in sorted(found.keys() - {it.id for it in whole})]
+    rows += [
+        BackupRow(
+            backup.id,
+            backup.name,
+            backup.time_s,
+            luc=backup.labels.get(LUC, ""),
+            foreign=backup.labels.get(LUC, "") not in own,
+            note=backup.labels.get(NOTE, ""),
+            disks={name: disk.size_bytes for name, disk in backup.disks.items()},
+            data_bytes=sum(stream.data_bytes for _, stream in backup.streams()),
+            sent_bytes=backup.sent_bytes,
+            damaged=backup.id in damaged,
+            number=int(number) if (number := backup.labels.get(NUMBER, "")).isdecimal() else 0,
+            boards=tuple(backup.labels.get(BOARDS, "").split()),
+            host=backup.labels.get(HOST, ""),
+        )
+        for backup in whole
+    ]
+    return in_order(rows)
+
+
+def verification_of(verified: Verified) -> BackupVerification:
+    return BackupVerification(
+        verified.backups, verified.size_bytes, dict(verified.damaged), repaired=verified.repaired
+    )
+
+
+def pruned_of(removed: tuple[str, ...], pruned: Pruned) -> BackupsPruned:
+    waits, restores = {}, {}
+    for each in pruned.waiting_for:
+        if each.kind == "restore":
+            restores[each.id] = f"a restore of {each.name}"
+        else:
+            waits[each.id] = (
+                f"the backup of {each.name} on {each.host}" if each.name else f"the session {each.id}"
+            )
+    return BackupsPruned(removed, pruned.freed_bytes, waits, restores)

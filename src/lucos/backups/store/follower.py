@@ -1,0 +1,198 @@
+"""Copies the data of a restored image into the store, while guests use it. It may begin again at any time."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from collections.abc import Collection, Iterator
+from concurrent.futures import Future, wait
+from contextlib import closing, suppress
+from itertools import islice
+
+import msgspec
+
+from lucos.backups.repository.pages import Entry
+from lucos.backups.repository.repository import Repository, quiet
+from lucos.backups.repository.target import Damaged, Target
+from lucos.backups.store.grafts import Graft, ref_of
+from lucos.backups.store.known_targets import KnownTargets
+from lucos.backups.store.restores import Restore, room_bytes, save
+from lucos.common.errors import LucError
+from lucos.images.blobs import Blobs, ChunkRef
+from lucos.images.blobs.blobs import BATCH_BYTES, BATCHES
+from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.blobs.headers import version_key
+from lucos.images.blobs.integrity import intact
+from lucos.images.blobs.intents import intents_in
+from lucos.images.blobs.maintenance.reachability import Traversal
+from lucos.images.blobs.maintenance.verify import ASKED_MAX
+from lucos.images.formats.qemu import Progress
+from lucos.images.stores.base import ChunkStore, StoreFailed
+
+REPORT_S = 5.0
+ROOM_STEP_BYTES = 256 << 20
+"""So much is stored between two looks at the room."""
+LOOK_PER_WORK = 20
+"""The pause between two looks for who needs the data is so many times as long as a look."""
+
+log = logging.getLogger("lucos.images")
+
+
+class _Unneeded(Exception):
+    pass
+
+
+class Follower:
+    def __init__(
+        self, blobs: Blobs, restore: Restore, targets: KnownTargets, progress: Progress = quiet
+    ) -> None:
+        self._targets = targets
+        self._blobs = blobs
+        self._restore = restore
+        self._progress = progress
+        self._done_bytes = self._room_bytes = 0
+        self._damage: Damaged | None = None
+        self._report_s = self._look_s = 0.0
+        self._writers: set[str] | None = None
+
+    def run(self) -> None:
+        """Return once the store has all that anybody needs. Else the record stays, with the error."""
+        try:
+            with suppress(_Unneeded):
+                self._look()
+                with Repository.open(self._targets.find(self._restore.place)) as repository:
+                    self._copy(repository)
+        except LucError as error:
+            with suppress(StoreFailed):
+                self._save(error.in_full)
+            raise
+        target = None
+        with suppress(StoreFailed):  # first, as the host may forget it once the record has gone
+            target = self._targets.find(self._restore.place)
+        self._blobs.records.delete([self._restore.key])
+        self._blobs.freed()
+        if target:
+            release(self._restore, target)
+
+    def _copy(self, repository: Repository) -> None:
+        blobs, disk, pages = self._blobs, self._restore.disk, repository.pages
+        graft = Graft(self._restore.graft, pages, disk)
+        # The tree first: collections wait for it.
+        for number in graft.numbers():
+            try:
+                if not blobs.records.home.has([version_key(self._restore.graft, number)]):
+                    blobs.versions.shelf.create(*graft.branch(number))
+            except Damaged as error:
+                self._note(error)
+        storing: deque[Future[list[ChunkRef]]] = deque()
+        try:
+            with closing(
+                pages.fetch(
+                    self._lacking(pages.chunks(disk, lambda error, _: self._note(error))), disk.chunk_bytes
+                )
+            ) as came:
+                while batch := [*islice(came, max(1, BATCH_BYTES // disk.chunk_bytes))]:
+                    whole = []
+                    for _, entry, data in batch:
+                        if isinstance(data, Damaged):
+                            self._note(data)
+                        else:
+                            whole.append((ref_of(entry), data))
+                    self._take_room(len(whole) * disk.chunk_bytes)
+                    if len(storing) == BATCHES:
+                        storing.popleft().result()
+                    storing.append(blobs.threads.submit(blobs.providers.store, whole))
+                    self._advance(len(whole))
+        finally:
+            wait(storing)
+        for each in storing:
+            each.result()
+        # The guest may have overwritten what is damaged.
+        if self._damage and self._is_needed():
+            raise self._damage
+
+    def _lacking(self, chunks: Iterator[tuple[int, Entry]]) -> Iterator[tuple[int, Entry]]:
+        while lot := [*islice(chunks, ASKED_MAX)]:
+            keys = [ref_of(entry).key for _, entry in lot]
+            missing = self._missing(keys, verify=True)
+            self._advance(len(lot) - len(missing))
+            for chunk, key in zip(lot, keys, strict=True):
+                if key in missing:
+                    missing.remove(key)
+                    yield chunk
+
+    def _missing(self, keys: Collection[str], *, verify: bool = False) -> set[str]:
+        def held(store: ChunkStore) -> set[str]:
+            return intact(store, store.has(keys)) if verify else store.has(keys)
+
+        providers = self._blobs.providers
+        asked = [provider for provider in providers.all if not (provider.leaves or provider.silent)]
+        answers = providers.each(asked, lambda provider: provider.write(held))
+        found = [there for there in answers.values() if isinstance(there, set)]
+        return {key for key in keys if sum(key in there for there in found) < providers.quorum}
+
+    def _take_room(self, size_bytes: int) -> None:
+        self._room_bytes -= size_bytes
+        if self._room_bytes < 0:
+            if (room := room_bytes(self._blobs)) is not None and room < size_bytes:
+                hint = "free some room or add a host; the restore goes on by itself"
+                raise StoreFailed("the image store is nearly full", hint=hint)
+            self._room_bytes = min(room or ROOM_STEP_BYTES, ROOM_STEP_BYTES) - size_bytes
+
+    def _note(self, damage: Damaged) -> None:
+        self._damage = self._damage or damage
+
+    def _advance(self, chunks: int) -> None:
+        disk = self._restore.disk
+        self._done_bytes = min(self._done_bytes + chunks * disk.chunk_bytes, disk.data_bytes)
+        self._progress("restoring", self._done_bytes, disk.data_bytes)
+        if time.monotonic() > self._report_s:
+            self._report_s = time.monotonic() + REPORT_S
+            self._save(self._damage.in_full if self._damage else "")
+            self._look()
+
+    def _save(self, error: str) -> None:
+        done_bytes = max(self._done_bytes, self._restore.state.done_bytes)
+        state = msgspec.structs.replace(self._restore.state, done_bytes=done_bytes, error=error)
+        save(self._blobs, msgspec.structs.replace(self._restore, state=state))
+
+    def _look(self) -> None:
+        """Raise `_Unneeded` once the image has lost its name, and no other lacks anything."""
+        began_s = time.monotonic()
+        if began_s < self._look_s:
+            return
+        if any(image.blob == self._restore.blob for image in Catalogue(self._blobs).all()):
+            self._writers = None
+        elif not self._is_needed():
+            raise _Unneeded
+        self._look_s = began_s + LOOK_PER_WORK * (time.monotonic() - began_s)
+
+    def _is_needed(self) -> bool:
+        """Whether any live version lacks a chunk, or somebody may be making one that does."""
+        blobs = self._blobs
+        intents = intents_in(blobs.records.home)
+        writers = {name for name, intent in intents.items() if intent.alive(blobs.node) is not False}
+        self._writers = writers if self._writers is None else self._writers & writers
+        if self._writers:
+            return True
+        reach = Traversal(blobs)
+        keys = (ChunkRef.unpack(entry).key for entries in reach.walk(compare=True) for entry in entries)
+        try:
+            while lot := {*islice(keys, ASKED_MAX)}:
+                if self._missing(lot):
+                    return True
+            branches = [key for key in reach.records if key.startswith(f"blobs/{self._restore.graft}/")]
+            return len(blobs.records.home.has(branches)) < len(branches)
+        except StoreFailed:
+            return True
+
+
+def release(restore: Restore, target: Target) -> None:
+    """Let prunes delete what only this restore needed."""
+    try:
+        if restore.session:
+            with Repository.open(target) as repository:
+                repository.sessions.end(restore.session)
+    except LucError as error:
+        log.warning("the target keeps data until a prune abandons %s: %s", restore.session, error.message)

@@ -1,0 +1,125 @@
+"""Versions of images as the disks of a backup, and the disks of a backup as new images."""
+
+from __future__ import annotations
+
+import logging
+import uuid
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, suppress
+from itertools import zip_longest
+
+from lucos.backups.repository.manifests import Disk, Stream
+from lucos.backups.repository.pages import Pages, sound
+from lucos.backups.repository.repository import Repository, Source
+from lucos.backups.repository.target import Target
+from lucos.backups.store.follower import release
+from lucos.backups.store.grafts import Graft
+from lucos.backups.store.known_targets import Place
+from lucos.backups.store.restores import Following, Restore, restores_in, save
+from lucos.common.errors import AlreadyExists
+from lucos.disks.guest.nvram import Nvram
+from lucos.images.blobs import Blobs, Snapshot
+from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.stores.base import StoreFailed
+
+_OF_THIS_STORE = ("of", "copy_of")
+"""What an image's `about` says of its use, and not of how it boots."""
+
+log = logging.getLogger("lucos.images")
+
+
+def sources(blobs: Blobs, disks: Mapping[str, str]) -> dict[str, Source]:
+    """These versions (`NAME@NUMBER`) with all that belongs to them. The caller keeps them meanwhile."""
+    found = {}
+    for name, reference in disks.items():
+        with blobs.records.surely():
+            image, version = Catalogue(blobs).resolve(reference)
+            found[name] = Source(
+                blobs.snapshot(version),
+                {key: value for key, value in image.about.items() if key not in _OF_THIS_STORE},
+                {part: blobs.open(blob) for part, blob in image.parts.items()},
+                Nvram(blobs).of(reference, version),
+            )
+    return found
+
+
+def is_same(snapshot: Snapshot, pages: Pages, disk: Disk) -> bool:
+    """By their hashes."""
+    ours = (
+        (index, ref.hash)
+        for first, count in snapshot.tree.runs()
+        for index in range(first, first + count)
+        for ref in snapshot.refs(index, 1)
+        if ref
+    )
+    theirs = ((index, entry.hash) for index, entry in pages.chunks(disk))
+    return snapshot.size_bytes == disk.size_bytes and all(a == b for a, b in zip_longest(ours, theirs))
+
+
+def is_readable(blobs: Blobs, snapshot: Snapshot) -> bool:
+    """Whether the store has a good copy of each chunk, or gets it from a restore."""
+    if any(each.blob == snapshot.blob for each in restores_in(blobs)):
+        return True
+    for first, count in snapshot.tree.runs():
+        keys = {ref.key for ref in snapshot.refs(first, count) if ref}
+        for provider in blobs.providers.all:
+            if keys and not provider.silent:
+                with suppress(StoreFailed):
+                    keys -= provider.intact(keys)
+        if keys:
+            return False
+    return True
+
+
+def restore_disk(
+    blobs: Blobs, target: Target, backup: str, disk: str, image: str, of: str = "vm", ve: str = ""
+) -> Restore | None:
+    """Make a new image of a backup's disk, in a time that does not depend on its size.
+
+    A `Follower` of the result brings its data. A second call changes nothing, and gives None once that ended.
+    """
+    catalogue, note = Catalogue(blobs), f"from the backup {backup}: {disk}"[:200]
+    if catalogue.has(image):
+        blob = catalogue.get(image).blob
+        if blobs.versions.first(blob).note != note:
+            raise AlreadyExists(f"there is an image {image} already", hint=f"luc image rm {image}")
+        return next((each for each in restores_in(blobs) if each.blob == blob), None)
+    with Repository.open(target) as repository, blobs.keeping() as intent, ExitStack() as undo:
+        manifest, pages = repository.backup(backup), repository.pages
+        found = repository.disk(manifest, disk)
+        state = Following(image, backup, target.address, blobs.node, 0, found.data_bytes, ve=ve)
+        restore = Restore(
+            _new_blob(), _new_blob(), Place.of(target), found, _keep(repository, manifest.name, found), state
+        )
+        undo.callback(release, restore, target)
+        repository.backup(backup)  # a prune may not have seen the session
+        version, nodes = Graft(restore.graft, pages, found).top(restore.blob, note, intent)
+        parts = {name: _part(blobs, pages, stream) for name, stream in found.parts.items()}
+        files = {name: pages.content(stream) for name, stream in found.nvram.items()}
+        if not blobs.versions.shelf.create(version, nodes):
+            raise AlreadyExists(f"there is a blob {version.blob} already", hint="try again")
+        Nvram(blobs).adopt(files, version)
+        save(blobs, restore)
+        undo.pop_all()  # from here on a follower ends it, also if it gets no name
+        catalogue.add(image, restore.blob, parts=parts, about=found.about | ({"of": of} if of else {}))
+        return restore
+
+
+def _keep(repository: Repository, name: str, disk: Disk) -> str:
+    try:
+        return repository.sessions.keep(name, disk)
+    except StoreFailed as error:  # a target that can only be read
+        log.warning("the backup must not be removed before its data is restored: %s", error.message)
+        return ""
+
+
+def _part(blobs: Blobs, pages: Pages, stream: Stream) -> str:
+    def chunks() -> Iterator[tuple[int, bytes]]:
+        for index, _, data in pages.fetch(pages.chunks(stream), stream.chunk_bytes):
+            yield index, sound(data)
+
+    return blobs.create(stream.size_bytes, chunk_bytes=stream.chunk_bytes, chunks=chunks())
+
+
+def _new_blob() -> str:
+    return uuid.uuid4().hex[:16]

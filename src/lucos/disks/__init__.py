@@ -1,0 +1,1 @@
+"""The disks of running guests: local copies, replicas, NBD exports and live migration."""

@@ -1,0 +1,234 @@
+"""Creates a VM's disk on this host, from its image or by taking it over from another host.
+
+Both go on while the store is away, with what this host has copies of. The disk then has no blob of its own
+yet, and the store has not heard that this life of the VM began: it does before anything is committed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
+from lucos.disks.guest.folders import BEGUN, FRESH, DiskFolder, Label
+from lucos.disks.guest.generations import Generations, Superseded, said
+from lucos.disks.guest.vm_images import about_for
+from lucos.disks.migration.disk_transfer import Frozen
+from lucos.disks.mirrors import Mirror, MirrorSettings, Source
+from lucos.images.blobs import Blobs, Version
+from lucos.images.blobs.catalogue import Catalogue, Reference
+from lucos.images.peers import Peers
+from lucos.images.stores import StoreAway
+from lucos.model.vm.volume import OF_ASIDE
+
+Made = tuple[dict[str, str], Mirror]
+"""What a new disk's image says of itself, and the disk."""
+_LOST = "after luc recover, luc image ls --all may list it as ID+aside; --from-store begins without it"
+
+
+class DiskCreator:
+    """`recover(vm, fence)` commits a replica."""
+
+    def __init__(
+        self, blobs: Blobs, lives: Generations, peers: Peers | None, recover: Callable[[str, str], None]
+    ) -> None:
+        self._blobs = blobs
+        self._catalogue = Catalogue(blobs)
+        self._lives = lives
+        self._peers = peers
+        self._recover = recover
+
+    def find(self, image: str) -> Reference:
+        """An image, as it is or was when it was copied."""
+        try:
+            return self._catalogue.resolve(image)
+        except StoreAway as away:
+            raise _no_copy(image, away) from None
+
+    def about(self, *images: str) -> dict[str, str]:
+        """What the first of these images that is known says of itself."""
+        away = None
+        for image in filter(None, images):
+            try:
+                return self.find(image).image.about
+            except StoreAway as error:
+                away = error
+            except InputError:  # removed since
+                pass
+        if away:
+            raise away
+        return {}
+
+    def make(self, folder: DiskFolder, label: Label, size_bytes: int, *, alone: bool) -> Made:
+        """A new disk that begins as its origin, of that size at least.
+
+        With `alone` it may begin from copies while the store is away.
+        """
+        try:
+            return self._make(folder, label, label.origin, size_bytes)
+        except StoreAway as away:
+            if not alone:
+                raise
+            return self._make_alone(folder, label, self.find(label.origin), size_bytes, away)
+
+    def make_again(
+        self, folder: DiskFolder, label: Label, size_bytes: int, *, alone: bool, force: bool, least: int
+    ) -> Made:
+        """Like `make`, but it begins as its volume's image if there is one; see `keeping.Attachment`."""
+        vm = label.volume
+        try:
+            if not force and self._lives.has_newer(vm):
+                self._recover(vm, folder.name)
+            with self._blobs.records.surely():
+                image = vm if self._blobs.records.home.has([f"names/{vm}"]) else label.origin
+            if image != vm and least and not (force or label.fresh):
+                raise Refused(f"the store has lost the image of {said(vm)}", hint=_LOST)
+            return self._make(folder, label, image, size_bytes)
+        except StoreAway as away:
+            if not alone or not (least or force):
+                raise
+            found = None
+            with suppress(StoreAway, InputError):
+                found = self.find(vm)
+            if least and (found is None or found.version.number < least):
+                raise _no_copy(f"{vm}@{least}", away) from None
+            return self._make_alone(folder, label, found or self.find(label.origin), size_bytes, away)
+
+    def succeed(self, folder: DiskFolder, frozen: Frozen) -> tuple[Version, int, bool]:
+        """Fence a disk that another host has just frozen. Its base and epoch here, and if it is `own`."""
+        epoch, base, own = frozen.epoch + 1, frozen.base, frozen.own
+        if own:
+            try:
+                base = self._blobs.fence(frozen.handover.blob, epoch)
+            except StoreAway:
+                own = False  # there it takes no more writes, and here it will get another blob
+                if base is None:
+                    raise
+        assert base is not None
+        if frozen.begun:
+            folder.write(BEGUN, frozen.begun)
+        return base, epoch, own
+
+    def take_over(
+        self, folder: DiskFolder, frozen: Frozen, source: Source, settings: MirrorSettings
+    ) -> Mirror:
+        """Such a disk, whose changes have yet to come."""
+        base, epoch, own = self.succeed(folder, frozen)
+        return Mirror.create(
+            folder.path,
+            self._blobs,
+            self._blobs.snapshot(base),
+            settings,
+            epoch=epoch,
+            handover=frozen.handover,
+            source=source,
+            peers=self._peers,
+            own=own,
+        )
+
+    def check(self, base: Version | None) -> None:
+        """Raise `Refused` when a disk with this base could not be read here now."""
+        if base and self._blobs.records.lacks(base.root):
+            raise Refused("the image store is away, and this host has no copy of what the VM's disk needs")
+
+    def claim(self, folder: DiskFolder, vm: str) -> None:
+        """Return when the store names the disk as the writer of `vm`. Raises `Superseded` if it may not."""
+        fresh = folder.fresh or folder.read(BEGUN).endswith(FRESH)
+        self._lives.claim(vm, folder.name, untold=folder.untold, fresh=fresh)
+        folder.unmark(BEGUN)
+
+    def prepare(self, folder: DiskFolder, mirror: Mirror, vm: str, origin: str) -> None:
+        """Make the image named after the VM the one that the disk is committed to."""
+        self._rebase(mirror, vm, (origin,), lambda: self.claim(folder, vm))
+
+    def set_aside(self, mirror: Mirror, image: str, label: Label) -> None:
+        """Make an image that has no writer the one that the disk is committed to."""
+        self._rebase(mirror, image, (label.origin, label.volume), lambda: None)
+
+    def _rebase(
+        self, mirror: Mirror, image: str, origins: tuple[str, ...], check: Callable[[], None]
+    ) -> None:
+        def in_image(base: Version) -> Version:
+            if not self._catalogue.has(image):
+                check()
+                # A clone: the base's blob may be another image's by now.
+                blob = self._blobs.clone(base.blob, base.number, base.note)
+                with suppress(AlreadyExists):
+                    self._catalogue.add(image, blob, about=about_for(image, self.about(*origins)))
+                    base = self._blobs.versions.get(blob, 1)
+                    self._keep_if_writer(image, blob, check)
+            with self._blobs.records.surely():
+                latest = self._blobs.latest(self._catalogue.get(image).blob)
+                # In this order: a life that begins after the check publishes a version after `latest`.
+                check()
+            # The mirror may not have heard that its last commit succeeded.
+            is_base = (latest.blob, latest.number) == (base.blob, base.number)
+            if (is_base or mirror.wrote(latest)) and latest.epoch <= mirror.epoch:
+                return base
+            # A former life wrote to the image while this one began, or it was fenced for a new name.
+            return self._blobs.succeed(latest.blob, base, after=latest.number)
+
+        mirror.gather()
+        mirror.settle()
+        with self._blobs.keeping():
+            mirror.rebase(in_image)
+
+    def _keep_if_writer(self, image: str, blob: str, check: Callable[[], None]) -> None:
+        """Take a new image back if its volume has given up the name meanwhile."""
+        try:
+            check()
+        except Superseded:
+            with suppress(UnknownObject):
+                if self._catalogue.get(image).blob == blob:
+                    self._catalogue.remove(image)
+            raise
+
+    def _make(self, folder: DiskFolder, label: Label, image: str, size_bytes: int) -> Made:
+        vm = label.volume
+        with self._blobs.keeping():
+            with self._blobs.records.surely():
+                found = self._catalogue.resolve(image)
+            grown = found.image.name == vm or found.image.name.endswith(OF_ASIDE)
+            if 0 < size_bytes < found.version.size_bytes and not grown:
+                wanted, least = (f"{size / 2**30:.3g} GiB" for size in (size_bytes, found.version.size_bytes))
+                raise Refused(
+                    f"{vm} is to have a disk of {wanted}, and its image {image} has {least}",
+                    hint="raise disk_gib, or leave it out",
+                )
+            self._lives.begin(vm, folder.name, fresh=label.fresh)
+            try:
+                return found.image.about, self._branch(folder, vm, found, size_bytes)
+            except StoreAway:
+                raise
+            except (LucError, OSError):
+                with suppress(LucError):  # no host has newer writes
+                    self._lives.end(vm, folder.name)
+                raise
+
+    def _branch(self, folder: DiskFolder, vm: str, found: Reference, size_bytes: int) -> Mirror:
+        note = f"from {found.image.name}@{found.version.number}"
+        if self._catalogue.has(vm):
+            version = self._blobs.succeed(self._catalogue.get(vm).blob, found.version, note)
+        else:
+            version = self._blobs.latest(self._blobs.clone(found.version.blob, found.version.number, note))
+        if size_bytes > version.size_bytes:
+            version = self._blobs.enlarge(version, size_bytes)
+        snapshot = self._blobs.snapshot(version)
+        return Mirror.create(folder.path, self._blobs, snapshot, epoch=version.epoch, peers=self._peers)
+
+    def _make_alone(
+        self, folder: DiskFolder, label: Label, found: Reference, size_bytes: int, away: StoreAway
+    ) -> Made:
+        if size_bytes > found.version.size_bytes:
+            why = f"{label.volume} needs a larger disk than its image has, and {away.message}"
+            raise StoreAway(why, hint=away.hint)
+        if self._blobs.records.lacks(found.version.root):
+            raise _no_copy(found.image.name, away)
+        folder.mark_untold(label)
+        snapshot = self._blobs.snapshot(found.version)
+        mirror = Mirror.create(folder.path, self._blobs, snapshot, peers=self._peers, own=False)
+        return found.image.about, mirror
+
+
+def _no_copy(image: str, away: StoreAway) -> StoreAway:
+    return StoreAway(f"this host has no copy of image {image}, and {away.message}", hint=away.hint)

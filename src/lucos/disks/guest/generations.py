@@ -1,0 +1,203 @@
+"""The store's fence against former writers of a volume, which hosts of earlier releases heed and set, too.
+
+`lives/VM` names the disk that began last, followed by `fresh` if nothing of it is to be kept. `ended/DISK` is
+there once the volume's image has all of it. `journals/VM/NAME` says which host keeps a replica of a
+disk, or a journal, and `verdicts/NAME` ends that; see `replicas.records`. A data disk counts as a VM here.
+`witnesses/NODE/REPLICA` outlives such a record, and so tells one that was dropped from one that was lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import NamedTuple
+
+from lucos.actors.keeping import BEHIND
+from lucos.common.errors import Refused
+from lucos.disks.guest.folders import FRESH, Label
+from lucos.images.blobs import Blobs
+from lucos.images.stores.base import NoObject
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.volume import is_later, may_commit
+
+_LIVES, _ENDED, _JOURNALS, _VERDICTS = "lives/", "ended/", "journals/", "verdicts/"
+_WITNESSES = "witnesses/"
+_VACANT = b"vacant"
+"""In `ended/`, of a writer that only fences a name which no volume has any more."""
+
+
+class Superseded(Refused):
+    """The volume has a later writer."""
+
+
+def said(owner: str) -> str:
+    """In words, who has a disk."""
+    return f"the disk {owner.removesuffix(OF_DISK)}" if owner.endswith(OF_DISK) else owner
+
+
+class Journal(NamedTuple):
+    """The record of a replica of the disk of `vm`, or of a journal, on `node` at `address` (host:port).
+
+    Hosts of b20ff81 take both for journals. They cannot read a replica, so they do not go on without it.
+    """
+
+    vm: str
+    name: str
+    node: str
+    address: str
+
+    @staticmethod
+    def name_for(replica: str, salt: str) -> str:
+        return f"r{replica}-{salt}"
+
+    @property
+    def replica(self) -> str:
+        """Its id; "" for a journal."""
+        return self.name[1:].partition("-")[0] if self.name.startswith("r") else ""
+
+    @property
+    def key(self) -> str:
+        return f"{_JOURNALS}{self.vm}/{self.name}"
+
+
+class Generations:
+    """The writer of each volume. Calls raise `StoreFailed` rather than read copies, which may be old."""
+
+    def __init__(self, blobs: Blobs) -> None:
+        self._records = blobs.records
+
+    def writer(self, vm: str) -> str:
+        """The disk that began last; "" for none."""
+        return self._record(vm).removesuffix(FRESH)
+
+    def writers(self) -> dict[str, Label]:
+        """Whose each of these disks is."""
+        vms = [entry.key.removeprefix(_LIVES) for entry in self._records.home.list(_LIVES)]
+        records = {vm: self._record(vm) for vm in vms}
+        return {it.removesuffix(FRESH): Label(vm, fresh=it.endswith(FRESH)) for vm, it in records.items()}
+
+    def check(self, vm: str, disk: str) -> str:
+        """The writer. Raises `Superseded` if that began after `disk`."""
+        if is_later(writer := self.writer(vm), disk):
+            raise superseded(vm)
+        return writer
+
+    def begin(self, vm: str, disk: str, *, fresh: bool = False, same: bool = False) -> None:
+        """Make a disk the writer. Unless it goes on with the `same` data, the journals are dropped."""
+        before = self.check(vm, disk)
+        self._records.put(_LIVES + vm, f"{disk}{FRESH if fresh else ''}".encode())
+        if before:
+            self._records.delete([_ENDED + before])
+        if before and not same:
+            self.drop_journals(vm, disk)
+
+    def fence(self, vm: str, name: str) -> None:
+        """Make a name that no disk has the writer, unless it is that. Journals stay."""
+        if self.check(vm, name) != name:
+            self.begin(vm, name, same=True)
+
+    def claim(self, vm: str, disk: str, *, untold: bool, fresh: bool) -> None:
+        """Return when a disk is the writer. Raises `Superseded` if it may not commit."""
+        writer = self.writer(vm)
+        if not may_commit(disk, writer, untold=untold):
+            raise superseded(vm)
+        if writer != disk:
+            self.begin(vm, disk, fresh=fresh)
+
+    def journals(self, vm: str = "") -> list[Journal]:
+        """Those of a VM, or all. Copies of the records do not count, as they may be old."""
+        found, home = [], self._records.home
+        for entry in [*home.list(f"{_JOURNALS}{vm}/" if vm else _JOURNALS)]:
+            with suppress(NoObject):  # dropped just now
+                found.append(Journal(*entry.key.split("/")[1:], *home.get(entry.key).decode().split()))
+        return found
+
+    def replica(self, vm: str) -> str:
+        """The host whose replica is in step, or that keeps a journal; "" for none."""
+        return next((it.node for it in self.journals(vm) if self.verdict(it.name) != BEHIND), "")
+
+    def note(self, journal: Journal) -> None:
+        self._records.put(journal.key, f"{journal.node} {journal.address}".encode())
+        if journal.replica:
+            self._records.put(f"{_WITNESSES}{journal.node}/{journal.replica}", b"")
+
+    def witnesses(self, node: str) -> set[str]:
+        """The replicas on a host of which this registry has had a record."""
+        prefix = f"{_WITNESSES}{node}/"
+        return {entry.key.removeprefix(prefix) for entry in self._records.home.list(prefix)}
+
+    def drop_witnesses(self, node: str, replicas: Iterable[str]) -> None:
+        if keys := [f"{_WITNESSES}{node}/{replica}" for replica in replicas]:
+            self._records.delete(keys)
+
+    def drop(self, journals: Iterable[Journal]) -> None:
+        records = [*journals]
+        # In this order: without its verdict, a record says that its replica is in step.
+        for keys in ([it.key for it in records], [_VERDICTS + it.name for it in records if it.replica]):
+            if keys:
+                self._records.delete(keys)
+
+    def judge(self, name: str, verdict: str) -> str:
+        """Give the record of a replica a verdict, unless it has one. Returns the one that it has."""
+        return verdict if self._records.create(_VERDICTS + name, verdict.encode()) else self.verdict(name)
+
+    def overrule(self, name: str, verdict: str) -> None:
+        self._records.put(_VERDICTS + name, verdict.encode())
+
+    def verdict(self, name: str) -> str:
+        return (self._get(_VERDICTS + name) or b"").decode()
+
+    def drop_journals(self, vm: str, writer: str) -> None:
+        """Drop those that there are while `writer` is the writer: later ones are its successor's."""
+        if (journals := self.journals(vm)) and self.writer(vm) == writer:
+            self.drop(journals)
+
+    def require(self, vm: str, disk: str) -> None:
+        """Raise `Superseded` unless the disk is the VM's now, and to be kept."""
+        if self._record(vm) != disk:
+            raise Superseded(f"{said(vm)} began again elsewhere, or was deleted")
+
+    def end(self, vm: str, disk: str, *, vacant: bool = False) -> None:
+        """The store has what is to be kept of a disk. With `vacant`, the volume has given up its name."""
+        record = self._record(vm)
+        if record == disk:
+            self._records.put(_ENDED + disk, _VACANT if vacant else b"")
+        elif record == disk + FRESH:
+            self.forget(vm)
+
+    def forget(self, vm: str) -> None:
+        """The volume has no writer any more."""
+        if disk := self.writer(vm):
+            self.drop(self.journals(vm))
+            self._records.delete([_LIVES + vm, _ENDED + disk])
+
+    def is_open(self, vm: str) -> bool:
+        """Whether a host still has what the writer wrote."""
+        disk = self.writer(vm)
+        return bool(disk) and (self._get(_ENDED + disk) is None or self.has_journal(vm))
+
+    def has_newer(self, vm: str) -> bool:
+        """Like `is_open`, but a fresh disk does not count."""
+        return self.is_open(vm) and not self._record(vm).endswith(FRESH)
+
+    def is_taken(self, vm: str) -> bool:
+        """Whether a volume has that name, in use or not."""
+        disk = self.writer(vm)
+        return bool(disk) and self._get(_ENDED + disk) != _VACANT
+
+    def has_journal(self, vm: str) -> bool:
+        return bool([*self._records.home.list(f"{_JOURNALS}{vm}/")])
+
+    def _record(self, vm: str) -> str:
+        return (self._get(_LIVES + vm) or b"").decode()
+
+    def _get(self, key: str) -> bytes | None:
+        with self._records.surely():
+            try:
+                return self._records.home.get(key)
+            except NoObject:
+                return None
+
+
+def superseded(vm: str) -> Superseded:
+    return Superseded(f"{said(vm)} began again elsewhere: this is what it was before")

@@ -1,0 +1,316 @@
+"""Looks up and changes the images of volumes; see `keeping.Verb`.
+
+Any host may carry out a task, also twice, at once or late. So each step may be repeated, and data gets its
+new name before it loses the old one.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from math import inf
+
+from lucos.actors.keeping import BEHIND, ImageTask, StoredImage, Verb
+from lucos.common.errors import AlreadyExists, Refused, UnknownObject
+from lucos.disks.guest.generations import Generations, Superseded, said
+from lucos.disks.guest.nvram import Nvram
+from lucos.disks.guest.vm_images import SNAPSHOT, about_for, memory_of
+from lucos.disks.replication.roles import Replication
+from lucos.images.blobs import Blobs, Version
+from lucos.images.blobs.catalogue import Catalogue, Named, unpack_name
+from lucos.images.blobs.pins import release_removed
+from lucos.images.blobs.tree import place
+from lucos.images.stores import NoObject, StoreFailed
+from lucos.model.vm.volume import OF_ASIDE, is_later, published_names
+
+FULL_BYTES = 2 << 30
+"""A store with less room is nearly full. Stores do not tell their size."""
+ROOM_S = 10.0
+"""How long the stores' word about their room stands."""
+_COPY_OF = "copy_of"
+"""In `about` of an image that was set aside in place of a user's own: the blob of that."""
+
+
+class ImageTasks:
+    def __init__(self, blobs: Blobs, replication: Replication) -> None:
+        self._blobs = blobs
+        self._catalogue = Catalogue(blobs)
+        self._lives = Generations(blobs)
+        self._nvram = Nvram(blobs)
+        self._recovery = replication.recovery
+        self._full, self._full_until_s = False, -inf
+
+    def look_up(self, names: list[str]) -> tuple[dict[str, StoredImage], bool]:
+        """What the store has now, and whether it is nearly full. Raises `StoreFailed` while it is away."""
+        found = {}
+        with self._blobs.records.surely():
+            self._blobs.records.home.has(["names"])
+            for name in names:
+                # In this order: once a disk is not open, the image has all of it.
+                writer, is_open = self._lives.writer(name), self._lives.has_newer(name)
+                latest = self._latest(name)
+                age_s = max(time.time() - self._changed_s(latest), 0.0) if latest else 0.0
+                replica = self._lives.replica(name) if is_open else ""
+                found[name] = StoredImage(latest.number if latest else 0, age_s, writer, is_open, replica)
+        return found, self._is_full()
+
+    def change(self, task: ImageTask) -> tuple[int, tuple[str, ...]]:
+        """Carry out a task. Returns the latest version of its image, and what `Verb` says of `images`."""
+        published = ""
+        if task.verb is Verb.UNPIN:  # needs no intent, which would be a write at each look
+            return 0, release_removed(self._blobs, task.source)
+        with self._blobs.keeping(), suppress(Superseded):
+            match task.verb:
+                case Verb.COPY:
+                    self._copy(task.source, task.image, task.unless, held=task.held)
+                case Verb.RENAME:
+                    self._rename(task.source, task.image, task.fence, held=task.held)
+                case Verb.REVERT:
+                    self._revert(task.source, task.image, task.fence)
+                case Verb.REMOVE:
+                    self._remove(task.image)
+                case Verb.FORGET:
+                    self._lives.check(task.image, task.fence)
+                    if not self._named(task.image):
+                        self._lives.forget(task.image)
+                case Verb.RECOVER:
+                    self._recovery.recover(task.image, task.fence)
+                case Verb.PROMOTE:
+                    published = self._recovery.promote(task.image, task.fence, behind=task.source == BEHIND)
+                case Verb.SNAPSHOT:
+                    return self._snapshot(task.image), ()
+                case Verb.PUBLISH:
+                    published = self._publish(task.source, task.owner)
+        latest = self._latest(task.image) if task.image else None
+        return latest.number if latest else 0, (published,) if published else ()
+
+    def _copy(self, source: str, image: str, unless: str, *, held: bool) -> None:
+        name, at, _ = source.partition("@")
+        if self._named(image):
+            return
+        # The replica goes into the copy, so a late task does not take the volume from its writer.
+        journals = [] if at or held else self._recovery.sealed(name)
+        if (found := self._find(source)) is None:
+            return
+        named, version = found
+        copy = self._clone(named, version)
+        if journals:
+            copy = self._recovery.replay(copy, journals)
+        if (other := unless and self._find(unless)) and self._same(copy, other[1]):
+            return
+        self._nvram.adopt(self._nvram.of(source, version), copy)
+        self._add(image, copy.blob, about_for(image, _bare(named)))
+
+    def _rename(self, source: str, image: str, fence: str, *, held: bool) -> None:
+        volumes = [name for name in (source, image) if not name.endswith(OF_ASIDE)]
+        for name in volumes:
+            self._lives.check(name, fence)
+        old, new = self._named(source), self._named(image)
+        if new and old and new.blob != old.blob and self._make_way(new, fence, volumes):
+            new = None
+        if new and old and old.about.get(_COPY_OF) == new.blob:
+            self._revert(source, image, fence)
+            self._remove(source)
+            return
+        if new and not (old and old.blob == new.blob):
+            # Unless the writer proves otherwise, the task is late, and the name is somebody else's by now.
+            late = not any(is_later(fence, self._lives.writer(name)) for name in volumes)
+            if old and (not late or source.endswith(OF_ASIDE)):
+                raise AlreadyExists(f"there is an image {image} already", hint=f"luc image rm {image}")
+            if late:
+                return
+        if old and not (new or held) and source in volumes and self._recovery.sealed(source):
+            self._recovery.recover(source, fence)
+        for name in volumes:
+            self._lives.fence(name, fence)
+            self._lives.drop_journals(name, fence)
+            self._lives.end(name, fence, vacant=name == source)
+        if old is None and new is None:  # an upload may have made it just before the fence
+            old = self._named(source)
+        if old:
+            self._move(old, image, fence, volumes)
+
+    def _make_way(self, image: Named, fence: str, volumes: list[str]) -> bool:
+        """Free the new name of a volume's image. What no volume has there becomes an ordinary image.
+
+        An upload left that as its volume lost the name, or a task that `luc recover` has lost.
+        """
+        late = not any(is_later(fence, self._lives.writer(name)) for name in volumes)
+        if image.name.endswith(OF_ASIDE):
+            stray = _COPY_OF not in image.about
+        else:
+            stray = image.about.get("of") == "vm" and not self._lives.is_taken(image.name)
+            stray = stray and self._blobs.latest(image.blob).number == 1
+        if late or not stray:
+            return False
+        self._publish(image.name)
+        memories = self._memories(image.name).values()
+        if (now := self._named(image.name)) and now.blob == image.blob:  # else another host was quicker
+            for named in (*memories, image):
+                self._unname(named)
+        return True
+
+    def _move(self, old: Named, image: str, fence: str, volumes: list[str]) -> None:
+        def check() -> None:
+            for name in volumes:
+                self._lives.check(name, fence)
+
+        if not self._named(image):
+            latest = self._blobs.latest(old.blob)
+            check()
+            with suppress(Refused):  # another host was quicker
+                latest = self._blobs.fence(old.blob, latest.epoch + 1)  # for uploads that are under way
+            if old.about.get("of") not in ("vm", "aside"):
+                copy = self._clone(old, latest)
+                self._nvram.adopt(self._nvram.of(old.name, latest), copy)
+                self._add(image, copy.blob, about_for(image, old.about) | {_COPY_OF: old.blob})
+                return
+            self._add(image, old.blob, about_for(image, _bare(old)), old.parts)
+        if self._catalogue.get(image).blob != old.blob:
+            return
+        for number, memory in self._memories(old.name).items():
+            name = memory_of(f"{image}@{number}")
+            if (stale := self._named(name)) and stale.blob != memory.blob:  # of a former image of that name
+                self._unname(stale)
+            self._add(name, memory.blob, memory.about)
+            self._unname(memory)
+        check()
+        self._unname(old)
+
+    def _revert(self, source: str, image: str, fence: str) -> None:
+        # In this order: a disk that begins after the check publishes a version after `latest`.
+        latest = self._latest(image)
+        fenced = self._lives.check(image, fence) == fence
+        with self._blobs.records.surely():
+            named, version = self._catalogue.resolve(source)
+        origin = version.blob, version.number
+        if latest and latest.parent == origin and fenced and not self._lives.is_open(image):
+            return
+        files = self._nvram.of(source, version)
+        self._lives.fence(image, fence)
+        # First: on top of the new version a replica would make a mixture of both.
+        self._lives.drop_journals(image, fence)
+        if latest is None:
+            self._add(image, self._clone(named, version).blob, about_for(image, _bare(named)))
+        else:
+            note = (
+                f"as version {version.number}" if named.name == image else f"as {named.name}@{version.number}"
+            )
+            with suppress(Refused):  # by the same task on another host, or see below
+                self._blobs.succeed(latest.blob, version, note, after=latest.number)
+        before, latest = latest, self._catalogue.resolve(image).version
+        self._lives.check(image, fence)
+        if latest == before or not self._same(latest, version):
+            raise Refused(f"{said(image)} got another version meanwhile", hint="try again")
+        self._nvram.adopt(files, latest)
+        self._lives.end(image, fence)
+
+    def _remove(self, image: str) -> None:
+        if not image.endswith(OF_ASIDE):
+            raise Refused(f"{image} is not set aside", hint=f"luc image rm {image}")
+        for named in (*self._memories(image).values(), self._named(image)):
+            if named:
+                self._unname(named)
+
+    def _snapshot(self, image: str) -> int:
+        self._check_stored(image)
+        if (latest := self._latest(image)) is None:
+            return 0
+        version = self._blobs.commit(latest.blob, (), base=latest.number, epoch=latest.epoch, note=SNAPSHOT)
+        self._nvram.keep(self._nvram.of(image, latest), version)
+        return version.number
+
+    def _publish(self, source: str, owner: str = "") -> str:
+        volume = source.partition("@")[0]
+        self._check_stored(volume)
+        if (found := self._find(source)) is None:
+            return ""
+        named, version = found
+        copy = self._clone(named, version, f"the disk of {volume}")
+        self._nvram.adopt(self._nvram.of(source, version), copy)
+        for name in published_names(volume):
+            with suppress(AlreadyExists):
+                self._catalogue.add(name, copy.blob, about=_bare(named), owner=owner)
+            latest = self._latest(name)
+            if latest and (latest.number, latest.parent) == (1, copy.parent):  # also of an earlier try
+                return name
+        raise AssertionError
+
+    def _check_stored(self, volume: str) -> None:
+        if self._lives.has_newer(volume):
+            hint = "luc disk ls shows where it is"
+            raise Refused(f"a host has newer writes to {said(volume)} than the store", hint=hint)
+
+    def _named(self, name: str) -> Named | None:
+        """Never from a copy of the records, which may be old."""
+        with self._blobs.records.surely():
+            try:
+                return unpack_name(name, self._blobs.records.home.get(f"names/{name}"))
+            except NoObject:
+                return None
+
+    def _latest(self, name: str) -> Version | None:
+        named = self._named(name)
+        with self._blobs.records.surely():
+            return self._blobs.latest(named.blob) if named else None
+
+    def _changed_s(self, version: Version) -> float:
+        """When its data was stored. Moves and starts make versions that change nothing."""
+        # The version that wrote the root is kept for it, also if it was dropped.
+        root = place(version.root)
+        number = root.number if root.blob == version.blob else 1
+        try:
+            return self._blobs.versions.header(version.blob, number).time_s
+        except NoObject:
+            return version.time_s
+
+    def _find(self, reference: str) -> tuple[Named, Version] | None:
+        with self._blobs.records.surely():
+            try:
+                return self._catalogue.resolve(reference)
+            except UnknownObject:
+                return None
+
+    def _memories(self, image: str) -> dict[str, Named]:
+        """The saved memory of an image, by the number of its version."""
+        prefix = "names/" + memory_of(f"{image}@")
+        with self._blobs.records.surely():
+            keys = [entry.key for entry in self._blobs.records.home.list("names/")]
+        numbers = (key.removeprefix(prefix) for key in keys if key.startswith(prefix))
+        found = {n: self._named(memory_of(f"{image}@{n}")) for n in numbers if n.isdecimal()}
+        return {number: named for number, named in found.items() if named}
+
+    def _clone(self, named: Named, version: Version, note: str = "") -> Version:
+        note = note or f"from {named.name}@{version.number}"
+        return self._blobs.latest(self._blobs.clone(version.blob, version.number, note))
+
+    def _add(self, name: str, blob: str, about: dict[str, str], parts: dict[str, str] | None = None) -> None:
+        with suppress(AlreadyExists):
+            self._catalogue.add(name, blob, parts=parts, about=about)
+
+    def _unname(self, named: Named) -> None:
+        """Remove a name, unless it stands for another blob by now."""
+        if (now := self._named(named.name)) and now.blob == named.blob:
+            with suppress(UnknownObject):
+                self._catalogue.remove(named.name)
+
+    def _same(self, one: Version, other: Version) -> bool:
+        if (one.size_bytes, one.chunk_bytes) != (other.size_bytes, other.chunk_bytes):
+            return False
+        return not any(self._blobs.diff(self._blobs.snapshot(one), self._blobs.snapshot(other)))
+
+    def _is_full(self) -> bool:
+        """Whether too few stores have room for all copies. One that does not answer is not called full."""
+        if time.monotonic() > self._full_until_s:
+            providers = self._blobs.providers
+            heard = [provider for provider in providers.all if not provider.silent]
+            answers = providers.each(heard, lambda provider: provider.store.free_bytes()).values()
+            full = sum(not isinstance(free, StoreFailed | None) and free < FULL_BYTES for free in answers)
+            self._full = len(providers.all) - full < providers.settings.replicas
+            self._full_until_s = time.monotonic() + ROOM_S
+        return self._full
+
+
+def _bare(named: Named) -> dict[str, str]:
+    """What an image says of itself, without what it is kept for."""
+    return {key: value for key, value in named.about.items() if key not in ("of", _COPY_OF)}

@@ -1,0 +1,258 @@
+"""Lists the disks of this host, open or closed, and finds out whose those of earlier releases are."""
+
+from __future__ import annotations
+
+import os
+from array import array
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import cache
+from math import inf
+from pathlib import Path
+from threading import Lock, Thread
+from time import monotonic
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from lucos.actors.boot import boot_id
+from lucos.actors.keeping import LocalDisk
+from lucos.common.errors import LucError, OperationFailed, UnknownObject
+from lucos.disks.guest.folders import BEGUN, ENDED, FRESH, REPLICATED, DiskFolder, Label
+from lucos.disks.guest.generations import Generations
+from lucos.disks.guest.guest_disks import GuestDisks
+from lucos.disks.migration.incoming_disk import mirror_of
+from lucos.disks.mirrors import Mirror
+from lucos.disks.mirrors.base import FILE as MIRROR_STATE
+from lucos.disks.mirrors.base import Base
+from lucos.disks.mirrors.local.copy import DISK
+from lucos.disks.mirrors.local.masks import CLEAN
+from lucos.disks.nbd.faults import cause_of
+from lucos.disks.replicas.state import read_state
+from lucos.disks.replication.copy_counter import (
+    NO_COPY,
+    REPAIR_S,
+    REST_FACTOR,
+    ConfiguredStore,
+    CopyCounter,
+)
+from lucos.images.blobs import Blobs, Version
+from lucos.images.drive import measure_drive
+from lucos.images.stores import StoreFailed
+from lucos.model.vm.volume import NAMELESS
+
+Writers = Callable[[], Mapping[str, Label] | StoreFailed]
+
+
+class _Content(NamedTuple):
+    size_bytes: int
+    unsaved_bytes: int
+    whole: bool = True
+    base: Version | None = None
+
+
+class Inventory:
+    def __init__(
+        self,
+        root: Path,
+        disks: GuestDisks,
+        blobs: Blobs,
+        counter: CopyCounter | ConfiguredStore | None = None,
+    ) -> None:
+        self._counter = counter or ConfiguredStore(blobs)
+        self._root = root
+        self._disks = disks
+        self._blobs = blobs
+        self._lock = Lock()
+        self._refill_s = -inf
+        self._labels: dict[str, Label] = {}
+        self._closed: dict[str, tuple[tuple[int, int], _Content]] = {}
+
+    def list(self, machines: Mapping[str, object] | None = None) -> tuple[tuple[LocalDisk, ...], bool, int]:
+        """All disks, whether their drive is nearly full, and how many bytes more it takes of disks.
+
+        `machines` has the labels of VMs' disks.
+        Raises `StoreFailed` if only the store can say whose a disk is, and does not.
+        """
+        self._disks.resolve_handovers()
+        told, writers = msgspec.convert(machines or {}, dict[str, Label]), cache(self._writers)
+        with self._lock:
+            for name in self._names()[0]:  # may wait for the store, so no rename waits for this
+                self._label(name, told.get(name), writers)
+            with self._disks.renaming:
+                names, files = self._names()
+                uploads, found = self._disks.locks.uploads(), []
+                for name in names:
+                    with suppress(FileNotFoundError, UnknownObject):  # it is being made or deleted
+                        label = self._label(name, told.get(name), writers)
+                        found.append(self._describe(name, label, files, uploads.get(name)))
+            self._labels = {name: self._labels[name] for name in names if name in self._labels}
+            self._closed = {name: self._closed[name] for name in names if name in self._closed}
+        self._disks.sweep_soon()
+        drive = measure_drive(self._root)
+        return self._with_store_risks(found), drive.nearly_full, drive.room_bytes
+
+    def _with_store_risks(self, found: Sequence[tuple[LocalDisk, Version | None]]) -> tuple[LocalDisk, ...]:
+        """A replica lacks the blocks of the base version, so these need two copies in the store."""
+        bases = {it.disk: base for it, base in found if it.replicated and not (it.left or it.arriving)}
+        risks = dict(zip(bases, self._counter.risks([*bases.values()]), strict=True))
+        with self._lock:
+            if (lost := [disk for disk in risks if risks[disk] == NO_COPY]) and monotonic() >= self._refill_s:
+                self._refill_s = inf
+                Thread(target=self._refill, args=(lost,), name="refill", daemon=True).start()
+        return tuple(replace(it, at_risk=it.at_risk or risks.get(it.disk, "")) for it, _ in found)
+
+    def _refill(self, disks: Sequence[str]) -> None:
+        """A running disk may have the last good copy of a chunk that the store has lost."""
+        began_s = monotonic()
+        try:
+            for disk in disks:
+                # The disk was closed, or the store is full. It stays degraded, so this runs again.
+                with suppress(LucError, OSError, ValueError):
+                    self._disks.mirror(disk).refill_store()
+        finally:
+            self._refill_s = monotonic() + max(REPAIR_S, REST_FACTOR * (monotonic() - began_s))
+
+    def _names(self) -> tuple[tuple[str, ...], set[str]]:
+        """Those of the folders, and those of all else."""
+        with os.scandir(self._root) as found:
+            entries = {entry.name: entry.is_dir() for entry in found}
+        folders = sorted(name for name, is_folder in entries.items() if is_folder)
+        return tuple(folders), entries.keys() - folders
+
+    def _label(self, name: str, told: Label | None, writers: Writers) -> Label:
+        folder = self._disks.folder(name)
+        known = self._labels.get(name)
+        if known is None or known.volume == NAMELESS:
+            known = folder.label or known
+        if known is None or (told and known.volume == NAMELESS):
+            if not (folder.exists or self._disks.served(name)):
+                return Label(NAMELESS)
+            known = told or _guess(folder, writers)
+            with suppress(OSError):  # a full drive must be listed, too
+                self._disks.label(name, known)
+        self._labels[name] = known
+        return known
+
+    def _writers(self) -> Mapping[str, Label] | StoreFailed:
+        try:
+            return Generations(self._blobs).writers()
+        except StoreFailed as error:
+            return error
+
+    def _describe(
+        self, name: str, label: Label, files: set[str], uploading: bool | None
+    ) -> tuple[LocalDisk, Version | None]:
+        folder, served = self._disks.folder(name), self._disks.served(name)
+        mirror, content = mirror_of(served), None
+        if mirror:
+            with suppress(ValueError):  # it has just been closed
+                content = _Content(mirror.size_bytes, mirror.unsaved_bytes, mirror.whole, mirror.known_base)
+        elif served:
+            content = _Content(served.size_bytes, 0, whole=False)
+        content = content or self._closed_content(folder)
+        left, replicated = folder.left, name + REPLICATED in files
+        replica, at_risk, replica_leaves, progress = "", "", False, _progress(uploading, mirror)
+        if not left and (primary := self._disks.replication.primaries.get(name)):
+            replica, at_risk, replica_leaves = primary.replica, primary.risk, primary.replica_leaves
+            progress = progress or (primary.progress if replica else "")
+        elif not left and replicated and name + ENDED in files and content.unsaved_bytes:
+            replica = state.in_step if (state := read_state(folder.path)) else ""
+            at_risk = "" if replica else "it has had no replica since its VM ended"
+            peer = next((it for it in self._disks.replication.nearest() if it.name == replica), None)
+            replica_leaves = bool(peer and peer.leaves)
+            if replica and not peer:
+                at_risk = f"its replica is on {replica}, which does not answer"
+        elif not left and replicated and content.unsaved_bytes:
+            at_risk = "it has no replica yet"
+        # Last: the copy that a move left would look like the VM's disk if it was deleted meanwhile.
+        if (mirror or not served) and not folder.exists:
+            raise UnknownObject(f"no disk {name} is on this host")
+        disk = LocalDisk(
+            name,
+            label.volume,
+            fresh=label.fresh,
+            ended=name + ENDED in files,
+            served=served is not None,
+            arriving=served is not None and mirror is None,
+            left=left,
+            untold=name + BEGUN in files,
+            replicated=replicated,
+            replica=replica,
+            at_risk=at_risk,
+            replica_leaves=replica_leaves,
+            progress=progress,
+            local_bytes=_allocated_bytes(folder) if mirror else 0,
+            size_bytes=content.size_bytes,
+            unsaved_bytes=content.unsaved_bytes,
+            whole=content.whole,
+        )
+        return disk, content.base
+
+    def _closed_content(self, folder: DiskFolder) -> _Content:
+        found = (folder.path / MIRROR_STATE).stat()
+        stamp = found.st_ino, found.st_mtime_ns  # whoever opens or closes a mirror replaces that file
+        if folder.name not in self._closed or self._closed[folder.name][0] != stamp:
+            self._closed[folder.name] = stamp, self._measure(folder.path)
+        return self._closed[folder.name][1]
+
+    def _measure(self, path: Path) -> _Content:
+        try:
+            state = Base(path, self._blobs).state
+            chunks = -(-state.size_bytes // state.chunk_bytes)
+            elsewhere = state.elsewhere_flags().count(1)
+            if state.boot in ("", boot_id()):
+                clean = (path / "states").read_bytes().count(CLEAN)
+            else:  # after a crash all that was flushed counts as modified
+                clean = array("Q", (path / "flushed").read_bytes()).count(0)
+        except (OperationFailed, OSError, ValueError):  # damaged: nobody knows what the store has of it
+            size_bytes = (path / DISK).stat().st_size
+            return _Content(size_bytes, size_bytes)
+        unsaved_bytes = max(chunks - clean, elsewhere) * state.chunk_bytes
+        return _Content(
+            state.size_bytes, min(unsaved_bytes, state.size_bytes), not state.elsewhere, state.version
+        )
+
+
+def _allocated_bytes(folder: DiskFolder) -> int:
+    with suppress(OSError):
+        return (folder.path / DISK).stat().st_blocks * 512
+    return 0
+
+
+def _guess(folder: DiskFolder, writers: Writers) -> Label:
+    """The label of a disk of an earlier release that no VM has."""
+    vm, _, origin = folder.read(ENDED).partition("\n")
+    if begun := folder.read(BEGUN):
+        return Label(begun.removesuffix(FRESH), origin, begun.endswith(FRESH))
+    if owner := folder.read(REPLICATED):
+        vm, _, origin = owner.partition("\n")
+        return Label(vm, origin)
+    found = writers()
+    if not isinstance(found, StoreFailed):
+        stored = found.get(folder.name, Label(NAMELESS))
+        return Label(vm or stored.volume, origin, stored.fresh)
+    if vm:
+        return Label(vm, origin)
+    raise type(found)(
+        f"only the store knows whose the disk {folder.name} is: {found.message}", hint=found.hint
+    )
+
+
+def _progress(uploading: bool | None, mirror: Mirror | None) -> str:
+    if mirror and not mirror.whole:
+        with suppress(ValueError):  # it has just been closed
+            stuck = f", but {cause_of(error)}" if (error := mirror.pull_error) else ""
+            return f"fetching from its former host: {_size(mirror.elsewhere_bytes)} left{stuck}"
+    if uploading is None:
+        return ""
+    if not uploading:
+        return "waiting for other disks"
+    if mirror and (upload := mirror.upload) and upload[1]:
+        return f"storing its disk: {100 * upload[0] // upload[1]} % of {_size(upload[1])}"
+    return "storing its disk"
+
+
+def _size(size_bytes: int) -> str:
+    return f"{size_bytes / 2**30:.1f} GiB" if size_bytes >= 2**30 else f"{size_bytes / 2**20:.0f} MiB"

@@ -1,0 +1,149 @@
+"""The images that store the disks and memory of VMs, named after these VMs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from lucos.common.errors import AlreadyExists, OperationFailed, Refused, UnknownObject
+from lucos.disks.guest.generations import Generations, said
+from lucos.disks.guest.nvram import Nvram
+from lucos.images.blobs import CHUNK_BYTES, Blobs
+from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.formats.reader import DiskFile
+from lucos.images.formats.writer import export_disk
+from lucos.model.vm.volume import OF_ASIDE
+
+AS_LEFT, SNAPSHOT = "as the VM left it", "snapshot"
+"""Notes of versions that stay until somebody removes them."""
+
+
+class VmImages:
+    def __init__(self, blobs: Blobs, lives: Generations) -> None:
+        self._blobs = blobs
+        self._catalogue = Catalogue(blobs)
+        self._lives = lives
+        self.nvram = Nvram(blobs)
+        self.transfers: dict[str, tuple[str, int, int]] = {}  # by VM: step, bytes done, and in all
+        self._aborted: set[str] = set()
+
+    def make(self, disk: str, size_bytes: int, image: str = "") -> None:
+        """Create the image of a data disk unless it exists. It begins as `image`, or empty."""
+        if self._catalogue.has(disk):
+            return
+        about = {"of": "vm"}
+        with self._blobs.keeping():
+            if image:
+                found = self._catalogue.resolve(image)
+                about = {**found.image.about, **about}
+                number = found.version.number
+                blob = self._blobs.clone(found.image.blob, number, f"from {found.image.name}@{number}")
+            else:
+                blob = self._blobs.create(size_bytes)
+            # Whoever is quicker makes it: nothing of that is lost.
+            with suppress(AlreadyExists):
+                self._catalogue.add(disk, blob, about=about)
+
+    def revert(self, image: str) -> int:
+        """Revert the image of a stopped VM or a detached data disk to `NAME@VERSION`.
+
+        Returns the version that it is then, also for `NAME` alone, which changes no data.
+        """
+        name = image.partition("@")[0]
+        if not self._catalogue.has(name):
+            raise UnknownObject(f"{said(name)} has no versions yet, as no VM has run with it")
+        found = self._catalogue.resolve(image)
+        number = found.version.number
+        if self._lives.is_open(name):
+            raise Refused(
+                f"the host that had {said(name)} last has yet to hand it over", hint="try again in a moment"
+            )
+        latest = self._blobs.latest(found.image.blob)
+        # A version of its own: the latest may go with a checkpoint, or with the next save.
+        latest = self._blobs.commit(latest.blob, (), base=latest.number, epoch=latest.epoch, note=SNAPSHOT)
+        if (latest.root, latest.size_bytes) != (found.version.root, found.version.size_bytes):
+            latest = self._blobs.succeed(found.image.blob, found.version, f"as version {number}")
+        return latest.number
+
+    def room(self, vms: list[str]) -> dict[str, int]:
+        """How many bytes the disks of VMs take in the store, besides what they share with their images."""
+        found = {}
+        for vm in vms:
+            with suppress(UnknownObject):
+                blob = self._catalogue.get(vm).blob
+                before, after = self._blobs.snapshot(self._blobs.versions.first(blob)), self._blobs.open(blob)
+                found[vm] = sum(size_bytes for _, size_bytes in self._blobs.diff(before, after))
+        return found
+
+    def sizes(self, images: list[str]) -> dict[str, int]:
+        """The size in bytes of each image that exists."""
+        found = {}
+        for image in images:
+            with suppress(UnknownObject):
+                found[image] = self._catalogue.resolve(image).version.size_bytes
+        return found
+
+    def remember(self, image: str, path: str) -> None:
+        """Keep a file, the memory of a VM, beside the version (`NAME@NUMBER`) that its disk was then."""
+        memory = DiskFile(Path(path), "raw", Path(path).stat().st_size)
+        with self._blobs.keeping(), self._transfer(image, "storing its memory") as progress:
+            chunks = memory.chunks(CHUNK_BYTES, progress)
+            blob = self._blobs.create(memory.size_bytes, chunks=chunks, note=f"as {image} slept")
+            self._forget_memory(image)  # of another image that had this name
+            self._catalogue.add(memory_of(image), blob, about={"of": "memory"})
+
+    def recall(self, image: str, path: str) -> None:
+        """Write that memory to a file."""
+        memory = self._blobs.open(self._catalogue.get(memory_of(image)).blob)
+        with self._transfer(image, "fetching its memory") as progress:
+            export_disk(memory, Path(path), "raw", force=True, progress=progress)
+
+    def abort_transfer(self, vm: str) -> None:
+        if vm in self.transfers:
+            self._aborted.add(vm)
+
+    @contextmanager
+    def _transfer(self, image: str, step: str) -> Iterator[Callable[[str, int, int], None]]:
+        vm = image.partition("@")[0]
+
+        def progress(_: str, done_bytes: int, total_bytes: int) -> None:
+            if vm in self._aborted:
+                raise OperationFailed(f"{vm} was killed while {step}")
+            self.transfers[vm] = step, done_bytes, total_bytes
+
+        self._aborted.discard(vm)
+        try:
+            yield progress
+        finally:
+            self.transfers.pop(vm, None)
+
+    def forget(self, images: list[str]) -> None:
+        """Drop versions (`NAME@NUMBER`) that checkpoints made, unless they are in use.
+
+        With each go those beside it by which the disk only passed to another life or host.
+        """
+        for image in images:
+            name, _, number = image.partition("@")
+            blob = self._catalogue.get(name).blob if self._catalogue.has(name) else ""
+            if not blob or int(number) not in self._blobs.tags(blob).values():
+                self._forget_memory(image)
+            if blob:
+                for each in self._blobs.versions.with_handovers(blob, int(number)):
+                    with suppress(UnknownObject, Refused):
+                        self._blobs.drop(blob, each)
+                        self.nvram.forget(blob, each)
+
+    def _forget_memory(self, image: str) -> None:
+        with suppress(UnknownObject):
+            self._catalogue.remove(memory_of(image))
+
+
+def about_for(image: str, about: dict[str, str]) -> dict[str, str]:
+    """What the image of a volume says of itself, if its origin says `about`."""
+    return {**about, "of": "aside" if image.endswith(OF_ASIDE) else "vm"}
+
+
+def memory_of(image: str) -> str:
+    """The image with the memory of a VM that slept when its disk was the version `NAME@NUMBER`."""
+    return image.replace("@", "+memory")

@@ -1,0 +1,107 @@
+"""The disk of a guest that is about to come from another host.
+
+Until its guest runs here, the truth is there: QEMU looks at the disk as it starts, and is shown what the
+other host has at that moment. The first write, or word that the guest runs here, takes the disk over: the
+other host's mirror takes no more writes, whoever may still think that the guest runs there.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from threading import Lock
+
+from lucos.common.errors import LucError
+from lucos.disks.mirrors import Mirror
+from lucos.disks.mirrors.local.copy import DISK
+from lucos.images.disk import Extent
+
+Read = Callable[[int, int], bytes]
+"""`(offset, size_bytes)` of what the other host has now. Raises `OSError` or `LucError`."""
+
+
+class IncomingDisk:
+    """A `Disk` that goes on as the mirror which `take_over` makes in the same `folder`, around the same file.
+
+    That is the file of the `replica` which a copy before the switch has made here, if there is one.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        size_bytes: int,
+        read: Read,
+        take_over: Callable[[], Mirror],
+        meeting: str = "",
+        replica: Path | None = None,
+    ) -> None:
+        """`meeting` is where the guest's memory is to arrive."""
+        folder.mkdir(parents=True)
+        if replica:
+            (folder / DISK).hardlink_to(replica)
+        self.meeting = meeting
+        self.size_bytes = size_bytes
+        self.fd = os.open(folder / DISK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        os.ftruncate(self.fd, size_bytes)
+        self.mirror: Mirror | None = None
+        self._read = read
+        self._take_over = take_over
+        self._taking = Lock()
+
+    def take(self) -> Mirror:
+        """The mirror; the disk is this host's from here on. Raises `OSError` or `LucError`."""
+        with self._taking:
+            if self.mirror is None:
+                self.mirror = self._take_over()
+            return self.mirror
+
+    def has(self, offset: int, size_bytes: int) -> bool:
+        return self.mirror is not None and self.mirror.has(offset, size_bytes)
+
+    def ready(self, offset: int, size_bytes: int) -> bytes | None:
+        with self._taking:
+            if self.mirror is None:
+                try:
+                    data = self._read(offset, size_bytes)
+                except LucError as error:
+                    raise OSError(errno.EIO, error.message) from error
+                if len(data) != size_bytes:
+                    raise OSError(errno.EIO, "the other host sent something else than it was asked for")
+                return data
+        self.mirror.ready(offset, size_bytes)
+        return None
+
+    def write(self, offset: int, data: memoryview) -> None:
+        self._mine().write(offset, data)
+
+    def splice(self, offset: int, size_bytes: int, pipe: int) -> bool:
+        return self._mine().splice(offset, size_bytes, pipe)
+
+    def zero(self, offset: int, size_bytes: int, *, punch: bool = True) -> None:
+        self._mine().zero(offset, size_bytes, punch=punch)
+
+    def flush(self) -> None:
+        if self.mirror is not None:
+            self.mirror.flush()
+
+    def extents(self, offset: int, size_bytes: int) -> Iterator[Extent]:
+        if self.mirror is None:
+            return iter((Extent(size_bytes, hole=False),))
+        return self.mirror.extents(offset, size_bytes)
+
+    def close(self) -> None:
+        if self.mirror is not None:
+            self.mirror.close()
+        os.close(self.fd)
+
+    def _mine(self) -> Mirror:
+        try:
+            return self.mirror or self.take()
+        except LucError as error:
+            raise OSError(errno.EIO, error.message) from error
+
+
+def mirror_of(disk: Mirror | IncomingDisk | None) -> Mirror | None:
+    return disk.mirror if isinstance(disk, IncomingDisk) else disk

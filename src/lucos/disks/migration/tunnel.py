@@ -1,0 +1,225 @@
+"""Live migrations between hosts, inside the TLS of their disk services.
+
+The host that a VM leaves has two sockets for it: through one its libvirtd speaks with that of the other host,
+through the other the guest's memory goes to the QEMU that waits for it there. Neither listens on the network.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import secrets
+import socket
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from threading import Event, Thread
+
+import msgspec
+
+from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
+from lucos.disks.guest.guest_disks import GuestDisks
+from lucos.disks.service.qemu_user import QemuUser, reserve
+from lucos.disks.service.streams import relay
+from lucos.images.stores.chunk_server import Handler
+from lucos.images.stores.wire import Answer, Connection, Dialler, Frame, Op
+
+MEETING = Path("/run/libvirt/luc")
+"""Where QEMU waits for the memory of a guest. AppArmor's profiles for guests let it make a socket there, if
+that is called `*.tunnelmigrate.dest.VM`, or by our own rule `*.libvirt-UUID`.
+"""
+BEGUN_S = 60.0
+"""For libvirtd to begin with a migration that was prepared."""
+DRIVE_CHECK_S = 0.25
+_ADDRESS_BYTES_MAX = 107
+
+log = logging.getLogger(__name__)
+
+
+class Way(msgspec.Struct, frozen=True):
+    """The sockets by which a VM leaves: to the other host's libvirtd, and for its memory."""
+
+    libvirt: str
+    memory: str
+
+
+class Tunnel:
+    """For VMs with these `disks`. `folder` is for sockets that only root may use, QEMU listens in `meeting`.
+
+    `libvirt` are the places where this host's libvirtd may listen; the first that is there counts. `user` is
+    the one that QEMU runs as.
+    """
+
+    def __init__(
+        self,
+        disks: GuestDisks,
+        folder: Path,
+        libvirt: tuple[Path, ...],
+        user: Callable[[], QemuUser | None],
+        meeting: Path = MEETING,
+    ) -> None:
+        self._disks = disks
+        self._folder = folder
+        self._libvirt = libvirt
+        self._user = user
+        self._meeting = meeting
+
+    # --- The host that a VM leaves ----------------------------------------------------------------------
+
+    def open(self, disk: str, address: str, vm: str) -> Way:
+        """Have the host at `address` (host:port) expect a VM and its disk, and make the way there.
+
+        It closes when libvirtd hangs up. Raises `Unreachable`, and `Refused` for a host that cannot.
+        """
+        # Never used before: the VM may come back while what it left by is being closed.
+        meeting = f"{secrets.token_hex(2)}.tunnelmigrate.dest.{vm}"
+        if len(os.fsencode(self._meeting / meeting)) > _ADDRESS_BYTES_MAX:
+            # Hosts that run the first release lack the rule for it, so that others keep their names.
+            meeting = f"{secrets.token_hex(2)}.libvirt-{disk}"
+        dialler = self._disks.reach(address)
+        with closing(_connect(dialler)) as connection:
+            self._disks.send(disk, address, meeting)
+            try:
+                _ask(connection, Op.LIBVIRT, disk)
+            except LucError:
+                with suppress(LucError):
+                    self._disks.keep(disk, address, meeting)
+                raise
+        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._open_meeting()
+        way = Way(str(self._folder / meeting.partition(".")[0]), str(self._meeting / meeting))
+        with ExitStack() as opened:
+            libvirt, memory = (opened.enter_context(_Door(path)) for path in (way.libvirt, way.memory))
+            if user := self._user():  # for post-copy QEMU itself connects, otherwise libvirtd for it
+                reserve(Path(way.memory), user)
+            Thread(target=self._lead, args=(libvirt, memory, disk, dialler), name="way", daemon=True).start()
+            opened.pop_all()
+        return way
+
+    def _lead(self, libvirt: _Door, memory: _Door, disk: str, dialler: Dialler) -> None:
+        def send_memory() -> None:
+            while guest := memory.accept():
+                Thread(target=_cross, args=(guest, dialler, Op.MEMORY, disk), daemon=True).start()
+
+        with libvirt, memory:
+            Thread(target=send_memory, name="memory", daemon=True).start()
+            if asking := libvirt.accept(BEGUN_S):
+                _cross(asking, dialler, Op.LIBVIRT, disk)
+
+    # --- The host that it comes to ----------------------------------------------------------------------
+
+    @property
+    def handlers(self) -> Mapping[int, Handler]:
+        """For the server that other hosts reach: only for VMs that are expected here."""
+
+        def libvirt(connection: Connection, frame: Frame) -> None:
+            self._disks.meeting(frame.key)
+            self._open_meeting()
+            place = next((path for path in self._libvirt if path.exists()), self._libvirt[0])
+            with _let_in(connection, place, "libvirtd") as libvirtd:
+                relay(libvirtd, connection.sock)
+
+        def memory(connection: Connection, frame: Frame) -> None:
+            place, done = self._meeting / self._disks.meeting(frame.key), Event()
+            self._disks.check_writable()
+            with _let_in(connection, place, "QEMU") as qemu:
+                watch = Thread(target=self._watch_drive, args=(frame.key, qemu, done), daemon=True)
+                watch.start()
+                try:
+                    relay(qemu, connection.sock)
+                finally:
+                    done.set()
+                    watch.join()
+
+        return {Op.LIBVIRT: libvirt, Op.MEMORY: memory}
+
+    def _watch_drive(self, disk: str, qemu: socket.socket, done: Event) -> None:
+        """Abort an incoming migration when the drive turns read-only. The VM keeps running on its source."""
+        try:
+            while not done.wait(DRIVE_CHECK_S):
+                self._disks.check_writable()
+        except OperationFailed as error:
+            with suppress(Refused, OSError):
+                self._disks.meeting(disk)  # refused in post-copy, where the guest needs the rest
+                log.error("the migration of the VM with disk %s is aborted: %s", disk, error)
+                qemu.shutdown(socket.SHUT_RDWR)
+
+    def _open_meeting(self) -> None:
+        """The folder is QEMU's, and closed to all others."""
+        self._meeting.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if user := self._user():
+            os.chown(self._meeting, user.uid, user.gid)
+
+
+class _Door:
+    """A socket in the file system until the end of the `with` block."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._listener = socket.socket(socket.AF_UNIX)
+        try:
+            self._listener.bind(path)
+            self._listener.listen()
+        except OSError as error:
+            self._listener.close()
+            raise Refused(f"cannot make the socket {path}: {error.strerror}") from None
+
+    def __enter__(self) -> _Door:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with suppress(FileNotFoundError):
+            os.unlink(self._path)
+        # Closing alone would not wake who waits in `accept`.
+        self._listener.shutdown(socket.SHUT_RDWR)
+        self._listener.close()
+
+    def accept(self, timeout_s: float | None = None) -> socket.socket | None:
+        """Who comes next; None when nobody did, or nobody will."""
+        try:
+            self._listener.settimeout(timeout_s)
+            return self._listener.accept()[0]
+        except OSError:
+            return None
+
+
+def _connect(dialler: Dialler) -> Connection:
+    try:
+        return dialler.connect()
+    except OSError as error:
+        raise Unreachable(f"the disk service there cannot be reached: {error.strerror or error}") from None
+
+
+def _ask(connection: Connection, op: Op, disk: str) -> None:
+    """Have the connection lead to what `op` names on the other host. Raises `LucError`."""
+    try:
+        connection.send(op, disk)
+        connection.answer()
+    except ConnectionError:
+        raise Refused(
+            "the host there runs an older release, which takes no encrypted migrations",
+            hint="upgrade it first",
+        ) from None
+    except OSError as error:
+        raise Unreachable(f"the disk service there does not answer: {error.strerror or error}") from None
+
+
+def _cross(here: socket.socket, dialler: Dialler, op: Op, disk: str) -> None:
+    with closing(here):
+        try:
+            with closing(_connect(dialler)) as there:
+                _ask(there, op, disk)
+                relay(here, there.sock)
+        except LucError as error:
+            log.warning("the migration of the VM with disk %s: %s", disk, error)
+
+
+@contextmanager
+def _let_in(connection: Connection, place: Path, who: str) -> Iterator[socket.socket]:
+    with socket.socket(socket.AF_UNIX) as inside:
+        try:
+            inside.connect(str(place))
+        except OSError as error:
+            raise Unreachable(f"{who} there cannot be reached at {place}: {error.strerror}") from None
+        connection.send(Answer.OK)
+        yield inside

@@ -1,0 +1,170 @@
+"""The version that a mirror is based on: recorded in its folder, pinned in the store."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import OperationFailed, Refused, UnknownObject
+from lucos.disks.mirrors.handover import pack, unpack
+from lucos.images.blobs import Blobs, Snapshot, Version
+from lucos.images.blobs.blobs import SAVE
+from lucos.images.stores.base import Data
+from lucos.model.ready import ready
+
+FILE = "state.json"
+STRAY_PINS = "stray-pins"
+"""An empty file: the mirror may have more pins than that of its base."""
+UNSURE = "unsure"
+"""Instead of a boot: only what was flushed is to be believed, as after a crash of the machine."""
+
+
+@ready
+class MirrorState(msgspec.Struct, kw_only=True):
+    """What `state.json` says."""
+
+    id: str
+    """16 hex digits, random: by them the mirror knows versions that it published."""
+    blob: str
+    number: int
+    size_bytes: int
+    chunk_bytes: int
+    epoch: int
+    boot: str = ""
+    """The boot of the machine during which it was opened; empty once it was closed."""
+    elsewhere: list[int] = []
+    """Chunks modified on the host it came from, until all are on the medium here."""
+    elsewhere_bitmap: bytes = b""
+    """All of those, if `elsewhere` has only the first: see `Handover`."""
+    version: Version | None = None
+    """The version itself, so that the store need not be asked; mirrors of earlier releases have none."""
+    own: bool = True
+    """False while the blob is somebody else's, as the store was away when the mirror was made."""
+    logged: bool = False
+    """Whether it keeps an activity log. Earlier releases do not."""
+
+    def elsewhere_flags(self) -> bytes:
+        """A byte for each chunk, 1 for those; empty if there are none. Raises `OperationFailed`."""
+        if not self.elsewhere:
+            return b""
+        chunks = -(-self.size_bytes // self.chunk_bytes)
+        try:
+            flags = bytearray(unpack(self.elsewhere_bitmap, chunks) if self.elsewhere_bitmap else chunks)
+            for chunk in self.elsewhere:
+                flags[chunk] = 1
+        except (ValueError, IndexError) as error:
+            raise OperationFailed(f"the {FILE} of a disk is damaged: {error}") from None
+        return bytes(flags)
+
+
+class Base:
+    """The store is asked only when it is needed, so that a mirror that has all of its disk works without."""
+
+    def __init__(self, folder: Path, blobs: Blobs) -> None:
+        self.folder = folder
+        self._blobs = blobs
+        self._snapshot: Snapshot | None = None
+        try:
+            self.state = msgspec.json.decode((folder / FILE).read_bytes(), type=MirrorState)
+        except FileNotFoundError:
+            raise UnknownObject(f"there is no mirror in {folder}") from None
+        except (msgspec.MsgspecError, UnicodeError) as error:
+            raise OperationFailed(f"{folder / FILE} is damaged: {error}") from None
+
+    def snapshot(self) -> Snapshot:
+        """Raises `LucError` when it cannot be had."""
+        if self._snapshot is None:
+            if self.state.version is None:
+                self.state.version = self._blobs.open(self.state.blob, self.state.number).version
+            self._snapshot = self._blobs.snapshot(self.state.version)
+        return self._snapshot
+
+    def check_stored(self) -> None:
+        """Raise `UnknownObject` if its number means another version, as in a registry from a backup."""
+        stored = self._blobs.open(self.state.blob, self.state.number).version
+        if stored.root != (self.state.version or stored).root:
+            raise UnknownObject("the store has lost the version that this disk began with")
+
+    def save(self) -> None:
+        write_state(self.folder, self.state)
+
+    def move(self, version: Version, epoch: int | None = None) -> None:
+        """Be based on another version from now on, one that has the same where the mirror is not modified.
+
+        `epoch` is the new one under which the disk is held, if that changes.
+        """
+        before = self.state
+        snapshot = self._blobs.open(version.blob, version.number)
+        stray = (self.folder / STRAY_PINS).exists()
+        note_stray_pins(self.folder)
+        self._blobs.pin(before.id, version.blob, version.number)
+        after = msgspec.structs.replace(
+            before,
+            blob=version.blob,
+            number=version.number,
+            size_bytes=snapshot.size_bytes,
+            version=snapshot.version,
+            own=True,
+        )
+        if epoch is not None:
+            after.epoch = epoch
+        if before.elsewhere_bitmap and after.size_bytes != before.size_bytes:
+            after.elsewhere_bitmap = pack(before.elsewhere_flags().ljust(snapshot.version.chunks, b"\0"))
+        write_state(self.folder, after)
+        self.state, self._snapshot = after, snapshot
+        if before.own:
+            self._blobs.unpin(before.id, before.blob, before.number)
+        if not stray:
+            (self.folder / STRAY_PINS).unlink(missing_ok=True)
+
+    def follow(self, version: Version, epoch: int | None = None) -> None:
+        """Like `move`, for a mirror that has no blob of its own. The store is not asked."""
+        after = msgspec.structs.replace(self.state, blob=version.blob, number=version.number, version=version)
+        if epoch is not None:
+            after.epoch = epoch
+        write_state(self.folder, after)
+        self.state, self._snapshot = after, None
+
+    def grow(self, size_bytes: int) -> None:
+        """Have zeros after the end of the disk, of which the mirror is closed. Raises `LucError`."""
+        self.catch_up()
+        if size_bytes > self.state.size_bytes:
+            with self._blobs.keeping():
+                version = self.snapshot().version
+                self.move(self._blobs.enlarge(version, size_bytes, bytes.fromhex(self.state.id)))
+
+    def whole(self, chunk: int, data: Data) -> tuple[int, Data]:
+        """A chunk at its length in the blob, which may have grown since the disk was opened."""
+        size = min(self.state.chunk_bytes, self.state.size_bytes - chunk * self.state.chunk_bytes)
+        return chunk, data if len(data) == size else bytes(data).ljust(size, b"\0")
+
+    def catch_up(self) -> None:
+        """Be based on the latest version if all since are this mirror's own, or changed nothing but the
+        holder.
+
+        It may not know its own when it ended, or lost touch with the store, in the middle of a commit.
+        """
+        if not self.state.own:
+            return
+        with self._blobs.records.surely():
+            latest = self._blobs.latest(self.state.blob)
+        for number in range(self.state.number + 1, latest.number + 1):
+            version = self._blobs.open(self.state.blob, number).version
+            if version.writer[:8].hex() != self.state.id and version.root != self.snapshot().version.root:
+                raise Refused(
+                    f"others have published version {number} since this disk began with {self.state.number}",
+                    hint=SAVE,
+                )
+            self.move(version)
+
+
+def note_stray_pins(folder: Path) -> None:
+    with suppress(OSError):  # a full drive must not keep a disk from being stored
+        (folder / STRAY_PINS).touch()
+
+
+def write_state(folder: Path, state: MirrorState) -> None:
+    write_durably(folder / FILE, msgspec.json.encode(state))

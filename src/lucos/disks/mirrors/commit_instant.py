@@ -1,0 +1,127 @@
+"""The modified chunks of a disk as they were at one instant, while its guest goes on writing."""
+
+from __future__ import annotations
+
+import errno
+import os
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
+from pathlib import Path
+from random import Random
+
+from lucos.common.errors import OperationFailed
+from lucos.common.plain import amount
+from lucos.disks.mirrors.local.copy import LocalCopy
+from lucos.disks.mirrors.local.masks import FROZEN, TAKEN, WHOLE
+from lucos.images.blobs.chunks import ChunkRef, digest, pack, zeros_digest
+from lucos.images.blobs.providers import Providers
+from lucos.images.drive import unreserved_bytes
+from lucos.images.plain_file import check_written, write_all
+from lucos.images.stores.base import FREE_SPACE, Data, StoreFull
+
+BATCH = 16
+"""Chunks whose missing blocks are fetched at once."""
+SAMPLES = 128
+"""Chunks from which the size of a commit is estimated."""
+
+
+class Instant:
+    """Chunks that are FROZEN when this is made. Whoever modifies one of them calls `preserve` before."""
+
+    def __init__(
+        self,
+        folder: Path,
+        local: LocalCopy,
+        complete: Callable[[Sequence[int]], None],
+        original: Callable[[int, memoryview], None],
+    ) -> None:
+        """`complete` fetches the missing blocks of chunks into the local copy; `original` reads a chunk of
+        the base."""
+        self._folder = folder
+        self._local = local
+        self._complete = complete
+        self._original = original
+        self._copies = tempfile.TemporaryFile(dir=folder, buffering=0)  # noqa: SIM115 - closed by `close`
+        self._preserved: dict[int, int] = {}
+        self._failure: OSError | None = None
+
+    def preserve(self, chunk: int) -> None:
+        """Keep a copy of a chunk that is about to change; the caller has its lock.
+
+        Without room for it the commit fails, not the guest.
+        """
+        local, fd = self._local, self._copies.fileno()
+        try:
+            if unreserved_bytes(self._folder) < local.chunk_bytes:
+                raise OSError(errno.ENOSPC, "the rest of its host's drive is reserved for guests")
+            write_all(fd, chunk * local.chunk_bytes, memoryview(self._read(local.fd, chunk)))
+        except OSError as error:
+            self._failure = error
+        self._preserved[chunk] = local.masks.blocks[chunk]
+
+    def check_fits(self, providers: Providers, codec: int) -> None:
+        """Raise `StoreFull` now, rather than after the upload has filled the stores up to their reserve.
+
+        Zeros and chunks that are stored already take no space, so a sample decides.
+        """
+        local = self._local
+        count = local.masks.count(FROZEN)
+        free_bytes = providers.free_bytes(providers.quorum) if count > 1 else None
+        if free_bytes is None or count * local.chunk_bytes <= free_bytes:
+            return
+        chosen = {*Random(count).sample(range(count), min(count, SAMPLES))}
+        sizes = {}
+        for chunk in (chunk for at, chunk in enumerate(local.masks.having(FROZEN)) if at in chosen):
+            data = self._read(local.fd, chunk)
+            if (name := digest(data)) != zeros_digest(len(data)):
+                used, packed = pack(data, codec)
+                sizes[ChunkRef(name, used).key] = len(packed)
+        copies = providers.count_copies([*sizes])
+        new_bytes = sum(size * max(providers.quorum - copies[key], 0) for key, size in sizes.items())
+        if (needed_bytes := new_bytes * count // (len(chosen) * providers.quorum)) > free_bytes:
+            raise StoreFull(
+                f"the image store is too full: the disk needs about {amount(needed_bytes)}, "
+                f"and {amount(free_bytes)} are free beyond the reserve for guests",
+                hint=FREE_SPACE,
+            )
+
+    def chunks(self) -> Iterator[tuple[int, Data]]:
+        """Each modified chunk, whole, in no certain order. Raises `OperationFailed`."""
+        local = self._local
+        frozen = local.masks.having(FROZEN)
+        while self._failure is None and (batch := list(islice(frozen, BATCH))):
+            if partial := [chunk for chunk in batch if local.masks.blocks[chunk] != WHOLE]:
+                self._complete(partial)
+            for chunk in batch:
+                with local.lock(chunk):
+                    if local.masks.states_map[chunk] != FROZEN:
+                        continue  # preserved meanwhile
+                    data = self._read(local.fd, chunk)
+                    local.masks.states_map[chunk] = TAKEN
+                yield chunk, data
+        while self._preserved and self._failure is None:
+            chunk, mask = self._preserved.popitem()
+            data = self._read(self._copies.fileno(), chunk)
+            yield chunk, data if mask == WHOLE else self._merged(chunk, mask, data)
+        try:
+            check_written(self._copies.fileno())
+        except OSError as error:
+            self._failure = error
+        if self._failure is not None:
+            raise OperationFailed(
+                f"no copy could be kept of what the guest changed: {self._failure.strerror}"
+            )
+
+    def close(self) -> None:
+        self._copies.close()
+
+    def _read(self, fd: int, chunk: int) -> bytes:
+        return os.pread(fd, self._local.size(chunk), chunk * self._local.chunk_bytes)
+
+    def _merged(self, chunk: int, mask: int, data: bytes) -> Data:
+        whole = memoryview(bytearray(len(data)))
+        self._original(chunk, whole)
+        for begin, end in self._local.runs(chunk, mask):
+            whole[begin:end] = data[begin:end]
+        return whole

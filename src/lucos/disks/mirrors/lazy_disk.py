@@ -1,0 +1,396 @@
+"""A disk whose chunks come when they are first needed: the `Disk` part of a mirror."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Container, Iterator
+from contextlib import suppress
+from functools import partial
+from itertools import groupby
+from threading import Event
+from time import monotonic
+from typing import Protocol
+
+from lucos.common.errors import OperationFailed
+from lucos.disks.mirrors.commit_instant import Instant
+from lucos.disks.mirrors.fetcher import RETRY_S, Fetcher
+from lucos.disks.mirrors.local.blocks import PAGE_CHUNKS, PAGE_SHIFT
+from lucos.disks.mirrors.local.copy import LocalCopy
+from lucos.disks.mirrors.local.masks import CLEAN, DIRTY, ELSEWHERE, FROZEN, LOST, WHOLE
+from lucos.disks.mirrors.local.unflushed import NOTES_MAX, Unflushed
+from lucos.disks.mirrors.write_gate import Gate
+from lucos.images.disk import Extent
+from lucos.images.drive import unreserved_bytes
+from lucos.images.plain_file import file_extents, splice_all, write_all, zero_range
+from lucos.images.stores import StoreAway
+
+AHEAD_BYTES = 8 << 20
+"""How far at most to read ahead of a guest that reads on and on."""
+AHEAD_S = 1.0
+"""Neighbouring chunks first read within this time of each other belong to one sequential read."""
+AWAY_S = 30.0
+"""How long a read waits for a store that is away, before it fails."""
+
+log = logging.getLogger(__name__)
+
+
+class Tap(Protocol):
+    """Hears of each change right after it was made. Offsets and sizes are as the guest gave them."""
+
+    def write(self, offset: int, data: memoryview) -> None: ...
+
+    def zero(self, offset: int, size_bytes: int, punch: bool) -> None: ...
+
+    def flush(self, local: Callable[[], None]) -> bool:
+        """Do the guest's flush, of which `local` is this host's part. Whether no replica lacks anything."""
+
+
+class LazyDisk(ABC):
+    """Reads fetch whole chunks; writes fetch only a chunk of which they change a part of a block that is
+    missing."""
+
+    def __init__(self, local: LocalCopy) -> None:
+        self.size_bytes = local.size_bytes
+        self.fd = local.fd
+        self._local = local
+        self._masks = local.masks
+        self._blocks, self._touched = local.masks.blocks, local.masks.touched
+        self._pages = local.masks.blocks.pages
+        self._states = local.masks.states_map
+        self._activity = local.activity
+        self._used, self._region_shift = local.activity.used, local.activity.shift
+        self._tap: Tap | None = None
+        self._shift = local.chunk_bytes.bit_length() - 1
+        self._run_max = 2 * max(1, AHEAD_BYTES // local.chunk_bytes)
+        self._gate = Gate()
+        self._visitors = Gate()
+        """For calls on behalf of other hosts, which may come while the disk is closed."""
+        self._unflushed = Unflushed(local, self._gate)
+        self._notes = self._unflushed.notes
+        self._note = self._notes.append
+        self._fetcher = Fetcher(self._fetch, local.chunk_bytes, self._has_space)
+        self._instant: Instant | None = None
+        self._closing = Event()
+        self._expected: Container[int] = ()
+        """What earlier guests read first, if that is known. Only what is in here is read ahead after it."""
+
+    @abstractmethod
+    def _original(self, chunk: int, into: memoryview) -> bool:
+        """Read what a chunk was before it was modified here; False, without touching `into`, for zeros.
+
+        Raises `OSError`, `LucError` or `NoObject`; never gives anything else than that content.
+        """
+
+    @abstractmethod
+    def _zeros(self, first: int, count: int) -> list[bool]:
+        """Which chunks of a range are known to be zeros originally."""
+
+    @abstractmethod
+    def _before_change(self, chunk: int) -> None:
+        """A guest is about to change a chunk that is here as it was originally."""
+
+    @abstractmethod
+    def _noticed(self, chunk: int) -> None:
+        """A guest reads this chunk for the first time."""
+
+    def has(self, offset: int, size_bytes: int) -> bool:
+        """Whether `ready` would return at once."""
+        chunk = offset >> self._shift
+        whole = self._pages[chunk >> PAGE_SHIFT][chunk % PAGE_CHUNKS] == WHOLE
+        if whole and (offset + size_bytes - 1) >> self._shift == chunk:
+            if not self._touched[chunk]:
+                self._first_read(chunk)
+            self._touched[chunk] = monotonic()
+            return True
+        return not self._missing(offset, offset + size_bytes)
+
+    def ready(self, offset: int, size_bytes: int) -> None:
+        if missing := self._missing(offset, offset + size_bytes):
+            self._fetcher.demand(missing)
+
+    def read_surely(self, offset: int, size_bytes: int) -> bytes:
+        """For another host: what was written, or an `OSError`, also when the kernel has lost it just now."""
+        with self._visitors.writing():
+            check = self.reading()
+            self.ready(offset, size_bytes)
+            data = os.pread(self.fd, size_bytes, offset)
+            check()
+            return data
+
+    def reading(self) -> Callable[[], None]:
+        """A call that raises `OSError` if what was read of the file since now may not be what was written."""
+        return partial(self._unflushed.check, self._unflushed.failures)
+
+    def fetch(self, chunk: int) -> None:
+        """Return when a chunk is here, though no guest asks for it. Raises `OSError`."""
+        if self._blocks[chunk] != WHOLE:
+            with self._visitors.writing():
+                self._fetcher.demand([chunk])
+
+    def write(self, offset: int, data: memoryview) -> None:
+        end = offset + len(data)
+        first, last = offset >> self._shift, (end - 1) >> self._shift
+        gate = self._gate
+        gate.enter(None)
+        try:
+            # Nearly always: one chunk that is modified already, and no commit begins.
+            if not gate.shut and (
+                (
+                    first == last
+                    and self._states[first] == DIRTY
+                    and self._pages[first >> PAGE_SHIFT][first % PAGE_CHUNKS] == WHOLE
+                    and self._used[first >> self._region_shift]
+                )
+                or self._changed(first, last)
+            ):
+                try:
+                    write_all(self.fd, offset, data)
+                except OSError:
+                    self._tell_remains(offset, end)
+                    raise
+                self._note((offset, end))
+                if self._tap:
+                    self._tap.write(offset, data)
+                self._touched[first] = self._touched[last] = monotonic()
+                if len(self._notes) > NOTES_MAX:
+                    self._unflushed.shorten()
+                return
+        finally:
+            gate.leave()
+        self._write_slowly(offset, data)
+
+    def _write_slowly(self, offset: int, data: memoryview) -> None:
+        def change(at: int, to: int) -> None:
+            write_all(self.fd, at, data[at - offset : to - offset])
+            if self._tap:
+                self._tap.write(at, data[at - offset : to - offset])
+
+        self._modify(offset, offset + len(data), change)
+
+    def _changed(self, first: int, last: int) -> bool:
+        """Whether all of these chunks are here and were modified since the last commit, and lately."""
+        hot = 0 not in self._used[first >> self._region_shift : (last >> self._region_shift) + 1]
+        return hot and self._blocks.whole(first, last) and self._masks.dirty(first, last)
+
+    def splice(self, offset: int, size_bytes: int, pipe: int) -> bool:
+        end = offset + size_bytes
+        first, last = offset >> self._shift, (end - 1) >> self._shift
+        self._gate.enter(None)
+        try:
+            if self._gate.shut or self._tap or not self._changed(first, last):
+                return False
+            splice_all(self.fd, offset, size_bytes, pipe)
+            self._note((offset, end))
+            self._touched[first] = self._touched[last] = monotonic()
+            self._unflushed.shorten()
+            return True
+        finally:
+            self._gate.leave()
+
+    def zero(self, offset: int, size_bytes: int, *, punch: bool = True) -> None:
+        if size_bytes < self._local.chunk_bytes:  # not worth a look at what is there
+            self.clear(offset, size_bytes, punch=punch)
+            return
+        # What reads as zeros stays untouched, or discarding a whole empty disk would modify all of it.
+        for extent in self.extents(offset, size_bytes):
+            if not extent.hole:
+                self.clear(offset, extent.size_bytes, punch=punch)
+            offset += extent.size_bytes
+
+    def clear(self, offset: int, size_bytes: int, *, punch: bool) -> None:
+        """Like `zero`, whatever the base has there."""
+
+        def change(at: int, to: int) -> None:
+            zero_range(self.fd, at, to - at, punch=punch)
+            if self._tap:
+                self._tap.zero(at, to - at, punch)
+
+        self._modify(offset, offset + size_bytes, change)
+
+    def flush(self) -> None:
+        rested = self._rested() if monotonic() >= self._activity.due_s else []
+        if self._tap is None:
+            self._unflushed.flush()
+        elif not self._tap.flush(self._unflushed.flush):
+            return
+        if rested and self._masks.sync():
+            with suppress(OSError):  # then they stay hot
+                self._activity.cool(rested)
+
+    def tap(self, tap: Tap | None) -> None:
+        """Tell `tap` of all changes from now on."""
+        with self._gate.closed():
+            self._tap = tap
+
+    def _rested(self) -> list[int]:
+        with self._gate.closed():
+            return self._activity.rested()
+
+    def extents(self, offset: int, size_bytes: int) -> Iterator[Extent]:
+        pieces = self._pieces(offset, offset + size_bytes)
+        for hole, run in groupby(pieces, lambda piece: piece.hole):
+            yield Extent(sum(piece.size_bytes for piece in run), hole)
+
+    def _missing(self, offset: int, end: int) -> list[int]:
+        """Chunks to fetch before a range can be read."""
+        missing = []
+        now = monotonic()
+        for chunk in range(offset >> self._shift, ((end - 1) >> self._shift) + 1):
+            if not self._touched[chunk]:
+                self._first_read(chunk)
+            self._touched[chunk] = now
+            here = self._blocks[chunk]
+            if here != WHOLE and self._local.touched(chunk, offset, end) & ~here:
+                missing.append(chunk)
+        return missing
+
+    def _first_read(self, chunk: int) -> None:
+        """Read ahead, half as far as the guest has come in one go: no more than that can be in vain."""
+        self._masks.visit(chunk)
+        self._noticed(chunk)
+        since = monotonic() - AHEAD_S
+        if not chunk or self._touched[chunk - 1] <= since:
+            return
+        run = 1
+        while run < self._run_max and 2 * run <= chunk and self._touched[chunk - 2 * run] > since:
+            run *= 2
+        # In long runs some chunks at a time; what is nearer was asked for before.
+        if chunk % max(1, run // 8) == 0:
+            wanted = range(chunk + 1 + run // 8, min(chunk + 1 + run // 2, self._local.chunks))
+            missing = [ahead for ahead in wanted if self._blocks[ahead] != WHOLE]
+            if chunk in self._expected:
+                missing = [ahead for ahead in missing if ahead in self._expected]
+            if missing:
+                self._fetcher.ahead(missing)
+
+    def _modify(self, offset: int, end: int, change: Callable[[int, int], None]) -> None:
+        """Call `change(begin, end)` for the part of the range in each chunk, and note what that means.
+
+        A range over several chunks may be cut in two by a commit, as by a loss of power.
+        """
+        if offset == end:
+            return
+        first, last = offset >> self._shift, (end - 1) >> self._shift
+        for chunk in {first, last}:
+            if self._needs_fetch(chunk, offset, end):
+                self._fetcher.demand([chunk])
+        now = monotonic()
+        for chunk in range(first, last + 1):
+            while not self._modify_chunk(chunk, offset, end, change):
+                self._fetcher.demand([chunk])
+            self._touched[chunk] = now
+            self._unflushed.shorten()
+
+    def _needs_fetch(self, chunk: int, offset: int, end: int) -> bool:
+        """Whether the range changes a part of a block of this chunk that is missing."""
+        local, here = self._local, self._blocks[chunk]
+        return here != WHOLE and bool(
+            local.touched(chunk, offset, end) & ~local.covered(chunk, offset, end) & ~here
+        )
+
+    def _modify_chunk(self, chunk: int, offset: int, end: int, change: Callable[[int, int], None]) -> bool:
+        """Return False, with nothing changed, if a failed flush has just lost a block that it needs."""
+        with self._gate.writing(), self._local.lock(chunk):
+            if self._needs_fetch(chunk, offset, end):
+                return False
+            if not self._used[chunk >> self._region_shift]:
+                self._activity.heat(chunk, chunk)
+                self._masks.visit(chunk)
+            if self._states[chunk] == FROZEN and self._instant is not None:
+                self._instant.preserve(chunk)
+            elif self._states[chunk] == CLEAN and self._blocks[chunk] == WHOLE:
+                self._before_change(chunk)
+            # Before the data: whenever this process ends, no modified chunk passes for a clean one.
+            if self._states[chunk] not in (DIRTY, ELSEWHERE, LOST):
+                self._masks.mark(chunk, DIRTY)
+            start = chunk << self._shift
+            begin, until = max(offset, start), min(end, start + self._local.chunk_bytes)
+            try:
+                change(begin, until)
+            except OSError:
+                self._tell_remains(begin, until)
+                raise
+            self._note((begin, until))
+            if self._blocks[chunk] != WHOLE:
+                self._local.add(chunk, self._local.covered(chunk, offset, end))
+            return True
+
+    def _tell_remains(self, begin: int, end: int) -> None:
+        """A change has failed, and may have been made in part."""
+        if (tap := self._tap) is None:
+            return
+        for chunk in range(begin >> self._shift, ((end - 1) >> self._shift) + 1):
+            local, start = self._local, chunk << self._shift
+            for at, to in local.runs(chunk, self._blocks[chunk] & local.touched(chunk, begin, end)):
+                tap.write(start + at, memoryview(os.pread(self.fd, to - at, start + at)))
+
+    def _has_space(self) -> bool:
+        try:
+            return unreserved_bytes(self._local.folder) >= self._local.chunk_bytes
+        except OSError:
+            return False
+
+    def _fetch(self, chunk: int, buffer: memoryview) -> bool:
+        """Complete a chunk, if it still needs it; whether that took data from elsewhere.
+
+        Raises `OSError`: EIO when its content cannot be had.
+        """
+        if self._blocks[chunk] == WHOLE:
+            return False
+        data = buffer[: self._local.size(chunk)]
+        while True:
+            failures = self._unflushed.failures
+            try:
+                found = self._patiently(chunk, data)
+            except Exception as error:  # a guest understands only I/O errors
+                if self._blocks[chunk] == WHOLE:  # a copy has brought it, and has let go of its source
+                    return False
+                log.error("chunk %d cannot be had: %s", chunk, error)
+                raise OSError(errno.EIO, os.strerror(errno.EIO)) from error
+            with self._local.lock(chunk):
+                if self._unflushed.failures == failures:  # or other blocks are missing now
+                    self._local.fill(chunk, data if found else None)
+                    return found
+
+    def _patiently(self, chunk: int, into: memoryview) -> bool:
+        """`_original`, which may have to wait for a store that is being started again."""
+        if chunk in self._local.lost:
+            raise OperationFailed("the guest wrote it, and it was lost on its way to the disk")
+        until_s = monotonic() + AWAY_S
+        while True:
+            try:
+                return self._original(chunk, into)
+            except StoreAway:
+                if monotonic() > until_s or self._closing.wait(RETRY_S):
+                    raise
+
+    def _pieces(self, offset: int, end: int) -> Iterator[Extent]:
+        def presence(chunk: int) -> int:
+            # The state first: a chunk that arrives from another host gets its blocks, then its state.
+            coming = self._states[chunk] in (ELSEWHERE, LOST)
+            here = self._blocks[chunk]
+            return here if here in (0, WHOLE) and not coming else 1
+
+        chunks = range(offset >> self._shift, ((end - 1) >> self._shift) + 1)
+        for here, run in groupby(chunks, presence):
+            run_chunks = list(run)
+            begin = max(offset, run_chunks[0] << self._shift)
+            until = min(end, (run_chunks[-1] + 1) << self._shift)
+            if here == WHOLE:
+                yield from file_extents(self.fd, begin, until - begin)
+            elif here:
+                yield Extent(until - begin, hole=False)
+            else:
+                for chunk, zeros in enumerate(self._zeros(run_chunks[0], len(run_chunks)), run_chunks[0]):
+                    at = max(begin, chunk << self._shift)
+                    yield Extent(min(until, (chunk + 1) << self._shift) - at, hole=zeros)
+
+    def _missing_chunks(self) -> Iterator[int]:
+        """All chunks of which something is missing, by index."""
+        for page in range(0, self._local.chunks, PAGE_CHUNKS):
+            last = min(page + PAGE_CHUNKS, self._local.chunks) - 1
+            if not self._blocks.whole(page, last):
+                yield from (chunk for chunk in range(page, last + 1) if self._blocks[chunk] != WHOLE)

@@ -1,0 +1,94 @@
+"""The activity log of a mirror, as in DRBD and Linux RAID: the regions in which a crash may leave doubts.
+
+A region is *hot* on the medium before anything is written to it. It cools when it has rested, and all that is
+known of it is on the medium, and on the replicas. So work after a crash depends on what the guest did last,
+and not on the size of its disk.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from threading import Lock
+from time import monotonic
+
+from lucos.images.plain_file import drop_cached, reserved, write_all
+
+FILE = "activity"
+REGION_BYTES = 64 << 20
+REST_S = 120.0
+"""A region cools after one or two such times without a write."""
+
+HOT, UNSURE = 1, 2
+"""Bits of a region's byte. It is unsure if it was hot at a crash, until the replicas were compared."""
+
+
+class ActivityLog:
+    """Writers look at `used[chunk >> shift]`, and call `heat` if that is 0; both inside the gate."""
+
+    def __init__(self, folder: Path, chunks: int, chunk_bytes: int) -> None:
+        self.shift = max(REGION_BYTES // chunk_bytes, 1).bit_length() - 1
+        self._chunks = chunks
+        regions = ((chunks - 1) >> self.shift) + 1
+        path = folder / FILE
+        self.found = path.exists() and path.stat().st_size > 0
+        self._fd = reserved(path, regions)
+        self._marks = bytearray(os.pread(self._fd, regions, 0))
+        self.used = bytearray(regions)
+        self.due_s = monotonic() + REST_S
+        self._rested: list[int] = []
+        self._lock = Lock()
+
+    def heat(self, first: int, last: int) -> None:
+        """These chunks are about to be written. Raises `OSError`."""
+        begin, end = first >> self.shift, (last >> self.shift) + 1
+        with self._lock:
+            marks = bytes(mark | HOT for mark in self._marks[begin:end])
+            if marks != self._marks[begin:end]:
+                self._write(begin, marks)
+            self.used[begin:end] = b"\1" * (end - begin)
+
+    def crashed(self) -> None:
+        """The mirror was not closed. Raises `OSError`."""
+        # Also if nothing changes: the last process may have ended before it had synced the file.
+        self._write(0, bytes(HOT | UNSURE if mark & HOT else mark for mark in self._marks))
+
+    def having(self, bits: int) -> Iterator[range]:
+        """The chunks of the regions that have one of these bits."""
+        for region, mark in enumerate(self._marks):
+            if mark & bits:
+                yield range(region << self.shift, min((region + 1) << self.shift, self._chunks))
+
+    def rested(self) -> list[int]:
+        """The hot regions that were not used since the last call; the gate is closed."""
+        self.due_s = monotonic() + REST_S
+        self._rested = [at for at, mark in enumerate(self._marks) if mark & HOT and not self.used[at]]
+        self.used[:] = bytes(len(self.used))
+        return self._rested
+
+    def cool(self, regions: list[int]) -> None:
+        """All of these regions is safe, unless they were used since `rested`. Raises `OSError`."""
+        with self._lock:
+            for region in regions if regions is self._rested else ():
+                if not self.used[region]:
+                    self._marks[region] &= ~HOT
+            write_all(self._fd, 0, memoryview(self._marks))
+
+    def compared(self) -> None:
+        """No replica differs because of a crash. Raises `OSError`."""
+        with self._lock:
+            if (marks := bytes(mark & HOT for mark in self._marks)) != self._marks:
+                self._write(0, marks)
+
+    def close(self) -> None:
+        os.close(self._fd)
+
+    def _write(self, begin: int, marks: bytes) -> None:
+        try:
+            write_all(self._fd, begin, memoryview(marks))
+            os.fdatasync(self._fd)
+        except OSError:
+            drop_cached(self._fd)
+            raise
+        self._marks[begin : begin + len(marks)] = marks

@@ -1,0 +1,210 @@
+"""The local copy of a disk: a sparse file, and the masks that tell which of its blocks count."""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from itertools import compress, count
+from pathlib import Path
+from threading import Lock
+
+from blake3 import blake3
+
+from lucos.disks.mirrors.local.activity_log import ActivityLog
+from lucos.disks.mirrors.local.masks import (
+    BLOCKS,
+    CLEAN,
+    DIRTY,
+    ELSEWHERE,
+    FROZEN,
+    LOST,
+    TAKEN,
+    WHOLE,
+    Masks,
+)
+from lucos.images.plain_file import write_all, zero_range
+
+DISK = "disk"
+"""The sparse file; whoever has the mirror open has its lock."""
+
+ABSENT = bytes(16)
+
+LOCKS = 64
+"""Chunks share locks; they are held for as long as a chunk is written or copied, never while one is
+fetched."""
+
+
+class LocalCopy:
+    """The files of a mirror in `folder`, made when they are not there."""
+
+    def __init__(self, folder: Path, size_bytes: int, chunk_bytes: int) -> None:
+        self.folder = folder
+        self.size_bytes = size_bytes
+        self.chunk_bytes = chunk_bytes
+        self.block_bytes = chunk_bytes // BLOCKS
+        self.chunks = -(-size_bytes // chunk_bytes)
+        self.fd = os.open(folder / DISK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        if os.fstat(self.fd).st_size != size_bytes:
+            os.ftruncate(self.fd, size_bytes)
+        self.masks = Masks(folder, self.chunks)
+        self.activity = ActivityLog(folder, self.chunks, chunk_bytes)
+        self._locks = [Lock() for _ in range(LOCKS)]
+        self.fetched: deque[tuple[int, int, bool]] = deque()
+        """Blocks of chunks that came since the last flush, and whether from the host that the disk left."""
+        self.lost: dict[int, int] = {}
+        """Blocks of chunks that the guest wrote and that are nowhere any more."""
+        self.failed: set[int] = set()
+        """Chunks of which something did not get to the medium."""
+        self.rewritten: set[int] = set()
+        """Those of them that were written again since the last flush."""
+
+    def lock(self, chunk: int) -> Lock:
+        return self._locks[chunk % LOCKS]
+
+    @contextmanager
+    def still(self) -> Iterator[None]:
+        """Hold the locks of all chunks."""
+        with ExitStack() as locks:
+            for lock in self._locks:
+                locks.enter_context(lock)
+            yield
+
+    def size(self, chunk: int) -> int:
+        """The last chunk may be short."""
+        return min(self.chunk_bytes, self.size_bytes - chunk * self.chunk_bytes)
+
+    def touched(self, chunk: int, begin: int, end: int) -> int:
+        """The blocks of a chunk that hold bytes `begin` to `end` of the disk, as a mask."""
+        start = chunk * self.chunk_bytes
+        first = max(begin - start, 0) // self.block_bytes
+        last = -(-min(end - start, self.chunk_bytes) // self.block_bytes)
+        return (1 << last) - (1 << first)
+
+    def mark(self, blocks: dict[int, int], ranges: Iterable[tuple[int, int]]) -> None:
+        """Add all blocks of which these ranges of bytes touch something, by chunk.
+
+        This is done for each write of a guest, so one within a chunk takes no further call.
+        """
+        block_bytes, known = self.block_bytes, blocks.get
+        for begin, end in ranges:
+            first, last = begin // block_bytes, (end - 1) // block_bytes
+            if (only := first // BLOCKS) == last // BLOCKS:
+                blocks[only] = known(only, 0) | (2 << last % BLOCKS) - (1 << first % BLOCKS)
+                continue
+            for chunk in range(only, last // BLOCKS + 1):
+                blocks[chunk] = known(chunk, 0) | self.touched(chunk, begin, end)
+
+    def covered(self, chunk: int, begin: int, end: int) -> int:
+        """The blocks of a chunk of which bytes `begin` to `end` of the disk leave nothing."""
+        start = chunk * self.chunk_bytes
+        first = -(-max(begin - start, 0) // self.block_bytes)
+        last = (
+            BLOCKS
+            if end >= min(start + self.chunk_bytes, self.size_bytes)
+            else (end - start) // self.block_bytes
+        )
+        return (1 << last) - (1 << first) if last > first else 0
+
+    def runs(self, chunk: int, mask: int) -> Iterator[tuple[int, int]]:
+        """Where the blocks of `mask` begin and end within a chunk, in bytes, neighbours joined."""
+        size = self.size(chunk)
+        at = 0
+        while mask >> at:
+            at += _zeros(mask >> at)
+            ones = _zeros(~(mask >> at))
+            if at * self.block_bytes < size:
+                yield at * self.block_bytes, min((at + ones) * self.block_bytes, size)
+            at += ones
+
+    def allocated_bytes(self) -> int:
+        return os.fstat(self.fd).st_blocks * 512
+
+    def digest(self, chunk: int) -> bytes:
+        """Of what is here of a chunk, and where; `ABSENT` for nothing."""
+        with self.lock(chunk):
+            if not (mask := self.masks.blocks[chunk]):
+                return ABSENT
+            hasher = blake3(mask.to_bytes(8))
+            for begin, end in self.runs(chunk, mask):
+                hasher.update(os.pread(self.fd, end - begin, chunk * self.chunk_bytes + begin))
+            return hasher.digest(len(ABSENT))
+
+    def fill(self, chunk: int, data: memoryview | None) -> None:
+        """Complete a chunk with what it was before it was modified, None for zeros; the caller has its
+        lock."""
+        start = chunk * self.chunk_bytes
+        missing = WHOLE & ~self.masks.blocks[chunk]
+        elsewhere = self.masks.states_map[chunk] == ELSEWHERE
+        for begin, end in self.runs(chunk, missing):
+            if data is None:
+                # A write that failed halfway may have left something there.
+                zero_range(self.fd, start + begin, end - begin, punch=True)
+            else:
+                write_all(self.fd, start + begin, data[begin:end])
+        self.add(chunk, WHOLE)
+        self.fetched.append((chunk, missing, elsewhere))
+
+    def add(self, chunk: int, blocks: int) -> None:
+        """These blocks are in the file now; the caller has the chunk's lock."""
+        masks = self.masks
+        masks.add(chunk, blocks)
+        if chunk in self.failed:
+            self.rewritten.add(chunk)
+        if chunk in self.lost:
+            self.lost[chunk] &= ~blocks
+            if not self.lost[chunk]:
+                masks.mark(chunk, DIRTY)
+                del self.lost[chunk]
+        elif masks.states_map[chunk] == ELSEWHERE and masks.blocks[chunk] == WHOLE:
+            masks.mark(chunk, DIRTY)
+
+    def lose_fetched(self, chunk: int, blocks: int, *, elsewhere: bool) -> None:
+        """These blocks have to be fetched again; the copy is `still`."""
+        self.masks.blocks[chunk] &= ~blocks
+        if elsewhere and self.masks.states_map[chunk] != CLEAN:
+            self.masks.states_map[chunk] = ELSEWHERE
+
+    def lose_written(self, chunk: int, blocks: int) -> None:
+        """The guest wrote these blocks, which are lost unless a commit has brought them to the store; the
+        copy is `still`.
+        """
+        masks = self.masks
+        masks.blocks[chunk] &= ~blocks
+        if masks.states_map[chunk] == CLEAN:
+            return
+        if masks.states_map[chunk] == ELSEWHERE:  # the rest cannot be told from what is lost
+            blocks = WHOLE & ~masks.blocks[chunk]
+        self.lost[chunk] = self.lost.get(chunk, 0) | blocks
+        masks.states_map[chunk] = LOST
+
+    def resume(self, elsewhere: bytes) -> None:
+        """Go on from what the files say.
+
+        `elsewhere` is empty, or has a 1 for each chunk that is or was to come from another host.
+        """
+        masks = self.masks
+        if not masks.new:
+            masks.replace({FROZEN: DIRTY, TAKEN: DIRTY})
+            for chunk in compress(count(), elsewhere):
+                if masks.states_map[chunk] != LOST:
+                    masks.states_map[chunk] = DIRTY if masks.blocks[chunk] == WHOLE else ELSEWHERE
+        elif elsewhere:
+            masks.states_map[:] = elsewhere.translate(bytes.maketrans(b"\1", bytes((ELSEWHERE,))))
+        if elsewhere:
+            masks.save_states()
+        for chunk in masks.having(LOST):  # which of its missing blocks were lost nobody knows any more
+            self.lost[chunk] = WHOLE & ~masks.blocks[chunk]
+        if masks.void:  # from here on they can be believed
+            masks.save()
+
+    def close(self) -> None:
+        self.masks.close()
+        self.activity.close()
+        os.close(self.fd)
+
+
+def _zeros(number: int) -> int:
+    """How many zeros a number ends in."""
+    return (number & -number).bit_length() - 1

@@ -1,0 +1,201 @@
+"""Tracks which writes to a disk's file are not flushed yet, and which were lost.
+
+When the kernel fails to write something out it says so once, and may drop it: the next fdatasync succeeds,
+and the file has what was there before. So all that was written since the last good flush counts as lost then.
+What there is a copy of is written again, what the store or another host has is fetched again; the rest cannot
+be read until the guest has written it again.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+from collections import deque
+from contextlib import suppress
+from itertools import repeat
+from threading import Lock
+
+from blake3 import blake3
+
+from lucos.common.errors import OperationFailed
+from lucos.disks.mirrors.local.copy import LocalCopy
+from lucos.disks.mirrors.local.masks import WHOLE, Words
+from lucos.disks.mirrors.local.write_copies import WRITES_MAX, Kept
+from lucos.disks.mirrors.write_gate import Gate
+from lucos.images import plain_file
+
+NOTES_MAX = 2 * WRITES_MAX
+"""Writes are noted one by one up to here, and then by chunk. More notes would start the garbage collector."""
+
+log = logging.getLogger(__name__)
+
+
+class Unflushed:
+    """Whoever writes to the file adds to `notes` right after it, still inside the gate."""
+
+    def __init__(self, local: LocalCopy, gate: Gate) -> None:
+        self._local = local
+        self._gate = gate
+        self.notes: deque[tuple[int, int]] = deque()
+        """Where in the file something was written, from `begin` to `end`."""
+        self._older: dict[int, int] = {}
+        self._kept = Kept(local)
+        self._unknown = False
+        self._syncing = Lock()
+        self._begun = self._done = 0
+        self.failures = 0
+        """How often something may have been lost; changes only while no chunk does."""
+
+    def distrust(self) -> None:
+        """A process that ended suddenly wrote to the file: nobody knows what it flushed."""
+        self._unknown = True
+        self._local.masks.distrust()
+        if self._local.masks.void:
+            self._local.masks.lose_all()
+
+    def flush(self) -> None:
+        """Bring all that was written before to the medium. Raises `OSError`, also while something is lost."""
+        wanted = self._begun + 1
+        with self._syncing:
+            if self._done >= wanted:  # one that began after this call has done it
+                return
+            self._begun = number = self._begun + 1
+            words = self._bring()
+            if self._local.lost:
+                # After a crash of the machine, what was flushed before is a better answer than the base.
+                self._local.masks.not_recorded(words)
+                raise OSError(errno.EIO, os.strerror(errno.EIO))
+            self._local.masks.record(words)
+            self._done = number
+
+    def _bring(self) -> Words:
+        """Have all on the medium but what is lost, also after a failure that lost nothing; word of it."""
+        for again in (True, False):
+            words = self._local.masks.unrecorded()
+            try:
+                self._bring_once()
+                break
+            except OSError as error:
+                self._local.masks.not_recorded(words)
+                self._fail(error)
+                if self._local.lost or not again:
+                    raise
+        return words
+
+    def _bring_once(self) -> None:
+        notes, fetched = len(self.notes), len(self._local.fetched)
+        if not self._older and not self._unknown:
+            self._kept.copy(self.notes, notes)
+        self._sync()
+        for _ in range(notes):
+            self.notes.popleft()
+        for _ in range(fetched):
+            self._local.fetched.popleft()
+        self._kept.forget()
+        self._older.clear()
+        self._unknown = False
+
+    def check(self, failures: int) -> None:
+        """Raise `OSError` if what was read may not be what was written; it was read since there were so many
+        `failures`.
+        """
+        with self._syncing:
+            try:
+                plain_file.check_written(self._local.fd)
+            except OSError as error:
+                self._fail(error)
+        if self.failures != failures:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    def require_whole(self, failures: int | None = None) -> None:
+        """Raise `OperationFailed` if something is lost, or what was read since there were so many `failures`
+        may be wrong.
+        """
+        if failures is not None:
+            with suppress(OSError):
+                self.check(failures)
+        if not self._local.lost and failures not in (None, self.failures):
+            raise OperationFailed("this host's disk failed to write meanwhile", hint="try again")
+        if self._local.lost:
+            raise OperationFailed(
+                "something that the guest wrote was lost on its way to this host's disk",
+                hint="the log of the disk service says why; the last checkpoint is as it was",
+            )
+
+    def shorten(self) -> None:
+        """Note by chunk what was noted by write, if that is much."""
+        if len(self.notes) > NOTES_MAX and self._syncing.acquire(blocking=False):
+            try:
+                self._kept.forget()
+                self._fold()
+            finally:
+                self._syncing.release()
+
+    def _fold(self) -> None:
+        self._local.mark(self._older, map(deque.popleft, repeat(self.notes, len(self.notes))))
+
+    def _sync(self) -> None:
+        if self._local.rewritten:
+            with self._gate.closed():
+                self._sync_and_compare()
+        else:
+            os.fdatasync(self._local.fd)
+
+    def _sync_and_compare(self) -> None:
+        """A medium that lost something before is believed once it returns what it was given."""
+        local = self._local
+        with local.still():
+            written = [self._digest(chunk) for chunk in local.rewritten]
+            os.fdatasync(local.fd)
+            plain_file.drop_cached(local.fd)
+            if written != [self._digest(chunk) for chunk in local.rewritten]:
+                raise OSError(errno.EIO, "it returns something else than was written")
+            local.failed -= {chunk for chunk in local.rewritten if local.masks.blocks[chunk] == WHOLE}
+            local.rewritten.clear()
+
+    def _digest(self, chunk: int) -> bytes:
+        local = self._local
+        return blake3(os.pread(local.fd, local.size(chunk), chunk * local.chunk_bytes)).digest()
+
+    def _fail(self, why: OSError) -> None:
+        """The kernel may have dropped all that was written since the last good flush."""
+        local = self._local
+        with self._gate.closed(), local.still():
+            plain_file.drop_cached(local.fd)
+            again = self._kept.write_again()
+            safe = [self.notes.popleft() for _ in range(self._kept.notes)]
+            self._fold()
+            self.notes.extend(safe)
+            self._lose(again)
+            local.rewritten = set(again)
+            local.failed |= again.keys()
+            self.failures += 1
+            local.masks.distrust()
+            try:
+                local.masks.save()
+            except OSError:
+                local.masks.discredit()
+        log.error("%s: this host's disk failed to write: %s", local.folder, why.strerror)
+        if local.lost:
+            log.error(
+                "%s: parts of %d chunks are lost until the guest writes them again; its last checkpoint is "
+                "whole",
+                local.folder,
+                len(local.lost),
+            )
+
+    def _lose(self, again: dict[int, int]) -> None:
+        local = self._local
+        if self._unknown:
+            self._older = dict(local.masks.blocks.present())
+        for chunk, blocks, elsewhere in local.fetched:
+            blocks &= ~self._older.get(chunk, 0) & ~again.get(chunk, 0)
+            local.lose_fetched(chunk, blocks, elsewhere=elsewhere)
+            local.failed.add(chunk)
+        for chunk, blocks in self._older.items():
+            local.lose_written(chunk, blocks)
+            local.failed.add(chunk)
+        local.fetched.clear()
+        self._older = {}
+        self._unknown = False

@@ -1,0 +1,630 @@
+"""A mirror: the disk of a guest, made of a version in the store and of what was fetched and modified here."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import logging
+import shutil
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from itertools import chain, islice, takewhile
+from pathlib import Path
+from threading import Event, Lock, Thread
+from typing import Self
+
+import msgspec
+
+from lucos.actors.boot import boot_id
+from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused
+from lucos.disks.mirrors import boot_profile
+from lucos.disks.mirrors.base import FILE, UNSURE, Base, MirrorState, note_stray_pins, write_state
+from lucos.disks.mirrors.commit_instant import Instant
+from lucos.disks.mirrors.fetcher import RETRY_S, Plan
+from lucos.disks.mirrors.handover import LISTED_MAX, Handover, Source, pack
+from lucos.disks.mirrors.lazy_disk import LazyDisk
+from lucos.disks.mirrors.local.activity_log import HOT
+from lucos.disks.mirrors.local.copy import DISK, LocalCopy
+from lucos.disks.mirrors.local.masks import CLEAN, DIRTY, ELSEWHERE, FROZEN, LOST, TAKEN, WHOLE
+from lucos.disks.mirrors.pins import note_holder, pins_held
+from lucos.disks.mirrors.transfer import PAUSE_S, Transfer
+from lucos.images.blobs import Blobs, Snapshot, Version
+from lucos.images.blobs.chunks import check_codec, digest
+from lucos.images.blobs.chunks import pack as pack_chunk
+from lucos.images.peers import Peers
+from lucos.images.stores.base import Data, StoreFailed
+
+_RESTORE = "luc restore goes back to a checkpoint of its VE"
+_CHECKED_CHUNKS = 64
+
+log = logging.getLogger(__name__)
+
+
+class MirrorSettings(msgspec.Struct, frozen=True):
+    """`fill_bytes_s` is the rate at which to fetch what is missing and nobody asks for; 0 for never.
+
+    With `learn`, a new mirror fetches first what earlier boots of its image read first, and adds to that.
+    `copy_bytes_s` limits the copy from a former host; 0 for no limit.
+    """
+
+    fill_bytes_s: int = 0
+    learn: bool = True
+    copy_bytes_s: float = 0.0
+
+
+DEFAULTS = MirrorSettings()
+
+
+class Mirror(LazyDisk):
+    """A `Disk` in a folder of its own, which one process at a time has open.
+
+    What is missing comes from the base version; what is modified stays here until `commit` publishes it.
+    """
+
+    def __init__(
+        self, folder: Path, blobs: Blobs, settings: MirrorSettings, source: Source | None, peers: Peers | None
+    ) -> None:
+        """Use `create` or `open`."""
+        self._folder = folder
+        self._blobs = blobs
+        self._base = Base(folder, blobs)
+        self._source = source
+        self._peers = peers
+        self._changing = Lock()
+        self._copying = Lock()
+        self._copy_bytes_s = settings.copy_bytes_s
+        self._abort = Event()
+        self.upload: tuple[int, int] | None = None  # of the commit under way: bytes sent, and in all
+        self.pull_error: OSError | LucError | None = None  # why nothing comes from `source` now
+        self._watch: boot_profile.Watch | None = None
+        state = self._base.state
+        super().__init__(LocalCopy(folder, state.size_bytes, state.chunk_bytes))
+        try:
+            self._resume()
+        except BaseException:
+            self._local.close()
+            raise
+        self._puller = Thread(target=self._pull, args=(source,), name="pull", daemon=True)
+        if source is not None:
+            self._puller.start()
+        self._offering = Thread(target=self._offer, name="offer", daemon=True)
+        if settings.fill_bytes_s:
+            self._fetcher.plan(Plan(self._missing_chunks(), settings.fill_bytes_s))
+
+    @classmethod
+    def open(
+        cls,
+        folder: Path,
+        blobs: Blobs,
+        settings: MirrorSettings = DEFAULTS,
+        source: Source | None = None,
+        peers: Peers | None = None,
+    ) -> Self:
+        """The mirror in `folder`, however the process or the machine that had it open ended.
+
+        `source` is the host it was taken over from, if that still has something of it. With `peers` it reads
+        from other hosts rather than from the store, and they from it.
+        """
+        mirror = cls(folder, blobs, settings, source, peers)
+        if peers is not None:
+            mirror._offering.start()
+        return mirror
+
+    @classmethod
+    def create(
+        cls,
+        folder: Path,
+        blobs: Blobs,
+        snapshot: Snapshot,
+        settings: MirrorSettings = DEFAULTS,
+        *,
+        epoch: int = 0,
+        handover: Handover | None = None,
+        source: Source | None = None,
+        peers: Peers | None = None,
+        own: bool = True,
+    ) -> Self:
+        """A new mirror of a version, which is kept from being collected until `delete`.
+
+        Without `own` the store is not told, as it is away, and the blob is another's: see `settle`.
+        With `handover` it goes on from another host's frozen mirror: `snapshot` has the content of the
+        version named there, and what was modified since comes from `source`.
+        """
+        if not snapshot.size_bytes:
+            raise InputError(f"blob {snapshot.blob} is empty: no disk can be made of it")
+        if handover and (handover.size_bytes, handover.chunk_bytes) != (
+            snapshot.size_bytes,
+            snapshot.chunk_bytes,
+        ):
+            raise InputError(f"version {snapshot.number} of blob {snapshot.blob} is not what was handed over")
+        if (folder / FILE).exists():
+            raise AlreadyExists(f"there is a mirror in {folder} already")
+        folder.mkdir(parents=True, exist_ok=True)
+        for path in folder.iterdir():
+            # Left from a mirror that was never finished. What the disk's file has counts for nothing without.
+            if path.name != DISK:
+                path.unlink()
+        state = MirrorState(
+            id=uuid.uuid4().hex[:16],
+            blob=snapshot.blob,
+            number=snapshot.number,
+            size_bytes=snapshot.size_bytes,
+            chunk_bytes=snapshot.chunk_bytes,
+            epoch=epoch,
+            elsewhere=handover.modified if handover else [],
+            elsewhere_bitmap=handover.bitmap if handover else b"",
+            version=snapshot.version,
+            own=own,
+        )
+        if own:
+            blobs.pin(state.id, state.blob, state.number)
+        write_state(folder, state)
+        mirror = cls(folder, blobs, settings, source, peers)
+        if handover is not None:
+            mirror._fetcher.plan(Plan(iter(handover.present)))
+        elif settings.learn:
+            mirror._learn(snapshot.version)
+        return mirror
+
+    @staticmethod
+    def delete(folder: Path, blobs: Blobs) -> None:
+        """Remove a mirror, with all that was not committed. Raises `Refused` when somebody has it open."""
+        pins = pins_held(folder, blobs)
+        with (folder / DISK).open("ab") as disk:
+            _lock(disk.fileno(), folder)
+            if pins:
+                blobs.records.delete(pins)
+            (folder / FILE).unlink()  # first, so that nobody takes the rest for a mirror
+            shutil.rmtree(folder)
+        if pins:
+            with suppress(StoreFailed):  # `renew_pins` may have come between
+                blobs.records.delete(pins)
+            blobs.freed()
+
+    @staticmethod
+    def disown(folder: Path, blobs: Blobs, size_bytes: int) -> None:
+        """Have a closed mirror pin nothing, and be so large at least."""
+        state = Base(folder, blobs).state
+        if pins := pins_held(folder, blobs):
+            blobs.records.delete(pins)
+            blobs.freed()
+        if state.own or state.size_bytes < size_bytes:
+            state.own, state.size_bytes = False, max(state.size_bytes, size_bytes)
+            write_state(folder, state)
+
+    @property
+    def local(self) -> LocalCopy:
+        """For those who copy it to other hosts."""
+        return self._local
+
+    @contextmanager
+    def steady(self) -> Iterator[bool]:
+        """Whether no commit runs. If so, none begins within."""
+        free = self._changing.acquire(blocking=False)
+        try:
+            yield free
+        finally:
+            if free:
+                self._changing.release()
+
+    @property
+    def modified_bytes(self) -> int:
+        """How much was modified since the last commit, in whole chunks."""
+        return self._masks.count(DIRTY) * self._local.chunk_bytes
+
+    def gather(self) -> None:
+        """Wait for what was modified on the host this disk came from: a commit needs it all."""
+        with self._changing:
+            self._bring_modified()
+            if not self.whole:
+                with suppress(OSError):  # `_pull` tries again
+                    self._note_whole()
+
+    def commit(
+        self,
+        note: str = "",
+        epoch: int | None = None,
+        marked: Callable[[], object] | None = None,
+        *,
+        interim: bool = False,
+    ) -> Version:
+        """Publish the disk as it is at one instant, while its guest writes on; the base if nothing changed.
+
+        The version is what a loss of power at that instant would leave. With `marked`, which is called right
+        after it, there is one also when nothing changed. `epoch` is the lease under which the disk is held,
+        by default the last one it was committed or made with. Raises `Refused` when a later one has the disk,
+        or somebody else wrote to the blob. After any failure all is as before, and may be tried again.
+        """
+        with self._changing:
+            self._bring_modified()
+            if not self.own:
+                self._clone()
+            self._base.catch_up()
+            self._unflushed.require_whole()
+            if marked is None and next(self._masks.having(DIRTY), None) is None:
+                return self._base.snapshot().version
+            with self._blobs.keeping():
+                return self._publish(note, self.epoch if epoch is None else epoch, marked, interim)
+
+    def refill_store(self) -> None:
+        """Store the chunks of the base of which only this mirror has a readable copy.
+
+        A commit sends only modified chunks, but the store may have lost others since.
+        """
+        providers, base, clean = self._blobs.providers, self._base.snapshot(), self._masks.kept_clean()
+        while batch := [*islice(clean, _CHECKED_CHUNKS)]:
+            self._check_wanted()
+            refs = {chunk: ref for chunk in batch if (ref := base.refs(chunk, 1)[0])}
+            copies, lost = providers.count_copies([ref.key for ref in refs.values()]), []
+            for chunk, ref in refs.items():
+                if not copies[ref.key]:
+                    data = self.read_surely(chunk * base.chunk_bytes, self._local.size(chunk))
+                    if digest(data) == ref.hash:
+                        lost.append((ref, pack_chunk(data, ref.codec)[1]))
+            if lost:
+                providers.store(lost)
+
+    @contextmanager
+    def abortable(self, abort: Event) -> Iterator[None]:
+        """Meanwhile `gather` and `commit` fail once the event is set."""
+        self._abort = abort
+        try:
+            yield
+        finally:
+            self._abort = Event()
+
+    def clone(self) -> str:
+        """Base the mirror on a clone of its blob, with all that was modified here; the clone's id."""
+        with self._changing:
+            return self._clone()
+
+    def settle(self) -> None:
+        """Get a blob of its own, now that the store is back. Nothing is committed before that."""
+        if self.own:  # without waiting for a commit, which may take hours
+            return
+        with self._changing:
+            if not self.own and not self._closing.is_set():
+                self._clone()
+
+    @property
+    def own(self) -> bool:
+        """Whether it has a blob of its own."""
+        return self._base.state.own
+
+    @property
+    def whole(self) -> bool:
+        """Whether all that was modified on the host it came from is on the medium here."""
+        return not self._base.state.elsewhere
+
+    @property
+    def elsewhere_bytes(self) -> int:
+        """How much has yet to come from that host, in whole chunks."""
+        return self._masks.count(ELSEWHERE) * self._local.chunk_bytes
+
+    @property
+    def unsaved_bytes(self) -> int:
+        """How much the store lacks, here or on the host it came from, also while a commit runs."""
+        return min((self._local.chunks - self._masks.count(CLEAN)) * self._local.chunk_bytes, self.size_bytes)
+
+    @property
+    def waited_for(self) -> bool:
+        """Whether its guest waits for data."""
+        return self._fetcher.waited_for
+
+    @property
+    def base(self) -> Version:
+        """The version that the disk was when it was made or last committed. Raises `LucError`."""
+        return self._base.snapshot().version
+
+    @property
+    def known_base(self) -> Version | None:
+        """The same, as far as it is known without the store."""
+        return self._base.state.version
+
+    @property
+    def epoch(self) -> int:
+        """Under which the disk is held."""
+        return self._base.state.epoch
+
+    def rebase(self, version: Version | Callable[[Version], Version]) -> None:
+        """Go on from a version with the base's data, under its epoch; a function makes it of the base."""
+        with self._changing:
+            if (successor := version(self.base) if callable(version) else version) != self.base:
+                self._base.move(successor, successor.epoch)
+
+    def wrote(self, version: Version) -> bool:
+        return version.writer[:8].hex() == self._base.state.id
+
+    def freeze(self, *, brief: bool = False) -> Handover:
+        """Stop writes, which fail with ESHUTDOWN from here on, so that another host can take the disk over.
+
+        The mirror can be read as before; `read_chunk` serves the other host. A `brief` handover has a bitmap
+        where the list would be long. Hosts of earlier releases cannot read that.
+        """
+        with self._changing:
+            self._bring_modified()
+            self._gate.end()
+            state, flags = self._base.state, self._masks.flags(DIRTY, LOST)
+            recent = self._masks.recent(4 * LISTED_MAX)
+            others = chain(self._masks.having(DIRTY), self._masks.having(LOST))
+            listed = dict.fromkeys(
+                chain(filter(flags.__getitem__, recent), islice(others, LISTED_MAX if brief else None))
+            )
+            modified = [*islice(listed, LISTED_MAX if brief else None)]
+            return Handover(
+                blob=state.blob,
+                number=state.number,
+                size_bytes=state.size_bytes,
+                chunk_bytes=state.chunk_bytes,
+                modified=modified,
+                present=self.used(recent),
+                bitmap=pack(flags) if len(modified) < flags.count(1) else b"",
+            )
+
+    def freeze_unlisted(self) -> Handover:
+        """Like `freeze`, for a host that has all of it already. Its time does not grow with the disk."""
+        with self._changing:
+            self._bring_modified()
+            self._gate.end()
+            state = self._base.state
+            sizes = {"size_bytes": state.size_bytes, "chunk_bytes": state.chunk_bytes}
+            return Handover(
+                blob=state.blob, number=state.number, modified=[], present=[], bitmap=b"", **sizes
+            )
+
+    def refuse_writes(self) -> None:
+        """Have them fail with ESHUTDOWN from here on."""
+        self._gate.end()
+
+    def used(self, recent: list[int] | None = None) -> list[int]:
+        """Chunks of the base that the guest has used, the latest first."""
+        recent = self._masks.recent(4 * LISTED_MAX) if recent is None else recent
+        found = (chunk for chunk in recent if self._states[chunk] == CLEAN and self._blocks[chunk] == WHOLE)
+        return [*islice(found, LISTED_MAX)]
+
+    def thaw(self) -> None:
+        """Take writes again: the other host did not take the disk over."""
+        self._gate.reopen()
+
+    def read_chunk(self, index: int, into: memoryview) -> int:
+        """A whole chunk into the beginning of `into`; how many bytes it has. Raises `OSError`."""
+        size, offset = self._local.size(index), index * self._local.chunk_bytes
+        into[:size] = self.read_surely(offset, size)
+        return size
+
+    def release(self) -> None:
+        """The other host has all it needs: the mirror may be deleted."""
+
+    def close(self) -> None:
+        """Bring all to the medium and let go of the folder. Nobody may use the disk any more.
+
+        A commit under way fails.
+        """
+        self._closing.set()
+        for thread in (self._puller, self._offering):
+            if thread.ident:
+                thread.join()
+        self._visitors.end()
+        self._fetcher.close()
+        if self._watch is not None:
+            self._watch.end()
+        if self._peers is not None:
+            self._peers.leave(self)
+        with self._changing:
+            try:
+                self._unflushed.flush()
+                self._base.state.boot = "" if self._masks.sync() else UNSURE
+                self._base.save()
+            finally:
+                self._local.close()
+
+    def _publish(self, note: str, epoch: int, marked: Callable[[], object] | None, interim: bool) -> Version:
+        state, failures = self._base.state, self._unflushed.failures
+        self._instant = Instant(self._folder, self._local, self._fetcher.demand, self._read_original)
+        try:
+            with self._gate.closed():
+                self._masks.replace({DIRTY: FROZEN})
+            if marked is not None:
+                marked()
+            self._instant.check_fits(self._blobs.providers, check_codec(self.base.codec))
+            self.upload = 0, sum(1 for _ in self._masks.having(FROZEN)) * self._local.chunk_bytes
+            version = self._blobs.commit(
+                state.blob,
+                self._while_sound(self._instant.chunks(), failures),
+                base=state.number,
+                epoch=epoch,
+                note=note,
+                writer=bytes.fromhex(state.id),
+                interim=interim,
+            )
+            self._base.move(version, epoch)
+        except BaseException as error:
+            with self._gate.closed():
+                self._masks.replace({FROZEN: DIRTY, TAKEN: DIRTY})
+            if isinstance(error, OSError):
+                why = f"cannot read or record the disk: {error.strerror}"
+                raise OperationFailed(why, hint="luc doctor shows whether it is full") from error
+            raise
+        finally:
+            self.upload = None
+            self._instant.close()
+        with self._gate.closed():
+            self._masks.replace({TAKEN: CLEAN})
+            with suppress(OSError):  # whoever reads the file then takes more for modified than is
+                self._masks.save_states()
+        return version
+
+    def _clone(self) -> str:
+        with self._blobs.keeping():
+            self._base.check_stored()
+            blob = self._blobs.clone(self._base.state.blob, self._base.state.number)
+            version = self._blobs.latest(blob)
+            if version.size_bytes < self.size_bytes:  # a replica keeps its base when its disk grows
+                version = self._blobs.enlarge(version, self.size_bytes)
+            self._base.move(version)
+            return blob
+
+    def _while_sound(self, chunks: Iterator[tuple[int, Data]], failures: int) -> Iterator[tuple[int, Data]]:
+        for chunk in chunks:
+            self._check_wanted()
+            yield self._base.whole(*chunk)
+            sent_bytes, all_bytes = self.upload or (0, 0)
+            self.upload = sent_bytes + self._local.chunk_bytes, all_bytes
+        self._unflushed.require_whole(failures)
+
+    def _check_open(self) -> None:
+        if self._closing.is_set():
+            raise OperationFailed(
+                "the disk was closed, as its VM or the disk service restarts", hint="try again"
+            )
+
+    def _check_wanted(self) -> None:
+        self._check_open()
+        if self._abort.is_set():
+            raise OperationFailed("the upload of the disk was aborted")
+
+    def _note_whole(self) -> None:
+        self._unflushed.flush()
+        self._check_copied()  # a flush that fails once succeeds without what was fetched
+        if not self._masks.sync():  # after a crash, only the states will tell that these chunks are modified
+            self._activity.heat(0, self._local.chunks - 1)
+        after = msgspec.structs.replace(self._base.state, elsewhere=[], elsewhere_bitmap=b"")
+        write_state(self._folder, after)
+        self._base.state = after
+
+    def _original(self, chunk: int, into: memoryview) -> bool:
+        if self._states[chunk] == ELSEWHERE:
+            if self._source is None:
+                raise OperationFailed("it was modified on a host that is gone", hint=_RESTORE)
+            if self._source.read_chunk(chunk, into) != len(into):
+                raise OperationFailed("the host on which it was modified sent something else", hint=_RESTORE)
+            return True
+        base = self._base.snapshot()
+        if base.refs(chunk, 1)[0] is None:
+            return False
+        if self._peers is None:
+            base.read_chunk(chunk, into)
+        else:
+            self._peers.read_chunk(self, base, chunk, into)
+        return True
+
+    def _read_original(self, chunk: int, into: memoryview) -> None:
+        self._base.snapshot().read_chunk(chunk, into)
+
+    def _zeros(self, first: int, count: int) -> list[bool]:
+        try:
+            return [ref is None for ref in self._base.snapshot().refs(first, count)]
+        except (LucError, OSError):  # data is always a right answer
+            return [False] * count
+
+    def _offer(self) -> None:
+        """Tell other hosts which chunks are here already. That needs the store, which may be away."""
+        assert self._peers is not None
+        try:
+            base = self._base.snapshot()
+        except (LucError, OSError) as error:
+            log.warning("what is here is not offered to other hosts: %s", error)
+            return
+        here = takewhile(lambda _: not self._closing.is_set(), self._masks.kept_clean())
+        self._peers.offer(self, base, here)
+
+    def _before_change(self, chunk: int) -> None:
+        if self._peers is not None:
+            self._peers.preserve(self, chunk)
+
+    def _noticed(self, chunk: int) -> None:
+        if self._watch is not None:
+            self._watch.note(chunk)
+
+    def _resume(self) -> None:
+        """Find out how the mirror was left, and that nobody else has it open."""
+        _lock(self.fd, self._folder)
+        self._base = Base(self._folder, self._blobs)  # another process may have changed it until now
+        state, boot = self._base.state, boot_id()
+        if state.boot:
+            note_stray_pins(self._folder)
+        logged = state.logged and self._activity.found and state.boot != UNSURE
+        if state.boot and not logged:
+            self._activity.heat(0, self._local.chunks - 1)
+        if state.boot:
+            self._activity.crashed()
+        if state.boot not in ("", boot):
+            self._masks.recover([*self._activity.having(HOT)] if logged else None)
+            # Before anything is read: what a commit published is newer than what a lost write leaves of it.
+            with suppress(Refused):  # the next commit tells who else wrote
+                self._base.catch_up()
+        elif state.boot:
+            self._unflushed.distrust()
+        self._local.resume(state.elsewhere_flags())
+        state = self._base.state
+        state.boot, state.logged = boot, True
+        note_holder(self._folder, state.id)
+        self._base.save()
+
+    def _learn(self, version: Version) -> None:
+        if not any(version.root):  # all zeros
+            return
+        known = boot_profile.load(self._blobs, version)
+        self._expected = frozenset(known.chunks)
+        self._fetcher.plan(Plan(chunk for chunk in known.chunks if 0 <= chunk < self._local.chunks))
+        if known.boots < boot_profile.BOOTS_MAX:
+            self._watch = boot_profile.Watch(self._blobs, version)
+
+    def _bring_modified(self) -> None:
+        """Wait for what was modified on the host this disk came from."""
+        if self.whole or next(self._masks.having(ELSEWHERE), None) is None:
+            return
+        while not self._copying.acquire(timeout=PAUSE_S):  # `_pull` is at it
+            self._check_wanted()
+        try:
+            self._copy(self._check_wanted)
+        except (OSError, LucError) as error:
+            self._check_wanted()
+            hint = "try again when that host answers"
+            raise OperationFailed("a part of the disk is still on its former host", hint=hint) from error
+        finally:
+            self._copying.release()
+
+    def _copy(self, check: Callable[[], None]) -> None:
+        """The caller has `_copying`."""
+        if self._source is not None:
+            transfer = Transfer(self._local, self._source, self._copy_bytes_s, self._unflushed.flush, check)
+            transfer.run(self._base.state.elsewhere)
+        self._check_copied()
+
+    def _check_copied(self) -> None:
+        if next(self._masks.having(ELSEWHERE), None) is not None:
+            raise OSError(errno.EIO, "this host's drive lost a part of the copy, or its source is gone")
+
+    def _pull(self, source: Source) -> None:
+        """Bring all that was modified on the host this disk came from, then let go of that host."""
+
+        def going_on() -> None:
+            self.pull_error = None
+            self._check_open()
+
+        while not self._closing.is_set():
+            try:
+                if not self.whole:
+                    with self._copying:
+                        self._copy(going_on)
+                    self.pull_error = None
+                    self._unflushed.flush()
+                    with self._changing:
+                        self._note_whole()
+                source.release()
+                self.pull_error = None
+                return
+            except (OSError, LucError) as error:
+                if not self._closing.is_set():
+                    log.warning("modified chunks are still on the host the disk came from: %s", error)
+                    self.pull_error = error
+                self._closing.wait(RETRY_S)
+
+
+def _lock(fd: int, folder: Path) -> None:
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise Refused(f"the mirror in {folder} is open in another process") from None

@@ -1,0 +1,107 @@
+"""The pins of a host's mirrors, whether these are open or not."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from lucos.common.errors import OperationFailed, UnknownObject
+from lucos.disks.mirrors.base import FILE, STRAY_PINS, Base, MirrorState
+from lucos.images.blobs import Blobs
+from lucos.images.blobs.blobs import pin_key
+from lucos.images.blobs.pins import REMOVED, all_named, release_removed
+from lucos.images.stores.base import NoObject, keys_in
+
+_HOLDER = "holder-"
+"""With the mirror's id, an empty file. It tells which pins to release when the state is damaged."""
+
+log = logging.getLogger(__name__)
+
+
+def note_holder(folder: Path, holder: str) -> None:
+    with suppress(OSError):  # a disk opens on a full drive, too
+        (folder / f"{_HOLDER}{holder}").touch()
+
+
+def pins_held(folder: Path, blobs: Blobs) -> list[str]:
+    """The keys of a mirror's pins. Raises `UnknownObject` if there is no mirror."""
+    try:
+        state = Base(folder, blobs).state
+    except OperationFailed as error:
+        holders = {path.name.removeprefix(_HOLDER) for path in folder.glob(f"{_HOLDER}*")}
+        if not holders:
+            log.warning("nobody knows which version this disk has pinned, so that stays: %s", error)
+        return _pins_by(holders, blobs)
+    found = [pin_key(state.id, state.blob, state.number)] if state.own else []
+    if found and (state.boot or (folder / STRAY_PINS).exists()):
+        return sorted({*found, *_pins_by({state.id}, blobs)})
+    return found
+
+
+def _pins_by(holders: set[str], blobs: Blobs) -> list[str]:
+    keys = keys_in(blobs.records.home, "pins/") if holders else []
+    return [key for key in keys if key.rpartition("/")[2] in holders]
+
+
+def renew_pins(blobs: Blobs, roots: Sequence[Path]) -> None:
+    """Do so for all mirrors below `roots`. Raises `LucError` or `OSError`, and may be repeated.
+
+    A pin has no name after an upgrade, and is marked or gone after its host was removed.
+    """
+    seen: set[Path] = set()
+    whole = pinned = True
+    # Twice: a folder that is renamed meanwhile may be missed once.
+    for _ in range(2):
+        found = {Path(folder) for root in roots for folder, _, files in os.walk(root) if FILE in files}
+        for folder in found - seen:
+            try:
+                _renew(blobs, folder)
+            except UnknownObject as error:
+                log.warning("the disk in %s has lost the version that it is based on: %s", folder, error)
+                pinned = False
+            except (msgspec.MsgspecError, UnicodeError) as error:
+                log.error("%s is damaged, so its pin gets no name: %s", folder / FILE, error)
+                whole = False
+        seen |= found
+    if whole:
+        all_named(blobs)
+    if whole and pinned:
+        release_removed(blobs, blobs.node)  # of mirrors that have gone, or went on from another version
+
+
+def _renew(blobs: Blobs, folder: Path) -> None:
+    try:
+        fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)  # it stays the same folder under another name
+    except FileNotFoundError:
+        return
+    try:
+        if (pin := _pin_in(fd)) is None:
+            return
+        try:
+            if blobs.records.home.get(pin_key(*pin)).decode() == blobs.node:
+                return
+        except NoObject:
+            blobs.pin(*pin)
+            blobs.records.delete([pin_key(*pin) + REMOVED])
+        else:  # `pin` would give it up if somebody tried to drop the version just now
+            blobs.records.put(pin_key(*pin), blobs.node.encode())
+        if _pin_in(fd) != pin:  # it was committed or deleted meanwhile
+            blobs.unpin(*pin)
+    finally:
+        os.close(fd)
+
+
+def _pin_in(folder_fd: int) -> tuple[str, str, int] | None:
+    """Holder, blob and number of the pin that a mirror needs."""
+    try:
+        with open(FILE, "rb", opener=partial(os.open, dir_fd=folder_fd)) as file:
+            state = msgspec.json.decode(file.read(), type=MirrorState)
+    except FileNotFoundError:
+        return None
+    return (state.id, state.blob, state.number) if state.own else None

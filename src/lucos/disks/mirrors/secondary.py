@@ -1,0 +1,90 @@
+"""A mirror that takes the writes of a mirror on another host, and can take its place.
+
+It gets whole blocks only, so it never reads its base, and pins none. The blocks that it has, over any version
+that the other mirror has had as its base since, are that mirror's disk.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import compress, count
+from pathlib import Path
+from threading import Thread
+
+from lucos.common.atomic_files import rename_durably
+from lucos.disks.mirrors.fetcher import Plan
+from lucos.disks.mirrors.handover import Handover, Source
+from lucos.disks.mirrors.local.masks import CLEAN, ELSEWHERE, WHOLE
+from lucos.disks.mirrors.mirror import Mirror
+from lucos.images.blobs import Snapshot, Version
+from lucos.images.peers import Peers
+from lucos.images.stores.base import Data
+
+
+class Secondary(Mirror):
+    """Its base only says what its clean chunks are equal to. Nothing is written during these calls."""
+
+    def is_based_on(self, version: Version) -> bool:
+        return self.known_base is not None and self.known_base.root == version.root
+
+    def follow(self, version: Version, modified: bytes) -> None:
+        """The other mirror has this base now, and has `modified` the chunks whose byte is 1."""
+        self._base.follow(version)
+        self._masks.set_modified(modified)
+        with suppress(OSError):  # whoever reads the file then takes more for modified than is
+            self._masks.save_states()
+
+    def promote(
+        self, folder: Path, version: Version, epoch: int, *, own: bool = True, lacking: Handover | None = None
+    ) -> None:
+        """Be an ordinary mirror of `version` in `folder`, which is empty or missing; see `Mirror.create`.
+
+        The chunks that `lacking` names are to come from the other host. Raises `OSError` or `LucError`, and
+        may be tried again.
+        """
+        state = self._base.state
+        if lacking and lacking.modified:
+            state.elsewhere, state.elsewhere_bitmap = lacking.modified, lacking.bitmap
+            self._base.save()
+        elsewhere = [*compress(count(), state.elsewhere_flags())]
+        for chunk in elsewhere:
+            self._masks.remove(chunk)
+            self._local.lost.pop(chunk, None)
+        self.flush()
+        if not self.is_based_on(version):
+            self._masks.suspect([range(self._local.chunks)])
+            self._masks.save_states()
+            if not self._masks.sync():
+                raise OSError(errno.EIO, os.strerror(errno.EIO))
+        for chunk in elsewhere:
+            self._masks.mark(chunk, ELSEWHERE)
+        if own:
+            self._base.move(version, epoch)
+        else:
+            self._base.follow(version, epoch)
+        rename_durably(self._folder, folder)
+        self._folder = self._local.folder = self._base.folder = folder
+
+    def join(self, peers: Peers | None, source: Source, used: Sequence[int]) -> None:
+        """A guest runs on it now, which has `used` these chunks lately on the host `source`."""
+        self._peers, self._source = peers, source
+        self._puller = Thread(target=self._pull, args=(source,), name="pull", daemon=True)
+        self._puller.start()
+        self._fetcher.plan(Plan(chunk for chunk in used if 0 <= chunk < self._local.chunks))
+
+    def changes(self, snapshot: Snapshot) -> Iterator[tuple[int, Data]]:
+        """The whole chunks that make this disk of a version. Raises `OSError` or `LucError`."""
+        local, known = self._local, self.is_based_on(snapshot.version)
+        for chunk, mask in self._blocks.present():
+            if known and self._states[chunk] == CLEAN:
+                continue
+            start = chunk * local.chunk_bytes
+            data = memoryview(bytearray(min(local.chunk_bytes, snapshot.size_bytes - start)))
+            if mask != WHOLE:
+                snapshot.read_chunk(chunk, data)
+            for begin, end in local.runs(chunk, mask):
+                os.preadv(self.fd, [data[begin:end]], start + begin)
+            yield chunk, data

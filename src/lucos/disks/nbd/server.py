@@ -1,0 +1,259 @@
+"""Serves disks by NBD: several exports at one address, a thread for each client."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import socket
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
+from pathlib import Path
+from threading import Condition, Event, Lock, Thread
+from time import monotonic
+from urllib.parse import quote
+
+from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
+from lucos.disks.nbd.faults import ExportHealth
+from lucos.disks.nbd.handshake import Handshake
+from lucos.disks.nbd.io_shares import Shares
+from lucos.disks.nbd.transmission import Export, Malformed, Transmission
+from lucos.disks.service.qemu_user import QemuUser, reserve
+
+__all__ = ["Export", "NbdServer"]
+
+MAX_CLIENTS = 1024
+CUT_S = 5.0
+"""How long a call to a disk may last after its client was hung up on."""
+HANDSHAKE_S = 10.0
+"""How long a client may say nothing before it has chosen an export."""
+SOCKET_BUFFER_BYTES = 4 << 20
+"""What a socket may hold; the system may allow less."""
+
+log = logging.getLogger(__name__)
+
+
+class NbdServer:
+    """Serves from when it is made until `close`, at `unix:PATH` or `tcp:HOST:PORT`; port 0 takes a free one.
+
+    `uri` is for clients, without the name of an export. A unix socket is for `user` alone if one is given.
+    `lend` may have an export for a name that is not known here, for as long as the client stays.
+    It takes the path, and the clients, of the listener `queued`. While it is `opening`, a client waits for an
+    export that is not there yet: QEMU would sleep for seconds before it asks again.
+    Raises `InputError` for an address that is none and `Refused` for one that cannot be had.
+    """
+
+    def __init__(
+        self,
+        exports: Iterable[Export],
+        address: str,
+        user: QemuUser | None = None,
+        lend: Callable[[str], AbstractContextManager[Export | None]] = lambda _: nullcontext(),
+        queued: socket.socket | None = None,
+        *,
+        opening: bool = False,
+    ) -> None:
+        self._lend = lend
+        self.shares = Shares()
+        self._exports = {export.name: export for export in exports}
+        self._clients: set[_Client] = set()
+        self._lock = Lock()
+        self._added = Condition(self._lock)
+        self._opening = opening
+        self._closing = Event()
+        self._path: Path | None = None
+        kind, _, place = address.partition(":")
+        host, _, port = place.rpartition(":")
+        try:
+            if kind == "unix" and place:
+                self._path = Path(place).absolute()
+                if queued:
+                    self._path.unlink()
+                self._listener = _listen_unix(self._path, user)
+                self.uri = f"nbd+unix:///?socket={quote(str(self._path))}"
+            elif kind == "tcp" and host and port.isdecimal():
+                family = socket.AF_INET6 if ":" in host else socket.AF_INET
+                self._listener = socket.create_server(
+                    (host.strip("[]"), int(port)), family=family, backlog=128
+                )
+                self.uri = f"nbd://{host}:{self._listener.getsockname()[1]}/"
+            else:
+                raise InputError(f"cannot serve at '{address}'", hint="write unix:PATH or tcp:HOST:PORT")
+        except (OSError, OverflowError) as error:
+            raise Refused(f"cannot serve at {address}: {getattr(error, 'strerror', None) or error}") from None
+        self._thread = Thread(target=self._accept, name="nbd", daemon=True)
+        self._thread.start()
+        if queued:
+            with queued, suppress(BlockingIOError):
+                queued.setblocking(False)
+                while True:
+                    self._let_in(queued.accept()[0])
+
+    def opened(self) -> None:
+        """All exports that clients had before were added."""
+        with self._lock:
+            self._opening = False
+            self._added.notify_all()
+
+    def add(self, export: Export) -> None:
+        """Offer one more disk. Raises `AlreadyExists`."""
+        with self._lock:
+            if export.name in self._exports:
+                raise AlreadyExists(f"there is an export '{export.name}' already")
+            self._exports = {**self._exports, export.name: export}
+            self._added.notify_all()
+
+    def remove(self, name: str, timeout_s: float = 10.0) -> None:
+        """Take an export away from its clients: what they asked for is answered, then they are hung up on.
+
+        Nobody uses the disk any more when this returns. Raises `UnknownObject`, and `OperationFailed` when a
+        call to the disk does not end.
+        """
+        with self._lock:
+            if name not in self._exports:
+                raise UnknownObject(f"no export '{name}'")
+            self._exports = {other: export for other, export in self._exports.items() if other != name}
+            clients = [client for client in self._clients if client.uses(name)]
+        self._end(clients, timeout_s)
+
+    def wait_left(self, name: str, timeout_s: float) -> None:
+        """Wait until those who use an export now have left it, or time runs out."""
+        until_s = monotonic() + timeout_s
+        with self._lock:
+            clients = [client for client in self._clients if client.uses(name)]
+        for client in clients:
+            client.thread.join(max(0.0, until_s - monotonic()))
+
+    def health(self) -> dict[str, ExportHealth]:
+        """The last error of each export, and how long its clients have been waiting."""
+        with self._lock:
+            exports, transmissions = self._exports, [client.transmission for client in self._clients]
+        waiting_s: dict[str, float] = {}
+        for each in filter(None, transmissions):
+            waiting_s[each.export.name] = max(each.waiting_s(), waiting_s.get(each.export.name, 0.0))
+        return {
+            name: ExportHealth(export.fault.read(), waiting_s.get(name, 0.0))
+            for name, export in exports.items()
+        }
+
+    def close(self, timeout_s: float = 10.0) -> None:
+        """As `remove` for all exports; no thread and no socket is left."""
+        self._closing.set()
+        self.opened()
+        self._listener.shutdown(socket.SHUT_RDWR)
+        self._thread.join()
+        self._listener.close()
+        if self._path is not None:
+            self._path.unlink(missing_ok=True)
+        with self._lock:
+            clients = list(self._clients)
+        self._end(clients, timeout_s)
+
+    def _accept(self) -> None:
+        while not self._closing.is_set():
+            try:
+                sock, _ = self._listener.accept()
+                self._let_in(sock)
+            except (OSError, RuntimeError) as error:
+                if not self._closing.is_set():
+                    log.error("an NBD client cannot be let in: %s", error)
+                    self._closing.wait(1.0)  # out of files, threads or memory, most likely
+
+    def _let_in(self, sock: socket.socket) -> None:
+        with self._lock:
+            self._clients = {client for client in self._clients if client.thread.is_alive()}
+            if self._closing.is_set() or len(self._clients) >= MAX_CLIENTS:
+                sock.close()
+                return
+            client = _Client(sock)
+            client.thread = Thread(target=self._serve, args=(client,), name="nbd-client", daemon=True)
+            client.thread.start()
+            self._clients.add(client)
+
+    def _serve(self, client: _Client) -> None:
+        """One client, from its handshake to its end."""
+        sock, loans = client.sock, ExitStack()
+
+        def borrow(name: str) -> Export | None:
+            with self._lock:
+                self._added.wait_for(lambda: name in self._exports or not self._opening)
+                if name in self._exports:
+                    return self._exports[name]
+            client.borrowed = loans.enter_context(self._lend(name))
+            return client.borrowed
+
+        try:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SOCKET_BUFFER_BYTES)
+            if sock.family != socket.AF_UNIX:
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            sock.settimeout(HANDSHAKE_S)
+            transmission = Handshake(sock, self._exports, borrow).run()
+            sock.settimeout(None)
+            if transmission is not None and self._admit(client, transmission):
+                transmission.run(self.shares)
+        except (Malformed, OSError) as error:
+            log.info("an NBD client was dropped: %s", error)
+        finally:
+            with self._lock:
+                client.transmission = None
+            sock.close()
+            loans.close()
+
+    def _admit(self, client: _Client, transmission: Transmission) -> bool:
+        """Whether the export that a client has chosen is still there."""
+        export = transmission.export
+        with self._lock:
+            client.transmission = transmission
+            return self._exports.get(export.name, client.borrowed) is export and not self._closing.is_set()
+
+    def _end(self, clients: list[_Client], timeout_s: float) -> None:
+        until_s = monotonic() + timeout_s
+        for client in clients:
+            if transmission := client.transmission:
+                transmission.leave()
+            else:
+                client.cut()
+        for client in clients:
+            client.thread.join(max(0.0, until_s - monotonic()))
+            client.cut()  # if it does not take its answers
+        for client in clients:
+            client.thread.join(CUT_S)
+        if any(client.thread.is_alive() for client in clients):
+            raise OperationFailed("a disk is still busy with a request of an NBD client")
+
+
+class _Client:
+    """A connection; `transmission` is there once it has chosen an export."""
+
+    thread: Thread
+
+    def __init__(self, sock: socket.socket) -> None:
+        self.sock = sock
+        self.borrowed: Export | None = None
+        self.transmission: Transmission | None = None
+
+    def uses(self, name: str) -> bool:
+        transmission = self.transmission
+        return transmission is not None and transmission.export.name == name
+
+    def cut(self) -> None:
+        with suppress(OSError):
+            self.sock.shutdown(socket.SHUT_RDWR)
+
+
+def _listen_unix(path: Path, user: QemuUser | None) -> socket.socket:
+    """Listen at a path, in place of a server that died there; one that lives keeps it."""
+    listener = socket.socket(socket.AF_UNIX)
+    try:
+        if path.is_socket():
+            with socket.socket(socket.AF_UNIX) as probe:
+                if probe.connect_ex(str(path)) == errno.ECONNREFUSED:
+                    path.unlink()
+        listener.bind(str(path))
+        if user is not None:
+            reserve(path, user)
+        listener.listen(128)
+    except BaseException:
+        listener.close()
+        raise
+    return listener

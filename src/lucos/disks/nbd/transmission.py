@@ -1,0 +1,397 @@
+"""One NBD connection after its handshake: requests in, answers out, as fast as Python goes.
+
+All requests that a client has sent come in with one receive, and the answers to them leave with one send.
+What may take long (data to be fetched, flushes) is done aside by threads of the connection, so that it holds
+up nothing else.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import socket
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field
+from fcntl import F_SETPIPE_SZ, fcntl
+from itertools import islice
+from struct import pack
+from threading import Lock
+from time import perf_counter
+
+from lucos.disks.nbd import protocol as wire
+from lucos.disks.nbd.faults import LastFault
+from lucos.disks.nbd.io_shares import Shares
+from lucos.disks.nbd.protocol import (
+    CHUNK_MAGIC,
+    DONE_DATA,
+    READ,
+    REQUEST_MAGIC,
+    SIMPLE_BYTES,
+    SIMPLE_MAGIC,
+    WRITE,
+)
+from lucos.images.disk import Disk
+
+MAX_REQUEST_BYTES = 32 << 20
+PIECE_BYTES = 256 << 10
+"""Longer requests are done in pieces. Those of writes end at multiples of this, so that none cuts a block in
+two."""
+SMALL_BYTES = 64 << 10
+"""The answers to shorter reads are gathered in one send with others."""
+GATHERED = 16
+"""So many answers leave together: the client has something to do while the next ones are made."""
+ASIDE = 16
+"""How many requests of a connection may wait for data or the medium beside those that need not."""
+MAX_EXTENTS = 4096
+PIPE_BYTES = 1 << 20
+SPLICED_BYTES = 192 << 10
+"""Taken from the socket at once: less than it holds (208 KiB by default), so that clients need not wait."""
+LOOKS = 64
+"""How often to look for the next request before sleeping until it comes, some 100 us in all."""
+SOON_S = 100e-6
+"""A client whose requests follow each other so closely is worth looking out for."""
+
+log = logging.getLogger(__name__)
+
+
+class Malformed(Exception):
+    """The client does not speak the protocol, or not to its end: the connection cannot go on."""
+
+
+@dataclass(frozen=True)
+class Export:
+    """A disk under a name; "" is the one that clients get who name none. `description` is for people."""
+
+    name: str
+    disk: Disk
+    read_only: bool = False
+    description: str = ""
+    fault: LastFault = field(default_factory=LastFault, compare=False, repr=False)
+
+
+class Pipe:
+    """Room for what is on its way from a socket to a file."""
+
+    def __init__(self) -> None:
+        self.out, self.into = os.pipe()
+        with suppress(PermissionError):  # its user has many: a small one is slower
+            fcntl(self.into, F_SETPIPE_SZ, PIPE_BYTES)
+
+    def close(self) -> None:
+        os.close(self.out)
+        os.close(self.into)
+
+
+class Transmission:
+    """Answers one client's requests for one export."""
+
+    def __init__(self, sock: socket.socket, export: Export, *, structured: bool, allocation: bool) -> None:
+        self.export = export
+        self._sock = sock
+        self._disk = export.disk
+        self._structured = structured
+        self._allocation = allocation
+        self._inbox = memoryview(bytearray(wire.REQUEST.size + PIECE_BYTES))
+        self._piece = memoryview(bytearray(wire.DATA.size + PIECE_BYTES))
+        self._pipe = Pipe()
+        self._leaving = self._has_turn = False
+        self._looks = 0
+        self._sending = Lock()
+        self._aside: dict[Future[None], float] = {}  # with the time at which each began
+        self._busy_since_s = 0.0  # 0 while it waits for the client
+        self._failed = export.fault.note
+        self._threads = ThreadPoolExecutor(ASIDE, "nbd-aside")
+
+    def run(self, shares: Shares) -> None:
+        """Until the client leaves. Raises `Malformed`, or `OSError` when the connection breaks."""
+        self._shares = shares
+        try:
+            self._serve()
+        except BaseException:
+            self._cut()  # threads may be sending, to a client that does not listen
+            raise
+        finally:
+            if self._has_turn:
+                shares.end(self.export.name)
+            self._threads.shutdown()
+            self._pipe.close()
+
+    def leave(self) -> None:
+        """Answer what was received, then end."""
+        self._leaving = True
+        with suppress(OSError):
+            self._sock.shutdown(socket.SHUT_RD)
+
+    def waiting_s(self) -> float:
+        """The age of the oldest request that has no answer yet; 0 without one."""
+        began_s = min(filter(None, (self._busy_since_s, *self._aside.copy().values())), default=0.0)
+        return began_s and perf_counter() - began_s
+
+    def _serve(self) -> None:
+        """The loop that all speed depends on: locals, and no object per request that can be spared."""
+        inbox, outbox = self._inbox, memoryview(bytearray(GATHERED * (wire.DATA.size + SMALL_BYTES)))
+        disk, writable, structured = self._disk, not self.export.read_only, self._structured
+        size_bytes, fd, has, write, preadv = disk.size_bytes, disk.fd, disk.has, disk.write, os.preadv
+        receive, unpack, request_bytes = self._receive, wire.REQUEST.unpack_from, wire.REQUEST.size
+        pack_data, pack_simple = wire.DATA.pack_into, wire.SIMPLE.pack_into
+        head_bytes = wire.DATA.size if structured else wire.SIMPLE.size
+        end, wanted, shares, name = 0, len(inbox), self._shares, self.export.name
+        while not self._leaving and (received := receive(inbox[end:wanted])):
+            end, wanted = end + received, len(inbox)
+            begin = used = gathered = 0
+            self._busy_since_s = perf_counter()
+            self._has_turn = shares.begin(name)
+            while end - begin >= request_bytes:
+                magic, command, cookie, offset, length = unpack(inbox, begin)
+                begin += request_bytes
+                if magic != REQUEST_MAGIC:
+                    raise Malformed("not a request")
+                inside = 0 < length <= size_bytes - offset
+                if command == READ and inside and length < SMALL_BYTES and has(offset, length):
+                    data = used + head_bytes
+                    try:
+                        got = preadv(fd, (outbox[data : data + length],), offset)
+                    except OSError:
+                        got = -1
+                    if got != length:
+                        self._answer(command, cookie, self._failed(OSError(errno.EIO, "a short read")))
+                        continue
+                    if structured:
+                        pack_data(outbox, used, CHUNK_MAGIC, DONE_DATA, cookie, length + 8, offset)
+                    else:
+                        pack_simple(outbox, used, SIMPLE_MAGIC, 0, cookie)
+                    used = data + length
+                elif command == WRITE and inside and length < SMALL_BYTES and writable:
+                    if length > end - begin:
+                        begin -= request_bytes
+                        break  # its data is on the way
+                    try:
+                        write(offset, inbox[begin : begin + length])
+                    except OSError as error:
+                        self._answer(command, cookie, self._failed(error))
+                    else:
+                        pack_simple(outbox, used, SIMPLE_MAGIC, 0, cookie)
+                        used += SIMPLE_BYTES
+                    begin += length
+                else:
+                    if used:
+                        self._send(outbox[:used])
+                        used = 0
+                    if command & wire.COMMAND == WRITE:
+                        begin, end = self._write(command, cookie, offset, length, begin, end)
+                        wanted = request_bytes  # what follows the next one may be better left where it is
+                    elif command & wire.COMMAND == wire.DISC:
+                        return
+                    else:
+                        self._handle(command, cookie, offset, length)
+                gathered += 1
+                if gathered == GATHERED:
+                    self._send(outbox[:used])
+                    used = gathered = 0
+            if used:
+                self._send(outbox[:used])
+            if self._has_turn:
+                self._has_turn = False
+                shares.end(name)
+            self._busy_since_s = 0.0
+            end -= begin
+            if end:
+                inbox[:end] = inbox[begin : begin + end]
+                wanted = len(inbox)
+
+    def _receive(self, buffer: memoryview) -> int:
+        """Wait for the client, awake while it goes on at once: to wake up takes longer than to answer."""
+        receive = self._sock.recv_into
+        for _ in range(self._looks):
+            try:  # `suppress` would take longer than the look
+                return receive(buffer, 0, socket.MSG_DONTWAIT)
+            except BlockingIOError:
+                continue
+        began_s = perf_counter()
+        received = receive(buffer)
+        self._looks = LOOKS if perf_counter() - began_s < SOON_S else 0
+        return received
+
+    def _write(
+        self, command: int, cookie: int, offset: int, length: int, begin: int, end: int
+    ) -> tuple[int, int]:
+        """A write that is long, or more than a write, or cannot be done.
+
+        Its data begins at `begin` in the inbox, which is filled to `end`; returns both as they are after it.
+        """
+        if length > MAX_REQUEST_BYTES:
+            raise Malformed(f"{length} bytes to write at once")
+        failure = self._refusal(command, offset, length)
+        while length:
+            if begin == end and length >= SMALL_BYTES and not failure:
+                written, end, failure = self._splice(offset, length)
+                begin, offset, length = 0, offset + written, length - written
+                continue
+            piece = min(length, PIECE_BYTES - offset % PIECE_BYTES)
+            begin, end = self._receive_rest(begin, end, piece)
+            if not failure:
+                try:
+                    self._disk.write(offset, self._inbox[begin : begin + piece])
+                except OSError as error:
+                    failure = self._failed(error)
+            begin, offset, length = begin + piece, offset + piece, length - piece
+        if failure or not command & wire.FUA:
+            self._answer(command, cookie, failure)
+        else:
+            self._do_aside(self._do, command, cookie, 0, 0)
+        return begin, end
+
+    def _splice(self, offset: int, length: int) -> tuple[int, int, int]:
+        """Have some of the data that is to come go from the socket to the file without a copy.
+
+        Returns how much is dealt with, how much came into the inbox instead, and the errno of a failure.
+        """
+        pipe = self._pipe
+        come = os.splice(self._sock.fileno(), pipe.into, min(length, SPLICED_BYTES))
+        if not come:
+            raise Malformed("gone in the middle of a write")
+        try:
+            if self._disk.splice(offset, come, pipe.out):
+                return come, 0, 0
+        except OSError as error:
+            self._pipe.close()  # with what is left in it
+            self._pipe = Pipe()
+            return come, 0, self._failed(error)
+        return 0, os.readv(pipe.out, (self._inbox[:come],)), 0
+
+    def _receive_rest(self, begin: int, end: int, size_bytes: int) -> tuple[int, int]:
+        """Have so many bytes from `begin` on in the inbox; where they, and all that has come, now are."""
+        inbox = self._inbox
+        if begin == end or begin + size_bytes > len(inbox):
+            inbox[: end - begin] = inbox[begin:end]
+            begin, end = 0, end - begin
+        while end < begin + size_bytes:
+            received = self._receive(inbox[end : begin + size_bytes])
+            if not received:
+                raise Malformed("gone in the middle of a write")
+            end += received
+        return begin, end
+
+    def _handle(self, command: int, cookie: int, offset: int, length: int) -> None:
+        """Any other request that carries no data."""
+        if failure := self._refusal(command, offset, length):
+            self._answer(command, cookie, failure)
+        elif command & wire.COMMAND != READ:
+            self._do_aside(self._do, command, cookie, offset, length)
+        elif self._disk.has(offset, length):
+            self._read(command, cookie, offset, length)
+        else:
+            self._do_aside(self._read, command, cookie, offset, length)
+
+    def _refusal(self, command: int, offset: int, length: int) -> int:
+        """Why a request cannot be done, as an errno; 0 if it can."""
+        kind = command & wire.COMMAND
+        changes = kind in (WRITE, wire.TRIM, wire.WRITE_ZEROES)
+        if command & ~wire.COMMAND & ~wire.FLAGS.get(kind, 0) or kind not in wire.FLAGS:
+            return errno.EINVAL
+        if changes and self.export.read_only:
+            return errno.EPERM
+        if kind != wire.FLUSH and offset + length > self._disk.size_bytes:
+            return errno.ENOSPC if changes else errno.EINVAL
+        if kind == READ and not 0 < length <= MAX_REQUEST_BYTES:
+            return errno.EINVAL
+        if kind == wire.BLOCK_STATUS and not (self._allocation and length):
+            return errno.EINVAL
+        # Room that stays allocated may have to be written: whoever wants it fast must know.
+        if command & wire.FAST_ZERO and command & wire.NO_HOLE:
+            return errno.ENOTSUP
+        return 0
+
+    def _do_aside(self, what: Callable[[int, int, int, int], None], *request: int) -> None:
+        """Let another thread do it, unless many are at it: then the client has to wait."""
+        if len(self._aside) < ASIDE:
+            future = self._threads.submit(self._alone, what, *request)
+            self._aside[future] = perf_counter()
+            future.add_done_callback(self._aside.pop)
+        else:
+            what(*request)
+
+    def _alone(self, what: Callable[[int, int, int, int], None], *request: int) -> None:
+        # A read that is done aside waits for other hosts, not for this one's medium.
+        has_turn = what == self._do and self._shares.begin(self.export.name)
+        try:
+            what(*request)
+        except BaseException as error:
+            # The answer will never come: without a connection the client knows.
+            self._cut()
+            if not isinstance(error, OSError):
+                log.exception("a request could not be answered")
+        finally:
+            if has_turn:
+                self._shares.end(self.export.name)
+
+    def _cut(self) -> None:
+        with suppress(OSError):
+            self._sock.shutdown(socket.SHUT_RDWR)
+
+    def _read(self, command: int, cookie: int, offset: int, length: int) -> None:
+        """Answer a read from the local file, piece by piece.
+
+        sendfile would spare this side a copy, but leave fetching all from the page cache to the client.
+        """
+        try:
+            data = self._disk.ready(offset, length)
+        except OSError as error:
+            self._answer(command, cookie, self._failed(error))
+            return
+        if self._structured:
+            head = wire.DATA.pack(CHUNK_MAGIC, DONE_DATA, cookie, length + 8, offset)
+        else:
+            head = wire.SIMPLE.pack(SIMPLE_MAGIC, 0, cookie)
+        if data is not None:
+            self._send(head + data)
+            return
+        piece, begin = self._piece, len(head)
+        with self._sending:
+            piece[:begin] = head
+            while length:
+                end = begin + min(length, PIECE_BYTES)
+                got = os.preadv(self._disk.fd, (piece[begin:end],), offset)
+                if not got:
+                    raise OSError(errno.EIO, "the file is shorter than its disk")
+                self._sock.sendall(piece[: begin + got])
+                begin, offset, length = 0, offset + got, length - got
+
+    def _do(self, command: int, cookie: int, offset: int, length: int) -> None:
+        """Do and answer what may take long and returns no data."""
+        kind, disk, status = command & wire.COMMAND, self._disk, b""
+        try:
+            if kind == wire.BLOCK_STATUS:
+                extents = islice(disk.extents(offset, length), 1 if command & wire.REQ_ONE else MAX_EXTENTS)
+                status = b"".join(pack(">II", size, wire.HOLE_ZERO if hole else 0) for size, hole in extents)
+            elif kind == wire.CACHE and length:
+                disk.ready(offset, length)
+            elif kind in (wire.TRIM, wire.WRITE_ZEROES) and length:
+                disk.zero(offset, length, punch=not command & wire.NO_HOLE)
+            if kind == wire.FLUSH or command & wire.FUA:
+                disk.flush()
+        except OSError as error:
+            self._answer(command, cookie, self._failed(error))
+            return
+        if status:
+            self._send_chunk(wire.DONE_STATUS, cookie, pack(">I", wire.ALLOCATION_ID) + status)
+        else:
+            self._answer(command, cookie)
+
+    def _answer(self, command: int, cookie: int, failure: int = 0) -> None:
+        """Answer without data: done, or the errno of why not."""
+        number = 0 if failure == 0 else wire.error_number(failure)
+        if self._structured and command & wire.COMMAND in (READ, wire.BLOCK_STATUS):
+            self._send_chunk(wire.DONE_ERROR, cookie, pack(">IH", number, 0))
+        else:
+            self._send(wire.SIMPLE.pack(SIMPLE_MAGIC, number, cookie))
+
+    def _send_chunk(self, kind: int, cookie: int, data: bytes) -> None:
+        self._send(wire.CHUNK.pack(CHUNK_MAGIC, kind, cookie, len(data)) + data)
+
+    def _send(self, data: bytes | memoryview) -> None:
+        with self._sending:
+            self._sock.sendall(data)

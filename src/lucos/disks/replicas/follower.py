@@ -1,0 +1,190 @@
+"""A replica as the host of its disk sees it: what it lacks, and the session with it while there is one."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from threading import Lock, Thread
+from time import monotonic
+
+import msgspec
+
+from lucos.common.errors import LucError
+from lucos.disks.mirrors import Mirror
+from lucos.disks.mirrors.handover import pack
+from lucos.disks.replicas.bitmap import Bitmap
+from lucos.disks.replicas.link import Link
+from lucos.disks.replicas.protocol import CHANGE, FLUSH_MAX_S, STALLED_S, After, Kind, Rebase, RemoteReplica
+from lucos.images.stores.base import Data, NoObject
+
+FAILURES = (OSError, LucError, NoObject)
+
+log = logging.getLogger(__name__)
+
+Receipt = Callable[[], bool]
+"""Waits for the replica's answer; whether it came."""
+
+
+class Follower:
+    """The replica `remote` on the host `node` at `address`. Each change is on its link, or is `behind`.
+
+    `record` names the record that may say that it is in step: then no flush is done without it. That record
+    is known to exist if it is `noted`.
+    """
+
+    def __init__(
+        self, mirror: Mirror, node: str, address: str, remote: RemoteReplica, changed: Callable[[], None]
+    ) -> None:
+        self.mirror, self.node, self.address, self.remote = mirror, node, address, remote
+        self._changed = changed
+        self._shift = mirror.local.chunk_bytes.bit_length() - 1
+        self.lock = Lock()
+        self.link: Link | None = None
+        self.behind = Bitmap(mirror.local.chunks)
+        self.record = ""
+        self.noted = False
+        self.worth_keeping = False
+        """It was in step once, so it is better than nothing."""
+        self.awaited = False
+        """It is the copy that a move left, which becomes a replica once this host has all of it."""
+        self.error: BaseException | None = None
+        self.failures = 0
+        """Of sessions, since it last made progress."""
+        self.heard_s = monotonic()
+        self._flusher = Thread()
+
+    @property
+    def in_step(self) -> bool:
+        link = self.link
+        return link is not None and link.in_step
+
+    @property
+    def left_bytes(self) -> int:
+        return self.behind.count << self._shift
+
+    def change(self, kind: int, offset: int, size_bytes: int, data: Data = b"") -> None:
+        first, last = offset >> self._shift, (offset + size_bytes - 1) >> self._shift
+        with self.lock:
+            link = self.link
+            if link is None:
+                self.behind.mark(first, last + 1)
+                return
+            link.changes = link.pending[first] = count = link.changes + 1
+            if last != first:
+                link.pending.update(dict.fromkeys(range(first, last + 1), count))
+            try:
+                link.add(kind, offset, size_bytes, data)
+            except OSError as error:
+                link.cut()
+                self._drop(link, error)
+
+    def connect(self, new_bytes: int | None = None) -> Link:
+        """Begin a session. It is not in step before a `Resync`. Raises one of `FAILURES`."""
+        try:
+            link = Link(self.remote, self.mirror.base, self.mirror.size_bytes, new_bytes)
+        except FAILURES as error:
+            self.error = error
+            raise
+        with self.lock:
+            self.link, self.error = link, None
+        return link
+
+    def confirm(self, after: After = After.FLUSH) -> bool:
+        """Whether it is in step, and has all changes so far on its medium."""
+        return self.begin_flush(after)()
+
+    def begin_flush(self, after: After = After.FLUSH) -> Receipt:
+        link = self.link
+        return self.request(link, after) if link and link.in_step else _unanswered
+
+    def flush_aside(self, link: Link) -> None:
+        """Begin a flush that no guest waits for, unless one runs."""
+        if not self._flusher.is_alive():
+            receipt = self.request(link, After.FLUSH, patient=True)
+            self._flusher = Thread(target=receipt, name="replica-flush", daemon=True)
+            self._flusher.start()
+
+    def request(
+        self, link: Link, after: After, more: Callable[[], bytes] | None = None, *, patient: bool = False
+    ) -> Receipt:
+        """Send the changes that wait, and `more`, which is made while there is no other.
+
+        One that is `patient` waits for a slow drive, too.
+        """
+        try:
+            connection = link.borrow()
+            if patient:
+                connection.set_timeout(FLUSH_MAX_S)
+        except OSError as error:
+            self.lose(link, error)
+            return _unanswered
+
+        def fail(error: BaseException) -> bool:
+            link.discard(connection)
+            self.lose(link, error)
+            return False
+
+        def wait() -> bool:
+            try:
+                connection.answer()
+            except FAILURES as error:
+                return fail(error)
+            if patient:
+                connection.set_timeout(STALLED_S)
+            link.give_back(connection)
+            if after >= After.FLUSH:
+                link.confirmed, link.flushed_s = max(link.confirmed, count), monotonic()
+                self.failures = 0
+            if not self.failures:
+                self.heard_s = monotonic()
+            return True
+
+        try:
+            with self.lock:
+                if self.link is not link:
+                    raise ConnectionError("the session has ended")
+                changes = link.take() + more() if more else link.take()
+                number, count = link.number(), link.changes
+            link.send(connection, number, after, changes)
+        except OSError as error:
+            fail(error)
+            return _unanswered
+        return wait
+
+    def rebase(self, link: Link) -> None:
+        """Tell a replica that is in step what the store has by now, so that it never commits that again."""
+        mirror = self.mirror
+        with mirror.steady() as steady:
+            if not steady or (base := mirror.base).root == link.root:
+                return
+
+            def change() -> bytes:
+                modified = pack(mirror.local.masks.states_map)
+                data = msgspec.msgpack.encode(Rebase(base, modified))
+                return CHANGE.pack(Kind.REBASE, 0, len(data)) + data
+
+            if self.request(link, After.ANSWER, change)():
+                link.root = base.root
+
+    def lose(self, link: Link, error: BaseException | None) -> None:
+        """End a session. What it has not confirmed is behind."""
+        link.cut()  # first: a writer may wait for that host with the lock
+        with self.lock:
+            self._drop(link, error)
+
+    def _drop(self, link: Link, error: BaseException | None) -> None:
+        if self.link is not link:
+            return
+        self.link = None
+        link.close()
+        link.prune()
+        for chunk in link.pending:
+            self.behind.mark(chunk, chunk + 1)
+        if error:
+            log.warning("the replica of %s on %s: %s", self.mirror.local.folder.name, self.node, error)
+            self.error, self.failures = error, self.failures + 1
+        self._changed()
+
+
+def _unanswered() -> bool:
+    return False

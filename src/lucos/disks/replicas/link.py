@@ -1,0 +1,144 @@
+"""One session with a replica.
+
+Changes go in numbered batches, which the other host applies in order, whichever connection brings them. So a
+flush, or the bulk of a resync, has a connection of its own and does not hold up the guest's writes.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections import deque
+from contextlib import suppress
+from time import monotonic
+
+from lucos.disks.replicas.protocol import CHANGE, After, Opening, RemoteReplica, new_id
+from lucos.images.blobs import Version
+from lucos.images.stores.base import Data
+from lucos.images.stores.wire import Connection, Op
+
+BATCH_BYTES = 128 << 10
+"""A batch leaves when it has so much."""
+PIECE_BYTES = 256 << 10
+"""The most data in one change of a guest."""
+IDLE_S = 60.0
+"""A connection is not left unused for longer, as the other host would end it."""
+
+
+class Link:
+    """Calls raise `OSError` or `LucError`, and it is of no use after that.
+
+    `add`, `take` and `prune` need the lock of its follower. `pending` has the chunks that may not be on the
+    medium there, each with the count of `changes` at its last one. Those up to `confirmed` are.
+    """
+
+    def __init__(self, remote: RemoteReplica, base: Version, size_bytes: int, new_bytes: int | None) -> None:
+        self._remote = remote
+        session = new_id()
+        self._key = f"{remote.id}-{session}"
+        self._connections: set[Connection] = set()
+        self._spare: deque[Connection] = deque()
+        self.broken = self.in_step = False
+        self._stream = self.borrow()
+        try:
+            self.root = remote.open(self._stream, Opening(session, base, size_bytes, new_bytes))
+        except BaseException:
+            self._stream.close()
+            raise
+        self._batch = memoryview(bytearray(BATCH_BYTES + CHANGE.size + PIECE_BYTES))
+        self._used = self._number = 0
+        self.pending: dict[int, int] = {}
+        self.changes = self.confirmed = self.pruned = 0
+        self.flushed_s = monotonic()
+
+    def add(self, kind: int, offset: int, size_bytes: int, data: Data) -> None:
+        """Put a change of the guest into the next batch."""
+        begin = self._used + CHANGE.size
+        CHANGE.pack_into(self._batch, self._used, kind, offset, size_bytes)
+        self._used = end = begin + len(data)
+        self._batch[begin:end] = data
+        if end >= BATCH_BYTES:
+            self._stream_batch()
+
+    def keep_alive(self) -> None:
+        if monotonic() - self._stream.used_s > IDLE_S:
+            self._stream_batch()
+
+    def take(self) -> bytes:
+        """The guest's changes that have not left yet, for the caller to `send`."""
+        used, self._used = self._used, 0
+        return bytes(self._batch[:used])
+
+    def number(self) -> int:
+        """For the next batch, which has to be sent."""
+        self._number += 1
+        return self._number
+
+    def send(self, connection: Connection, number: int, after: After, changes: Data) -> None:
+        connection.send(Op.REPLICA_WRITE, self._key, number, after, changes)
+
+    def digests(self, connection: Connection, chunks: list[int]) -> bytearray:
+        """What `LocalCopy.digest` says there of each of these chunks."""
+        connection.send(Op.REPLICA_DIGESTS, self._key, payload=b"".join(c.to_bytes(8) for c in chunks))
+        return connection.answer()
+
+    def round_trip_s(self) -> float:
+        connection = self.borrow()
+        try:
+            self.digests(connection, [])  # it waits for the end of the handshake, too
+            began_s = monotonic()
+            self.digests(connection, [])
+        except BaseException:
+            self.discard(connection)
+            raise
+        took_s = monotonic() - began_s
+        self.give_back(connection)
+        return took_s
+
+    def prune(self) -> None:
+        self.pruned = confirmed = self.confirmed
+        self.pending = {chunk: count for chunk, count in self.pending.items() if count > confirmed}
+
+    def borrow(self) -> Connection:
+        """A connection for the caller alone, until it is given back or discarded."""
+        with suppress(IndexError):
+            while monotonic() - (connection := self._spare.pop()).used_s > IDLE_S:
+                self.discard(connection)
+            return connection
+        connection = self._remote.connect()
+        self._connections.add(connection)
+        if self.broken:
+            self.discard(connection)
+            raise ConnectionError("the session has ended")
+        return connection
+
+    def give_back(self, connection: Connection) -> None:
+        connection.used_s = monotonic()
+        self._spare.append(connection)
+        if self.broken:
+            self._discard_spare()
+
+    def discard(self, connection: Connection) -> None:
+        self._connections.discard(connection)
+        connection.close()
+
+    def cut(self) -> None:
+        """Have all calls fail, also those that wait."""
+        self.broken, self.in_step = True, False
+        for connection in [*self._connections]:
+            with suppress(OSError):
+                socket.socket.shutdown(connection.sock, socket.SHUT_RDWR)  # that of TLS drops its state
+
+    def close(self) -> None:
+        """After `cut`, with the lock of its follower."""
+        self.discard(self._stream)
+        self._discard_spare()
+
+    def _discard_spare(self) -> None:
+        with suppress(IndexError):
+            while True:
+                self.discard(self._spare.pop())
+
+    def _stream_batch(self) -> None:
+        used, self._used = self._used, 0
+        self._stream.used_s = monotonic()
+        self.send(self._stream, self.number(), After.NOTHING, self._batch[:used])

@@ -1,0 +1,614 @@
+"""The side of a disk's own host: it sends each change to the replicas, and keeps one of them in step.
+
+One rule makes a replica worth having: no flush is done without a replica whose record says that it is in
+step. So a flush has that replica's answer, or it takes the record back first. Then the disk is at risk.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from math import inf
+from threading import Condition, Event, Lock, RLock, Thread
+from time import monotonic
+from typing import NamedTuple, Protocol
+
+from lucos.common.errors import LucError, OperationFailed, Unreachable
+from lucos.common.plain import amount
+from lucos.disks.guest.generations import Superseded
+from lucos.disks.mirrors import Mirror
+from lucos.disks.mirrors.local.activity_log import HOT, UNSURE
+from lucos.disks.mirrors.local.masks import DIRTY, ELSEWHERE, FROZEN, LOST, TAKEN
+from lucos.disks.replicas.bitmap import DIFFERS, SUSPECT
+from lucos.disks.replicas.choice import Policy, Rank, candidates, rank
+from lucos.disks.replicas.follower import FAILURES, Follower
+from lucos.disks.replicas.link import PIECE_BYTES, Link
+from lucos.disks.replicas.protocol import After, Kind, Probe, RemoteReplica, Unheard, new_id
+from lucos.disks.replicas.records import Holder
+from lucos.disks.replicas.resync import Resync
+from lucos.disks.replicas.state import Known, State, read_state, write_state
+from lucos.disks.replicas.writeback import LONG_BYTES, WriteBack
+from lucos.images.peers import Peer
+from lucos.images.stores.base import NoObject
+from lucos.images.stores.wire import Dialler
+
+LOOK_S, SOON_S = 2.0, 0.05
+PATIENCE_S = 8.0
+"""Flushes wait for a replica until so long after the last one answered. Then the disk is at risk."""
+WAIT_MAX_S, COPY_BYTES_S = 600.0, 100 << 20
+"""A silent replica is waited for as long as a new one would take at this rate, but no longer than that."""
+FAILURES_MAX = 3
+HOSTS_TRIED, SEARCH_S = 4, 10.0
+FLUSH_S, PENDING_MAX = 30.0, 65536
+"""A replica is flushed after so long, or so many chunks, if the guest does not do it."""
+RECHECK_S = 300.0
+"""The record is read again so often, as the registry may have gone back in time."""
+UNASKED_S, ANNOUNCED_S = 600.0, 86_400.0
+"""A copy for a move ends if nobody asks about it for so long, or so long after the memory began to move."""
+_DATA, _ZEROS, _HOLE = int(Kind.DATA), int(Kind.ZEROS), int(Kind.HOLE)
+
+log = logging.getLogger(__name__)
+
+
+class Neighbours(Protocol):
+    """The other hosts. `copy_bytes_s` limits a resync; 0 for no limit."""
+
+    copy_bytes_s: float
+
+    @property
+    def site(self) -> str: ...
+    @property
+    def informed(self) -> bool:
+        """Whether `nearest` is known yet."""
+
+    def nearest(self) -> list[Peer]: ...
+    def reach(self, address: str) -> Dialler: ...
+
+
+class Parting(NamedTuple):
+    """The `replicas` of a disk that is handed over. `replica`, on the next host, lacks the flagged chunks."""
+
+    replicas: State
+    replica: str = ""
+    lacking: bytes = b""
+
+
+class Primary:
+    """The `Tap` of a mirror, from now until `close`. Without a `holder` it only copies the disk for a move.
+
+    `inherited` is what the disk's former host knew.
+    """
+
+    def __init__(
+        self,
+        mirror: Mirror,
+        neighbours: Neighbours,
+        holder: Holder | None,
+        policy: Policy,
+        inherited: State | None = None,
+    ) -> None:
+        self.mirror, self.holder, self.policy = mirror, holder, policy
+        self._neighbours = neighbours
+        self._block_bytes = mirror.local.block_bytes
+        self._write_back = WriteBack(mirror.fd)
+        self._followers: tuple[Follower, ...] = ()
+        self._replicas: tuple[Follower, ...] = ()  # those of them that are not only for a move
+        self._destination: Follower | None = None
+        self._destination_address, self._wanted_s = "", 0.0
+        self._resyncs: list[Resync] = []
+        self._looking = RLock()  # for changes of these
+        self._recording = Lock()  # for changes of records
+        self._reading = Lock()  # so that a block which was read later is sent later
+        self._changed = Condition()
+        self._wake, self._closing = Event(), Event()
+        self._strays = holder is not None
+        self._exposed_s = monotonic()
+        self._search_s = self._checked_s = -inf
+        self._trouble = ""
+        self._saved: object = None
+        self._superseded_s = -inf
+        if holder and (state := inherited or read_state(mirror.local.folder)):
+            self._resume(state, inherited=inherited is not None)
+        mirror.tap(self)
+        self._thread = Thread(target=self._run, name="replicate", daemon=True)
+        self._thread.start()
+
+    # --- The guest --------------------------------------------------------------------------------------
+
+    def write(self, offset: int, data: memoryview) -> None:
+        size_bytes = len(data)
+        if (offset | size_bytes) % self._block_bytes or size_bytes > PIECE_BYTES:
+            self._read_back(offset, offset + size_bytes)
+            return
+        for follower in self._followers:
+            follower.change(_DATA, offset, size_bytes, data)
+        if size_bytes >= LONG_BYTES:
+            self._write_back.note(offset, size_bytes)
+
+    def zero(self, offset: int, size_bytes: int, punch: bool) -> None:
+        end = offset + size_bytes
+        first = min(offset + -offset % self._block_bytes, end)
+        last = max(end - end % self._block_bytes, first)
+        self._read_back(offset, first)
+        self._read_back(last, end)
+        for follower in self._followers if first < last else ():
+            follower.change(_HOLE if punch else _ZEROS, first, last - first)
+
+    def _read_back(self, begin: int, end: int) -> None:
+        """Send the whole blocks that a range touches, as the file has them."""
+        if begin < end and self._followers:
+            end = min(end + -end % self._block_bytes, self.mirror.size_bytes)
+            for at in range(begin - begin % self._block_bytes, end, PIECE_BYTES):
+                with self._reading:
+                    data = os.pread(self.mirror.fd, min(PIECE_BYTES, end - at), at)
+                    for follower in self._followers:
+                        follower.change(_DATA, at, len(data), data)
+
+    def flush(self, local: Callable[[], None]) -> bool:
+        if self.holder is None:
+            local()
+            return True
+        replicas, strays = self._replicas, self._strays
+        receipts = [follower.begin_flush() for follower in replicas if follower.record]
+        try:
+            local()
+        finally:
+            answered = [receipt() for receipt in receipts]
+        if answered and all(answered) and not strays:
+            return len(answered) == len(replicas)
+        try:
+            self._do_without()
+        except LucError as error:
+            raise OSError(errno.EIO, error.message) from error
+        return not self._replicas
+
+    def _do_without(self) -> None:
+        """Return when the replicas on record have all, after those that have not are taken off it."""
+        self.wait_in_step()
+        answered = {follower for follower in self._replicas if follower.record and follower.confirm()}
+        if self._strays or any(each.record and each not in answered for each in self._replicas):
+            with self._recording:
+                recorded = [follower for follower in self._replicas if follower.record]
+                self._keep_on_record([each for each in recorded if each in answered or each.confirm()])
+
+    def _keep_on_record(self, kept: Sequence[Follower]) -> None:
+        """Take back all other records. The caller has `_recording`."""
+        others = [follower for follower in self._replicas if follower.record and follower not in kept]
+        if self.holder and (others or self._strays):
+            for follower in others:
+                follower.noted = False  # the answer may get lost
+            self.holder.withdraw({each.record for each in kept}, {each.record for each in others})
+            for follower in others:
+                follower.record = ""
+            self._strays = False
+            self._wake.set()
+
+    # --- The agent --------------------------------------------------------------------------------------
+
+    def wait_in_step(self) -> None:
+        """Return when a replica is in step and on record, or the disk is at risk."""
+
+        def is_over() -> bool:
+            recorded = [follower for follower in self._replicas if follower.record]
+            safe = recorded and not self._strays and all(follower.in_step for follower in recorded)
+            return bool(safe) or self._closing.is_set() or self._patience_s() <= 0.0
+
+        with self._changed:
+            while not is_over():
+                self._changed.wait(self._patience_s())
+
+    @property
+    def replica(self) -> str:
+        """The host that is in step, and on record."""
+        return next((each.node for each in self._replicas if each.in_step and each.noted), "")
+
+    @property
+    def is_idle(self) -> bool:
+        return self.holder is None and self._destination is None
+
+    @property
+    def replica_leaves(self) -> bool:
+        return bool(node := self.replica) and self._rank(node) is Rank.LEAVING
+
+    @property
+    def progress(self) -> str:
+        """For people: how far a new replica is, or one that catches up; "" if there is none."""
+        coming = [each for each in self._replicas if each.link and not each.in_step and not each.failures]
+        best = min(coming, key=lambda follower: follower.left_bytes, default=None)
+        return f"copying it to {best.node}: {amount(best.left_bytes)} left" if best else ""
+
+    @property
+    def risk(self) -> str:
+        """For people: why the disk is not as safe as it should be; "" if it is."""
+        if self.holder is None:
+            return ""
+        node = self.replica
+        peer = self._peer(node)
+        if node and not (self.policy.other_site and peer and peer.site == self._neighbours.site):
+            return ""
+        if progress := self.progress:
+            return progress
+        if node:
+            return "no host of another site takes its replica"
+        if not self.mirror.whole:
+            return "it is still coming from its former host"
+        troubles = [f"{each.node} {_failure(each.error)}" for each in self._replicas if not each.in_step]
+        return "; ".join(filter(None, dict.fromkeys((*troubles, self._trouble)))) or "it has no replica yet"
+
+    def change(self, holder: Holder | None, policy: Policy) -> None:
+        """Begin or end replication, or change its policy. After a `LucError` all is as before."""
+        with self._looking:
+            if holder is None and self.holder:
+                with self._recording:
+                    self._keep_on_record([])
+                    self.holder.tidy()
+                    self.holder = None
+                for follower in self._replicas:
+                    self._remove(follower)
+            elif holder and self.holder is None:
+                self._strays, self._exposed_s, self.holder = True, monotonic(), holder
+            self.policy, self._search_s = policy, -inf
+        self._notify()
+
+    # --- Moves ------------------------------------------------------------------------------------------
+
+    def precopy(self, address: str, rate_bytes_s: float) -> int | None:
+        """Have the host at `address` in step. How many bytes are left; None for none, or if it cannot be.
+
+        Raises `LucError` when the copy has failed.
+        """
+        with self._looking:
+            if self._closing.is_set():
+                raise OperationFailed("its disk was closed meanwhile")
+            if address != self._destination_address:
+                self.cancel()
+            self._destination_address, self._wanted_s = address, monotonic() + UNASKED_S
+            try:
+                follower = self._destination = self._destination or self._follower_at(address, rate_bytes_s)
+            except Unheard:
+                return None
+            except FAILURES as error:
+                raise _not_copied(error) from None
+            if follower.link is None:
+                self._connect(follower, rate_bytes_s)
+            if follower.awaited and not self._is_overdue(follower):
+                return follower.left_bytes
+            if follower.link is None or follower.failures >= FAILURES_MAX:
+                self.cancel()
+                raise _not_copied(follower.error)
+            return None if follower.in_step else follower.left_bytes
+
+    def announce(self, address: str) -> str:
+        """The id of the replica at `address` that may take the disk over, or ""."""
+        if (follower := self._destination) is None or address != self._destination_address:
+            return ""
+        self._wanted_s = monotonic() + ANNOUNCED_S
+        return follower.remote.id
+
+    def cancel(self) -> None:
+        """The disk does not move."""
+        with self._looking:
+            follower, self._destination = self._destination, None
+            if follower and follower not in self._replicas:
+                self._remove(follower)
+
+    def hand_over(self, replica: str) -> Parting:
+        """End, as writes have. The records are the next host's from here on, which has that `replica`."""
+        answered = self._end()
+        with self._recording:
+            rest = [each for each in self._replicas if each.remote.id != replica and each in answered]
+            kept = [follower for follower in rest if follower.noted][:1]
+            strays = self._strays or self.holder is None
+            strays |= any(each.record for each in self._replicas if each not in kept)
+            state = State(
+                tuple(self._known(follower, behind=False) for follower in kept), strays, closed=True
+            )
+            self.holder = None  # the guest's former QEMU flushes once more
+        for follower in (each for each in self._followers if each.remote.id == replica):
+            with follower.lock:
+                return Parting(state, replica, follower.behind.flags() if follower.behind.count else b"")
+        return Parting(state)
+
+    def close(self) -> None:
+        """The disk takes no more writes."""
+        self._end()
+        self._thread.join()
+        with self._looking:
+            self._cut_all()
+            for resync in self._resyncs:
+                resync.join()
+            with suppress(OSError):  # then the next one goes by the activity log
+                self._save(closed=True)
+
+    # --- In the background ------------------------------------------------------------------------------
+
+    def look(self) -> None:
+        """Keep the sessions alive, find a replica if one is lacking, and put it on record."""
+        with self._looking:
+            if self._closing.is_set() or monotonic() < self._superseded_s:
+                return
+            if self._destination and monotonic() > self._wanted_s:
+                self.cancel()
+            for follower in self._followers:
+                if link := follower.link:
+                    self._tend(follower, link)
+                # A new session would mark the complete replica of a closing disk as partial.
+                if follower.link is None and follower in self._replicas and not self._closing.is_set():
+                    self._connect(follower, self._neighbours.copy_bytes_s)
+            self._resyncs = [resync for resync in self._resyncs if resync.is_alive()]
+            try:
+                if self.holder:
+                    self._replicate(self.holder)
+            except (LucError, OSError) as error:
+                if (why := _trouble(error)) != self._trouble:
+                    log.warning("the replica of %s: %s", self.mirror.local.folder.name, why)
+                self._trouble = why
+                if isinstance(error, Superseded):
+                    self._exposed_s, self._superseded_s = -inf, monotonic() + RECHECK_S
+                    self._cut_all()
+            finally:
+                with self._changed:
+                    self._changed.notify_all()
+
+    def _replicate(self, holder: Holder) -> None:
+        for follower in self._replicas:
+            gone = isinstance(follower.error, NoObject) and follower.link is None and not follower.awaited
+            if gone or (self._is_overdue(follower) and not (follower.worth_keeping or follower.record)):
+                with self._recording:
+                    self._strays |= bool(follower.record)
+                    self._remove(follower)
+        ready = [follower for follower in self._replicas if follower.in_step]
+        if ready and (self.mirror.whole or ready[0].noted):
+            self._settle(holder, min(ready, key=lambda each: (self._rank(each.node), not each.noted)))
+        live = [follower for follower in self._replicas if not self._is_overdue(follower)]
+        best = min((self._rank(follower.node) for follower in live), default=Rank.NONE)
+        if best is not Rank.GOOD and monotonic() >= self._search_s and not self._closing.is_set():
+            self._search(holder, best, {follower.node for follower in live})
+        self._save()
+
+    def _settle(self, holder: Holder, best: Follower) -> None:
+        """Have this replica on record, and do without those that are no better."""
+        if best.noted and monotonic() - self._checked_s > RECHECK_S:
+            self._checked_s = monotonic()
+            best.noted = holder.stands(best.record)
+        if new := not best.noted:
+            holder.prepare(self.mirror)
+            with self._recording:
+                # Flushes wait for it from here on, and the next line is for those that began before.
+                best.record = holder.name(best.remote.id, best.record)
+                if self._closing.is_set() or not best.confirm(After.COUNTED):
+                    return
+                self._save()
+                holder.note(best.record, best.node, best.address)
+                best.noted = best.worth_keeping = True
+                self._checked_s = self._exposed_s = monotonic()
+        rank = self._rank(best.node)
+        worse = [
+            each
+            for each in self._replicas
+            if each is not best and (self._rank(each.node) >= rank or self._is_overdue(each))
+        ]
+        if new or worse or self._strays or any(each.record for each in self._replicas if each is not best):
+            with self._recording:
+                if self._closing.is_set() or not best.noted:
+                    return
+                self._keep_on_record([best])
+                holder.tidy(best.record)
+            for follower in worse:
+                self._remove(follower)
+        if self._replicas == (best,):
+            self.mirror.local.activity.compared()
+        self._trouble = ""
+
+    def _search(self, holder: Holder, better_than: Rank, taken: set[str]) -> None:
+        """Begin a new replica on a better host."""
+        failed = {follower.node for follower in self._replicas}
+        nearest = [peer for peer in self._neighbours.nearest() if peer.name not in taken]
+        found = candidates(nearest, self._neighbours.site, self.policy, better_than, failed)
+        why = "no other host is there"
+        if found:
+            holder.check()
+        for peer in found[:HOSTS_TRIED]:
+            try:
+                self._create(peer.name, peer.address, self._neighbours.copy_bytes_s, replica=True)
+                self._trouble = ""
+                return
+            except FAILURES as error:
+                why = f"{peer.name} {_failure(error)}"
+        self._search_s = monotonic() + SEARCH_S * bool(found)
+        if better_than is Rank.NONE:
+            self._trouble = why
+            if not self._replicas and self._neighbours.informed:
+                self._exposed_s = -inf  # nothing is worth waiting for
+
+    def _tend(self, follower: Follower, link: Link) -> None:
+        try:
+            with follower.lock:
+                if follower.link is link:
+                    link.keep_alive()
+                    link.prune()
+        except OSError as error:
+            follower.lose(link, error)
+        if not link.in_step:
+            return
+        long = monotonic() - link.flushed_s > FLUSH_S or len(link.pending) > PENDING_MAX
+        if link.pending and (long or follower is self._destination):
+            follower.flush_aside(link)
+        if follower.request(link, After.ANSWER)():
+            with suppress(LucError):  # the base of a mirror of an earlier release is known only to the store
+                follower.rebase(link)
+            if follower.noted:
+                self._exposed_s = monotonic()
+
+    def _run(self) -> None:
+        pause_s = SOON_S
+        while not self._closing.is_set():
+            self.look()
+            failing = any(follower.link is None for follower in self._replicas)
+            self._wake.wait(min(pause_s, LOOK_S) if failing else LOOK_S)
+            if any(follower.failures for follower in self._followers):  # which may have woken it at once
+                self._closing.wait(min(pause_s, SOON_S * 10))
+            self._wake.clear()
+            # After a move, the guest's flushes wait until its former host has made a replica of its copy.
+            urgent = self._patience_s() > 0.0 and any(follower.awaited for follower in self._replicas)
+            pause_s = min(2 * pause_s, LOOK_S) if failing and not urgent else SOON_S
+
+    # --- Followers --------------------------------------------------------------------------------------
+
+    def _new(self, replica: str, node: str, address: str) -> Follower:
+        remote = RemoteReplica(self._neighbours.reach(address), replica)
+        return Follower(self.mirror, node, address, remote, self._wake.set)
+
+    def _create(self, node: str, address: str, rate_bytes_s: float, *, replica: bool) -> Follower:
+        """A follower with a new replica, which gets all that the store lacks."""
+        follower = self._new(new_id(), node, address)
+        self._followers += (follower,)  # first, so that it gets each change that the states lack
+        flags = self.mirror.local.masks.flags(DIRTY, FROZEN, TAKEN, ELSEWHERE, LOST)
+        with follower.lock:
+            follower.behind.load(flags)
+        try:
+            link = follower.connect(min(follower.left_bytes, self.mirror.local.allocated_bytes()))
+        except BaseException:
+            self._followers = tuple(each for each in self._followers if each is not follower)
+            raise
+        if replica:
+            self._replicas += (follower,)
+        self._resync(follower, link, rate_bytes_s)
+        return follower
+
+    def _connect(self, follower: Follower, rate_bytes_s: float) -> None:
+        if follower.awaited and not self.mirror.whole:
+            follower.heard_s = monotonic()
+            return
+        if peer := self._peer(follower.node) if follower.error else None:
+            follower.address = peer.address
+            follower.remote = RemoteReplica(self._neighbours.reach(follower.address), follower.remote.id)
+        with suppress(*FAILURES):
+            self._resync(follower, follower.connect(), rate_bytes_s)
+            follower.awaited = False
+
+    def _resync(self, follower: Follower, link: Link, rate_bytes_s: float) -> None:
+        self._resyncs.append(resync := Resync(follower, link, rate_bytes_s, self._notify))
+        resync.start()
+
+    def _follower_at(self, address: str, rate_bytes_s: float) -> Follower:
+        there = next((each for each in self._replicas if self._is_at(each, address)), None)
+        return there or self._create("the next host", address, rate_bytes_s, replica=False)
+
+    def _is_at(self, follower: Follower, address: str) -> bool:
+        """A host may have another address for moves."""
+        if follower.address == address:
+            return True
+        with suppress(*FAILURES):
+            RemoteReplica(self._neighbours.reach(address), follower.remote.id).probe(Probe())
+            return True
+        return False
+
+    def _remove(self, follower: Follower) -> None:
+        """Do without a replica that is not on record, or is gone."""
+        self._replicas = tuple(each for each in self._replicas if each is not follower)
+        if follower is self._destination:
+            return
+        self._followers = tuple(each for each in self._followers if each is not follower)
+        if link := follower.link:
+            follower.lose(link, None)
+            with suppress(*FAILURES):  # that host also finds out by itself
+                follower.remote.drop()
+
+    def _is_overdue(self, follower: Follower) -> bool:
+        if follower.in_step or (follower.link and follower.failures < FAILURES_MAX):
+            return False
+        silent_s = monotonic() - follower.heard_s
+        if follower.awaited and silent_s < PATIENCE_S:
+            return False
+        return silent_s >= min(self.mirror.unsaved_bytes / COPY_BYTES_S, WAIT_MAX_S)
+
+    def _peer(self, node: str) -> Peer | None:
+        return next((peer for peer in self._neighbours.nearest() if peer.name == node), None)
+
+    def _rank(self, node: str) -> Rank:
+        return rank(self._peer(node), self._neighbours.site, self.policy)
+
+    def _patience_s(self) -> float:
+        return self._exposed_s + PATIENCE_S - monotonic()
+
+    def _notify(self) -> None:
+        self._wake.set()
+        with self._changed:
+            self._changed.notify_all()
+
+    def _cut_all(self) -> None:
+        for follower in self._followers:
+            if link := follower.link:
+                follower.lose(link, None)
+
+    def _end(self) -> list[Follower]:
+        """End all sessions. Returns the followers that have all."""
+        receipts = [(follower, follower.begin_flush()) for follower in self._followers]
+        answered = [follower for follower, receipt in receipts if receipt()]
+        self._closing.set()
+        self._notify()
+        self._cut_all()
+        return answered
+
+    # --- The disk's folder ------------------------------------------------------------------------------
+
+    def _resume(self, state: State, *, inherited: bool) -> None:
+        activity = self.mirror.local.activity
+        doubted = [] if inherited else [*activity.having(UNSURE if state.closed else UNSURE | HOT)]
+        for known in state.replicas:
+            follower = self._new(known.id, known.node, known.address)
+            follower.record, follower.noted = known.record, known.noted and inherited
+            follower.worth_keeping, follower.awaited = known.worth_keeping, known.awaited
+            follower.behind.restore(known.behind, DIFFERS if state.closed else SUSPECT)
+            for chunks in doubted:
+                follower.behind.mark(chunks.start, chunks.stop, SUSPECT)
+            self._replicas += (follower,)
+        self._followers, self._strays = self._replicas, state.strays
+        if inherited:
+            self._checked_s = monotonic()
+        else:  # before any write: it is not closed any more
+            self._save()
+
+    def _save(self, *, closed: bool = False) -> None:
+        def gist() -> object:
+            return self._strays, [(it, it.record, it.noted, it.in_step) for it in self._replicas]
+
+        if self.holder and ((now := gist()) != self._saved or closed):
+            known = tuple(self._known(follower, behind=True) for follower in self._replicas)
+            write_state(self.mirror.local.folder, State(known, self._strays, closed))
+            self._saved = now
+
+    def _known(self, it: Follower, *, behind: bool) -> Known:
+        with it.lock:
+            pending = [*it.link.pending] if it.link and not it.in_step else []
+            lacking = it.behind.copy()
+        for chunk in pending:
+            lacking.mark(chunk, chunk + 1)
+        marks = it.noted, it.worth_keeping, it.awaited
+        return Known(it.remote.id, it.node, it.address, it.record, *marks, lacking.saved() if behind else {})
+
+
+def _not_copied(error: BaseException | None) -> LucError:
+    kind = Unreachable if isinstance(error, OSError) else OperationFailed
+    return kind(
+        f"its disk cannot be copied: that host {_failure(error)}", hint="luc doctor --all checks all hosts"
+    )
+
+
+def _trouble(error: LucError | OSError) -> str:
+    return error.message if isinstance(error, LucError) else f"this host's drive fails: {error.strerror}"
+
+
+def _failure(error: BaseException | None) -> str:
+    """What a host does, after its name."""
+    if isinstance(error, Unheard):
+        return "runs an earlier release, or its disk service has failed"
+    if isinstance(error, NoObject):
+        return "has lost the replica"
+    if isinstance(error, LucError):
+        return f"fails: {error.message}"
+    return "does not answer"

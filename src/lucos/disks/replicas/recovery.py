@@ -1,0 +1,178 @@
+"""How a replicated disk comes back when its own host is lost.
+
+Hosts of b20ff81 keep a journal in place of a replica. Such a writer puts a new journal on record, then checks
+that the disk is still its own. Whoever recovers the disk takes it, then reads the records. So either the
+writer fails, or its journal is read and thereby closed. `records` has the rule for replicas.
+"""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from uuid import uuid4
+
+from lucos.actors.keeping import BEHIND
+from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject
+from lucos.disks.guest.folders import Label
+from lucos.disks.guest.generations import Generations, Journal, said
+from lucos.disks.mirrors import Mirror, MirrorSettings
+from lucos.disks.replicas.protocol import RECOVERED_NOTE, Probe, Promotion, RemoteReplica
+from lucos.disks.replicas.records import taken
+from lucos.disks.replication.journals import read_journal, replay
+from lucos.images.blobs import Blobs, Version
+from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.stores.base import NoObject
+from lucos.images.stores.wire import Dialler
+
+log = logging.getLogger(__name__)
+
+
+class Recovery:
+    """`reach` leads to the host of a record. Journals are applied below `replays`. Calls raise `LucError`."""
+
+    def __init__(self, blobs: Blobs, reach: Callable[[Journal], Dialler], replays: Path) -> None:
+        self._blobs = blobs
+        self._lives = Generations(blobs)
+        self._reach = reach
+        self._replays = replays
+        self._abandoned = [*replays.glob("*")]
+
+    def sweep(self) -> None:
+        while self._abandoned:  # by a process that was killed
+            with suppress(UnknownObject):
+                Mirror.delete(self._abandoned[-1], self._blobs)
+            shutil.rmtree(self._abandoned.pop(), ignore_errors=True)
+
+    def promote(self, vm: str, fence: str, *, behind: bool = False) -> str:
+        """See `Verb.PROMOTE`. Returns the host that has the disk `fence`; "" if the store has all."""
+        records = self._take(vm, fence, behind=behind, disk=fence)
+        if not (records and records[0].replica):
+            self._commit(vm, fence)
+            return ""
+        # The record stays: by it a repeated request finds the host.
+        with self._reading(records[0]) as replica:
+            replica.promote(Promotion(fence, Label(vm, vm), self._fence_image(vm, fence)))
+        return records[0].node
+
+    def recover(self, vm: str, fence: str) -> None:
+        """Commit what the VM flushed on a lost host, which can flush and commit nothing from then on.
+
+        `fence` is the writer afterwards, and has ended. Raises `Superseded` if the writer is later.
+        """
+        records = self._take(vm, fence)
+        self._commit(vm, fence, [record for record in records if record.replica])
+
+    def sealed(self, vm: str) -> list[Journal]:
+        """The records of what has all that the VM flushed; none if that cannot be read.
+
+        Journals take no more writes from here on.
+        """
+        try:
+            return self._readable(vm, self._lives.journals(vm))
+        except Refused as error:
+            log.warning("%s", error.message)
+            return []
+
+    def replay(self, latest: Version, records: list[Journal]) -> Version:
+        """Commit a replica, or journals, on top of the latest version of a blob."""
+        if records[0].replica:
+            with self._reading(records[0]) as replica:
+                return replica.commit(latest)
+        folder, snapshot = self._replays / uuid4().hex, self._blobs.snapshot(latest)
+        try:
+            with ExitStack() as stack:
+                settings = MirrorSettings(learn=False)
+                mirror = Mirror.create(folder, self._blobs, snapshot, settings, epoch=latest.epoch)
+                stack.callback(Mirror.delete, folder, self._blobs)
+                stack.enter_context(closing(mirror))
+                # In any order: a journal gets batches only when it is the only one on record.
+                for journal in records:
+                    for changes in self._read(journal):
+                        replay(changes, mirror)
+                return mirror.commit(RECOVERED_NOTE)
+        except OSError as error:
+            why = f"the journal of {said(records[0].vm)} cannot be applied on this host: {error.strerror}"
+            raise OperationFailed(why, hint="luc doctor shows whether its disk is full") from error
+
+    def _take(self, vm: str, fence: str, *, behind: bool = False, disk: str = "") -> list[Journal]:
+        """Make `fence` the writer, if what the VM flushed can be had. Returns the records of that."""
+        records, writer = self._lives.journals(vm), self._lives.check(vm, fence)
+        if writer != fence and not records and self._lives.has_newer(vm):
+            raise _only_there(vm)
+        # Before the disk is taken from its host: that one may have the only copy.
+        found = self._readable(vm, records, behind=behind, disk=disk)
+        if found and found[0].replica:
+            verdict = self._lives.judge(found[0].name, taken(writer))
+            if found[0] not in self._lives.journals(vm):
+                self._lives.drop(found)  # the verdict, which came after the record had gone
+                raise Refused(f"{said(vm)} has another replica by now", hint="try again")
+            if verdict == BEHIND and not behind:
+                raise _only_there(vm)
+            if self._lives.writer(vm) not in (writer, fence):
+                raise Refused(f"{said(vm)} has begun again meanwhile", hint="try again")
+        self._lives.fence(vm, fence)
+        return found
+
+    def _commit(self, vm: str, fence: str, replica: list[Journal] | None = None) -> None:
+        if self._lives.has_journal(vm):
+            version = self._fence_image(vm, fence)
+            records = self._lives.journals(vm)
+            self._lives.check(vm, fence)  # so these are not the records of a later disk
+            if found := replica or [record for record in records if not record.replica]:
+                self.replay(version, found)
+            self._lives.drop(records)
+        self._lives.end(vm, fence)
+
+    def _fence_image(self, vm: str, fence: str) -> Version:
+        with self._blobs.records.surely():
+            latest = Catalogue(self._blobs).resolve(vm).version
+        self._lives.check(vm, fence)
+        return self._blobs.fence(latest.blob, latest.epoch + 1)
+
+    def _readable(
+        self, vm: str, records: list[Journal], *, behind: bool = False, disk: str = ""
+    ) -> list[Journal]:
+        """Of these records, one of a replica that answers, or else all journals. Raises `Refused`."""
+        replicas = [record for record in records if record.replica]
+        stale = [record for record in replicas if self._lives.verdict(record.name) == BEHIND]
+        tries = [(record, None) for record in replicas if record not in stale]
+        latest = Catalogue(self._blobs).resolve(vm).version if behind and stale else None
+        error = None
+        for record, over in (*tries, *((record, latest) for record in stale if latest)):
+            try:
+                with self._reading(record) as replica:
+                    replica.probe(Probe(disk, over))
+                return [record]
+            except Refused as refused:
+                error = error or refused
+        journals = [record for record in records if not record.replica]
+        if replicas and not journals:
+            raise error or _only_there(vm)
+        for journal in journals:
+            next(self._read(journal), None)
+        return journals
+
+    @contextmanager
+    def _reading(self, record: Journal) -> Iterator[RemoteReplica]:
+        node = record.node
+        try:
+            yield RemoteReplica(self._reach(record), record.replica)
+        except (OSError, LucError, NoObject) as error:
+            raise Refused(
+                f"the last writes to {said(record.vm)} cannot be read from {node}: {error}",
+                hint=f"bring back {node} or the host that had the disk; luc start --from-store gives them up",
+            ) from error
+
+    def _read(self, journal: Journal) -> Iterator[memoryview]:
+        with self._reading(journal):
+            yield from read_journal(self._reach(journal), journal.name)
+
+
+def _only_there(vm: str) -> Refused:
+    return Refused(
+        f"the host that had {said(vm)} last still has what was written, and no replica was in step",
+        hint="try again when that host is back; luc start --from-store goes on without it",
+    )

@@ -1,0 +1,188 @@
+"""This host's part in replication: the primaries of its disks, and the replicas of other hosts' disks."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from pathlib import Path
+from threading import Event, Thread
+
+from lucos.common.errors import LucError, Refused
+from lucos.disks.guest.generations import Generations, Journal
+from lucos.disks.migration.disk_transfer import Frozen, Hosts
+from lucos.disks.mirrors import Mirror
+from lucos.disks.mirrors.local.activity_log import UNSURE
+from lucos.disks.replicas.choice import Policy, Rank, rank
+from lucos.disks.replicas.primary import Parting, Primary
+from lucos.disks.replicas.protocol import new_id
+from lucos.disks.replicas.records import Holder
+from lucos.disks.replicas.recovery import Recovery
+from lucos.disks.replicas.secondaries import Secondaries
+from lucos.disks.replicas.state import Known, State, forget_state, read_state
+from lucos.disks.replication.journals import Journals
+from lucos.images.blobs import Blobs
+from lucos.images.peers import Peer, Peers
+from lucos.images.stores.base import NoObject
+from lucos.images.stores.wire import Dialler
+
+JOURNALS, REPLICAS = "journals", "replicas"
+"""The folders, beside that of the disks, for the journals and the replicas of other hosts' disks."""
+REPLAYS = "replays"
+"""The folder, beside that of the disks, in which journals are applied."""
+SWEEP_S = 60.0
+
+log = logging.getLogger(__name__)
+
+
+class Replication:
+    """`folder` has this host's disks, which others reach at `address`. Callers have the lock of a disk.
+
+    `set_aside` takes a replica whose record the registry has lost.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        blobs: Blobs,
+        hosts: Hosts,
+        address: str,
+        peers: Peers | None,
+        copy_bytes_s: float,
+        set_aside: Callable[[str], None],
+    ) -> None:
+        self.journals = Journals(folder.with_name(JOURNALS))
+        self.secondaries = Secondaries(folder.with_name(REPLICAS), folder, blobs)
+        self.recovery = Recovery(blobs, self._reach_record, folder.with_name(REPLAYS))
+        self.lives = Generations(blobs)
+        self.primaries: dict[str, Primary] = {}
+        self.node = peers.name if peers else ""
+        self.copy_bytes_s = copy_bytes_s
+        self._hosts = hosts
+        self._address = address
+        self._peers = peers
+        self._set_aside = set_aside
+        self._closing = Event()
+        self._thread = Thread(target=self._run, name="replicas", daemon=True)
+        self._thread.start()
+
+    # --- Other hosts ------------------------------------------------------------------------------------
+
+    @property
+    def site(self) -> str:
+        return self._peers.site if self._peers else ""
+
+    @property
+    def informed(self) -> bool:
+        return self._peers is None or self._peers.informed
+
+    def nearest(self) -> list[Peer]:
+        return self._peers.nearest() if self._peers else []
+
+    def reach(self, address: str) -> Dialler:
+        return self._hosts.reach(address)
+
+    def address_of(self, node: str, otherwise: str = "") -> str:
+        """Raises `Refused` for a host that is not known here, unless there is an address `otherwise`."""
+        known = {peer.name: peer.address for peer in self.nearest()}
+        if address := (known | {self.node: self._address}).get(node, otherwise):
+            return address
+        raise Refused(f"this host's disk service does not know {node}", hint="try again in a moment")
+
+    def _reach_record(self, record: Journal) -> Dialler:
+        return self.reach(self.address_of(record.node, record.address))
+
+    # --- This host's disks ------------------------------------------------------------------------------
+
+    def replicate(
+        self, disk: str, mirror: Mirror, holder: Holder | None, policy: Policy, inherited: State | None = None
+    ) -> None:
+        """Give a disk replicas from now on, or none without a `holder`."""
+        if primary := self.primaries.get(disk):
+            primary.change(holder and (primary.holder or holder), policy)
+        elif holder:
+            self.primaries[disk] = Primary(mirror, self, holder, policy, inherited)
+        if holder is None:
+            self._end_if_idle(disk)
+            forget_state(mirror.local.folder)
+
+    def mover(self, disk: str, mirror: Mirror) -> Primary:
+        """The primary of a disk that is to move."""
+        if disk not in self.primaries:
+            self.primaries[disk] = Primary(mirror, self, None, Policy())
+        return self.primaries[disk]
+
+    def stay(self, disk: str) -> None:
+        """The disk does not move."""
+        if primary := self.primaries.get(disk):
+            primary.cancel()
+            self._end_if_idle(disk)
+
+    def hand_over(self, disk: str, mirror: Mirror, replica: str) -> Parting:
+        """See `Primary.hand_over`. A disk that has ended goes by what its folder says."""
+        if primary := self.primaries.get(disk):
+            return primary.hand_over(replica)
+        state = read_state(mirror.local.folder) or State()
+        sure = state.closed and next(mirror.local.activity.having(UNSURE), None) is None
+        kept = tuple(known for known in state.replicas if sure and known.noted and not known.behind)
+        return Parting(State(kept, state.strays or kept != state.replicas, closed=True))
+
+    def inherit(self, frozen: Frozen, address: str, policy: Policy) -> tuple[State, str]:
+        """The replicas of a disk that comes from `address`, and the id for its copy there, if it stays."""
+        known = tuple(each for each in frozen.replicas.replicas if each.node != self.node)
+        strays = frozen.replicas.strays or known != frozen.replicas.replicas
+        peers = {peer.name: peer for peer in self.nearest()}
+        good = any(rank(peers.get(each.node), self.site, policy) is Rank.GOOD for each in known)
+        left = () if good or not frozen.node else (Known(new_id(), frozen.node, address, awaited=True),)
+        return State(known + left, strays, closed=True), left[0].id if left else ""
+
+    def end(self, disk: str) -> None:
+        """The disk takes no more writes. Its replica stays as it is."""
+        if primary := self.primaries.pop(disk, None):
+            primary.mirror.refuse_writes()
+            primary.close()
+            primary.mirror.tap(None)
+
+    def _end_if_idle(self, disk: str) -> None:
+        if (primary := self.primaries.get(disk)) and primary.is_idle:
+            primary.mirror.tap(None)
+            self.primaries.pop(disk).close()
+
+    # --- Upkeep -----------------------------------------------------------------------------------------
+
+    def sweep(self) -> None:
+        self.journals.sweep(lambda: {record.name for record in self.lives.journals()})
+        self._sweep_replicas()
+        self.recovery.sweep()
+
+    def _sweep_replicas(self) -> None:
+        secondaries = self.secondaries
+        for replica in secondaries.sweep(lambda: {record.replica for record in self.lives.journals()}):
+            if replica in self.lives.witnesses(self.node):
+                secondaries.drop_idle(replica)
+                continue
+            log.warning("the registry has lost the record of the replica %s, so it is set aside", replica)
+            try:
+                self._set_aside(replica)
+            except (LucError, NoObject, OSError) as error:
+                log.error("the replica %s stays where it is: %s", replica, error)
+        if secondaries.gone:
+            secondaries.gone = False
+            try:
+                # In this order: a replica is there before its witness.
+                self.lives.drop_witnesses(self.node, self.lives.witnesses(self.node) - secondaries.ids())
+            except LucError:
+                secondaries.gone = True
+                raise
+
+    def close(self) -> None:
+        self._closing.set()
+        self._thread.join()
+        self.journals.close()
+        self.secondaries.close()
+
+    def _run(self) -> None:
+        while not self._closing.wait(SWEEP_S):
+            try:
+                self.sweep()
+            except (LucError, OSError) as error:
+                log.warning("old replicas were not deleted: %s", error)

@@ -1,0 +1,264 @@
+"""The process that serves the disks of a host's VMs; its one argument is `ServiceSettings` as JSON."""
+
+from __future__ import annotations
+
+import gc
+import logging
+import os
+import sys
+from contextlib import ExitStack, closing, suppress
+from functools import partial
+from pathlib import Path
+from threading import Event
+
+import msgspec
+
+from lucos.actors.process import asked_to_end, begin_process
+from lucos.backups.jobs import BackupJobs
+from lucos.backups.store.restores import with_restores
+from lucos.disks.guest.cds import Cds
+from lucos.disks.guest.guest_disks import GuestDisks
+from lucos.disks.guest.image_tasks import ImageTasks
+from lucos.disks.guest.inventory import Inventory
+from lucos.disks.guest.memory_images import Memories
+from lucos.disks.guest.uploads import Uploads
+from lucos.disks.migration.disk_transfer import disk_handlers
+from lucos.disks.migration.tunnel import Tunnel
+from lucos.disks.mirrors.pins import renew_pins
+from lucos.disks.nbd.server import NbdServer
+from lucos.disks.replication.copy_counter import (
+    COPY_COUNT,
+    ConfiguredHosts,
+    ConfiguredStore,
+    CopyCounter,
+)
+from lucos.disks.replication.durability import Durability
+from lucos.disks.service import control, protocol
+from lucos.disks.service.control import operation
+from lucos.disks.service.qemu_user import known_user, open_way
+from lucos.disks.service.revocation import RevokedCertificates
+from lucos.disks.service.settings import ServiceSettings as ServiceSettings
+from lucos.disks.service.succession import PREDECESSOR, announce, succeed, tell_starter, write_out
+from lucos.disks.store.collector import Collector
+from lucos.disks.store.repair import Repairer
+from lucos.disks.store.upkeep import SharedUpkeep, Upkeep
+from lucos.images.blobs.maintenance.repair import take_in
+from lucos.images.peers import Peer, Peers
+from lucos.images.stores import StoreAway
+from lucos.images.stores.chunk_server import ChunkServer, Handler, store_handlers, taking_handlers
+from lucos.images.stores.files import FileStore
+from lucos.images.stores.packs import begin_packs
+from lucos.images.stores.wire import Dialler, Timeouts
+
+COPIES = "copies"
+"""The folder, beside that of the disks, for what this host keeps of a store on another host."""
+
+
+def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None:
+    """Serve until `ended`, in place of the process `predecessor`. Raises classes of lucos.common.errors."""
+    certificates = settings.certificates
+
+    def dial(address: str) -> Dialler:
+        host, _, port = address.rpartition(":")
+        return Dialler(host, int(port), certificates, Timeouts())
+
+    with ExitStack() as stack:
+        copies = settings.folder.with_name(COPIES)
+        registry = [*settings.registry]
+        keepers = settings.find_keepers(registry, copies) if settings.shared else None
+        if keepers:
+            keepers.begin(settings.own_store)
+        blobs = with_restores(keepers.open(), settings.targets) if keepers else settings.open_blobs(copies)
+        stack.callback(blobs.close)
+        if keepers:
+            with suppress(StoreAway):
+                take_in(blobs)
+
+        def command(part: str) -> list[str]:
+            # The members of the registry may be others by then.
+            return msgspec.structs.replace(settings, registry=(*registry,)).command(part)
+
+        open_way(settings.socket.parent)
+        user = known_user(settings.folder)
+        queued = None
+        if predecessor:
+            write_out(settings.folder)
+            queued = succeed(predecessor, settings.socket, user)
+        mirrors = [settings.folder, *map(settings.folder.with_name, ("disks", "mounts"))]
+        collector = Collector(blobs, partial(command, "gc"), partial(renew_pins, blobs, mirrors))
+        blobs.freed = stack.enter_context(closing(collector)).freed
+        peers = stack.enter_context(closing(Peers(settings.node, certificates, folder=settings.folder)))
+        cds = Cds(settings.folder.with_name("cds"), blobs, peers)
+        server = NbdServer([], f"unix:{settings.socket}", user, cds.lend, queued, opening=True)
+        stack.enter_context(closing(server))
+        address = f"{settings.migration or settings.listen}:{settings.port}"
+        disks = GuestDisks(
+            settings.folder, blobs, server, address, dial, peers, settings.bandwidth_mibps * 2**20
+        )
+        stack.enter_context(closing(disks))
+        server.opened()
+        handlers: dict[int, Handler] = {**disk_handlers(disks), **peers.handlers}
+        handlers |= {**disks.replication.journals.handlers, **disks.replication.secondaries.handlers}
+        offered = None
+        if settings.offered:
+            offered = stack.enter_context(closing(FileStore(settings.offered, reserve=True)))
+        upkeep: Upkeep | SharedUpkeep
+        counter: CopyCounter | ConfiguredStore
+        if keepers:
+            mending = Repairer(keepers, partial(command, "mender"))
+            upkeep = SharedUpkeep(blobs, disks, peers, keepers, mending, offered, settings.own_store)
+            counter = CopyCounter(blobs, keepers, mending.request, settings.folder.with_name(COPY_COUNT))
+            stack.callback(counter.close)
+        else:
+            upkeep, counter = Upkeep(blobs, disks, peers), ConfiguredStore(blobs)
+            if counter.hosts and settings.replicas > 1:
+                hosts = ConfiguredHosts(blobs, offers=bool(offered))
+                counter = CopyCounter(blobs, hosts, file=settings.folder.with_name(COPY_COUNT))
+                stack.callback(counter.close)
+        stack.enter_context(closing(upkeep))
+        if offered and isinstance(upkeep, SharedUpkeep):
+            handlers |= taking_handlers(offered, upkeep.takes)
+        elif offered:
+            handlers |= store_handlers(offered)
+        durability, tasks = Durability(disks, blobs), ImageTasks(blobs, disks.replication)
+        uploads, inventory = Uploads(disks, blobs), Inventory(settings.folder, disks, blobs, counter)
+        memories = stack.enter_context(closing(Memories(settings.folder.with_name("memories"), blobs, peers)))
+        backups = stack.enter_context(
+            closing(BackupJobs(blobs, settings.targets, partial(command, "backup")))
+        )
+        tunnel = None
+        if certificates is not None:
+            tunnel = Tunnel(
+                disks,
+                settings.socket.with_name("leaving"),
+                settings.libvirt,
+                partial(known_user, settings.folder),
+            )
+            handlers |= tunnel.handlers
+        voided = RevokedCertificates(settings.folder)
+        servers = [
+            stack.enter_context(
+                closing(ChunkServer(listen, settings.port, handlers, certificates, voided.has))
+            )
+            for listen in settings.addresses
+        ]
+        # This one has the port, so no service of an earlier release uses these folders any more.
+        for own in filter(None, (settings.offered, None if keepers else copies)):
+            with suppress(OSError):  # a full drive: the next start does it
+                begin_packs(own)
+
+        stack.callback(disks.replication.secondaries.hang_up)
+
+        def know(others: list[Peer], site: str = "", leaves: bool = False) -> None:
+            peers.know(others, site)
+            disks.replication.secondaries.leaves = leaves
+
+        def reloads() -> None:
+            """`Certificates.context` does."""
+
+        def void(until: dict[str, float]) -> None:
+            voided.replace(until)
+            for server in servers:
+                server.review()
+
+        def reach_registry(endpoints: list[str]) -> None:
+            registry[:] = endpoints
+
+        def forget_host(node: str) -> None:
+            upkeep.forget_host(node)
+            backups.adopt(node)
+
+        def store_sites() -> list[str] | None:
+            return mending.sites() if keepers else None
+
+        operations = [
+            operation(protocol.Attach)(disks.attach),
+            operation(protocol.Resize)(disks.resize),
+            operation(protocol.End)(disks.end),
+            operation(protocol.Detach)(disks.end),
+            operation(protocol.Store)(uploads.store),
+            operation(protocol.Shut)(disks.shut),
+            operation(protocol.Drop)(disks.drop),
+            operation(protocol.Names)(disks.names),
+            operation(protocol.ListDisks)(inventory.list),
+            operation(protocol.Health)(server.health),
+            operation(protocol.Transfers)(disks.transfers),
+            operation(protocol.Share)(server.shares.set),
+            operation(protocol.Save)(durability.save),
+            operation(protocol.Unsaved)(durability.unsaved),
+            operation(protocol.Replicate)(durability.replicate),
+            operation(protocol.Replicas)(durability.replicas),
+            operation(protocol.Prepare)(disks.prepare_checkpoint),
+            operation(protocol.Mark)(disks.mark),
+            operation(protocol.Kept)(disks.kept),
+            operation(protocol.Remember)(disks.images.remember),
+            operation(protocol.Recall)(disks.images.recall),
+            operation(protocol.AbortTransfer)(disks.images.abort_transfer),
+            operation(protocol.RecallShared)(memories.copy),
+            operation(protocol.Forget)(disks.images.forget),
+            operation(protocol.SaveNvram)(disks.save_nvram),
+            operation(protocol.RestoreNvram)(disks.images.nvram.restore),
+            operation(protocol.Precopy)(disks.precopy),
+            operation(protocol.Send)(disks.send),
+            operation(protocol.Keep)(disks.keep),
+            operation(protocol.Gone)(disks.gone),
+            operation(protocol.Take)(disks.take),
+            operation(protocol.ElsewhereBytes)(disks.elsewhere_bytes),
+            operation(protocol.Describe)(disks.describe),
+            operation(protocol.Make)(disks.images.make),
+            operation(protocol.Revert)(disks.images.revert),
+            operation(protocol.Room)(disks.images.room),
+            operation(protocol.Sizes)(disks.images.sizes),
+            operation(protocol.LookUp)(tasks.look_up),
+            operation(protocol.Change)(tasks.change),
+            operation(protocol.Cd)(cds.version),
+            operation(protocol.EmptyDisk)(cds.empty_disk),
+            operation(protocol.Hold)(upkeep.hold),
+            operation(protocol.Know)(know),
+            operation(protocol.Void)(void),
+            operation(protocol.Reloads)(reloads),
+            operation(protocol.ReachRegistry)(reach_registry),
+            operation(protocol.ForgetHost)(forget_host),
+            operation(protocol.StoreSites)(store_sites),
+            operation(protocol.StoreHealth)(counter.store_health),
+            operation(protocol.Last)(ended.wait),
+            *backups.operations,
+        ]
+        if isinstance(upkeep, SharedUpkeep):
+            operations.append(operation(protocol.HandOver)(upkeep.hand_over))
+            operations.append(operation(protocol.HandOverStep)(upkeep.hand_over_step))
+            operations.append(operation(protocol.Stay)(upkeep.stay))
+        if tunnel:
+            operations.append(operation(protocol.Leave)(tunnel.open))
+        stack.enter_context(control.answering(settings.folder, operations))
+        gc.freeze()
+        announce()
+        if predecessor:
+            tell_starter()
+        ended.wait()
+
+
+def read_settings(text: str) -> ServiceSettings:
+    """Those of a command's last word."""
+    # Paths are the only fields that JSON does not know.
+    return msgspec.json.decode(text, type=ServiceSettings, dec_hook=lambda _, path: Path(path))
+
+
+def begin_background(text: str, nice: int = 19) -> ServiceSettings:
+    """Start up a process beside the service, which gives way to guests. Returns its settings."""
+    _begin_log()
+    os.nice(nice)
+    # Guests do not need it.
+    Path("/proc/self/oom_score_adj").write_text("500")
+    return read_settings(text)
+
+
+def _begin_log() -> None:
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s", level=logging.INFO)
+
+
+def main() -> None:
+    _begin_log()
+    begin_process()
+    ended = asked_to_end()
+    serve(read_settings(sys.argv[1]), ended, int(os.environ.pop(PREDECESSOR, 0)))

@@ -1,0 +1,567 @@
+"""What an agent asks of its host's disk service: each request, its name on the wire, and its answer.
+
+`service.py` names the method that answers each. The service outlives its agent, so either may be the older
+one. Names never change, and a new argument has a default, which is not sent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from lucos.actors.keeping import ImageTask, LocalDisk, StoredImage
+from lucos.backups.repository import Backup, Pruned, Target, Verified
+from lucos.backups.store.restores import Following
+from lucos.disks.guest.folders import Label
+from lucos.disks.migration.tunnel import Way
+from lucos.disks.nbd.faults import ExportHealth
+from lucos.disks.service.control import Request, request
+from lucos.images.peers import Peer
+from lucos.model.vm.redundancy import StoreCopies
+
+# --- The life of a disk ---------------------------------------------------------------------------------
+
+
+@request("attach")
+class Attach(Request[dict[str, str]]):
+    """Make and serve the disk of `vm`. The answer is the metadata of `image`. See `GuestDisks.attach`."""
+
+    disk: str
+    image: str
+    vm: str
+    seed: Mapping[str, str] | None = None
+    again: bool = False
+    fresh: bool = False
+    size_bytes: int = 0
+    replicated: bool = False
+    former: str = ""
+    force: bool = False
+    least: int = 0
+    source: str = ""
+    other_site: bool = False
+    group: str = ""
+    source_address: str = ""
+
+    def arguments(self) -> dict[str, Any]:
+        # A service of b20ff81 would choose by itself which data goes on `again`. `former` makes it refuse.
+        return super().arguments() | ({"former": self.former} if self.again else {})
+
+    @classmethod
+    def upgrade(cls, arguments: dict[str, Any]) -> dict[str, Any]:
+        again = arguments.get("again", False)  # a word in b20ff81
+        return arguments | {"again": bool(again) if isinstance(again, str) else again}
+
+
+@request("resize")
+class Resize(Request[None]):
+    """Set a disk's size from QEMU's next connection on."""
+
+    disk: str
+    size_bytes: int
+
+
+@request("end")
+class End(Request[None]):
+    """The disk's VM, booted from `image`, has ended."""
+
+    disk: str
+    vm: str = ""
+    image: str = ""
+
+
+@request("detach")
+class Detach(End):
+    """`End`, as agents of earlier releases call it."""
+
+
+@request("store")
+class Store(Request[int]):
+    """Upload a disk that is ended. The answer is its version, or 0 if the image has another writer."""
+
+    disk: str
+    image: str
+    unsaved_bytes: int = 0
+
+
+@request("shut")
+class Shut(Request[None]):
+    """End a disk and its upload, and stop serving it."""
+
+    disk: str
+
+
+@request("drop")
+class Drop(Request[None]):
+    """Delete a disk that is ended, left or arriving; with `left`, only one that is left."""
+
+    disk: str
+    left: bool = False
+
+
+@request("names")
+class Names(Request[list[str]]):
+    """The disks whose VMs are on this host."""
+
+
+@request("list")
+class ListDisks(Request[tuple[tuple[LocalDisk, ...], bool, int]]):
+    """All disks, whether their drive is nearly full, and its room in bytes. `machines` labels VMs' disks."""
+
+    machines: Mapping[str, Label] | None = None
+
+
+@request("health")
+class Health(Request[dict[str, ExportHealth]]):
+    """The last error of each disk, and how long its guest has been waiting."""
+
+
+@request("transfers")
+class Transfers(Request[dict[str, tuple[str, int, int]]]):
+    """What is on its way to or from the store, by disk or VM: the step, the bytes done, and in all."""
+
+
+@request("share")
+class Share(Request[None]):
+    """Give these disks their shares of the service's time, and all others the default share."""
+
+    shares: dict[str, int]
+
+
+# --- Durability -----------------------------------------------------------------------------------------
+
+
+@request("save")
+class Save(Request[None]):
+    """Upload the disk as it is now, while its guest runs on."""
+
+    disk: str
+    vm: str
+    image: str
+
+
+@request("unsaved")
+class Unsaved(Request[tuple[int, float]]):
+    """How many flushed bytes only this host may have, and since when (Unix time)."""
+
+    disks: list[str]
+
+
+@request("replicate")
+class Replicate(Request[None]):
+    """Begin or end the replication of a disk."""
+
+    disk: str
+    vm: str
+    image: str
+    on: bool
+    other_site: bool = False
+    group: str = ""
+
+
+@request("replicas")
+class Replicas(Request[str]):
+    """For people: which hosts keep the replicas of these disks, or why none does."""
+
+    disks: list[str]
+
+
+# --- Checkpoints, saved memory and firmware -------------------------------------------------------------
+
+
+@request("prepare")
+class Prepare(Request[None]):
+    """Make the disk's checkpoints versions of the image named `vm`, which is based on `origin`."""
+
+    disk: str
+    vm: str
+    origin: str
+
+
+@request("mark")
+class Mark(Request[None]):
+    """Take a checkpoint of the disk as it is now."""
+
+    disk: str
+    note: str = ""
+
+
+@request("kept")
+class Kept(Request[int]):
+    """Wait until the disk's checkpoint is in the store. The answer is its version."""
+
+    disk: str
+
+
+@request("remember")
+class Remember(Request[None]):
+    """Keep a file with a VM's memory beside the version (`NAME@NUMBER`) of its disk."""
+
+    image: str
+    path: str
+
+
+@request("recall")
+class Recall(Request[None]):
+    """Write that memory to a file."""
+
+    image: str
+    path: str
+
+
+@request("recall_shared")
+class RecallShared(Recall):
+    """Like `Recall`, but the host caches the memory for a while and serves it to others."""
+
+
+@request("abort_transfer")
+class AbortTransfer(Request[None]):
+    """Make a `Recall` or `Remember` of the VM's memory fail, if one is in progress."""
+
+    vm: str
+
+
+@request("forget")
+class Forget(Request[None]):
+    """Drop versions (`NAME@NUMBER`) that checkpoints made, unless they are in use."""
+
+    images: list[str]
+
+
+@request("save_nvram")
+class SaveNvram(Request[None]):
+    """Copy a VM's UEFI variables and TPM to the store if they have changed."""
+
+    disk: str
+    vm: str
+    origin: str
+
+
+@request("restore_nvram")
+class RestoreNvram(Request[None]):
+    """Write those files for a VM: from its `own` image if there is one, else from `image`."""
+
+    disk: str
+    image: str
+    firmware: str
+    own: str = ""
+
+
+# --- Migration. An `address` is host:port of the other host's service -----------------------------------
+
+
+@request("precopy")
+class Precopy(Request[int | None]):
+    """Copy a disk ahead of its VM. The answer is the bytes left, or None once the VM may move."""
+
+    disk: str
+    address: str
+    rate_bytes_s: float = 0.0
+
+
+@request("send")
+class Send(Request[None]):
+    """Make the other host serve the disk too."""
+
+    disk: str
+    address: str
+    meeting: str = ""
+
+
+@request("leave")
+class Leave(Request[Way]):
+    """Make the other host expect a VM and its boot disk. The answer has the sockets that lead there."""
+
+    disk: str
+    address: str
+    vm: str
+
+
+@request("keep")
+class Keep(Request[None]):
+    """The VM did not move after all."""
+
+    disk: str
+    address: str
+    meeting: str = ""
+
+
+@request("gone")
+class Gone(Request[None]):
+    """The disk's VM has moved to another host."""
+
+    disk: str
+
+
+@request("take")
+class Take(Request[None]):
+    """The disk's VM has arrived on this host."""
+
+    disk: str
+
+
+@request("elsewhere_bytes")
+class ElsewhereBytes(Request[int | None]):
+    """How much of these disks has yet to come from their former host; None once they are whole."""
+
+    disks: list[str]
+
+
+# --- Images ---------------------------------------------------------------------------------------------
+
+
+@request("describe")
+class Describe(Request[dict[str, str]]):
+    """An image's metadata."""
+
+    image: str
+
+
+@request("make")
+class Make(Request[None]):
+    """Create the image of a data disk unless it exists. It begins as `image`, or empty."""
+
+    disk: str
+    size_bytes: int
+    image: str = ""
+
+
+@request("revert")
+class Revert(Request[int]):
+    """Revert the image of a stopped VM or a detached data disk to `NAME@VERSION`."""
+
+    image: str
+
+
+@request("room")
+class Room(Request[dict[str, int]]):
+    """How many bytes the disks of VMs take in the store."""
+
+    vms: list[str]
+
+
+@request("sizes")
+class Sizes(Request[dict[str, int]]):
+    """The size in bytes of each image that exists."""
+
+    images: list[str]
+
+
+@request("look_up")
+class LookUp(Request[tuple[dict[str, StoredImage], bool]]):
+    """What the store has of these volumes, and whether it is nearly full."""
+
+    names: list[str]
+
+
+@request("change")
+class Change(Request[tuple[int, tuple[str, ...]]]):
+    """Carry out a task. The answer is the latest version of its image, and the images that it published."""
+
+    task: ImageTask
+
+
+@request("cd")
+class Cd(Request[str]):
+    """`NAME@NUMBER` of a CD, or "" if it was removed."""
+
+    image: str
+
+
+@request("empty_disk")
+class EmptyDisk(Request[str]):
+    """The name of an image that has no data, and asks for the same hardware as the CD."""
+
+    cd: str
+
+
+@request("hold")
+class Hold(Request[None]):
+    """Keep local copies of these images, from which VMs may have to restart."""
+
+    images: list[str]
+
+
+# --- Backups. A request with the `job` of one that still runs waits for that one -------------------------
+
+
+@request("back_up")
+class BackUp(Request[Backup]):
+    """Back up versions (`NAME@NUMBER`) with their UEFI variables and TPM, by the names in `disks`."""
+
+    job: str
+    target: Target
+    name: str
+    disks: dict[str, str]
+    documents: dict[str, bytes] = {}
+    labels: dict[str, str] = {}
+    time_s: float = 0.0
+    id: str = ""
+
+
+@request("restore_disk")
+class RestoreDisk(Request[int]):
+    """Make a new image of a backup's disk. The answer is its version; if `lazy`, before its data is here."""
+
+    job: str
+    target: Target
+    backup: str
+    disk: str
+    image: str
+    of: str = "vm"
+    lazy: bool = True
+    ve: str = ""
+
+
+@request("compare_disk")
+class CompareDisk(Request[bool]):
+    """Whether an image has the same data as a backup's disk."""
+
+    job: str
+    target: Target
+    backup: str
+    disk: str
+    image: str
+
+
+@request("restore_room")
+class RestoreRoom(Request[int | None]):
+    """How many bytes more the store can take, after the restores under way. None if it has no limit."""
+
+
+@request("use_targets")
+class UseTargets(Request[None]):
+    """The LUC's targets of backups, from which this host reads what restored images lack."""
+
+    targets: list[Target]
+
+
+@request("restores")
+class Restores(Request[list[Following]]):
+    """The restored images of the whole LUC whose data is not all in the store."""
+
+
+@request("verify_backups")
+class VerifyBackups(Request[Verified]):
+    """Read these backups back, or all."""
+
+    job: str
+    target: Target
+    backups: list[str] = []
+
+
+@request("scrub_target")
+class ScrubTarget(Request[Verified]):
+    """As `VerifyBackups`, but throttled, and for one of so many `parts` of the packs, after `cursor`."""
+
+    job: str
+    target: Target
+    parts: int
+    cursor: str = ""
+
+
+@request("scrub_store")
+class ScrubStore(Request[None]):
+    """Read the next slice of this host's store back, or the `whole` store, and repair damaged chunks."""
+
+    job: str
+    whole: bool = False
+
+
+@request("scrub_trouble")
+class ScrubTrouble(Request[str]):
+    """What the scrub of this host's store has found, or why it has failed; "" if all is well."""
+
+
+@request("prune_backups")
+class PruneBackups(Request[Pruned]):
+    """Remove these backups, abandon these sessions, and free the room that nothing needs."""
+
+    job: str
+    target: Target
+    remove: list[str] = []
+    abandon: list[str] = []
+    spare: list[str] = []
+
+
+@request("backup_jobs")
+class BackupJobs(Request[dict[str, tuple[str, int, int]]]):
+    """For each job that runs: its step, the bytes done, and in all (0 if unknown)."""
+
+
+@request("cancel_backup_job")
+class CancelBackupJob(Request[None]):
+    """End a job if it runs."""
+
+    job: str
+
+
+# --- Hosts ----------------------------------------------------------------------------------------------
+
+
+@request("know")
+class Know(Request[None]):
+    """The other hosts, this one's site, and whether it `leaves` the LUC."""
+
+    others: list[Peer]
+    site: str = ""
+    leaves: bool = False
+
+
+@request("void")
+class Void(Request[None]):
+    """Refuse the certificates of removed hosts that were made until these Unix times."""
+
+    until: dict[str, float]
+
+
+@request("reloads")
+class Reloads(Request[None]):
+    """Does nothing. A service that knows it uses renewed certificates and authorities without a restart."""
+
+
+@request("reach_registry")
+class ReachRegistry(Request[None]):
+    """The registry's current endpoints."""
+
+    endpoints: list[str]
+
+
+@request("forget_host")
+class ForgetHost(Request[None]):
+    """A host is gone for good."""
+
+    node: str
+
+
+@request("hand_over")
+class HandOver(Request[None]):
+    """Hand this host's images over to the others, or keep all here if it is `alone`."""
+
+    alone: bool
+
+
+@request("hand_over_step")
+class HandOverStep(Request[int]):
+    """Work on the hand-over to the other hosts for some seconds. Answers the percentage done."""
+
+
+@request("stay")
+class Stay(Request[None]):
+    """Take back a hand-over."""
+
+
+@request("store_sites")
+class StoreSites(Request[list[str] | None]):
+    """The sites over which copies of images are spread; None unless the hosts share their images."""
+
+
+@request("store_health")
+class StoreHealth(Request[StoreCopies | None]):
+    """The last count of all images' copies, if this host makes it. With `fresh`, any host counts now."""
+
+    fresh: bool = False
+
+
+@request("last")
+class Last(Request[bool]):
+    """Not answered while the service runs: who waits learns at once when it ends."""

@@ -1,0 +1,129 @@
+"""The settings of the disk service. The agent imports them without the service."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from ssl import Purpose
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from lucos.backups.store.known_targets import KnownTargets
+from lucos.backups.store.restores import with_restores
+from lucos.disks.store.keepers import Keepers
+from lucos.images.blobs import Blobs, BlobSettings
+from lucos.images.blobs.standby import Standby
+from lucos.images.stores import ChunkStore
+from lucos.images.stores.addresses import SHARED, open_stores
+from lucos.images.stores.files import FileStore
+from lucos.images.stores.registry import RegistryStore
+from lucos.images.stores.remote import RemoteStore
+from lucos.images.stores.wire import Certificates
+from lucos.model.host_port import at_port
+
+if TYPE_CHECKING:
+    from lucos.actors.real.threaded_registry import Connection
+
+TARGETS = "backup-targets"
+"""The file, beside the folder of the disks, with the keys of the targets of backups."""
+
+
+class ServiceSettings(msgspec.Struct, frozen=True):
+    """`folder` has the disks of host `node` and the socket for commands, `socket` is where QEMU finds them.
+
+    Other hosts' services reach this one at `listen`:`port`; disks of VMs that move at the address `migration`
+    and images at `storage`, where these are set. `stores` are URLs (see `stores.opening`); `offered` is a
+    folder that this host lets the others use as one of theirs. With `SHARED` alone the hosts find out who
+    offers one, and agree in the `registry`: URLs of etcd, or one SQLite file. `libvirt` are the places where
+    libvirtd may listen. Live migrations need the `certificates`. `bandwidth_mibps` limits the copy of a
+    disk that has moved here.
+    """
+
+    node: str
+    folder: Path
+    socket: Path
+    listen: str
+    port: int
+    stores: tuple[str, ...]
+    replicas: int = 1
+    certificates: Certificates | None = None
+    offered: Path | None = None
+    migration: str = ""
+    storage: str = ""
+    libvirt: tuple[Path, ...] = ()
+    registry: tuple[str, ...] = ()
+    bandwidth_mibps: float = 0.0
+    site: str = ""
+
+    @property
+    def shared(self) -> bool:
+        """Whether the hosts keep images for each other without anybody's choice."""
+        return self.stores == (SHARED,)
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """Where it listens."""
+        wanted = dict.fromkeys(filter(None, (self.listen, self.migration, self.storage)))
+        everywhere = [address for address in wanted if address in ("0.0.0.0", "::")]
+        return tuple(everywhere[:1] or wanted)
+
+    def command(self, part: str = "service") -> list[str]:
+        """What starts the service, or another program of `lucos.images.serving`."""
+        settings = msgspec.json.encode(self, enc_hook=str).decode()
+        return [sys.executable, "-m", f"lucos.images.serving.{part}", settings]
+
+    @property
+    def targets(self) -> KnownTargets:
+        return KnownTargets(self.folder.with_name(TARGETS))
+
+    def open_blobs(self, copies: Path | None = None) -> Blobs:
+        """All images of the LUC, as this host reaches them.
+
+        With a folder for `copies` it can do without a store on another host for a while.
+        """
+        if self.shared:
+            keepers = self.find_keepers(self.registry)
+            keepers.look()
+            return with_restores(keepers.open(), self.targets)
+        # Of several hosts that keep chunks, this one is the nearest to itself.
+        addresses = self.listen, self.migration, self.storage
+        mine = tuple(f"luc://{at_port(each, self.port)}" for each in addresses)
+        stores = open_stores(self.stores, mine, self.offered)
+        near = tuple(store.name for store in stores if store.name in mine)
+        if copies and isinstance(stores[0], RemoteStore):
+            stores[0] = Standby(stores[0], FileStore(copies, reserve=True))
+        settings = BlobSettings(replicas=self.replicas, placement="locality", near=near)
+        return with_restores(Blobs(stores, settings, node=self.node), self.targets)
+
+    def find_keepers(self, registry: Sequence[str], copies: Path | None = None) -> Keepers:
+        """The hosts that keep images, where they are `shared`; `registry` may change later."""
+        records: ChunkStore = RegistryStore("of names and versions", partial(self.connect, registry))
+        if copies:
+            records = Standby(records, FileStore(copies))
+        return Keepers(records, self.node, self._open_store, self.site)
+
+    @property
+    def own_store(self) -> str:
+        """The address (host:port) of the store that this host offers, if it does."""
+        return at_port(self.storage or self.listen, self.port) if self.offered else ""
+
+    def connect(self, registry: Sequence[str]) -> Connection:
+        # Loaded where it is needed, as it takes some room.
+        from lucos.actors.real.etcd.client import EtcdClient
+        from lucos.actors.real.etcd.registry import EtcdRecords
+        from lucos.actors.real.sqlite_registry import SqliteRecords
+
+        if "://" not in registry[0]:
+            return SqliteRecords(Path(registry[0]))
+        secure = registry[0].startswith("https:") and self.certificates
+        return EtcdRecords(EtcdClient(registry, secure.context(Purpose.SERVER_AUTH) if secure else None))
+
+    def _open_store(self, address: str) -> ChunkStore:
+        host, _, port = address.rpartition(":")
+        store = RemoteStore(host.strip("[]"), int(port), self.certificates)
+        if self.offered is not None and address == self.own_store:
+            return FileStore(self.offered, store.name, reserve=True)
+        return store

@@ -1,0 +1,238 @@
+"""Background work of the disk service: it keeps copies of images, and sends the store missed updates."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from threading import Event, Lock, Thread
+
+from lucos.common.errors import LucError, Refused
+from lucos.disks.guest.guest_disks import GuestDisks
+from lucos.disks.store.keepers import Keepers
+from lucos.disks.store.repair import Repairer
+from lucos.images.blobs import Blobs
+from lucos.images.blobs.maintenance.evacuation import evacuate
+from lucos.images.blobs.maintenance.garbage_collection import clear_dead
+from lucos.images.blobs.maintenance.repair import stand_alone
+from lucos.images.blobs.pins import mark_removed
+from lucos.images.blobs.standby import Standby
+from lucos.images.blobs.standby_copies import Copies
+from lucos.images.peers import Peers
+from lucos.images.stores import FileStore, NoObject, StoreFailed
+
+LOOK_S = 5.0
+MANY_HOSTS = 10
+"""With so many hosts each looks half as often, and so on."""
+
+HAND_OVER_S = 60.0
+"""How long one `HandOver` request copies."""
+STEP_S = 5.0
+"""The same for `HandOverStep`."""
+STAYS_S = 600.0
+"""A host that wanted to leave, and is still there after that, keeps images again."""
+WHOLE, GIVEN = "whole", "given"
+"""Objects in the store of a host that leaves: it can be used by itself, or others have all that it had."""
+
+log = logging.getLogger(__name__)
+
+
+def release(blobs: Blobs, node: str) -> None:
+    """End the intents of a removed host, and a collection that it ran. Its pins wait for `Verb.UNPIN`."""
+    mark_removed(blobs, node)
+    clear_dead(blobs, removed=node)
+    blobs.freed()
+
+
+class Upkeep:
+    """Works until `close` if the store of `blobs` is on another host; else there is nothing to do."""
+
+    def __init__(self, blobs: Blobs, disks: GuestDisks, peers: Peers) -> None:
+        self._blobs = blobs
+        self._disks = disks
+        self._peers = peers
+        self._images: list[str] = []
+        self._closing = Event()
+        self._changed = Event()
+        self._thread = Thread(target=self._run, name="upkeep", daemon=True)
+        self._standby = blobs.records.home
+        if isinstance(self._standby, Standby):
+            self._copies = Copies(blobs, self._standby, disks.busy, lambda: peers.others)
+            self._thread.start()
+
+    def hold(self, images: list[str]) -> None:
+        """These are the images that VMs may have to start again from on this host, from now on."""
+        if images != self._images:
+            self._images = images
+            self._changed.set()
+
+    def forget_host(self, node: str) -> None:
+        """It is gone for good."""
+        release(self._blobs, node)
+
+    def close(self) -> None:
+        self._closing.set()
+        self._changed.set()
+        if self._thread.ident:
+            self._thread.join()
+
+    def _run(self) -> None:
+        assert isinstance(self._standby, Standby)
+        while not self._closing.is_set():
+            self._changed.wait(LOOK_S * (1 + self._peers.others / MANY_HOSTS))
+            self._changed.clear()
+            if self._standby.away:
+                continue
+            try:
+                self._disks.catch_up()
+                self._standby.settle()
+                self._copies.keep(self._images, self._disks.bases(), self._closing)
+            except (LucError, OSError, NoObject) as error:
+                log.warning("copies of images are not complete: %s", error)
+
+
+class SharedUpkeep:
+    """The same where hosts keep images for each other; `store` is this one's part, if any, at `address`."""
+
+    def __init__(
+        self,
+        blobs: Blobs,
+        disks: GuestDisks,
+        peers: Peers,
+        keepers: Keepers,
+        mending: Repairer,
+        store: FileStore | None,
+        address: str,
+    ) -> None:
+        self._blobs = blobs
+        self._disks = disks
+        self._peers = peers
+        self._keepers = keepers
+        self._mending = mending
+        self._store = store
+        self._address = address
+        self._leaves_until_s = 0.0
+        self._leaving: Iterator[int] | None = None
+        self._stay()
+        self._lock = Lock()
+        self._closing = Event()
+        self._thread = Thread(target=self._run, name="upkeep", daemon=True)
+        self._thread.start()
+
+    def hold(self, images: list[str]) -> None:
+        """Several hosts have all images: none needs copies of its own."""
+
+    def takes(self) -> bool:
+        """Whether others may keep more here."""
+        return time.monotonic() > self._leaves_until_s
+
+    def hand_over(self, alone: bool) -> None:
+        """Have others keep what this host has, or have its store be of use by itself if it is `alone`.
+
+        Raises `Refused` as `hand_over_step` does, and when it takes longer. The next call continues it.
+        """
+        if alone and self._store:
+            with self._lock:
+                self._leaves_until_s = time.monotonic() + STAYS_S
+                self._keepers.look()
+                stand_alone(self._blobs, self._store)
+                self._store.put([(WHOLE, b"")])
+        elif (done_pct := self.hand_over_step(HAND_OVER_S)) < 100:
+            text = f"{self._keepers.node} has copied {done_pct}% of its images to other hosts"
+            raise Refused(text, hint="repeat luc leave to continue")
+
+    def hand_over_step(self, duration_s: float = STEP_S) -> int:
+        """Start or continue the hand-over; the percentage done. At 100 the store may be deleted.
+
+        Raises `Refused` if the other hosts cannot take the data. This host then stores images as before.
+        """
+        if self._store is None:
+            return 100
+        with self._lock:
+            until_s = time.monotonic() + duration_s
+            self._leaves_until_s = until_s + STAYS_S
+            # Put back only while it is unfinished: a generator that has raised would seem complete.
+            steps, self._leaving = self._leaving or self._leave(self._store), None
+            try:
+                for done_pct in steps:
+                    self._leaves_until_s = time.monotonic() + STAYS_S
+                    if time.monotonic() >= until_s:
+                        self._leaving = steps
+                        return done_pct
+            except LucError as error:
+                self._rejoin()
+                text = f"{self._keepers.node} cannot hand over its images: {error.message}"
+                raise Refused(text, hint=error.hint or "luc doctor --all checks all hosts") from error
+            return 100
+
+    def stay(self) -> None:
+        """Take back a hand-over, finished or not. The next one verifies everything again."""
+        with self._lock:
+            self._rejoin()
+
+    def _leave(self, store: FileStore) -> Iterator[int]:
+        keepers = self._keepers
+        keepers.look()
+        if keepers.node not in keepers.listed:
+            return
+        if not (keepers.heard & keepers.staying) - {keepers.node}:
+            raise Refused("no other host that stores images answers", hint="try again in a minute")
+        keepers.leave()
+        keepers.adjust(self._blobs)
+        staying, takers = keepers.staying, keepers.staying & keepers.heard
+        self._mending.close()  # a repair that runs still counts this host's copies
+        while not store.seal():
+            self._closing.wait(0.01)
+            yield 0
+        yield from evacuate(self._blobs, store)
+        keepers.look()
+        if changed := sorted((staying ^ keepers.staying) | (takers - keepers.heard)):
+            raise Refused(f"{', '.join(changed)} joined, left or failed meanwhile", hint="repeat luc leave")
+        store.put([(GIVEN, b"")])
+        keepers.forget(keepers.node)
+
+    def _rejoin(self) -> None:
+        with suppress(StoreFailed):  # the next look does it
+            self._stay()
+            self._keepers.begin(self._address)
+            self._keepers.adjust(self._blobs)
+
+    def forget_host(self, node: str) -> None:
+        """It is gone for good: what it had is copied again."""
+        self._keepers.forget(node)
+        release(self._blobs, node)
+
+    def close(self) -> None:
+        self._closing.set()
+        self._thread.join()
+        self._mending.close()
+
+    def _run(self) -> None:
+        while not self._closing.wait(LOOK_S * (1 + self._peers.others / MANY_HOSTS)):
+            try:
+                with self._lock:
+                    self._look()
+                self._disks.catch_up()
+            except (LucError, OSError, NoObject) as error:
+                log.warning("cannot find out which hosts keep images: %s", error)
+
+    def _stay(self) -> None:
+        """This host does not leave, or not now."""
+        self._leaves_until_s, self._leaving = 0.0, None
+        if self._store:
+            self._store.unseal()
+            self._store.delete([WHOLE, GIVEN])
+
+    def _look(self) -> None:
+        keepers = self._keepers
+        keepers.look()
+        if self.takes():
+            if self._leaves_until_s:
+                self._stay()
+            keepers.join(self._address)
+        keepers.adjust(self._blobs)
+        if self.takes():
+            self._mending.look()
+        if isinstance(keepers.records, Standby):
+            keepers.records.settle()

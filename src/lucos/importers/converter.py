@@ -1,0 +1,171 @@
+"""Writes the VE file for an imported VM, and lists the differences from the original."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Iterator, Mapping, Sequence
+from hashlib import sha256
+from itertools import count
+from typing import NamedTuple
+
+from lucos.common.errors import InputError
+from lucos.common.plain import one_line
+from lucos.environments.vefile.network_cards import CARDS_MAX, is_assignable, parse_mac
+from lucos.environments.vefile.writer import Rows, Table, toml_of
+from lucos.importers.boot import network_boot
+from lucos.importers.machine import Disk, Machine
+from lucos.model import HOST_CPU
+from lucos.model.vm.data_disk import DISKS_MAX
+
+# Guests of other controllers may have no virtio drivers, and nearly all have one for SATA.
+_BUSES = {"virtio": "virtio", "virtio-scsi": "scsi", "sata": "sata"}
+_DISK_NAME_MAX = 20
+
+
+class Converted(NamedTuple):
+    """`notes` are also in the comments of `text`."""
+
+    text: str
+    notes: list[str]
+
+
+def convert(
+    machine: Machine, name: str, source: str, lans: Mapping[str, str], restart: str = ""
+) -> Converted:
+    """The disks are the images `name`, `name-2` and so on.
+
+    `lans` has the LAN for each network of the description; that of "" is for all others.
+    """
+    networks = dict.fromkeys(card.network for card in machine.cards)
+    for network in lans.keys() - {"", *networks}:
+        hint = f"its cards are on: {', '.join(networks) or 'nothing'}"
+        raise InputError(f"--lan: the VM has no card on {network!r}", hint=hint)
+    for what, has, most in (
+        ("network cards", len(machine.cards), CARDS_MAX),
+        ("disks", len(machine.disks), DISKS_MAX + 1),
+    ):
+        if has > most:
+            why = f"it has {has} {what}, and a VM of LUC OS may have {most}"
+            raise InputError(why, file=source, hint="take some out of a copy of the file, and import that")
+    first = machine.system_disk or next(iter(machine.disks), Disk("", "sata"))
+    bus = _BUSES.get(first.bus, "sata")
+    moved = dict.fromkeys(disk.bus for disk in machine.disks if _BUSES.get(disk.bus) != bus)
+    changed = [f"disks on {old} are now on {bus}" for old in moved] + machine.changed
+    chipset = machine.chipset
+    if (chipset, machine.firmware) == ("pc", "secure-boot"):
+        chipset = "q35"
+        changed.append("the machine is now q35, which secure boot needs")
+    vm: Rows = {
+        "name": name,
+        "cpu": machine.cpu,
+        "sockets": machine.sockets if machine.sockets > 1 else None,
+        "threads": machine.threads if machine.threads > 1 else None,
+        "cpu_model": HOST_CPU if machine.host_cpu else None,
+        "memory_mib": machine.memory_mib,
+        "os": "windows" if machine.windows else None,
+        "firmware": machine.firmware or None,
+        "machine": chipset or None,
+        "tpm": machine.tpm,
+        "clock": "local" if machine.local_time else "utc",
+        "disk_bus": bus,
+        "uuid": machine.uuid or None,
+        **{f"limits.{field}": amount for field, amount in machine.limits.items() if amount},
+    }
+    left_out = list(dict.fromkeys(machine.left_out))
+    plugged = [lans.get(card.network, lans.get("")) if card.connected else None for card in machine.cards]
+    vm["network_boot"] = network_boot(machine, [*map(bool, plugged)], changed, left_out) or None
+    _add_first_disk(machine, first, vm, changed)
+    tables: list[Table] = [("[ve]", {"name": name, "image": name if first.source else None}), ("[[vm]]", vm)]
+    tables += _cards(machine, vm, plugged, changed)
+    tables += _data_disks(machine, first, name, changed)
+    if restart:
+        tables.append(("[reliability]", {"restart": restart}))
+    if machine.firmware in ("uefi", "secure-boot"):
+        left_out.append("UEFI variables (boot entries, own keys)")
+    if machine.tpm:
+        left_out.append("the secrets in the TPM: BitLocker will ask for its recovery key")
+    notes = [one_line(f"changed: {note}") for note in changed]
+    notes += [one_line(f"left out: {note}") for note in left_out]
+    unused = one_line(", ".join(dict.fromkeys(machine.unused)))
+    head = _comment([one_line(f"Imported from {source}."), *notes])
+    foot = "\n" + _comment(textwrap.wrap(f"Settings that were not used: {unused}", 108)) if unused else ""
+    return Converted(f"{head}\n{toml_of(tables)}{foot}", notes)
+
+
+def _comment(lines: list[str]) -> str:
+    return "".join(f"# {line}\n" for line in lines)
+
+
+def _add_first_disk(machine: Machine, first: Disk, vm: Rows, changed: list[str]) -> None:
+    if first.transient:
+        vm["disk"] = "fresh"
+    if machine.disks and first is not machine.disks[0]:
+        changed.append(f"an empty disk came before {first.source}, which is now the first")
+    if first.source:
+        return
+    vm["disk_gib"] = _gib(first)
+    if not machine.disks:
+        changed.append("it had no disk, and gets an empty one")
+    if machine.cds or not vm["network_boot"]:
+        vm["cdrom"] = ""
+        changed.append("its CD drive is empty: luc image import an ISO file, and write its name in cdrom")
+
+
+def _gib(disk: Disk) -> int:
+    return max(1, -(-disk.size_bytes // 2**30))
+
+
+def _cards(machine: Machine, vm: Rows, lans: Sequence[str | None], changed: list[str]) -> list[Table]:
+    """The tables for the cards, whose LANs are `lans`. The first card is described in `vm`."""
+    if not machine.cards:
+        return []
+    model = "virtio" if any("virtio" in card.model for card in machine.cards) else "e1000e"
+    vm["card_model"] = model
+    further: list[Table] = []
+    network: list[Table] = []
+    macs = [parse_mac(card.mac) for card in machine.cards]
+    for number, (card, mac, lan) in enumerate(zip(machine.cards, macs, lans, strict=True), 1):
+        repeated = bool(mac) and mac in macs[: number - 1]
+        rows: Rows = {"mac": mac if is_assignable(mac) and not repeated else None, "lan": lan}
+        was = f"card {number} was on {card.network or 'a network'}"
+        if model not in card.model:
+            changed.append(f"card {number} is now {model}, not {card.model or 'the default model'}")
+        if not rows["mac"]:
+            why = f"{card.mac!r} is reserved or not valid" if card.mac else "the description has none"
+            why = f"card {macs.index(mac) + 1} has the same" if repeated else why
+            changed.append(f"card {number} gets a new MAC address: {why}")
+        if number == 1 and card.connected:
+            vm |= rows
+            if not lan:
+                network.append(("[network]", {"uplink": True}))
+                changed.append(f"{was}, and is now in the VE's own network (see --lan)")
+        else:
+            further.append(("[[vm.card]]", rows))
+            if not card.connected:
+                changed.append(
+                    f"{was} with its link down, and is now unplugged (write lan in its [[vm.card]])"
+                )
+            elif not lan:
+                changed.append(f"{was}, and is now unplugged (see --lan)")
+    return further + network
+
+
+def _data_disks(machine: Machine, first: Disk, name: str, changed: list[str]) -> Iterator[Table]:
+    images = count(2)
+    for number, disk in enumerate((disk for disk in machine.disks if disk is not first), 2):
+        rows: Rows = {"name": _disk_name(name, number), "vm": name}
+        if disk.source:
+            rows["image"] = f"{name}-{next(images)}"
+        else:
+            rows["size_gib"] = _gib(disk)
+        if disk.transient:
+            changed.append(f"the disk {rows['name']} forgot at power-off what was written, and now keeps it")
+        yield "[[disk]]", rows
+
+
+def _disk_name(vm: str, number: int) -> str:
+    """A hash stands for what does not fit, since all VEs share the names of data disks."""
+    if len(whole := f"{vm}-{number}") <= _DISK_NAME_MAX:
+        return whole
+    end = f"-{sha256(vm.encode()).hexdigest()[:6]}-{number}"
+    return vm[: _DISK_NAME_MAX - len(end)].rstrip("-_") + end

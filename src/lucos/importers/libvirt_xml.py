@@ -1,0 +1,203 @@
+"""libvirt's domain XML, as `virsh dumpxml` prints it."""
+
+from __future__ import annotations
+
+import re
+from xml.etree.ElementTree import Element
+
+from lucos.common.errors import InputError
+from lucos.images.formats.ovf import attribute, kind_of
+from lucos.importers.machine import (
+    CD,
+    DISK,
+    MIB,
+    NETWORK,
+    OTHER,
+    Card,
+    Disk,
+    Machine,
+    check_architecture,
+    firmware,
+    number,
+    uuid_of,
+)
+from lucos.importers.xml_reading import Reading
+
+# Every VM of LUC OS has its own of these.
+_BUILT_IN = ("emulator", "controller", "console", "input", "graphics", "video", "memballoon", "rng", "panic")
+_BOOT_DEVICES = {"hd": DISK, "cdrom": CD, "network": NETWORK}
+
+
+def read_domain(root: Element) -> Machine:
+    xml = Reading(root)
+    check_architecture(xml.at(root, "os/type", "arch"))
+    if (kind := xml.text(root.find("os/type")) or "hvm") != "hvm":
+        raise InputError(f"it describes a container or a paravirtual guest ({kind}), and no whole machine")
+    machine = Machine(
+        name=xml.field(root, "name"),
+        uuid=uuid_of(xml.field(root, "hwuuid") or xml.field(root, "uuid"), "uuid"),
+        cpu=number(xml.at(root, "vcpu", "current") or xml.field(root, "vcpu") or "1", "vcpu"),
+        memory_mib=_memory_mib(xml, root),
+        windows=xml.has(root.find("features/hyperv"))
+        or any("microsoft.com/win" in each.get("id", "") for each in root.iterfind("metadata//{*}os")),
+    )
+    _add_board(machine, xml, root)
+    _add_firmware(machine, xml, root)
+    _add_clock(machine, xml, root.find("clock"))
+    _add_devices(machine, xml, root)
+    machine.unused += xml.unread()
+    return machine
+
+
+def _memory_mib(xml: Reading, root: Element) -> int:
+    """Without `<memory>`, libvirt adds up the NUMA cells."""
+    total = root.find("memory")
+    sizes = [(total, xml.text(total))]
+    if total is None:
+        sizes = [(cell, xml.attribute(cell, "memory")) for cell in root.iterfind("cpu/numa/cell")]
+    size_bytes = 0
+    for element, amount in sizes:
+        unit = xml.attribute(element, "unit") or "KiB"
+        if not (found := re.fullmatch(r"b|bytes?|([kmgt])(b|ib)?", unit.lower())):
+            raise InputError(f"memory has the unknown unit {unit!r}")
+        scale: int = (1000 if found[2] == "b" else 1024) ** "bkmgt".index(found[1] or "b")
+        size_bytes += number(amount, "memory") * scale
+    return -(-size_bytes // MIB)
+
+
+def _add_board(machine: Machine, xml: Reading, root: Element) -> None:
+    if root.get("type") in ("kvm", "qemu"):
+        xml.attribute(root, "type")
+    board = xml.at(root, "os/type", "machine") or "pc"
+    machine.chipset = "q35" if "q35" in board else "pc"
+    if not board.startswith(("pc", "q35")):
+        machine.changed.append(f"the machine is now {machine.chipset}, not {board}")
+    if attribute(root.find("cpu"), "mode") in ("host-passthrough", "maximum"):
+        machine.host_cpu = bool(xml.at(root, "cpu", "mode"))
+    if (topology := root.find("cpu/topology")) is not None:
+        names = ("sockets", "dies", "clusters", "cores", "threads")
+        _, dies, clusters, cores, threads = (number(xml.attribute(topology, n) or "1", n) for n in names)
+        machine.arrange(dies * clusters * cores, threads)
+    for path, what in (("os/kernel", "booting a kernel of the host"), ("cpu/model", "CPU model")):
+        if text := xml.text(root.find(path)):
+            machine.leave_out(what, text)
+    for feature in ("acpi", "apic"):
+        xml.has(root.find(f"features/{feature}"))
+
+
+def _add_firmware(machine: Machine, xml: Reading, root: Element) -> None:
+    """A loader that is `secure` checks signatures only if its variables have keys."""
+    loader = root.findtext("os/loader", "")
+    chosen_by_host = xml.at(root, "os", "firmware") == "efi"
+    uefi = chosen_by_host or xml.at(root, "os/loader", "type") == "pflash" or "ovmf" in loader.lower()
+    machine.firmware = firmware(uefi=uefi, secure=False)
+    if not uefi:
+        return
+    able, keys = (
+        xml.at(root, f"os/firmware/feature[@name='{name}']", "enabled")
+        for name in ("secure-boot", "enrolled-keys")
+    )
+    able = able or xml.at(root, "os/loader", "secure")
+    template = xml.at(root, "os/nvram", "template")
+    xml.text(root.find("os/loader"))
+    if keys or able == "no":
+        secure = keys == "yes" and able != "no"
+    else:
+        secure = bool(re.search(r"[.-](ms|secboot)[.-]", template) or re.search(r"[.-]ms[.-]", loader))
+        if not secure and not template and (able or "secboot" in loader or not loader):
+            machine.doubt_secure_boot()
+    machine.firmware = firmware(uefi=True, secure=secure)
+
+
+def _add_clock(machine: Machine, xml: Reading, clock: Element | None) -> None:
+    offset = xml.attribute(clock, "offset") or "utc"
+    machine.local_time = "localtime" in (offset, xml.attribute(clock, "basis"))
+    if offset == "timezone":
+        machine.follow_zone(xml.attribute(clock, "timezone"))
+    elif offset == "absolute":
+        machine.start_clock(xml.attribute(clock, "start"))
+    elif offset not in ("utc", "localtime", "variable"):
+        raise InputError(f"its clock has the unknown offset {offset[:40]!r}")
+    if attribute(clock, "adjustment") != "reset":
+        machine.shift_clock(xml.attribute(clock, "adjustment"), "s")
+
+
+def _add_devices(machine: Machine, xml: Reading, root: Element) -> None:
+    virtio = {
+        controller.get("index", "0")
+        for controller in root.iterfind("devices/controller[@type='scsi']")
+        if controller.get("model", "").startswith("virtio")
+    }
+    made = {disk: _add_disk(machine, xml, disk, virtio) for disk in _by_name(root.findall("devices/disk"))}
+    cards = {card: _add_card(machine, xml, card) for card in root.iterfind("devices/interface")}
+    serial = root.find("devices/serial[@type='pty']")
+    order: list[tuple[int, Element]] = []
+    for device in root.iterfind("devices/*"):
+        if attribute(device.find("boot"), "order"):
+            order.append((number(xml.at(device, "boot", "order"), "boot order"), device))
+        kind = device.get("type", "")
+        built_in = device.tag in _BUILT_IN or "guest_agent" in attribute(device.find("target"), "name")
+        if device.tag == "tpm":
+            machine.add_tpm(xml.at(device, "backend", "version"))
+        elif not (built_in or device in made or device in cards or device is serial or kind == "none"):
+            folder = attribute(device.find("source"), "dir")
+            machine.leave_out(kind_of(device), kind, device.get("model", ""), folder)
+            xml.whole(device)
+    if order:
+        devices = (device for _, device in sorted(order, key=lambda pair: pair[0]))
+        machine.boot_from([made.get(device) or cards.get(device) or OTHER for device in devices])
+    else:
+        named = [_BOOT_DEVICES.get(xml.attribute(each, "dev"), "") for each in root.iterfind("os/boot")]
+        # `network` means the first card.
+        machine.boot_from(machine.cards[0] if each == NETWORK and machine.cards else each for each in named)
+
+
+def _by_name(disks: list[Element]) -> list[Element]:
+    """libvirt sorts them by bus in the order of the file, then by name."""
+    targets = {disk: (attribute(t := disk.find("target"), "bus"), attribute(t, "dev")) for disk in disks}
+    buses = {bus: index for index, (bus, _) in reversed(list(enumerate(targets.values())))}
+    return sorted(disks, key=lambda disk: (buses[targets[disk][0]], len(targets[disk][1]), targets[disk][1]))
+
+
+def _add_disk(machine: Machine, xml: Reading, disk: Element, virtio_controllers: set[str]) -> Disk | str:
+    """Returns what it is in a boot order."""
+    source = "".join(xml.at(disk, "source", name) for name in ("file", "dev", "volume", "name", "dir"))
+    kind, name = xml.attribute(disk, "device") or "disk", xml.at(disk, "target", "dev")
+    if kind == "cdrom" or (kind != "floppy" and source.lower().endswith(".iso")):
+        xml.whole(disk)
+        return machine.add_cd(source)
+    if kind == "floppy" or xml.attribute(disk, "type") == "dir":
+        xml.whole(disk)
+        machine.leave_out("floppy drive" if kind == "floppy" else "folder as a disk", source)
+        return OTHER if source else ""
+    bus = xml.at(disk, "target", "bus") or {"vd": "virtio", "sd": "scsi"}.get(name[:2], "ide")
+    if bus == "scsi" and (xml.at(disk, "address", "controller") or "0") in virtio_controllers:
+        bus = "virtio-scsi"
+    paths = (f"/var/lib/libvirt/images/{source}",) if xml.at(disk, "source", "pool") == "default" else ()
+    added = Disk(source or name, bus, xml.at(disk, "driver", "type"), paths=paths)
+    added.transient = xml.has(disk.find("transient"))
+    machine.disks.append(added)
+    if kind == "lun":
+        machine.leave_out(f"passing SCSI commands on to the device of disk {name}")
+    for part in disk:
+        if part.tag in ("readonly", "shareable", "serial", "wwn", "iotune", "encryption", "blockio"):
+            machine.leave_out(f"{part.tag} of disk {name}")
+            xml.whole(part)
+    return added
+
+
+def _add_card(machine: Machine, xml: Reading, device: Element) -> Card:
+    kind = xml.attribute(device, "type")
+    names = (xml.at(device, "source", name) for name in ("network", "bridge", "dev"))
+    card = Card(
+        xml.at(device, "model", "type").lower() or ("a card of the host" if kind == "hostdev" else "rtl8139"),
+        xml.at(device, "mac", "address"),
+        ".".join(filter(None, (next(filter(None, names), kind), xml.at(device, "vlan/tag", "id")))),
+        xml.at(device, "link", "state") != "down",
+    )
+    machine.cards.append(card)
+    for part in device:
+        if part.tag in ("filterref", "bandwidth", "portForward") or (part.tag == "vlan" and len(part) > 1):
+            machine.leave_out(f"{part.tag.replace('vlan', 'further VLANs')} of card {len(machine.cards)}")
+            xml.whole(part)
+    return card

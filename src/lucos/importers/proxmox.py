@@ -1,0 +1,203 @@
+"""The files of Proxmox VE in /etc/pve/qemu-server, and the output of `qm config`."""
+
+from __future__ import annotations
+
+import re
+from fractions import Fraction
+from math import ceil
+
+from lucos.common.errors import InputError
+from lucos.importers.machine import (
+    CD,
+    DISK,
+    MIB,
+    NETWORK,
+    OTHER,
+    Boot,
+    Card,
+    Disk,
+    Machine,
+    check_architecture,
+    firmware,
+    in_order,
+    is_on,
+    number,
+    settings,
+    uuid_of,
+)
+
+_LINE = re.compile(r"([A-Za-z][\w.-]*)\s*:(.*)")
+_SECTION = re.compile(r"^[ \t]*\[(.+)\][ \t]*$", re.MULTILINE)
+_DRIVE = re.compile(r"(ide|scsi|virtio|sata)\d+")
+_BOOT_ORDER = ("ide", "scsi", "virtio", "sata")
+_LEGACY_BOOT = {"c": DISK, "d": CD, "n": NETWORK}
+_MODEL = re.compile(r"virtio|e1000.*|i8255.*|ne2k_.*|pcnet|rtl8139|vmxnet3")
+_DEVICE = re.compile(
+    r"(hostpci|usb|audio|parallel|virtiofs|unused|ipconfig)\d+|serial[1-9]"
+    r"|args|hookscript|ivshmem|watchdog|vmstate|amd-sev|intel-tdx"
+)
+
+
+def read_proxmox(text: str) -> Machine:
+    present, *sections = _SECTION.split(text)
+    conf: dict[str, str] = {}
+    overridden = []
+    for _, name, value in settings(present.split("\n"), _LINE, "memory: 2048"):
+        key, value = (
+            "ide2" if name.lower() == "cdrom" else name.lower(),
+            re.split(r"\s#", value)[0].strip("\"' \t"),
+        )
+        if conf.get(key, value) != value and key != "description":
+            overridden.append(key)
+        conf[key] = f"{value},media=cdrom" if name.lower() == "cdrom" else value
+    if "rootfs" in conf:
+        raise InputError("it describes a container, and LUC OS runs VMs")
+    check_architecture(conf.pop("arch", ""))
+    parts = {key: _options(value) for key, value in conf.items()}
+
+    def take(key: str, option: str = "", default: str = "") -> str:
+        """The main value of a setting, which may stand without its name."""
+        options = parts.get(key, {})
+        return options.pop(option, "") or options.pop("", "") or default
+
+    windows = take("ostype").lower().startswith("w")
+    cores = number(take("cores", default="1"), "cores")
+    sockets = number(take("sockets") or take("smp", default="1"), "sockets")
+    # Only the firmware of 4 MiB comes with keys.
+    efi = parts.get("efidisk0", {})
+    keys = efi.pop("efitype", "").lower() == "4m" and is_on(
+        efi.pop("pre-enrolled-keys", ""), "pre-enrolled-keys"
+    )
+    for option in ("", "file", "size", "format"):
+        efi.pop(option, "")
+    if (bios := take("bios", default="seabios").lower()) not in ("seabios", "ovmf"):
+        raise InputError(f"bios must be seabios or ovmf, not {bios[:40]!r}")
+    model = take("cpu", "cputype")
+    machine = Machine(
+        name=take("name"),
+        uuid=uuid_of(take("smbios1", "uuid"), "smbios1"),
+        cpu=number(take("vcpus", default="0"), "vcpus") or cores * sockets,
+        host_cpu=model.lower() in ("host", "max"),
+        memory_mib=number(take("memory", "current", "512"), "memory"),
+        firmware=firmware(uefi=bios == "ovmf", secure=keys),
+        chipset="q35" if "q35" in take("machine", "type").lower() else "pc",
+        local_time=is_on(take("localtime", default=str(windows)), "localtime"),
+        windows=windows,
+    )
+    machine.arrange(cores)
+    if take("tpmstate0", "file"):
+        machine.add_tpm(take("tpmstate0", "version", "v1.2"))
+    if (start := take("startdate")) != "now":
+        machine.start_clock(start)
+    for key in dict.fromkeys(overridden):
+        machine.leave_out(f"all lines with {key} but the last, as in Proxmox VE")
+    if model and not machine.host_cpu:
+        machine.leave_out("CPU model", model)
+    if take("cpulimit"):  # its whole text, or 0,5 would count as 5
+        machine.limits["cpu_pct"] = ceil(100 * _amount(conf["cpulimit"], "cpulimit"))
+    if shares := number(take("cpuunits", default="0"), "cpuunits"):
+        machine.limits["cpu_shares"] = min(max(shares, 2), 10_000)
+    disks: dict[str, dict[str, str]] = {}
+    cards: dict[str, dict[str, str]] = {}
+    scsi = "virtio-scsi" if take("scsihw").lower().startswith("virtio") else "scsi"
+    made: dict[str, Boot] = {}
+    for key in (key for bus in _BOOT_ORDER for key in in_order(conf) if key.startswith(bus)):
+        if drive := _DRIVE.fullmatch(key):
+            volume = take(key, "file") or take(key, "volume", key)
+            made[key] = _add_drive(machine, key, volume, scsi if drive[1] == "scsi" else drive[1], parts[key])
+            if isinstance(made[key], Disk):
+                disks[key] = parts[key]
+    for key in in_order(conf):
+        if re.fullmatch(r"net\d+", key):
+            _add_card(machine, key, parts[key])
+            made[key] = machine.cards[-1]
+            if machine.cards[-1].connected:
+                cards[key] = parts[key]
+        elif _DEVICE.fullmatch(key):
+            machine.leave_out(key, conf[key])
+            made[key] = OTHER
+            del parts[key]
+    if order := parts.get("boot", {}).pop("order", ""):
+        machine.boot_from(made.get(key, "") for key in re.split(r"[;\s]+", order.lower()))
+    else:
+        first = made.get(take("bootdisk").lower())
+        kinds = (_LEGACY_BOOT.get(letter, "") for letter in take("boot", "legacy", "cdn").lower())
+        machine.boot_from(kinds, [first] if isinstance(first, Disk) else [])
+    _add_limit(machine, "disk_iops", "iops", disks)
+    _add_limit(machine, "disk_mibps", "mbps", disks)
+    _add_limit(machine, "network_mbps", "rate", cards)
+    for name in sections[::2]:
+        if not name.startswith("special:"):
+            machine.leave_out("pending changes" if name.upper() == "PENDING" else f"snapshot {name}")
+    for key, options in parts.items():
+        # Other values may be free text, such as a password.
+        named = _DRIVE.fullmatch(key) or re.fullmatch(r"net\d+|cpu|machine|efidisk0|tpmstate0|smbios1", key)
+        machine.unused += [f"{key}.{option}" if named else key for option in options]
+    return machine
+
+
+def _options(value: str) -> dict[str, str]:
+    """Of `local:vm-1-disk-0,size=8G`. The part without a name has the key ""."""
+    pairs = (part.split("=", 1) if "=" in part else ("", part) for part in value.split(",") if part)
+    return {key.strip().lower(): text.strip() for key, text in pairs}
+
+
+def _amount(text: str, what: str) -> Fraction:
+    if not re.fullmatch(r"[0-9]{0,20}(\.[0-9]{1,20})?", text):
+        raise InputError(f"{what} must be a number such as 1.5, not {text[:40]!r}")
+    return Fraction(text or 0)
+
+
+def _add_limit(machine: Machine, field: str, option: str, devices: dict[str, dict[str, str]]) -> None:
+    """Proxmox VE limits each device, in MiB/s. One limit for all of them must make none slower."""
+    amounts = {key: _amount(each.pop(option, ""), f"{option} of {key}") for key, each in devices.items()}
+    if not (limited := ", ".join(key for key in amounts if amounts[key])):
+        return
+    if free := ", ".join(key for key in amounts if not amounts[key]):
+        machine.leave_out(f"{option} of {limited}", f"limits.{field} would limit {free}, too")
+        return
+    most = sum(amounts.values()) * Fraction(8 * MIB, 10**6) if option == "rate" else max(amounts.values())
+    machine.limits[field] = ceil(most)
+    if len(amounts) > 1:
+        machine.changed.append(f"{option} of {limited} is now one setting, limits.{field} = {ceil(most)}")
+
+
+def _add_drive(machine: Machine, key: str, volume: str, bus: str, options: dict[str, str]) -> Boot:
+    """Returns what it is in a boot order."""
+    options.pop("size", "")
+    is_cd = options.pop("media", "").lower() == "cdrom" or volume.lower().endswith(".iso")
+    if re.search(r"[:/](vm-\d+-)?cloudinit(\.\w+)?$", volume):
+        machine.leave_out("cloud-init drive", volume)
+        return ""
+    if is_cd or volume in ("none", "cdrom"):
+        return machine.add_cd("" if volume == "none" else volume)
+    storage, _, name = ("", "", volume) if volume.startswith("/") else volume.partition(":")
+    last = name.rpartition("/")[2]
+    # Where the installer of Proxmox VE puts its storages, and where it mounts others.
+    usual = {
+        "": name,
+        "local": f"/var/lib/vz/images/{name}",
+        "local-lvm": f"/dev/pve/{last}",
+        "local-zfs": f"/dev/zvol/rpool/data/{last}",
+    }.get(storage, f"/mnt/pve/{storage}/images/{name}")
+    copies = () if "." in last else (f"{last}.{ending}" for ending in ("raw", "img"))
+    format = options.pop("format", "" if last.endswith((".qcow2", ".vmdk")) else "raw")
+    transient = is_on(options.pop("snapshot", ""), f"snapshot of {key}")
+    machine.disks.append(Disk(volume, bus, format, paths=(usual, *copies), transient=transient))
+    if is_on(options.pop("ro", ""), f"ro of {key}"):
+        machine.leave_out(f"readonly of disk {key}")
+    machine.left_out += [f"{name} of disk {key}" for name in ("serial", "wwn") if options.pop(name, "")]
+    return machine.disks[-1]
+
+
+def _add_card(machine: Machine, key: str, options: dict[str, str]) -> None:
+    model = next(filter(_MODEL.fullmatch, options), "") or options.pop("model", "") or options.pop("", "")
+    mac = options.pop(model, "") or options.pop("macaddr", "")
+    network = ".".join(filter(None, (options.pop("bridge", "nat"), options.pop("tag", ""))))
+    machine.cards.append(
+        Card(model.lower(), mac, network, not is_on(options.pop("link_down", ""), "link_down"))
+    )
+    if is_on(options.pop("firewall", ""), "firewall"):
+        machine.leave_out("firewall rules", key)
+    if trunks := options.pop("trunks", ""):
+        machine.leave_out(f"further VLANs of {key}", trunks)

@@ -1,0 +1,66 @@
+"""VirtualBox's own section of an OVF. Only it has firmware, clock, boot order and MAC addresses."""
+
+from __future__ import annotations
+
+from xml.etree.ElementTree import Element
+
+from lucos.images.formats.ovf import attribute
+from lucos.importers.machine import (
+    CD,
+    DISK,
+    NETWORK,
+    Card,
+    Machine,
+    check_architecture,
+    firmware,
+    is_on,
+    number,
+)
+from lucos.importers.xml_reading import Reading
+
+_BOOT_DEVICES = {"HardDisk": DISK, "DVD": CD, "Network": NETWORK}
+
+
+def add_virtualbox(machine: Machine, xml: Reading, box: Element) -> None:
+    """Its versions have the same elements in different places."""
+
+    def at(tag: str, name: str) -> str:
+        return xml.at(box, f".//{{*}}{tag}", name)
+
+    if (hardware := box.find("{*}Hardware")) is None:
+        return
+    check_architecture(at("Platform", "architecture").removeprefix("x86"))
+    machine.firmware = firmware(uefi=at("Firmware", "type").startswith("EFI"), secure=False)
+    if machine.firmware != "bios":
+        machine.doubt_secure_boot()
+    if (tpm := at("TrustedPlatformModule", "type")) not in ("", "None"):
+        machine.add_tpm(tpm.replace("_", "."))
+    machine.local_time = at("RTC", "localOrUTC").upper() != "UTC"
+    machine.shift_clock(at("TimeOffset", "value"), "ms")
+    _add_cards(machine, xml, hardware)
+    places = hardware.findall("{*}Boot/{*}Order")
+    places.sort(key=lambda place: number(xml.attribute(place, "position"), "a position in the boot order"))
+    machine.boot_from(_BOOT_DEVICES.get(xml.attribute(place, "device"), "") for place in places)
+    for tag, what in (("SharedFolder", "shared folder"), ("Forwarding", "forwarded port")):
+        for each in hardware.iterfind(f".//{{*}}{tag}"):
+            machine.leave_out(what, each.get("name", ""))
+            xml.whole(each)
+    for disk in box.iterfind(".//{*}HardDisk"):
+        if (kind := attribute(disk, "type")) not in ("", "Normal"):
+            machine.leave_out(f"the type {kind} of a disk", attribute(disk, "location"))
+
+
+def _add_cards(machine: Machine, xml: Reading, hardware: Element) -> None:
+    adapters = []
+    for adapter in hardware.iterfind("{*}Network/{*}Adapter"):
+        if is_on(xml.attribute(adapter, "enabled"), "enabled"):
+            adapters.append(adapter)
+        else:
+            xml.whole(adapter)
+    adapters.sort(key=lambda adapter: number(xml.attribute(adapter, "slot") or "0", "the slot of a card"))
+    machine.cards += [Card("") for _ in adapters[len(machine.cards) :]]
+    for card, adapter in zip(machine.cards, adapters, strict=False):
+        model = xml.attribute(adapter, "type")
+        card.model = "virtio" if model == "virtio" else card.model or model
+        card.mac = xml.attribute(adapter, "MACAddress") or card.mac
+        card.connected = is_on(xml.attribute(adapter, "cable") or "1", "cable")

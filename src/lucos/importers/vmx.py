@@ -1,0 +1,148 @@
+"""The .vmx files of VMware ESXi, Workstation and Fusion."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from urllib.parse import unquote
+
+from lucos.common.errors import InputError
+from lucos.importers.machine import (
+    CD,
+    DISK,
+    NETWORK,
+    Boot,
+    Card,
+    Disk,
+    Machine,
+    check_architecture,
+    firmware,
+    in_order,
+    is_on,
+    number,
+    settings,
+    uuid_of,
+)
+
+_LINE = re.compile(r'([^="]++)=\s*+(?:"([^"]*)"|"(?!.*=\s*+")(.*)"|([^"“”\'#]*+))\s*+(?:#.*)?')
+_DRIVE = re.compile(r"((ide|scsi|sata|nvme)\d+):\d+")
+_BOOT_ORDER = ("ide", "scsi", "sata", "nvme")
+_BOOT_DEVICES = {"hdd": DISK, "hd": DISK, "cdrom": CD, "cd": CD, "net": NETWORK}
+# Parts of every machine, here too.
+_BUILT_IN = re.compile(r"(ide|scsi|sata|nvme|pcibridge|hpet|vmci)\d+|svga|usb(_xhci)?:\d+")
+
+
+class _Settings(dict[str, str]):
+    """Reading a setting removes it, so the unused ones remain."""
+
+    def __init__(self, text: str) -> None:
+        self._twice: dict[str, str] = {}
+        for line, key, value in settings(text.split("\n"), _LINE, 'memsize = "2048"'):
+            if self.setdefault(key.lower(), value).lower() != value.lower():
+                self._twice[key.lower()] = f"line {line} gives {key} a second value"
+
+    def text(self, key: str, default: str = "") -> str:
+        """VMware writes special bytes as |22."""
+        if (key := key.lower()) in self._twice:
+            raise InputError(self._twice[key], hint="remove one of the lines")
+        return unquote(self.pop(key, default).replace("%", "%25").replace("|", "%"))
+
+    def on(self, key: str, default: str = "") -> bool:
+        return is_on(self.text(key, default), key)
+
+
+def read_vmx(text: str) -> Machine:
+    vmx = _Settings(text)
+    if "encryption.data" in vmx and "memsize" not in vmx:
+        raise InputError("the VM is encrypted", hint="remove the encryption in VMware first")
+    system = vmx.text("guestos").lower()
+    check_architecture("ARM" if system.startswith("arm-") else "")
+    windows = system.startswith(("win", "longhorn", "whistler")) or system == "nt4"
+    machine = Machine(
+        name=vmx.text("displayname"),
+        cpu=number(vmx.text("numvcpus", "1"), "numvcpus"),
+        memory_mib=number(vmx.text("memsize", "0"), "memsize"),
+        firmware=firmware(
+            uefi="efi" in vmx.text("firmware").lower(), secure=vmx.on("uefi.secureboot.enabled")
+        ),
+        tpm=vmx.on("vtpm.present"),
+        local_time=windows,
+        windows=windows,
+    )
+    machine.arrange(number(vmx.text("cpuid.corespersocket", "0"), "cpuid.coresPerSocket"))
+    # uuid.bios has the bytes of the SMBIOS table. Windows reads its first three fields as little-endian.
+    # Linux does from SMBIOS 2.6 on, and VMware gives older machines 2.4.
+    recent = number(vmx.text("virtualhw.version", "0"), "virtualHW.version") >= 12
+    swapped = vmx.on("acpi.smbiosversion2.7", str(recent or machine.firmware != "bios"))
+    machine.uuid = uuid_of(vmx.text("uuid.bios"), "uuid.bios", little_endian=windows or swapped)
+    if state := vmx.text("checkpoint.vmstate"):
+        machine.leave_out("the memory of the suspended VM", state)
+    add_clock(machine, vmx.text)
+    _add_devices(machine, vmx)
+    machine.unused += [key for key in vmx if key != ".encoding"]
+    return machine
+
+
+def add_clock(machine: Machine, setting: Callable[[str], str]) -> None:
+    """`setting` gives the value of a key. An OVF may have the same keys."""
+    if shift := setting("rtc.diffFromUTC"):
+        machine.local_time = False
+        machine.shift_clock(shift, "s")
+    machine.start_clock(setting("rtc.startTime"))
+
+
+def boot_order(setting: Callable[[str], str], cards: Mapping[str, Card]) -> list[Boot]:
+    """The kinds that bios.bootDeviceClasses allows only move to the front."""
+    if named := _words(setting("bios.bootOrder")):
+        return [cards.get(word) or _BOOT_DEVICES.get(word, "") for word in named]
+    verb, _, kinds = setting("bios.bootDeviceClasses").lower().partition(":")
+    chosen = [_BOOT_DEVICES.get(word, "") for word in _words(kinds)]
+    others = [kind for kind in (CD, DISK, NETWORK) if kind not in chosen]
+    return [] if not chosen else [*chosen, *others] if verb.strip() == "allow" else [*others, *chosen]
+
+
+def _words(text: str) -> list[str]:
+    return text.lower().replace(",", " ").split()
+
+
+def _add_devices(machine: Machine, vmx: _Settings) -> None:
+    present = {key.removesuffix(".present"): vmx.on(key) for key in in_order(vmx) if key.endswith(".present")}
+    disks: dict[str, Disk] = {}
+    cards: dict[str, Card] = {}
+    for device in (device for device, there in present.items() if there):
+        if drive := _DRIVE.fullmatch(device):
+            kind, file = vmx.text(f"{device}.devicetype", "disk").lower(), vmx.text(f"{device}.filename")
+            if "cdrom" in kind or file.lower().endswith(".iso"):
+                machine.add_cd(file)
+            elif "disk" in kind and present.get(drive[1], True):
+                transient = "nonpersistent" in vmx.text(f"{device}.mode").lower()
+                disks[device] = Disk(file or device, drive[2], transient=transient)
+                shared = vmx.text(f"{device}.sharing"), vmx.get(f"{drive[1]}.sharedbus", "")
+                if {each.lower() for each in shared} - {"", "none"}:
+                    machine.leave_out(f"sharing of disk {device}")
+            else:
+                machine.leave_out(device, kind, file)
+        elif re.fullmatch(r"ethernet\d+", device):
+            cards[device] = _card(vmx, device)
+        elif _BUILT_IN.fullmatch(device):
+            machine.unused.append(f"{device}.present")
+        else:
+            machine.leave_out(device, vmx.text(f"{device}.hostpath"))
+    machine.cards = list(cards.values())
+    machine.disks = sorted(disks.values(), key=lambda disk: _BOOT_ORDER.index(disk.bus))
+    named = [disks[device] for device in _words(vmx.text("bios.hddorder")) if device in disks]
+    machine.boot_from(boot_order(vmx.text, cards), named)
+
+
+def _card(vmx: _Settings, device: str) -> Card:
+    static, generated = vmx.text(f"{device}.address"), vmx.text(f"{device}.generatedaddress")
+    is_static = vmx.text(f"{device}.addresstype", "generated").lower() == "static"
+    networks = [
+        vmx.text(f"{device}.{key}") for key in ("networkname", "dvs.portgroupid", "vnet", "connectiontype")
+    ]
+    return Card(
+        vmx.text(f"{device}.virtualdev", "vlance").lower(),
+        (static or generated) if is_static else (generated or static),
+        next(filter(None, networks), "bridged"),
+        vmx.on(f"{device}.startconnected", "true"),
+    )

@@ -1,0 +1,87 @@
+"""A mirror on a real file system whose volume promises more room than there is, as thin volumes do."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from lucos.disks.mirrors import Mirror
+from lucos.images.blobs import Blobs
+from support.images.memory_store import MemoryStore
+from support.images.mirrors import QUIET, read
+
+MIB = 1 << 20
+
+
+class Thin(NamedTuple):
+    folder: Path
+    grow: Callable[[], None]
+
+
+def run(*command: str | Path) -> str:
+    return subprocess.run(command, check=True, capture_output=True, text=True).stdout.strip()
+
+
+@pytest.fixture
+def thin(tmp_path: Path) -> Iterator[Thin]:
+    """ext4 of 200 MiB for which there are 48 MiB."""
+    if os.geteuid():
+        pytest.skip("only root mounts file systems")
+    pool, volume = tmp_path / "pool", tmp_path / "volume"
+    with ExitStack() as undo:
+        for folder in (pool, volume):
+            folder.mkdir()
+        try:
+            run("mount", "-t", "tmpfs", "-o", "size=48M", "tmpfs", pool)
+            undo.callback(run, "umount", pool)
+            (pool / "medium").touch()
+            os.truncate(pool / "medium", 200 * MIB)
+            # With a journal for which there is no room it would take no more changes at all.
+            run("mkfs.ext4", "-q", "-F", "-O", "^has_journal", "-E", "nodiscard", pool / "medium")
+            device = run("losetup", "--find", "--show", pool / "medium")
+            undo.callback(run, "losetup", "--detach", device)
+            run("mount", device, volume)
+            undo.callback(run, "umount", volume)
+        except (subprocess.CalledProcessError, FileNotFoundError) as error:
+            pytest.skip(f"no such volume can be made here: {error}")
+        yield Thin(volume, lambda: run("mount", "-o", "remount,size=300M", pool) and None)
+
+
+def fill(folder: Path) -> None:
+    with (folder / "others").open("wb", buffering=0) as file, suppress(OSError):
+        for _ in range(150):
+            file.write(os.urandom(MIB))
+            os.fsync(file.fileno())
+
+
+def test_a_guest_survives_that_its_volume_is_full_for_a_while(thin: Thin) -> None:
+    blobs = Blobs([MemoryStore()])
+    blob = blobs.create(32 * MIB)
+    blobs.write(blob, 0, b"b" * MIB)
+    disk = Mirror.create(thin.folder / "mirror", blobs, blobs.open(blob), QUIET)
+    try:
+        disk.write(0, memoryview(b"f" * 300_000))
+        disk.flush()
+        fill(thin.folder)
+        disk.write(0, memoryview(b"n" * 8192))
+        disk.write(20 * MIB, memoryview(b"n" * 300_000))
+        for _ in range(2):
+            with pytest.raises(OSError, match="No space"):
+                disk.flush()
+        thin.grow()
+        disk.flush()
+        os.posix_fadvise(disk.fd, 0, 0, os.POSIX_FADV_DONTNEED)  # what follows comes from the medium
+        assert read(disk, 0, MIB) == b"n" * 8192 + b"f" * (300_000 - 8192) + b"b" * (MIB - 300_000)
+        assert read(disk, 20 * MIB, 300_001) == b"n" * 300_000 + b"\0"
+        version = disk.commit()
+        assert blobs.read(version.blob, version.number, 20 * MIB, 300_000) == b"n" * 300_000
+    finally:
+        thin.grow()
+        disk.close()
+        blobs.close()

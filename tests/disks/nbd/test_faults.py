@@ -1,0 +1,88 @@
+"""The disk service knows the cause of the last error that a guest got."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from test_nbd import SlowDisk
+
+from lucos.disks.migration.disk_transfer import RemoteDisk
+from lucos.disks.mirrors import Mirror, MirrorSettings, lazy_disk
+from lucos.disks.nbd import protocol as wire
+from lucos.disks.nbd.faults import fault_of
+from lucos.disks.nbd.server import Export, NbdServer
+from lucos.images.blobs import Blobs
+from lucos.images.stores import StoreAway
+from lucos.images.stores.base import StoreFailed
+from lucos.images.stores.wire import Dialler, Timeouts
+from support.images.memory_store import MemoryStore
+from support.images.nbd_client import Client
+
+
+@pytest.fixture
+def served(tmp_path: Path) -> Iterator[tuple[SlowDisk, NbdServer, Client]]:
+    (tmp_path / "disk").write_bytes(bytes(1 << 20))
+    with (
+        closing(SlowDisk(tmp_path / "disk")) as disk,
+        closing(NbdServer([Export("a", disk), Export("b", disk)], f"unix:{tmp_path}/nbd")) as server,
+        Client(f"{tmp_path}/nbd") as client,
+    ):
+        client.choose("a")
+        yield disk, server, client
+        disk.arrived.set()
+
+
+@pytest.mark.parametrize(
+    ("command", "size_bytes"), [(wire.WRITE, 512), (wire.WRITE, 1 << 19), (wire.FLUSH, 0)]
+)
+def test_an_export_keeps_its_last_error(
+    served: tuple[SlowDisk, NbdServer, Client], command: int, size_bytes: int
+) -> None:
+    disk, server, client = served
+    for disk.failure in (errno.EROFS, errno.ENOSPC):
+        client.ask(command, 0, size_bytes, bytes(size_bytes))
+        assert server.health()["a"].fault.errno == disk.failure
+    assert server.health()["b"].fault is None
+
+
+def test_a_request_that_waits_shows(served: tuple[SlowDisk, NbdServer, Client]) -> None:
+    disk, server, client = served
+    assert server.health()["a"].waiting_s == 0.0
+    disk.far = 0
+    client.send(wire.READ, 0, 512)
+    assert disk.asked.acquire(timeout=600)
+    client.ask(wire.FLUSH)
+    assert server.health()["a"].waiting_s > 0.0
+    assert server.health()["b"].waiting_s == 0.0
+
+
+def test_a_store_that_is_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def away(*_: object, **__: object) -> None:
+        raise StoreAway("store s: no route", hint="bring it back")
+
+    monkeypatch.setattr(lazy_disk, "AWAY_S", 0.0)
+    with closing(Blobs([MemoryStore()])) as blobs:
+        first = blobs.latest(blobs.create(1 << 20))
+        snapshot = blobs.snapshot(first)
+        with closing(
+            Mirror.create(tmp_path / "disk", blobs, snapshot, MirrorSettings(learn=False))
+        ) as mirror:
+            monkeypatch.setattr(mirror, "_original", away)
+            with pytest.raises(OSError, match="Input/output") as failed:
+                mirror._fetcher.demand([0])
+    fault = fault_of(failed.value)
+    assert (fault.message, fault.hint) == ("store s: no route", "bring it back")
+
+
+def test_a_former_host_that_is_away(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refused(_: Dialler) -> None:
+        raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
+
+    monkeypatch.setattr(Dialler, "connection", refused)
+    source = RemoteDisk(Dialler("127.0.0.1", 0, None, Timeouts()), "disk", 4096)
+    with pytest.raises(StoreFailed, match=r"still on its former host: .* does not answer"):
+        source.read_chunk(0, memoryview(bytearray(4096)))
