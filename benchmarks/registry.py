@@ -28,8 +28,8 @@ from lucos.actors.ports import Record, RegistryDelete, RegistryGet, RegistryPut,
 from lucos.actors.real.etcd.client import EtcdClient
 from lucos.actors.real.etcd.registry import HEAR_S, EtcdRecords
 from lucos.actors.records import Request
-from lucos.agent.cluster.join.revocation import LOOK_S
-from lucos.agent.cluster.join.roster import REMOVED
+from lucos.cluster.join.revocation import LOOK_S
+from lucos.cluster.join.roster import REMOVED
 from lucos.lab.etcd import client_url, member_command
 from lucos.simulator.inputs.scenario_files import load_scenario, scenario_path
 from lucos.simulator.run import LucRun

@@ -17,8 +17,7 @@ import typer
 from typer.main import get_command
 
 from lucos.agent import config
-from lucos.agent.operations import TABLE
-from lucos.agent.queries.metrics import MEANINGS
+from lucos.agent.operations.catalog import TABLE
 from lucos.api import alerts, answers, backups, diskstream, metrics, protocol, releases, web
 from lucos.api.requests import REQUESTS, JobFile, VeFile
 from lucos.cli.main import app, sections
@@ -30,6 +29,7 @@ from lucos.model.conditions import Condition
 from lucos.model.lifecycle import VOLUME_LIFE
 from lucos.model.ve.backup import Keep, Schedule
 from lucos.model.ve.vjob import Exit
+from lucos.monitoring.metrics import MEANINGS
 from lucos.overlay import MembershipSettings
 from lucos.policies import Decision, Host, Job, State, Vm
 

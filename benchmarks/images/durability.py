@@ -29,7 +29,7 @@ from rich.console import Console
 from rich.table import Table
 
 from lucos.actors.keeping import ImageTask, Verb
-from lucos.agent.cluster.pki import create_authority, issue_certificate
+from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.common.errors import Refused
 from lucos.disks.mirrors.base import FILE as MIRROR_STATE
 from lucos.disks.replication.roles import REPLICAS

@@ -14,7 +14,7 @@ from threading import Thread
 from rich.console import Console
 from rich.table import Table
 
-from lucos.agent.cluster.pki import create_authority, issue_certificate
+from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.disks.service.streams import relay
 from lucos.images.stores.wire import Certificates
 

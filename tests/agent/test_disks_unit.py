@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from lucos.agent.cluster.pki import create_authority, issue_certificate
 from lucos.agent.config import AgentConfig, Identity, Images, Security, dump_config
 from lucos.agent.disks import disks_dir
+from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.disks.service import control, protocol
 
 HOST = "127.0.0.1"

@@ -7,10 +7,10 @@ from contextlib import suppress
 import pytest
 
 from lucos.actors.ports import VmSample
-from lucos.agent import ganglia
 from lucos.agent.config import Ganglia
 from lucos.common.errors import Unreachable
 from lucos.model import VmSpec, VmState
+from lucos.monitoring import ganglia
 from lucos.resources.load.demand import DemandTracker, GuestLoads
 
 

@@ -8,13 +8,14 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
-from lucos.agent.operations import Caller, Context, Permission, answer
-from lucos.agent.operations.backups import restore, settings, upkeep
-from lucos.agent.operations.owners import stock
+from lucos.access.owners import stock
+from lucos.agent.operations.catalog import answer
+from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.api import requests
 from lucos.api.backups import OF_LUC
 from lucos.api.web import Role
 from lucos.backups.control import cluster_backup, health, registry, runner, service
+from lucos.backups.operations import restore, settings, upkeep
 from lucos.backups.repository import Repository, Target, new_key, sessions
 from lucos.backups.repository.verify import Scrub
 from lucos.backups.store.restores import Following

@@ -5,13 +5,13 @@ import shutil
 import msgspec
 import pytest
 
-from lucos.agent.cluster import pki
-from lucos.agent.cluster.authorities import read_authorities
-from lucos.agent.cluster.join import setup
 from lucos.api.backups import OF_LUC, TargetAccess
 from lucos.backups.control import cluster_backup
 from lucos.backups.repository import Repository, new_key
 from lucos.backups.rows import target_of
+from lucos.cluster import pki
+from lucos.cluster.authorities import read_authorities
+from lucos.cluster.join import setup
 from lucos.common.errors import Refused
 
 

@@ -9,10 +9,10 @@ import pytest
 from ve_stories import Story, environment
 
 from lucos.actors import address
-from lucos.agent.doctor.checks.conditions import judge_conditions
 from lucos.agent.queries.listings import node_rows
 from lucos.cli.output.columns import NODE_COLUMNS
 from lucos.model import Constraint, Restart
+from lucos.monitoring.doctor.checks.conditions import judge_conditions
 from lucos.resources.host.symptoms import PROBE_S, Flush, Memory, Probed, Space, Unwritable, judge_drives
 from lucos.resources.messages import HOST, KEEPER, VolumesChanged
 from lucos.volumes.keeper import QUIET_S

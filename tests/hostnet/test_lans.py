@@ -20,10 +20,10 @@ if __name__ == "__main__":
 
     from namespaces import ip, machine, reaches
 
-    from lucos.agent.doctor.checks.lans import check_lans
     from lucos.hostnet.lan_bridges import presence, settled
     from lucos.hostnet.lans import Lans
     from lucos.lab.processes import wait_until
+    from lucos.monitoring.doctor.checks.lans import check_lans
 
     async def main(stack: ExitStack) -> None:
         # What is written there is for the network service of this machine.

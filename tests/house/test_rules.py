@@ -32,6 +32,7 @@ SANS_IO = (
     "volumes",
     "environments",
     "backups/environments",
+    "access/quotas",
 )
 FORBIDDEN = {"time", "random", "socket", "asyncio", "threading", "subprocess"}
 # Time budgets and statistics of the solver; what is decided under a work budget never asks for the time.

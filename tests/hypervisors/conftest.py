@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from hosts import HostUnderTest
 
-from lucos.agent.cluster.pki import create_authority
+from lucos.cluster.pki import create_authority
 
 CLONE_NEWNET = 0x40000000
 

@@ -15,7 +15,7 @@ import uuid
 from collections.abc import Callable
 from pathlib import Path
 
-from lucos.agent.cluster.pki import issue_certificate
+from lucos.cluster.pki import issue_certificate
 from lucos.disks.service import control
 from lucos.disks.service.daemon import ServiceSettings
 from lucos.images.stores.wire import Certificates

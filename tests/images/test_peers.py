@@ -14,7 +14,7 @@ from threading import Event
 import msgspec
 import pytest
 
-from lucos.agent.cluster.pki import create_authority, issue_certificate
+from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.disks.mirrors import Mirror, MirrorSettings
 from lucos.images.peers import PeerSettings
 from lucos.images.peers.messages import Ask, News, Read

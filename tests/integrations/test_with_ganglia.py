@@ -11,11 +11,11 @@ from programs import PATIENCE_S, free_port, run, running
 from lucos.actors import address
 from lucos.actors.ports import VmSample
 from lucos.agent.config import Ganglia
-from lucos.agent.ganglia import check_ganglia, keep_reading, read_loads
 from lucos.common.errors import Unreachable
 from lucos.hypervisors.simulated import host
 from lucos.lab.processes import wait_until
 from lucos.model import Resources
+from lucos.monitoring.ganglia import check_ganglia, keep_reading, read_loads
 from lucos.resources.messages import HOST
 from lucos.simulator import SimulatedLuc
 

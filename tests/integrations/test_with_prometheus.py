@@ -13,13 +13,13 @@ from programs import INTEGRATIONS, PATIENCE_S, free_port, run, running
 
 from lucos.actors import address
 from lucos.actors.ports import Record
-from lucos.agent.cluster.join.roster import NAMES, Named
-from lucos.agent.queries.metrics import MEANINGS
 from lucos.api import requests
 from lucos.api.backups import TargetAccess
 from lucos.backups.environments.records import State, TargetRecord
+from lucos.cluster.join.roster import NAMES, Named
 from lucos.lab.processes import wait_until
 from lucos.model.vefile import VeFile
+from lucos.monitoring.metrics import MEANINGS
 from lucos.overlay import Member
 from lucos.resources.host.symptoms import Probed, Space
 from lucos.resources.messages import HOST

@@ -51,7 +51,7 @@ import signal, socket, sys
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from lucos.agent.config import load_config
-from lucos.agent.cluster.pki import read_keyring
+from lucos.cluster.pki import read_keyring
 
 config = load_config(Path(sys.argv[sys.argv.index("--config") + 1]))
 assert len(read_keyring(Path(config.security.keyring))) == 1

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from lucos.agent.cluster.join import leave
+from lucos.cluster.join import leave
 from lucos.disks.store import upkeep
 from lucos.environments import durability
 from lucos.environments.records import checkpoints

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from lucos.agent.cluster.join.setup import SetupOptions, _config
-from lucos.agent.cluster.key_exchange import own_endpoint
 from lucos.agent.config import dump_config, load_config
-from lucos.agent.doctor.checks.encryption import judge_encryption
 from lucos.api.answers import Status
+from lucos.cluster.join.setup import SetupOptions, _config
+from lucos.cluster.key_exchange import own_endpoint
 from lucos.common.errors import EnvironmentMissing
+from lucos.monitoring.doctor.checks.encryption import judge_encryption
 from lucos.networks.encryption import (
     ENCRYPT_TAG,
     FORGET_S,

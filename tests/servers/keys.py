@@ -37,7 +37,7 @@ VMS = ["shop.db1", "shop.db2"]
 # Gives the host's key a certificate that ends in so many seconds.
 SHORTEN = """/opt/luc/bin/python - <<'END'
 from pathlib import Path
-from lucos.agent.cluster import pki
+from lucos.cluster import pki
 folder, pki.HOST_DAYS = Path("/etc/luc"), {left_s} / 86400
 (key,) = pki.read_keys((folder / "host.key").read_bytes())
 (folder / "host.pem").write_bytes(pki.sign_request(folder, key.public_key(), "{host}", ["10.77.0.{host[1]}"]))
@@ -46,7 +46,7 @@ END"""
 KNOCK = """/opt/luc/bin/python - <<'END'
 import shutil, socket, ssl, tempfile
 from pathlib import Path
-from lucos.agent.cluster import pki
+from lucos.cluster import pki
 with tempfile.TemporaryDirectory() as folder:
     for name in ("ca.pem", "ca.key"):
         shutil.copy(f"/etc/luc/{name}", folder)

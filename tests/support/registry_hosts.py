@@ -18,12 +18,12 @@ from lucos.actors.real import RealRuntime
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster
 from lucos.actors.real.etcd.registry import RECORD
-from lucos.agent.cluster import etcd
-from lucos.agent.cluster.etcd.connection import open_registry
-from lucos.agent.cluster.etcd.keeper import Keeper
-from lucos.agent.cluster.etcd.member import client_url, keeps, service, tls
-from lucos.agent.cluster.pki import create_authority, issue_certificate
 from lucos.agent.config import AgentConfig, Identity, RegistryConfig, Security
+from lucos.cluster import etcd
+from lucos.cluster.etcd.connection import open_registry
+from lucos.cluster.etcd.keeper import Keeper
+from lucos.cluster.etcd.member import client_url, keeps, service, tls
+from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.common.errors import LucError
 from lucos.overlay import Member, Status
 from support.etcd_members import address

@@ -22,19 +22,20 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
-from lucos.agent.cluster import pki
-from lucos.agent.cluster.renewal.key_files import KeyFiles
-from lucos.agent.cluster.renewal.status import key_state
+from lucos.access import service
+from lucos.access.operations import settings
 from lucos.agent.guests.streams import OPENED
-from lucos.agent.operations import TABLE, Context
-from lucos.agent.operations.web import settings
-from lucos.agent.web import service
+from lucos.agent.operations.catalog import TABLE
+from lucos.agent.operations.context import Context
 from lucos.api import Client, client, requests
 from lucos.api.answers import KeyState
 from lucos.api.login import SavedLogin, read_login, save_login
 from lucos.api.remote import Untrusted, log_in
 from lucos.api.web import Role, UserRow, authority_mark
 from lucos.cli.main import main
+from lucos.cluster import pki
+from lucos.cluster.renewal.key_files import KeyFiles
+from lucos.cluster.renewal.status import key_state
 from lucos.common.errors import Unreachable
 from lucos.lab.processes import PATIENCE_S, wait_until
 from support.web_luc import LOOPBACK, WebLuc
@@ -164,7 +165,7 @@ def test_the_web_certificate_renews_itself_once_a_host_can_sign(
     monkeypatch.setattr(pki, "WEB_DAYS", 20)
     with closing(WebLuc(tmp_path)) as luc:
         key = (tmp_path / "ca.key").rename(tmp_path / "elsewhere.key")
-        monkeypatch.setattr("lucos.agent.cluster.renewal.exchange.ASKED_MAX", 0)  # h2 is simulated
+        monkeypatch.setattr("lucos.cluster.renewal.exchange.ASKED_MAX", 0)  # h2 is simulated
         luc.enable()
         status = f"web status --socket {luc.root.path}"
         assert lifetime_days(luc) == pki.HOST_DAYS
@@ -347,5 +348,5 @@ def test_an_image_goes_up_and_comes_down(
 def test_the_agent_imports_no_server() -> None:
     code = "import sys, lucos.agent.daemon; print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
-    assert "lucos.agent.web.service" in modules.split()
+    assert "lucos.access.service" in modules.split()
     assert not {"lucos.web", "starlette", "uvicorn", "websockets", "h11", "anyio"} & {*modules.split()}

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from lucos.agent.web import gate, sessions
-from lucos.agent.web.cache import Cache
-from lucos.agent.web.records import Access, SessionRecord, User
+from lucos.access import gate, sessions
+from lucos.access.cache import Cache
+from lucos.access.records import Access, SessionRecord, User
 from lucos.api import passwords, requests
 from lucos.api.web import Role, TokenRow
 from lucos.common.errors import Busy, InputError

@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 
+from lucos.access.operations import events
 from lucos.actors import address
 from lucos.agent.event_log import EVENTS
-from lucos.agent.operations import TABLE, Context
-from lucos.agent.operations.web import events
+from lucos.agent.operations.catalog import TABLE
+from lucos.agent.operations.context import Context
 from lucos.api import requests
 from lucos.lab.processes import PATIENCE_S
 from lucos.model import Event

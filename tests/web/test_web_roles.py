@@ -12,11 +12,11 @@ import msgspec
 import pytest
 from msgspec import inspect
 
-from lucos.agent.operations import TABLE
-from lucos.agent.operations.owners.rules import RULES, Rule
-from lucos.agent.web import audit, gate
-from lucos.agent.web.records import ACCESS
-from lucos.agent.web.service import offers
+from lucos.access import audit, gate
+from lucos.access.owners.rules import RULES, Rule
+from lucos.access.records import ACCESS
+from lucos.access.service import offers
+from lucos.agent.operations.catalog import TABLE
 from lucos.api import passwords, requests
 from lucos.api.login import SavedLogin
 from lucos.api.remote import open_remote

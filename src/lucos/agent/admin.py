@@ -80,29 +80,29 @@ def open_images(config: Path, user: str) -> ImageOperations:
 
 
 def has_systemd() -> bool:
-    from lucos.agent.cluster.join import systemd
+    from lucos.cluster.join import systemd
 
     return systemd.systemd_runs()
 
 
 def write_files(directory: Path, options: HostOptions, seeds: Sequence[str], say: Say) -> Path:
     """Write keys and configuration, and start nothing. Returns the configuration's file."""
-    from lucos.agent.cluster.join import setup
+    from lucos.cluster.join import setup
 
     return setup.write_files(directory, setup.complete(setup.SetupOptions(**options), say), tuple(seeds))
 
 
 def init(directory: Path, options: HostOptions, say: Say) -> str:
     """Make this host the first of a new LUC, and start its services. Returns the socket of its agent."""
-    from lucos.agent.cluster.join import init_and_join, setup
+    from lucos.cluster.join import init_and_join, setup
 
     return init_and_join.begin(directory, setup.SetupOptions(**options), say).agent.socket
 
 
 def put_authority(directory: Path, access: TargetAccess, backup: str) -> BackupRow:
     """Before `init`: give this host an authority for the LUC in a backup, the newest if none is named."""
-    from lucos.agent.cluster.join.host_detection import check_root
     from lucos.backups.control import cluster_backup
+    from lucos.cluster.join.host_detection import check_root
 
     check_root("luc init")
     return cluster_backup.put_authority(directory, access, backup)
@@ -111,30 +111,30 @@ def put_authority(directory: Path, access: TargetAccess, backup: str) -> BackupR
 def join(
     directory: Path, options: HostOptions, address: str, token: str, say: Say, *, nat: bool = False
 ) -> None:
-    from lucos.agent.cluster.join import init_and_join, setup
+    from lucos.cluster.join import init_and_join, setup
 
     init_and_join.join(directory, setup.SetupOptions(**options, nat=nat), address, token, say)
 
 
 def share(directory: Path, say: Say) -> None:
     """Let other hosts use the registry and the images of a host that was set up by hand."""
-    from lucos.agent.cluster.join import init_and_join
+    from lucos.cluster.join import init_and_join
 
     init_and_join.share(directory, say)
 
 
 def leave(directory: Path, say: Say, *, force: bool, images: bool) -> None:
-    from lucos.agent.cluster.join import leave as leaving
+    from lucos.cluster.join import leave as leaving
 
     leaving.leave(directory, say, force=force, images=images)
 
 
 def recover_registry(config: Path, confirm: Callable[[], None]) -> None:
     """Let this host keep the registry alone. `confirm` is called before anything changes, and may raise."""
-    from lucos.agent.cluster import etcd
-    from lucos.agent.cluster.join import systemd
-    from lucos.agent.cluster.join.host_detection import check_root
     from lucos.agent.config import load_config
+    from lucos.cluster import etcd
+    from lucos.cluster.join import systemd
+    from lucos.cluster.join.host_detection import check_root
 
     check_root("luc recover")
     settings = load_config(config)
@@ -158,11 +158,11 @@ def upgrade(
     timeout_s: float | None,
 ) -> str:
     """Take all hosts to a package. This process leads, as it must outlast its own host's agent."""
-    from lucos.agent.upgrade.lead import leading
-    from lucos.agent.upgrade.package import latest_package
-    from lucos.agent.upgrade.rollout import Rollout
     from lucos.api.client import Client
     from lucos.api.login import SCHEME
+    from lucos.cluster.upgrade.lead import leading
+    from lucos.cluster.upgrade.package import latest_package
+    from lucos.cluster.upgrade.rollout import Rollout
     from lucos.common.errors import Refused
 
     package, client = latest_package(files), Client(socket)
@@ -176,13 +176,13 @@ def upgrade(
 
 def examine(config: Path) -> list[Finding]:
     """What can be found on this host while its agent does not answer."""
-    from lucos.agent.doctor import examine_host
+    from lucos.monitoring.doctor import examine_host
 
     return examine_host(config)
 
 
 def judge_version(running: str, installed: str) -> Finding:
     """Whether the agent runs the release that is installed."""
-    from lucos.agent.doctor.checks.services import judge_agent
+    from lucos.monitoring.doctor.checks.services import judge_agent
 
     return judge_agent(running, installed)[0]

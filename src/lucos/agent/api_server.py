@@ -15,8 +15,9 @@ from typing import Any, TypeVar
 
 from lucos.agent.components import AgentComponents
 from lucos.agent.guests.streams import SocketStream
-from lucos.agent.operations import TABLE, Caller, Context, answer
 from lucos.agent.operations.arguments.letter_case import respelled
+from lucos.agent.operations.catalog import TABLE, answer
+from lucos.agent.operations.context import Caller, Context
 from lucos.agent.operations.journal import Run
 from lucos.agent.operations.records import repeated
 from lucos.agent.operations.table import check_permission

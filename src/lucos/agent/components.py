@@ -8,17 +8,17 @@ from lucos.agent.context import AgentContext
 
 if TYPE_CHECKING:
     from lucos.actors.real import GrpcTransport
-    from lucos.agent.cluster.etcd.keeper import Keeper
-    from lucos.agent.cluster.join.revocation import Exclusion
-    from lucos.agent.cluster.join.server import JoinServer
-    from lucos.agent.cluster.renewal.renewer import Renewer
     from lucos.agent.disks import DiskService
-    from lucos.agent.doctor.connectivity import Doctor
     from lucos.agent.event_log import EventLog
     from lucos.agent.guests.batch_jobs import Jobs
     from lucos.agent.operations.journal import Journal
-    from lucos.agent.overview.service import OverviewService
+    from lucos.cluster.etcd.keeper import Keeper
+    from lucos.cluster.join.revocation import Exclusion
+    from lucos.cluster.join.server import JoinServer
+    from lucos.cluster.renewal.renewer import Renewer
     from lucos.hypervisors.adapters import Hypervisor
+    from lucos.monitoring.doctor.connectivity import Doctor
+    from lucos.monitoring.overview.service import OverviewService
 
 
 class AgentComponents(AgentContext, Protocol):

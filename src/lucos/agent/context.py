@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from lucos.actors.real import RealRuntime
-    from lucos.agent.cluster.join.roster import Roster
     from lucos.agent.config import AgentConfig
+    from lucos.cluster.join.roster import Roster
     from lucos.common.errors import LucError
     from lucos.overlay import Member
 

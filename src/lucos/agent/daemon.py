@@ -16,6 +16,8 @@ from urllib.parse import urlsplit
 import msgspec
 
 import lucos
+from lucos.access.messages import WEB
+from lucos.access.service import WebService
 from lucos.actors import Message, World
 from lucos.actors.jobs import JOBS
 from lucos.actors.policy import POLICY
@@ -29,22 +31,8 @@ from lucos.actors.real import (
 )
 from lucos.actors.real.policy import PolicyPort
 from lucos.actors.real.tunnel import Tunnel
-from lucos.agent.alerts.alerter import Alerter
-from lucos.agent.alerts.courier import Courier
-from lucos.agent.alerts.messages import ALERTER, COURIER
 from lucos.agent.api_server import Api
 from lucos.agent.capacity import capacity, machine
-from lucos.agent.cluster.etcd.connection import open_registry
-from lucos.agent.cluster.etcd.keeper import Keeper
-from lucos.agent.cluster.etcd.releases import ETCD_TAG, installed_release
-from lucos.agent.cluster.join.protocol import JOINING_OFFSET
-from lucos.agent.cluster.join.revocation import Exclusion
-from lucos.agent.cluster.join.roster import Roster
-from lucos.agent.cluster.join.server import JoinServer
-from lucos.agent.cluster.key_exchange import KeyExchange
-from lucos.agent.cluster.pki import read_keyring
-from lucos.agent.cluster.renewal.key_files import KeyFiles
-from lucos.agent.cluster.renewal.renewer import Renewer
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import (
     LEAVES_TAG,
@@ -54,12 +42,8 @@ from lucos.agent.disks import (
     open_images,
     storage_address,
 )
-from lucos.agent.doctor.connectivity import Doctor
-from lucos.agent.doctor.messages import DOCTOR
-from lucos.agent.doctor.probes import keep_probing
 from lucos.agent.event_log import COPIED, EVENTS, FOLLOW_LEASE_S, EventLog
 from lucos.agent.file_permissions import keep_private
-from lucos.agent.ganglia import keep_reading
 from lucos.agent.guests.batch_jobs import STEP_S, Jobs
 from lucos.agent.guests.commands import run_in_guest
 from lucos.agent.guests.console import open_line
@@ -67,20 +51,27 @@ from lucos.agent.guests.port_forward import CALL, answer_call
 from lucos.agent.guests.streams import pump
 from lucos.agent.guests.uplinks import UplinkSync
 from lucos.agent.operations.journal import JOURNAL, Journal
-from lucos.agent.overview.service import OverviewService
-from lucos.agent.queries.data_at_risk import AskRisk, risk_of
 from lucos.agent.queries.description import AGENT, Describe, Description
-from lucos.agent.queries.migration_progress import AskProgress, progress_of
 from lucos.agent.queries.trackers import LOOKUP_S, all_hosts, member_of
 from lucos.agent.storage.replica_handover import stay_if_undrained
 from lucos.agent.storage.standby_images import keep_holding
-from lucos.agent.upgrade.installer import Installer
-from lucos.agent.upgrade.messages import INSTALLER
-from lucos.agent.web.messages import WEB
-from lucos.agent.web.service import WebService
 from lucos.backups.control.messages import BACKUPS
 from lucos.backups.control.runner import BackupRunner
+from lucos.cluster.etcd.connection import open_registry
+from lucos.cluster.etcd.keeper import Keeper
+from lucos.cluster.etcd.releases import ETCD_TAG, installed_release
+from lucos.cluster.join.protocol import JOINING_OFFSET
+from lucos.cluster.join.revocation import Exclusion
+from lucos.cluster.join.roster import Roster
+from lucos.cluster.join.server import JoinServer
+from lucos.cluster.key_exchange import KeyExchange
+from lucos.cluster.pki import read_keyring
+from lucos.cluster.renewal.key_files import KeyFiles
+from lucos.cluster.renewal.renewer import Renewer
+from lucos.cluster.upgrade.installer import Installer
+from lucos.cluster.upgrade.messages import INSTALLER
 from lucos.common.errors import LucError, UnknownObject, Unreachable
+from lucos.compat.migration_progress import AskProgress, progress_of
 from lucos.environments.luc_rules.keeper import RulesKeeper
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.near.tracker import NearTracker
@@ -96,6 +87,15 @@ from lucos.images.jobfiles import JobFiles
 from lucos.model import Detail, Event
 from lucos.model.events import EventKind
 from lucos.model.host_port import at_port, is_address
+from lucos.monitoring.alerts.alerter import Alerter
+from lucos.monitoring.alerts.courier import Courier
+from lucos.monitoring.alerts.messages import ALERTER, COURIER
+from lucos.monitoring.data_at_risk import AskRisk, risk_of
+from lucos.monitoring.doctor.connectivity import Doctor
+from lucos.monitoring.doctor.messages import DOCTOR
+from lucos.monitoring.doctor.probes import keep_probing
+from lucos.monitoring.ganglia import keep_reading
+from lucos.monitoring.overview.service import OverviewService
 from lucos.networks.messages import NETWORKS, PORTS
 from lucos.networks.tracker import Networks
 from lucos.networks.traffic import NEAR

@@ -97,7 +97,7 @@ def shares_images(config: AgentConfig) -> bool:
 
 
 def _registry(config: AgentConfig) -> tuple[str, ...]:
-    from lucos.agent.cluster.etcd.state_file import endpoints_of
+    from lucos.cluster.etcd.state_file import endpoints_of
 
     return (*endpoints_of(config),) or (config.registry.path,)
 
@@ -105,7 +105,7 @@ def _registry(config: AgentConfig) -> tuple[str, ...]:
 def member_names(config: AgentConfig) -> set[str]:
     """The hosts that joined and were not removed, whether they run or not. Raises `Unreachable`."""
     from lucos.actors.ports import RegistryGet
-    from lucos.agent.cluster.join.roster import NAMES
+    from lucos.cluster.join.roster import NAMES
 
     if not any(_registry(config)):
         raise Unreachable("no registry says which hosts the LUC has: registry.path is empty")
@@ -341,7 +341,7 @@ def main(config: AgentConfig) -> None:
     keep_private(config)
     private_folder(folder)
     if config.network.relay:
-        from lucos.agent.cluster.key_exchange import keys_file, open_tunnel
+        from lucos.cluster.key_exchange import keys_file, open_tunnel
 
         if not keys_file(config).exists():  # from then on the tunnel is the agent's
             asyncio.run(open_tunnel(config))

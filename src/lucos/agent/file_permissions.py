@@ -6,9 +6,9 @@ import os
 from pathlib import Path
 
 from lucos.actors.private import close_to_others, private_folder
-from lucos.agent.cluster.join.config_files import CONFIG, OURS
 from lucos.agent.config import AgentConfig
 from lucos.api.errors import ending_file
+from lucos.cluster.join.config_files import CONFIG, OURS
 
 
 def keep_private(config: AgentConfig) -> None:

@@ -13,8 +13,10 @@ from typing import Any
 # A released path, and the modules that have its names now.
 MOVED: dict[str, tuple[str, ...]] = {
     "lucos.agent.client": ("lucos.api.client",),
+    "lucos.agent.cluster.etcd": ("lucos.cluster.etcd",),
+    "lucos.agent.doctor": ("lucos.monitoring.doctor",),
     "lucos.agent.protocol": ("lucos.api.answers", "lucos.api.protocol"),
-    "lucos.agent.registry": ("lucos.agent.cluster.etcd",),
+    "lucos.agent.registry": ("lucos.cluster.etcd",),
     "lucos.agent.requests": ("lucos.api.requests", "lucos.api.protocol"),
     "lucos.errors": ("lucos.common.errors",),
     "lucos.hypervisors.flows": ("lucos.hypervisors.simulated.bandwidth",),

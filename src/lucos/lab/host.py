@@ -12,7 +12,6 @@ import uuid
 from contextlib import closing, suppress
 from pathlib import Path
 
-from lucos.agent.cluster.pki import issue_certificate
 from lucos.agent.config import (
     MEMBERSHIP_PORT,
     AgentConfig,
@@ -26,6 +25,7 @@ from lucos.agent.config import (
 )
 from lucos.agent.config import Host as Capacity
 from lucos.agent.disks import hypervisor_settings, service_command
+from lucos.cluster.pki import issue_certificate
 from lucos.common.errors import LucError, OperationFailed
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.base import FILE as MIRROR_STATE

@@ -15,10 +15,10 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
-from lucos.agent.cluster.join.setup import SetupOptions
-from lucos.agent.cluster.pki import create_authority, create_keyring
 from lucos.api import requests
 from lucos.api.client import Client
+from lucos.cluster.join.setup import SetupOptions
+from lucos.cluster.pki import create_authority, create_keyring
 from lucos.common.errors import AlreadyExists, LucError, OperationFailed, UnknownObject
 from lucos.hypervisors.adapters import chosen_driver, find_driver
 from lucos.hypervisors.settings import LIBVIRT_DRIVER

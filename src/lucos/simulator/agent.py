@@ -13,16 +13,16 @@ from typing import Any, TypeVar
 from lucos.actors import Actor, Message, UnderWay, World
 from lucos.actors.ports import REGISTRY
 from lucos.actors.simulated import Simulation
-from lucos.agent import operations
-from lucos.agent.cluster.join.roster import Roster
 from lucos.agent.config import AgentConfig, Host, Identity, RegistryConfig
-from lucos.agent.operations import Caller, Context
+from lucos.agent.operations import catalog
+from lucos.agent.operations.context import Caller, Context
 from lucos.agent.operations.journal import Journal
-from lucos.agent.overview.service import OverviewService
 from lucos.api.answers import KeyState
 from lucos.api.requests import Request
+from lucos.cluster.join.roster import Roster
 from lucos.common.errors import Unreachable
 from lucos.model import Event
+from lucos.monitoring.overview.service import OverviewService
 from lucos.overlay import Member
 from lucos.resources.records import TIMEOUT_S
 from lucos.simulator.cluster import MEMBERSHIP_PORT, SimulatedLuc
@@ -121,7 +121,7 @@ class SimulatedAgent:
             if on_event:
                 on_event(event)
 
-        return await operations.answer(Context(self, Caller.local(0), emit), request)  # type: ignore[arg-type]
+        return await catalog.answer(Context(self, Caller.local(0), emit), request)  # type: ignore[arg-type]
 
     def _received(self, message: Message) -> None:
         call = getattr(message, "call_id", 0)

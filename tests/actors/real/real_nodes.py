@@ -14,7 +14,7 @@ from conformance_transport import PATIENCE_S, Numbered, NumberedDatagram
 
 from lucos.actors import Actor, Message, World
 from lucos.actors.real import GrpcTransport, RealRuntime, SealedDatagrams, Secrets, TransportLimits, Tunnel
-from lucos.agent.cluster.pki import create_authority, issue_certificate
+from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.model import Event
 
 LOCALHOST = "127.0.0.1"

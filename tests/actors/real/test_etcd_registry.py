@@ -32,7 +32,7 @@ from lucos.actors.real import EtcdRegistry
 from lucos.actors.real.etcd.client import EtcdClient, LeaseUnknown
 from lucos.actors.real.etcd.registry import EtcdRecords
 from lucos.actors.records import Write
-from lucos.agent.cluster.pki import create_authority, issue_certificate
+from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.images.stores.wire import Certificates
 from support.etcd_members import EtcdMembers, address
 

@@ -12,7 +12,8 @@ import pytest
 from typer.main import get_command
 
 import lucos
-from lucos.agent.operations import TABLE, Caller, Context, Permission, answer
+from lucos.agent.operations.catalog import TABLE, answer
+from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.api import requests
 from lucos.api.requests import REQUESTS
 from lucos.cli.main import app

@@ -11,9 +11,9 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from lucos.agent import operations
-from lucos.agent.operations import Caller, Context, Permission
+from lucos.agent.operations import catalog
 from lucos.agent.operations.arguments import selection, ve_files
+from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.api import requests
 from lucos.common.errors import InputError, Refused
 from lucos.environments.messages import ENVIRONMENTS, ApplyVe, TagVe
@@ -46,7 +46,7 @@ class Story:
     def do(self, request: requests.Request[Any], user: str = "anna") -> Any:
         caller = Caller(user, None, frozenset(Permission))
         agent = SimulatedAgent(self.luc, "h1")
-        return agent.run(operations.answer(Context(agent, caller, ignore), request))
+        return agent.run(catalog.answer(Context(agent, caller, ignore), request))
 
     @property
     def record(self) -> VirtualEnvironment:

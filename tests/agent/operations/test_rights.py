@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from lucos.agent import operations
-from lucos.agent.operations import Caller, Context, Permission
+from lucos.agent.operations import catalog
+from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.agent.operations.journal import Journal
 from lucos.api import requests
 from lucos.api.answers import OperationRow, OperationState
@@ -40,7 +40,7 @@ def luc_of() -> SimulatedLuc:
 
 def ask(luc: SimulatedLuc, request: requests.Request[Any], permissions: frozenset[Permission]) -> Any:
     agent = SimulatedAgent(luc, "h1")
-    return agent.run(operations.answer(Context(agent, Caller("anna", None, permissions), ignore), request))
+    return agent.run(catalog.answer(Context(agent, Caller("anna", None, permissions), ignore), request))
 
 
 def test_who_looks_sees_no_secret_of_a_ve() -> None:

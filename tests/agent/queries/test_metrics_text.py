@@ -1,9 +1,9 @@
 """The metrics of a simulated LUC. tests/integrations gives them to Prometheus."""
 
-from lucos.agent.cluster.join.roster import Named
-from lucos.agent.queries.metrics import Series, exposition
 from lucos.api import requests
+from lucos.cluster.join.roster import Named
 from lucos.model.vefile import VeFile
+from lucos.monitoring.metrics import Series, exposition
 from lucos.overlay.ring import Ring
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent

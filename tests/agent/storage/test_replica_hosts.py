@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from lucos.agent.doctor.checks.volumes import examine_volumes
 from lucos.api import requests
 from lucos.common.errors import Refused
 from lucos.environments.vefile.reader import parse_ve
 from lucos.model import VirtualEnvironment
+from lucos.monitoring.doctor.checks.volumes import examine_volumes
 from lucos.resources.messages import KEEPER, VolumesChanged
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent

@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from lucos.agent.disks import LEAVES_TAG, PEERS_MAX, SITE_PEERS, peers_of
-from lucos.agent.doctor.checks.replicas import judge_replicas, judge_store_sites
 from lucos.common.errors import InputError
 from lucos.disks.service import control, protocol
 from lucos.environments.vefile.reader import parse_ve
 from lucos.hypervisors.disk_client import Disks
 from lucos.model import VmSpec
+from lucos.monitoring.doctor.checks.replicas import judge_replicas, judge_store_sites
 from lucos.overlay import Member
 
 FAR = 'replica = "other-site"'

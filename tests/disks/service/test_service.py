@@ -11,7 +11,7 @@ from threading import Event, Thread
 
 import pytest
 
-from lucos.agent.cluster.pki import CLOCK_SKEW, create_authority, create_key, sign_request
+from lucos.cluster.pki import CLOCK_SKEW, create_authority, create_key, sign_request
 from lucos.disks.service import control, protocol
 from lucos.disks.service.daemon import ServiceSettings, serve
 from lucos.images.stores import StoreAway

@@ -15,7 +15,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from lucos.agent.cluster.pki import create_authority, issue_certificate
+from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.common.errors import Refused, Unreachable
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.migration.disk_transfer import disk_handlers

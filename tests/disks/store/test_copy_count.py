@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from test_keepers import CHUNK, Host, free_port, make_image
 
 from lucos.agent.config import AgentConfig, Identity, Images
-from lucos.agent.doctor.redundancy import RedundancyProbe
 from lucos.disks.nbd import protocol as nbd
 from lucos.disks.replication import copy_counter
 from lucos.disks.service import control, protocol
@@ -30,6 +29,7 @@ from lucos.images.peers import Peer
 from lucos.images.stores import FileStore
 from lucos.images.stores.base import GENERATION
 from lucos.lab.processes import PATIENCE_S, wait_until
+from lucos.monitoring.doctor.redundancy import RedundancyProbe
 from support.images.memory_store import MemoryStore
 from support.images.nbd_client import Client
 

@@ -15,11 +15,8 @@ from msgspec.structs import replace
 from test_keepers import CHUNK, Host, free_port
 
 from lucos.actors import address
-from lucos.agent.alerts.alerter import Alerter
-from lucos.agent.alerts.messages import ALERTER
 from lucos.agent.config import AgentConfig, Identity, Images
 from lucos.agent.disks import DiskService
-from lucos.agent.doctor.redundancy import RedundancyProbe
 from lucos.api import requests
 from lucos.backups.repository.repository import quiet
 from lucos.common.errors import OperationFailed, Refused
@@ -44,6 +41,9 @@ from lucos.images.operations import ImageOperations
 from lucos.images.serving.backup import perform
 from lucos.images.stores.base import StoreFailed, StoreFull, keys_in
 from lucos.lab.processes import PATIENCE_S, wait_until
+from lucos.monitoring.alerts.alerter import Alerter
+from lucos.monitoring.alerts.messages import ALERTER
+from lucos.monitoring.doctor.redundancy import RedundancyProbe
 from lucos.resources.host.symptoms import Probed
 from lucos.resources.messages import HOST
 from lucos.simulator import SimulatedLuc

@@ -9,8 +9,8 @@ from test_published_ports import Ports
 
 from lucos.actors import Message
 from lucos.actors.links import Check, Checked, Passing
-from lucos.agent.cluster.older_hosts import lost_on_older_hosts
 from lucos.common.errors import InputError
+from lucos.compat.older_hosts import lost_on_older_hosts
 from lucos.environments.vefile.reader import parse_ve
 from lucos.hypervisors.simulated.links import SimulatedLinks
 from lucos.model import VirtualEnvironment, to_json

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from lucos.agent.cluster.older_hosts import lost_on_older_hosts
 from lucos.common.errors import InputError
+from lucos.compat.older_hosts import lost_on_older_hosts
 from lucos.environments.vefile.options import ReadOptions
 from lucos.environments.vefile.reader import parse_ve
 

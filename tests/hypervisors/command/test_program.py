@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from lucos.agent.cluster.join.setup import SetupOptions
+from lucos.cluster.join.setup import SetupOptions
 from lucos.common.errors import EnvironmentMissing, LucError, OperationFailed
 from lucos.hypervisors.command import driver
 from lucos.hypervisors.command.program import Program

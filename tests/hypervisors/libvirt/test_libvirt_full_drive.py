@@ -13,7 +13,7 @@ from hosts import HostUnderTest
 from test_libvirt import LibvirtDriver
 
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED
-from lucos.agent.cluster.pki import create_authority
+from lucos.cluster.pki import create_authority
 from lucos.hypervisors.common import pauses
 from lucos.hypervisors.common.guest.channels import ask_guest
 from lucos.hypervisors.conformance import VM, Client

@@ -15,7 +15,7 @@ from threading import Thread
 
 import pytest
 
-from lucos.agent.cluster.pki import create_authority, issue_certificate
+from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.common.errors import InputError, LucError, OperationFailed, Unreachable
 from lucos.images.formats import download
 from lucos.images.formats.checksums import find_checksum

@@ -15,7 +15,7 @@ from threading import Thread
 import pytest
 from conformance_store import SCENARIOS, Scenario
 
-from lucos.agent.cluster.pki import create_authority, issue_certificate
+from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.images.blobs import Blobs, BlobSettings
 from lucos.images.stores import ChunkStore, FileStore, StoreAway, StoreFailed
 from lucos.images.stores.chunk_server import ChunkServer, store_handlers

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from lucos.agent.cluster.pki import create_authority, issue_certificate
+from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.common.errors import InputError
 from lucos.images.stores import open_store
 

@@ -23,10 +23,10 @@ import pytest
 
 from lucos.actors.boot import boot_id
 from lucos.actors.keeping import ImageTask, Verb
-from lucos.agent.cluster import etcd
-from lucos.agent.cluster.join import host_detection, leave, setup, systemd
 from lucos.agent.config import AgentConfig, Identity
 from lucos.agent.disks import GUESTS
+from lucos.cluster import etcd
+from lucos.cluster.join import host_detection, leave, setup, systemd
 from lucos.common.errors import LucError, Refused
 from lucos.disks.mirrors.pins import renew_pins
 from lucos.disks.store.upkeep import release

@@ -16,7 +16,7 @@ from typing import Any
 
 from aiosmtpd.smtp import SMTP, AuthResult
 
-from lucos.agent.cluster import pki
+from lucos.cluster import pki
 
 USER, PASSWORD = "luc", "c0rrect h0rse"
 

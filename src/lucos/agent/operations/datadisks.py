@@ -7,13 +7,13 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from lucos.agent.cluster.older_hosts import check_upgraded
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import answer, operation
 from lucos.agent.operations.trackers import managed
 from lucos.agent.operations.volumes import store
 from lucos.api import requests
 from lucos.common.errors import InputError
+from lucos.compat.older_hosts import check_upgraded
 from lucos.environments.messages import ManageDisk, TagDisk
 from lucos.model import DataDisk, Outcome
 from lucos.model.tags import checked_tags

@@ -7,13 +7,13 @@ from contextlib import AsyncExitStack, suppress
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
-from lucos.agent.cluster.older_hosts import hold_collections
 from lucos.agent.guests.streams import SocketStream
 from lucos.agent.image_worker import run_worker
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.api import answers, requests
 from lucos.common.errors import Unreachable
+from lucos.compat.older_hosts import hold_collections
 
 WORKERS_MAX = 8
 """So many transfers of disks run at once, and so many other requests. Further ones wait."""

@@ -5,12 +5,10 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from lucos.actors import address
-from lucos.agent.cluster.join.roster import NAMES, forgotten
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import vjobs_of
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.volumes import disks
-from lucos.agent.queries.data_at_risk import tell_risk
 from lucos.agent.queries.description import AGENT, Describe, Description
 from lucos.agent.queries.listings import node_rows, ve_rows, vm_rows, ways_to
 from lucos.agent.queries.trackers import (
@@ -19,6 +17,7 @@ from lucos.agent.queries.trackers import (
 )
 from lucos.api import requests
 from lucos.api.answers import Info
+from lucos.cluster.join.roster import NAMES, forgotten
 from lucos.common.errors import UnknownObject
 from lucos.environments.name_lookup import (
     find_ve,
@@ -33,6 +32,7 @@ from lucos.environments.vefile.recorded import recorded_file
 from lucos.model import Detail
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.redundancy import AT_RISK
+from lucos.monitoring.data_at_risk import tell_risk
 
 
 @operation(requests.Info, needs=Permission.LOOK)

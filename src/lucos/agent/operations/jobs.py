@@ -12,10 +12,10 @@ from itertools import islice
 
 from msgspec.structs import replace
 
+from lucos.access.owners.reuse import reusing_names
 from lucos.actors import Message
 from lucos.agent.operations.arguments.ve_files import vjobs_from
 from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.owners.reuse import reusing_names
 from lucos.agent.operations.table import operation
 from lucos.agent.queries.trackers import (
     explained,

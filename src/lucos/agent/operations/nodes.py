@@ -14,8 +14,6 @@ from msgspec.structs import replace
 
 import lucos
 from lucos.actors.ports import HYPERVISOR, AbortMigration
-from lucos.agent.cluster.etcd import known
-from lucos.agent.cluster.join.server import VALID_S
 from lucos.agent.config import TRANSPORT_PORT
 from lucos.agent.disks import shares_images
 from lucos.agent.operations.context import Context, Permission
@@ -43,6 +41,8 @@ from lucos.api.answers import (
 )
 from lucos.backups.control.registry import targets
 from lucos.backups.control.targets import hosts_without
+from lucos.cluster.etcd import known
+from lucos.cluster.join.server import VALID_S
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.plain import counted
 from lucos.environments.messages import (

@@ -66,7 +66,7 @@ def check_permission(context: Context, request: Request[Any]) -> None:
     if entry.local and context.caller.token:
         raise Forbidden(f"{request.op} works only on a host itself", hint="type the command there, as root")
     if context.caller.confined_to and not entry.open_to_owners:
-        from lucos.agent.operations.owners.confinement import check_offered
+        from lucos.access.owners.confinement import check_offered
 
         check_offered(context, request)
 
@@ -77,7 +77,7 @@ async def answer(context: Context, request: Request[T]) -> T:
     entry = TABLE[type(request)]
     result: T
     if context.caller.confined_to:
-        from lucos.agent.operations.owners.confinement import confined
+        from lucos.access.owners.confinement import confined
 
         result = await confined(context, request, entry.handler, reads=entry.reads)
     else:

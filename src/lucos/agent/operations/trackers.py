@@ -9,9 +9,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from lucos.access.owners.reuse import reusing_names
 from lucos.actors import address
 from lucos.agent.operations.context import Context
-from lucos.agent.operations.owners.reuse import reusing_names
 from lucos.agent.queries.trackers import (
     explained,
     survey_of,

@@ -11,13 +11,14 @@ from msgspec.structs import replace
 
 from lucos.actors import Message, address
 from lucos.actors.ports import REGISTRY, RegistryLease, RegistryReply
-from lucos.agent.doctor.connectivity import EXAMINE_S
-from lucos.agent.doctor.messages import DOCTOR, Examine, Examined
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.queries.description import AGENT, Describe, Description
 from lucos.agent.queries.trackers import member_of
-from lucos.agent.upgrade.messages import (
+from lucos.api import requests
+from lucos.api.answers import Finding
+from lucos.api.releases import HostRelease
+from lucos.cluster.upgrade.messages import (
     INSTALLER,
     AskInstaller,
     BeginInstall,
@@ -25,11 +26,10 @@ from lucos.agent.upgrade.messages import (
     PackagePiece,
     PlanReboot,
 )
-from lucos.api import requests
-from lucos.api.answers import Finding
-from lucos.api.releases import HostRelease
 from lucos.common.errors import InputError, Refused, Unreachable
 from lucos.environments.name_lookup import unknown
+from lucos.monitoring.doctor.connectivity import EXAMINE_S
+from lucos.monitoring.doctor.messages import DOCTOR, Examine, Examined
 from lucos.resources.records import TIMEOUT_S, failure, write
 from lucos.volumes.keeper import VOLUMES_TAG
 

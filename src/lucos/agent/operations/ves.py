@@ -11,8 +11,6 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from lucos.agent.cluster.older_hosts import check_upgraded, lost_on_older_hosts, older_hosts
-from lucos.agent.doctor.checks.replicas import examine_replicas
 from lucos.agent.operations.arguments.selection import for_each
 from lucos.agent.operations.arguments.ve_files import fleet_from, launched, ve_from
 from lucos.agent.operations.context import Context, Permission
@@ -33,6 +31,7 @@ from lucos.api import requests
 from lucos.api.answers import Outcome, VeRow
 from lucos.common.errors import InputError, LucError
 from lucos.common.plain import listed
+from lucos.compat.older_hosts import check_upgraded, lost_on_older_hosts, older_hosts
 from lucos.environments.durability import has_kept_disks
 from lucos.environments.messages import (
     ENVIRONMENTS,
@@ -57,6 +56,7 @@ from lucos.model.ve.fleet import Fleet
 from lucos.model.ve.nearness import Nearness
 from lucos.model.ve.proposal import Proposal
 from lucos.model.vm.durability import REPLICATED
+from lucos.monitoring.doctor.checks.replicas import examine_replicas
 
 
 @operation(requests.Ves, needs=Permission.LOOK)

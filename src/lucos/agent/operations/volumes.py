@@ -15,7 +15,6 @@ from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import check_name
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import managed, narrated, placed
-from lucos.agent.queries.data_at_risk import ClusterRedundancy
 from lucos.agent.queries.trackers import documents_of, lineages_of, reports_of, survey_of
 from lucos.agent.storage.image_checks import update_images
 from lucos.api import requests
@@ -33,6 +32,7 @@ from lucos.model.lifecycle import VolumeState
 from lucos.model.names import spelled
 from lucos.model.tags import has_tags
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.monitoring.data_at_risk import ClusterRedundancy
 from lucos.volumes.lineage import Lineage, Volume
 from lucos.volumes.safety import REASONS, UNTRACKED, safety
 

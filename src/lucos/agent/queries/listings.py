@@ -6,13 +6,13 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
-from lucos.agent.queries.data_at_risk import ClusterRedundancy
 from lucos.api.answers import NodeRow, VeRow, VmRow
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import locations
 from lucos.environments.workflows.boot_order import waits_in
 from lucos.model import Detail, VeState, VirtualEnvironment, VmSpec, VmState
 from lucos.model.ve.network import port_name
+from lucos.monitoring.data_at_risk import ClusterRedundancy
 from lucos.overlay import Member
 from lucos.resources.messages import VmView
 from lucos.resources.repair_problem import holding

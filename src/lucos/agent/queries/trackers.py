@@ -11,8 +11,8 @@ from typing import TypeVar
 
 from lucos.actors import address
 from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
-from lucos.agent.cluster.etcd import health
 from lucos.agent.context import AgentContext
+from lucos.cluster.etcd import health
 from lucos.common.errors import ErrorKind, LucError, Unreachable, from_wire
 from lucos.common.plain import counted, listed
 from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed

@@ -9,27 +9,27 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.agent.alerts.receivers import RECEIVERS
-from lucos.agent.cluster import pki
-from lucos.agent.cluster.authorities import Authorities, parse_authorities, read_authorities
-from lucos.agent.cluster.join.config_files import CONFIG, OURS, unwritable
-from lucos.agent.cluster.join.roster import REMOVED
-from lucos.agent.cluster.join.token import fingerprint
+from lucos.access.quotas.accounts import ACCOUNTS, RESERVATIONS
+from lucos.access.quotas.hours import USAGE
+from lucos.access.records import ACCESS
 from lucos.agent.context import AgentContext
-from lucos.agent.web.records import ACCESS
 from lucos.api.backups import OF_LUC, BackupRow, TargetAccess
 from lucos.backups.control import registry
 from lucos.backups.environments.records import SCHEDULES, TARGETS
 from lucos.backups.environments.retention import choose
 from lucos.backups.repository import Repository
 from lucos.backups.rows import rows_of, target_of
+from lucos.cluster import pki
+from lucos.cluster.authorities import Authorities, parse_authorities, read_authorities
+from lucos.cluster.join.config_files import CONFIG, OURS, unwritable
+from lucos.cluster.join.roster import REMOVED
+from lucos.cluster.join.token import fingerprint
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import EnvironmentMissing, OperationFailed, Refused
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
 from lucos.environments.luc_rules.record import KEY as RULES
-from lucos.environments.owners.accounts import ACCOUNTS, RESERVATIONS
-from lucos.environments.owners.hours import USAGE
 from lucos.environments.records.ves import PREFIX as VES
+from lucos.monitoring.alerts.receivers import RECEIVERS
 from lucos.networks.settings import SETTINGS
 
 DOCUMENT = "luc"

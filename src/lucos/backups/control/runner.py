@@ -18,12 +18,9 @@ from typing import Any
 import msgspec
 
 from lucos.actors import Message, UnderWay
-from lucos.agent import operations
 from lucos.agent.components import AgentComponents
-from lucos.agent.operations import Caller, Context, Permission
-from lucos.agent.operations.backups.boot_test import discard_test
-from lucos.agent.operations.backups.relay import RELAYED, UNDER_WAY_S
-from lucos.agent.operations.backups.upkeep import prune_by_schedules, scrub_target
+from lucos.agent.operations import catalog
+from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.agent.operations.journal import Run
 from lucos.api import requests
 from lucos.api.backups import OF_LUC
@@ -34,6 +31,9 @@ from lucos.backups.control.service import hand_over
 from lucos.backups.control.targets import in_repository, note, probe
 from lucos.backups.environments.records import PRUNE, SCRUB, TESTS, State, TargetRecord
 from lucos.backups.environments.schedules import Duty, due
+from lucos.backups.operations.boot_test import discard_test
+from lucos.backups.operations.relay import RELAYED, UNDER_WAY_S
+from lucos.backups.operations.upkeep import prune_by_schedules, scrub_target
 from lucos.common.errors import LucError, Refused
 from lucos.common.jsonlines import Failure, defect
 from lucos.model import Event
@@ -163,7 +163,7 @@ class BackupRunner:
             if name == SCRUB:
                 return await scrub_target(context, duty.state)
             return await (
-                prune_by_schedules(context, target) if name == PRUNE else operations.answer(context, request)
+                prune_by_schedules(context, target) if name == PRUNE else catalog.answer(context, request)
             )
 
         journal = self._agent.journal
@@ -198,7 +198,7 @@ class BackupRunner:
             raise Refused(f"{self._agent.node} carries out no {message.op} for other hosts")
         assert kind is not None
         context = Context(self._agent, replace(_SCHEDULE, name=message.user), emit)
-        return await operations.answer(context, msgspec.json.decode(message.request, type=kind))
+        return await catalog.answer(context, msgspec.json.decode(message.request, type=kind))
 
     async def _tell(
         self, call_id: int, asker: str, work: Coroutine[Any, Any, object], warnings: list[Event]

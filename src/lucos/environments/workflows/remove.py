@@ -8,13 +8,13 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from lucos.access.quotas.accounts import ACCOUNTS, Account
 from lucos.actors.conversation import together
 from lucos.actors.keeping import ImageTask, Verb
 from lucos.common.errors import Refused
 from lucos.environments.context import Luc
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, ve_of
-from lucos.environments.owners.accounts import ACCOUNTS, Account
 from lucos.environments.publishing.ports import unpublish
 from lucos.environments.records import checkpoints
 from lucos.environments.records.disk_claims import has_disks, let_go

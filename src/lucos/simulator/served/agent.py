@@ -11,22 +11,22 @@ from pathlib import Path
 from msgspec.structs import replace
 
 import lucos
+from lucos.access.messages import WEB, AskAudit, AskWeb, WebTold
+from lucos.access.service import WebService
 from lucos.actors import Message
-from lucos.agent.cluster import pki
 from lucos.agent.config import Security
 from lucos.agent.event_log import EVENTS, EventLog, Events, EventsPushed, QueryEvents
-from lucos.agent.overview.answers import HISTORIES_MAX
-from lucos.agent.overview.history import History
-from lucos.agent.overview.messages import AskLoads, Loads
-from lucos.agent.overview.recorder import SAMPLE_S, sample_of
-from lucos.agent.queries.data_at_risk import AskRisk, Risk
 from lucos.agent.queries.description import Describe, Description
-from lucos.agent.queries.migration_progress import AskProgress, Progress
-from lucos.agent.web.messages import WEB, AskAudit, AskWeb, WebTold
-from lucos.agent.web.service import WebService
+from lucos.cluster import pki
 from lucos.common.errors import Unreachable
+from lucos.compat.migration_progress import AskProgress, Progress
 from lucos.model import Event
 from lucos.model.events import PROGRESS_KINDS
+from lucos.monitoring.data_at_risk import AskRisk, Risk
+from lucos.monitoring.overview.answers import HISTORIES_MAX
+from lucos.monitoring.overview.history import History
+from lucos.monitoring.overview.messages import AskLoads, Loads
+from lucos.monitoring.overview.recorder import SAMPLE_S, sample_of
 from lucos.overlay import MEMBERSHIP, Member, Membership
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.cluster import SimulatedLuc

@@ -8,15 +8,26 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from lucos.agent import operations
-from lucos.agent.operations import TABLE, Context
+from lucos.agent.operations.catalog import TABLE
+from lucos.agent.operations.context import Context
 from lucos.api import requests
 from lucos.api.answers import ImageList, ImageRow
 from lucos.common.errors import Refused
 
 _TOPICS = (
-    "checkpoints datadisks info monitoring.metrics monitoring.overview owners records rules ves vms volumes "
-    "web.access web.events"
+    "lucos.access.operations.access",
+    "lucos.access.operations.events",
+    "lucos.access.owners",
+    "lucos.agent.operations.checkpoints",
+    "lucos.agent.operations.datadisks",
+    "lucos.agent.operations.info",
+    "lucos.agent.operations.records",
+    "lucos.agent.operations.rules",
+    "lucos.agent.operations.ves",
+    "lucos.agent.operations.vms",
+    "lucos.agent.operations.volumes",
+    "lucos.monitoring.operations.metrics",
+    "lucos.monitoring.operations.overview",
 )
 _ALSO = (
     "audit drain exposure history load nodes ping queue showoidc schedules targets undrain webhosts webstatus"
@@ -38,10 +49,11 @@ async def _images(_context: Context, _request: requests.Images) -> ImageList:
 def only_simulated() -> Iterator[None]:
     """Meanwhile this process refuses each operation that is not listed here."""
     before = dict(TABLE)
-    topics = tuple(f"{operations.__name__}.{topic}" for topic in _TOPICS.split())
     for kind, entry in before.items():
         name = kind.__name__.lower()
-        if name in _BUT.split() or not (entry.handler.__module__.startswith(topics) or name in _ALSO.split()):
+        if name in _BUT.split() or not (
+            entry.handler.__module__.startswith(_TOPICS) or name in _ALSO.split()
+        ):
             TABLE[kind] = dataclasses.replace(entry, handler=_images if kind is requests.Images else _refuse)
     try:
         yield

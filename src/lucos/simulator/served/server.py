@@ -13,8 +13,8 @@ from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from lucos.access.records import SETTINGS
 from lucos.actors.ports import Record
-from lucos.agent.web.records import SETTINGS
 from lucos.api import requests
 from lucos.api.overview import login_link
 from lucos.api.web import Role, WebSettings, require_web_ui

@@ -4,9 +4,9 @@ import io
 
 import pytest
 
-from lucos.agent.alerts.alerter import Alerter
-from lucos.agent.alerts.delivery import deliver
-from lucos.agent.alerts.messages import ALERTER, COURIER, AlertsSent
+from lucos.monitoring.alerts.alerter import Alerter
+from lucos.monitoring.alerts.delivery import deliver
+from lucos.monitoring.alerts.messages import ALERTER, COURIER, AlertsSent
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.monitoring.receivers import PASSWORD, USER, certified, mail_server, webhook
 from support.simulated_agent import SimulatedAgent

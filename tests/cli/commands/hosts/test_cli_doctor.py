@@ -24,7 +24,7 @@ BAD = Finding("h1", "agent", Status.ERROR, "no agent answers", "systemctl restar
 
 
 def _finds(monkeypatch: pytest.MonkeyPatch, *findings: Finding) -> None:
-    monkeypatch.setattr("lucos.agent.doctor.examine_host", lambda _file: list(findings))
+    monkeypatch.setattr("lucos.monitoring.doctor.examine_host", lambda _file: list(findings))
 
 
 def test_one_line_for_each_check_and_what_mends_it(luc: Luc, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from lucos.agent.doctor.connectivity import Doctor
+from lucos.monitoring.doctor.connectivity import Doctor
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent
 

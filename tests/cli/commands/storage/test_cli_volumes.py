@@ -9,12 +9,12 @@ from collections.abc import Iterator
 import pytest
 from msgspec.structs import replace
 
-from lucos.agent.doctor.checks.volumes import examine_volumes
 from lucos.environments.messages import ENVIRONMENTS, RunVe
 from lucos.environments.vefile.reader import parse_ve
 from lucos.hypervisors.simulated.disks import HostDisk
 from lucos.hypervisors.simulated.host import Disk
 from lucos.model.vm.volume import NAMELESS
+from lucos.monitoring.doctor.checks.volumes import examine_volumes
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent
 

@@ -16,7 +16,9 @@ import pytest
 from lucos.actors import Message, node_of
 from lucos.actors.message import decode_frame, encode_frame
 from lucos.actors.ports import REGISTRY, RegistryPut
-from lucos.agent.operations import TABLE, Caller, Context, Permission, journal, records
+from lucos.agent.operations import journal, records
+from lucos.agent.operations.catalog import TABLE
+from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.agent.operations.journal import AskOperation, Journal, OperationTold
 from lucos.agent.operations.table import Entry
 from lucos.api import Client, answers, requests

@@ -1,0 +1,1 @@
+"""Access control: users, tokens, OIDC, owners, quotas and the audit log."""

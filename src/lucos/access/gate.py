@@ -1,0 +1,145 @@
+"""The agent's socket for its HTTPS server. Each connection begins with a token, which the agent checks.
+
+It is not the local socket: so remote clients cannot use that one up, and a server never reaches an agent
+of an earlier release, which would take everybody for root.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import socket
+import time
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import msgspec
+
+from lucos.access.cache import Cache
+from lucos.access.operations.trail import audited, note_refusal
+from lucos.access.records import Records, digest, read_records, session_name
+from lucos.agent.api_server import Api
+from lucos.agent.components import AgentComponents
+from lucos.agent.operations.catalog import TABLE
+from lucos.agent.operations.context import Caller, Context, Permission
+from lucos.api.requests import Request
+from lucos.api.web import Credentials, Role
+from lucos.common.errors import Busy, InputError, Unauthenticated, Unreachable
+from lucos.common.jsonlines import encode_line
+
+PERMISSIONS: dict[str, frozenset[Permission]] = {
+    Role.LOOK: frozenset({Permission.LOOK}),
+    Role.OPERATE: frozenset({Permission.LOOK, Permission.OPERATE}),
+    Role.GOVERN: frozenset(Permission),
+}
+OPEN_MAX = 64
+"""Connections of one token, or of all sessions of one user."""
+BRIDGED_S = 45.0
+"""While the registry is slow to answer, a token that was valid so long ago may look."""
+RECHECK_S = 5.0
+_NEW_TOKEN = "whoever governs this LUC makes another: luc token create"
+
+
+class Gate(Api):
+    connections_max = 512
+    request_s = 60.0
+
+    def __init__(self, agent: AgentComponents, path: Path) -> None:
+        super().__init__(agent, path)
+        self._held = Counter[str]()
+        self.known = Cache(self._read)
+        self._unconfirmed: dict[object, Credentials] = {}
+
+    async def stop(self) -> None:
+        await super().stop()
+        await self.known.close()
+
+    @asynccontextmanager
+    async def admitted(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> AsyncIterator[Caller]:
+        try:
+            said = msgspec.json.decode(await asyncio.wait_for(reader.readline(), 10.0), type=Credentials)
+        except (ValueError, TimeoutError):
+            raise InputError("the connection did not begin with a token") from None
+        try:
+            known, confirmed = await self._records_for(said)
+            caller = _caller(known, said)
+        except Unauthenticated as error:
+            await note_refusal(self._agent, Caller("", address=said.address), "", "", error)
+            raise
+        holder = (
+            f"the user {caller.name}" if digest(said.token) in known.sessions else f"the token {caller.token}"
+        )
+        if self._held[holder] >= OPEN_MAX:
+            why = f"{holder} already has {OPEN_MAX} connections to {self._agent.node}"
+            raise Busy(why, hint="close some, or ask another host")
+        self._held[holder] += 1
+        if not confirmed:
+            self._unconfirmed[asyncio.current_task()] = said
+        watching = asyncio.create_task(self._end_when_void(said, known, writer))
+        try:
+            writer.write(encode_line({"ok": True, "result": None}))
+            yield caller
+        finally:
+            watching.cancel()
+            self._held -= Counter([holder])
+            self._unconfirmed.pop(asyncio.current_task(), None)
+
+    @asynccontextmanager
+    async def watched(self, context: Context, request: Request[object]) -> AsyncIterator[Context]:
+        entry = TABLE[type(request)]
+        if entry.needs is not Permission.LOOK and (said := self._unconfirmed.get(asyncio.current_task())):
+            context = dataclasses.replace(context, caller=_caller(await self.known.fresh(), said))
+        async with audited(context, request, entry.reads) as audited_context:
+            yield audited_context
+
+    async def _records_for(self, said: Credentials) -> tuple[Records, bool]:
+        """And whether they are those of now. Earlier ones may admit a token, and never refuse one."""
+        began_s = time.monotonic()
+        if records := await self.known.unless_slow():
+            return records, True
+        if records := self.known.recent(BRIDGED_S):
+            with suppress(Unauthenticated):
+                _caller(records, said)
+                return records, False
+        return await self.known.fresh(time.monotonic() - began_s), True
+
+    async def _read(self) -> Records:
+        try:
+            return await read_records(self._agent)
+        except Unreachable as error:
+            why = f"{self._agent.node} cannot check tokens: {error.message}"
+            raise Unreachable(why, hint="ask another host; luc doctor on a host says more") from None
+
+    async def _end_when_void(self, said: Credentials, known: Records, writer: asyncio.StreamWriter) -> None:
+        """Without the registry, the connection lasts until its token expires."""
+        with suppress(Unauthenticated):
+            caller = _caller(known, said)
+            while _caller(known, said) == caller:
+                await asyncio.sleep(RECHECK_S / 2)
+                with suppress(Unreachable):
+                    known = await self.known.fresh(RECHECK_S / 2)
+        with suppress(OSError):  # not `close`: a worker may have the connection, too
+            writer.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
+
+
+def _caller(records: Records, said: Credentials) -> Caller:
+    if records.settings is None:
+        raise Unauthenticated("the HTTPS API of this LUC is disabled", hint="luc web enable, on a host")
+    if session := records.sessions.get(key := digest(said.token)):
+        if session.expires_s <= time.time() or not records.access.honours(session):
+            raise Unauthenticated("this session has ended", hint="log in again")
+        permissions = PERMISSIONS.get(records.access.users[session.user].role, frozenset())
+        return Caller(session.user, None, permissions, session_name(key), said.address)
+    if (token := records.access.tokens.get(key)) is None:
+        raise Unauthenticated(
+            "this token is not one of this LUC, or was withdrawn", hint=f"log in again, or {_NEW_TOKEN}"
+        )
+    if token.expires_s <= time.time():
+        raise Unauthenticated(f"the token {token.name} has expired", hint=_NEW_TOKEN)
+    permissions = PERMISSIONS.get(records.access.in_force(token).role, frozenset())
+    # No user of a host or of the LUC has a colon in the name.
+    return Caller(token.user or f"token:{token.name}", None, permissions, token.name, said.address)

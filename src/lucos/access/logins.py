@@ -1,0 +1,155 @@
+"""The agent's socket for what its HTTPS server asks without a token. It opens and ends sessions."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+
+import msgspec
+from msgspec.structs import replace
+
+from lucos.access import audit, records, sessions, urls
+from lucos.access.cache import Cache
+from lucos.access.gate import BRIDGED_S
+from lucos.access.operations.trail import note_refusal, noted
+from lucos.access.records import NO_ROLE, Access, Records, SessionRecord, digest, session_name
+from lucos.agent.api_server import Api
+from lucos.agent.components import AgentComponents
+from lucos.agent.operations.context import Caller
+from lucos.api.auth import sessions as api
+from lucos.api.web import Credentials, WebSettings
+from lucos.common.errors import Forbidden, LucError, Unauthenticated, Unreachable
+from lucos.common.jsonlines import Failure, encode_line
+from lucos.common.plain import listed
+
+ADDRESSES_AGE_S = 2.0
+
+
+class Logins(Api):
+    def __init__(
+        self, agent: AgentComponents, gate: str, settings: WebSettings, known: Cache[Records]
+    ) -> None:
+        super().__init__(agent, api.login_socket(gate))
+        self._settings, self._known = settings, known
+        self._addresses = Cache(partial(urls.read_addresses, agent))
+        self._noted = partial(noted, agent, audit.LOGINS)
+        self._writing = asyncio.Lock()
+
+    async def stop(self) -> None:
+        await super().stop()
+        await self._addresses.close()
+
+    async def addresses(self) -> dict[str, str]:
+        """Without the registry, the last known ones."""
+        with suppress(Unreachable):
+            read = self._addresses.unless_slow if self._addresses.last else self._addresses.fresh
+            await read(ADDRESSES_AGE_S)
+        return self._addresses.last or urls.own_address(self._agent)
+
+    async def spares(self) -> dict[str, str]:
+        return dict(islice((await self.addresses()).items(), urls.SPARES_MAX))
+
+    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            line = await asyncio.wait_for(reader.readline(), self.request_s)
+            question = msgspec.json.decode(line, type=api.Question)
+        except (ValueError, TimeoutError):
+            return
+        try:
+            writer.write(encode_line({"ok": True, "result": await self._result(question)}))
+        except LucError as error:
+            writer.write(encode_line({"ok": False, "error": Failure.of(error)}))
+        await writer.drain()
+
+    async def _result(self, question: api.Question) -> object:
+        match question:
+            case api.AskUrls():
+                return [host.url for host in urls.hosts_of(self._settings, await self.spares())]
+            case api.AskOrigin(origin):
+                known = urls.origins_of(self._settings, self._addresses.recent(BRIDGED_S) or {})
+                return origin in known or origin in urls.origins_of(self._settings, await self.addresses())
+            case api.AskOidc():
+                return (await self._known.fresh()).access.oidc
+            case api.AskHash(name):
+                user = (await self._known.fresh()).access.users.get(name)
+                return user.password_hash if user else ""
+            case api.PasswordProved():
+                return await self._by_password(question)
+            case api.OidcProved():
+                return await self._by_oidc(question)
+            case api.LoginFailed(address, op, name):
+                # What is no user's name may be a password in the wrong field.
+                name = name if self._known.last and name in self._known.last.access.users else ""
+                await note_refusal(self._agent, Caller("", address=address), op, name, Unauthenticated(""))
+            case api.EndSession(credentials):
+                await self._end(credentials)
+        return None
+
+    async def _by_password(self, proved: api.PasswordProved) -> api.Session:
+        def change(access: Access) -> Access:
+            user = access.users.get(proved.user)
+            if user is None or user.password_hash != proved.password_hash:
+                raise Unauthenticated("the password has changed meanwhile", hint="log in again")
+            if proved.new_hash:
+                user = replace(user, password_hash=proved.new_hash, stamp=records.new_stamp())
+            return access.with_user(proved.user, user)
+
+        secret = records.new_secret(self._agent)
+        caller = _caller(proved.user, Credentials(secret, proved.address))
+        async with self._noted(caller, "setpassword" if proved.new_hash else "login", proved.user):
+            access = await records.amend_access(self._agent, change)
+            try:
+                return await self._open_session(access, proved.user, secret)
+            except LucError as error:
+                if proved.new_hash:
+                    error.hint = "the new password holds all the same: log in with it"
+                raise
+
+    async def _by_oidc(self, proved: api.OidcProved) -> api.Session:
+        name, secret = "", records.new_secret(self._agent)
+
+        def change(access: Access) -> Access:
+            nonlocal name
+            access, name = sessions.with_oidc_user(access, proved, records.new_stamp())
+            return access
+
+        try:
+            foreseen = change((await self._known.fresh()).access)
+            if name not in foreseen.users or foreseen.users[name].role == NO_ROLE:
+                await records.amend_access(self._agent, change)
+                claim, groups = proved.settings.groups_claim, listed(proved.groups, 5)[:300] or "none"
+                why = f"no group of {name} has a role here; the claim {claim} has {groups}"
+                raise Forbidden(why, hint="ask whoever governs this LUC; luc web oidc show lists the groups")
+        except LucError as error:
+            await note_refusal(self._agent, Caller("", address=proved.address), "oidclogin", name, error)
+            raise
+        caller = _caller(name, Credentials(secret, proved.address))
+        async with self._noted(caller, "oidclogin", f"{name} as {foreseen.users[name].role}"):
+            async with self._writing:
+                access = await records.amend_access(self._agent, change)
+            return await self._open_session(access, name, secret)
+
+    async def _open_session(self, access: Access, name: str, secret: str) -> api.Session:
+        user, now_s = access.users[name], time.time()
+        new = SessionRecord(name, user.stamp, now_s + sessions.VALID_S)
+        async with self._writing:
+            await records.amend_sessions(
+                self._agent, lambda old: sessions.with_session(old, access, digest(secret), new, now_s)
+            )
+        return api.Session(secret, name, user.role, new.expires_s)
+
+    async def _end(self, credentials: Credentials) -> None:
+        key = digest(credentials.token)
+        if session := (await self._known.fresh()).sessions.get(key):
+            caller = _caller(session.user, credentials)
+            async with self._noted(caller, "logout", session.user, always=True), self._writing:
+                await records.amend_sessions(
+                    self._agent, lambda old: {each: it for each, it in old.items() if each != key}
+                )
+
+
+def _caller(user: str, credentials: Credentials) -> Caller:
+    return Caller(user, token=session_name(digest(credentials.token)), address=credentials.address)

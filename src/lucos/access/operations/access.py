@@ -1,0 +1,180 @@
+"""Operations on users and tokens."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from lucos.access.operations.trail import also_from_socket
+from lucos.access.owners.ledger import close_account
+from lucos.access.records import (
+    TOKENS_MAX,
+    Access,
+    Records,
+    User,
+    amend_access,
+    digest,
+    new_secret,
+    new_stamp,
+    read_records,
+)
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import operation
+from lucos.api import requests
+from lucos.api.web import TOKEN_PREFIX, Identity, NewToken, Role, TokenRow, UserRow
+from lucos.common.errors import AlreadyExists, InputError, Refused, UnknownObject
+from lucos.environments.name_lookup import unknown
+
+
+@operation(requests.WhoAmI, needs=Permission.LOOK)
+async def who_am_i(context: Context, _: requests.WhoAmI) -> Identity:
+    caller = context.caller
+    return Identity(caller.name, tuple(each for each in Permission if context.may(each)), caller.token)
+
+
+@operation(requests.Users, needs=Permission.GOVERN, reads=True)
+async def users(context: Context, _: requests.Users) -> list[UserRow]:
+    return _rows(await read_records(context.agent))
+
+
+@operation(requests.AddUser, needs=Permission.GOVERN)
+async def add_user(context: Context, request: requests.AddUser) -> UserRow:
+    name = request.name
+
+    def change(access: Access) -> Access:
+        if name == "root":
+            raise InputError(
+                "events could not tell this user from root on a host", hint="choose another name"
+            )
+        if name in access.users:
+            raise AlreadyExists(f"the user {name} exists", hint=f"luc user role {name} ROLE changes the role")
+        return access.with_user(name, User(request.role))
+
+    await change_access(context, request, change)
+    return UserRow(name, request.role)
+
+
+@operation(requests.SetRole, needs=Permission.GOVERN)
+async def set_role(context: Context, request: requests.SetRole) -> UserRow:
+    name, before = request.name.lower(), await read_records(context.agent)
+
+    def change(access: Access) -> Access:
+        return access.with_user(name, replace(_local_user(access, name, "role"), role=request.role))
+
+    access = await change_access(context, request, change)
+    return next(row for row in _rows(before._replace(access=access)) if row.name == name)
+
+
+@operation(requests.SetPassword, needs=Permission.GOVERN)
+async def set_password(context: Context, request: requests.SetPassword) -> None:
+    name, new = request.name.lower(), request.password_hash or ""
+
+    def change(access: Access) -> Access:
+        user = _local_user(access, name, "password")
+        return access.with_user(name, replace(user, password_hash=new, stamp=new_stamp()))
+
+    await change_access(context, request, change)
+
+
+@operation(requests.RemoveUser, needs=Permission.GOVERN)
+async def remove_user(context: Context, request: requests.RemoveUser) -> None:
+    name = request.name.lower()
+
+    def change(access: Access) -> Access:
+        _user(access, name)
+        return replace(
+            access,
+            users={each: user for each, user in access.users.items() if each != name},
+            tokens={each: token for each, token in access.tokens.items() if token.user != name},
+        )
+
+    _user((await read_records(context.agent)).access, name)
+    await close_account(context.agent, name)
+    await change_access(context, request, change)
+
+
+@operation(requests.Tokens, needs=Permission.GOVERN, reads=True)
+async def tokens(context: Context, _: requests.Tokens) -> list[TokenRow]:
+    access = (await read_records(context.agent)).access
+    return sorted(map(access.in_force, access.tokens.values()), key=lambda token: token.name)
+
+
+# Not recorded, as the result is a secret.
+@operation(requests.CreateToken, needs=Permission.GOVERN, recorded=False)
+async def create_token(context: Context, request: requests.CreateToken) -> NewToken:
+    secret, name, user, now_s = new_secret(context.agent), request.name, request.user.lower(), time.time()
+    token = TokenRow(name, "", user, context.caller.name, now_s, now_s + request.valid_s)
+
+    def change(access: Access) -> Access:
+        nonlocal token
+        usual = _user(access, user).role if user else Role.LOOK
+        if user and request.role and usual not in (Role.GOVERN, request.role):
+            raise Refused(
+                f"{user} may only {usual}", hint=f"luc user role {user} {request.role} changes that"
+            )
+        if any(each.name == name for each in access.tokens.values()):
+            raise AlreadyExists(
+                f"the token {name} exists", hint=f"choose another name, or luc token rm {name}"
+            )
+        if len(access.tokens) >= TOKENS_MAX:
+            raise Refused(f"a LUC has at most {TOKENS_MAX} tokens", hint="luc token rm withdraws one")
+        token = replace(token, role=request.role or usual)
+        return replace(access, tokens=access.tokens | {digest(secret): token})
+
+    await change_access(context, request, change)
+    return NewToken(token, secret)
+
+
+@operation(requests.RemoveToken, needs=Permission.GOVERN)
+async def remove_token(context: Context, request: requests.RemoveToken) -> None:
+    name = request.name.lower()
+
+    def change(access: Access) -> Access:
+        if token := access.tokens.get(digest(name)):
+            return replace(access, tokens={key: it for key, it in access.tokens.items() if it is not token})
+        names = [token.name for token in access.tokens.values()]
+        if name not in names:
+            # It may be a secret, and errors are kept.
+            secret = TOKEN_PREFIX in name
+            raise UnknownObject("there is no such token") if secret else unknown("token", name, names)
+        return replace(access, tokens={key: it for key, it in access.tokens.items() if it.name != name})
+
+    await change_access(context, request, change)
+
+
+async def change_access(
+    context: Context, request: requests.Request[object], change: Callable[[Access], Access]
+) -> Access:
+    async with also_from_socket(context, request):
+        context.begin_step()
+        return await amend_access(context.agent, change)
+
+
+def _user(access: Access, name: str) -> User:
+    if name not in access.users:
+        raise UnknownObject(
+            f"there is no user {name!r}", hint="luc user ls lists them; luc user add adds one"
+        )
+    return access.users[name]
+
+
+def _local_user(access: Access, name: str, what: str) -> User:
+    if (user := _user(access, name)).identity:
+        raise Refused(
+            f"the {what} of {name} comes from the provider of OpenID Connect", hint="change it there"
+        )
+    return user
+
+
+def _rows(records: Records) -> list[UserRow]:
+    access, now_s = records.access, time.time()
+    held = Counter(token.user for token in access.tokens.values())
+    live = Counter(it.user for it in records.sessions.values() if it.expires_s > now_s and access.honours(it))
+    rows = []
+    for name, user in sorted(access.users.items()):
+        login = "oidc" if user.identity else "password" if user.password_hash else ""
+        rows.append(UserRow(name, user.role, held[name], login, live[name]))
+    return rows

@@ -1,0 +1,46 @@
+"""Operations on the LUC's provider of OpenID Connect."""
+
+from __future__ import annotations
+
+import asyncio
+
+from msgspec.structs import replace
+
+from lucos.access.operations.access import change_access
+from lucos.access.records import Access, new_stamp, read_records
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import operation
+from lucos.api import requests
+from lucos.api.auth.sessions import OidcClient, OidcSettings
+
+
+@operation(requests.EnableOidc, needs=Permission.GOVERN)
+async def enable_oidc(context: Context, request: requests.EnableOidc) -> OidcSettings:
+    from lucos.api.auth.oidc import discover
+
+    settings = OidcSettings(
+        request.issuer, request.client_id, request.roles, request.groups_claim, request.scopes, request.ca
+    )
+    await asyncio.to_thread(discover, settings)
+    client = OidcClient(settings, request.client_secret)
+    await change_access(context, request, lambda access: _with_client(access, client))
+    return settings
+
+
+@operation(requests.DisableOidc, needs=Permission.GOVERN)
+async def disable_oidc(context: Context, request: requests.DisableOidc) -> None:
+    await change_access(context, request, lambda access: _with_client(access, None))
+
+
+@operation(requests.ShowOidc, needs=Permission.GOVERN, reads=True)
+async def show_oidc(context: Context, _: requests.ShowOidc) -> OidcSettings | None:
+    client = (await read_records(context.agent)).access.oidc
+    return client.settings if client else None
+
+
+def _with_client(access: Access, client: OidcClient | None) -> Access:
+    """Ends the sessions that got their roles from the earlier settings."""
+    if client == access.oidc:
+        return access
+    ended = {name: replace(user, stamp=new_stamp()) for name, user in access.users.items() if user.identity}
+    return replace(access, oidc=client, users=access.users | ended)

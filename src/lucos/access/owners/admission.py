@@ -1,0 +1,157 @@
+"""Admits what an owner's request makes: its names must be free, and its amounts within the quota.
+
+A request first enters a hold into one record of the registry, and reads the LUC only then. So it sees each
+earlier request of any host: as a hold before its own, or by what that request has made.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import secrets
+import time
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from contextlib import asynccontextmanager, suppress
+
+import msgspec
+from msgspec.structs import replace
+
+from lucos.access.owners.ledger import accounts_of, change_names, take_names
+from lucos.access.owners.reservations import reserved_for_others
+from lucos.access.owners.stock import amounts_of, read_stock
+from lucos.access.quotas.accounts import NAMES_MAX
+from lucos.access.quotas.amounts import Amount, Amounts, check_quota, merged
+from lucos.agent.components import AgentComponents
+from lucos.backups.control import registry
+from lucos.common.errors import AlreadyExists, Busy, Forbidden, LucError, Refused, Unreachable
+from lucos.compat.older_hosts import check_upgraded
+from lucos.model.vm.data_disk import OF_DISK
+
+HOLDS = "owner-holds"
+HOLD_S = 600.0
+"""So long a hold outlasts a request of which nobody knows how it has ended."""
+HOLDS_MAX = 32
+"""Of one owner."""
+HOLD_BYTES_MAX, HOLDS_BYTES_MAX = 2**17, 2**20
+ROUNDS_MAX = 8
+
+
+class Hold(msgspec.Struct, frozen=True):
+    id: str
+    owner: str
+    names: tuple[str, ...]
+    amounts: dict[str, Amount]
+    until_s: float
+
+
+class Holds(msgspec.Struct, frozen=True):
+    holds: list[Hold] = []
+
+
+def no_quota(owner: str) -> Forbidden:
+    return Forbidden(
+        f"{owner} has no quota", hint=f"whoever governs this LUC gives one: luc quota set {owner}"
+    )
+
+
+def taken(name: str) -> AlreadyExists:
+    hint = "choose another: all owners share the names, and a name is taken as long as data is kept under it"
+    return AlreadyExists(f"the name {name.removesuffix(OF_DISK)} is taken", hint=hint)
+
+
+@asynccontextmanager
+async def admitted(
+    agent: AgentComponents, owner: str, names: Collection[str], amounts: Amounts, *, dry_run: bool = False
+) -> AsyncIterator[None]:
+    hold = Hold(secrets.token_hex(8), owner, tuple(names), dict(amounts), time.time() + HOLD_S)
+    await check_upgraded(agent, f"the quota of {owner} cannot be kept")
+    await _judge(agent, hold, [])  # what has no chance must not stand in the way of others
+    if dry_run:
+        yield
+        return
+    earlier = await _enter(agent, hold)
+    renewing, unsure = asyncio.create_task(_renew(agent, hold)), False
+    try:
+        unused = await _judge(agent, hold, earlier)
+        await take_names(agent, names, but_from=owner)
+        await change_names(agent, owner, add=names, drop=unused)
+        try:
+            yield
+        except (Unreachable, asyncio.CancelledError):
+            unsure = bool(names)  # the tracker may go on; the work on an image ends with its request
+            raise
+    finally:
+        renewing.cancel()
+        if not unsure:
+            with suppress(LucError):
+                await _amend(agent, lambda holds: [each for each in holds if each.id != hold.id])
+
+
+async def _judge(agent: AgentComponents, hold: Hold, earlier: Sequence[Hold]) -> dict[str, float]:
+    """Raise if the request is not admitted. Returns the owner's names under which nothing is left."""
+    stock, account = await read_stock(agent), (await accounts_of(agent, hold.owner)).get(hold.owner)
+    if account is None:
+        raise no_quota(hold.owner)
+    own, in_use = stock.live.names_of(account), stock.names
+    pending = [each for each in earlier if each.owner == hold.owner]
+    others = (in_use | stock.trusted_names(but_by=own)) - own
+    others |= {name for each in earlier if each.owner != hold.owner for name in each.names}
+    others |= await reserved_for_others(agent, account)
+    lowered = {name.lower() for name in others}
+    for name in sorted({*hold.names} - (own & in_use)):
+        if name.lower() in lowered:
+            raise taken(name)
+    # A VM would take an image of its name for its disk.
+    foreign = hold.amounts.keys() & stock.images.keys() - stock.images_of(account) - stock.live.disks.keys()
+    if foreign:
+        raise taken(min(foreign))
+    needed = {*hold.names, *(own & in_use), *(name for each in pending for name in each.names)}
+    young_s = time.time() - HOLD_S  # such a name may be that of a later request
+    unused = {name: at_s for name, at_s in account.names.items() if name not in needed and at_s < young_s}
+    had = merged(await amounts_of(agent, stock, account), *(each.amounts for each in pending))
+    if hold.amounts.keys() - had.keys() and len(needed | account.names.keys() - unused.keys()) > NAMES_MAX:
+        raise Refused(f"an owner has at most {NAMES_MAX} VEs, jobs and data disks", hint="delete some")
+    check_quota(account, had, hold.amounts)
+    return unused
+
+
+async def _enter(agent: AgentComponents, hold: Hold) -> list[Hold]:
+    """Returns the holds that came first."""
+    if len(msgspec.json.encode(hold)) > HOLD_BYTES_MAX:
+        raise Refused("these are too many VMs for one request of an owner", hint="make several of it")
+    earlier: list[Hold] = []
+
+    def entered(holds: list[Hold]) -> list[Hold]:
+        earlier[:] = holds
+        own = [each for each in holds if each.owner == hold.owner]
+        own_bytes, all_bytes = (len(msgspec.json.encode(each)) for each in (own, holds))
+        if len(own) >= HOLDS_MAX or own_bytes > HOLD_BYTES_MAX or all_bytes > HOLDS_BYTES_MAX:
+            raise Busy("too many requests that need quota are under way", hint="luc operation ls lists yours")
+        return [*holds, hold]
+
+    await _amend(agent, entered)
+    return earlier
+
+
+async def _renew(agent: AgentComponents, hold: Hold) -> None:
+    def renewed(holds: list[Hold]) -> list[Hold]:
+        return [*(each for each in holds if each.id != hold.id), replace(hold, until_s=time.time() + HOLD_S)]
+
+    while True:
+        await asyncio.sleep(HOLD_S / 10)
+        with suppress(LucError):
+            await _amend(agent, renewed)
+
+
+async def _amend(agent: AgentComponents, change: Callable[[list[Hold]], list[Hold]]) -> None:
+    def changed(record: Holds | None) -> Holds:
+        return Holds(change([each for each in (record or Holds()).holds if each.until_s > time.time()]))
+
+    for _ in range(ROUNDS_MAX):
+        try:
+            return await registry.amend(agent, HOLDS, Holds, changed)
+        except Busy:
+            raise
+        except Refused:  # others wrote first
+            await asyncio.sleep(random.uniform(0.0, 0.2))
+    raise Busy("too many requests that need quota came at once", hint="try again")

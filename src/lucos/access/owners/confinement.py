@@ -1,0 +1,104 @@
+"""Carries out the request of an owner by the rule of its operation."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, cast
+from weakref import WeakKeyDictionary
+
+from msgspec.structs import replace
+
+from lucos.access.owners.admission import no_quota
+from lucos.access.owners.ledger import accounts_of
+from lucos.access.owners.rules import PUBLIC, RULES
+from lucos.access.owners.scope import Scope
+from lucos.access.owners.stock import read_live
+from lucos.access.owners.view import View
+from lucos.access.quotas.accounts import Account
+from lucos.access.quotas.fields import defaults_of
+from lucos.agent.components import AgentComponents
+from lucos.agent.operations.context import Context
+from lucos.agent.operations.trackers import UNDER_WAY
+from lucos.api.requests import Request
+from lucos.common.errors import Forbidden, InputError, LucError, UnknownObject, Unreachable
+from lucos.model import Event
+from lucos.model.events import EventKind
+
+REGISTRY_WAIT_S = 0.3
+_ASK = "ask whoever governs this LUC"
+_last_read: WeakKeyDictionary[object, dict[str, Account]] = WeakKeyDictionary()
+
+
+def check_offered(context: Context, request: Request[Any]) -> None:
+    if type(request) not in RULES and request.op not in PUBLIC:
+        why = f"{context.caller.name} operates only its own VEs, and {request.op} concerns more"
+        raise Forbidden(why, hint=_ASK)
+
+
+async def confined(
+    context: Context, request: Request[Any], handler: Callable[[Context, Any], Awaitable[Any]], *, reads: bool
+) -> Any:
+    if request.op in PUBLIC:
+        return await handler(context, request)
+    if type(request) not in RULES:
+        return await handler(await _without_namesakes(context), request)
+    agent, owner, rule = context.whole_agent, context.caller.name, RULES[type(request)]
+    account = (await accounts_of(agent, owner)).get(owner)
+    if account is None and not reads:
+        raise no_quota(owner)
+    view = View(agent, account or Account(owner, math.inf), await read_live(agent))
+
+    async def emit(event: Event) -> None:
+        if event.kind == EventKind.WARNING or event.text == UNDER_WAY:
+            await context.emit(view.masked(event))
+            return
+        with suppress(Unreachable):  # the operation goes on without its progress
+            if await view.shows(event):
+                await context.emit(view.masked(event))
+
+    seen = cast("AgentComponents", view)
+    own = dataclasses.replace(
+        context, agent=seen, unconfined=agent, emit=emit, uplink=view.account.quota.uplink
+    )
+    scope, checked = Scope(own, view, handler), {}
+    for field, default in defaults_of(type(request)).items():
+        if (value := getattr(request, field)) not in (default, []):
+            if (check := rule.arguments.get(field)) is None:
+                raise Forbidden(
+                    f"an owner cannot send {request.op} with `{field}`", hint=f"leave it out, or {_ASK}"
+                )
+            checked[field] = await check(scope, value)
+    try:
+        return await rule.work(scope, replace(request, **checked))
+    except LucError as error:
+        # These quote the caller's own words. To mask one would tell that the VM exists.
+        if not isinstance(error, UnknownObject | Forbidden | InputError):
+            error.message = view.masked(error.message)
+            error.args = (error.message,)
+        error.hint = view.masked(error.hint)
+        raise
+
+
+async def _without_namesakes(context: Context) -> Context:
+    """A handler that confines itself goes by the caller's name, which means nothing without an account.
+
+    The page polls these handlers, so they go on while the registry elects a leader.
+    """
+    owner, known = context.caller.name, _last_read.setdefault(context.agent, {})
+    try:
+        async with asyncio.timeout(REGISTRY_WAIT_S if owner in known else None):
+            found = await accounts_of(context.agent, owner)
+        known.pop(owner, None)
+        known.update(found)
+    except (TimeoutError, Unreachable):
+        if owner not in known:
+            raise
+    if owner in known:
+        return dataclasses.replace(context, own_names=known[owner].names)
+    return dataclasses.replace(
+        context, caller=dataclasses.replace(context.caller, name=f"{owner} (no quota)")
+    )

@@ -1,0 +1,151 @@
+"""Operations on quotas, and `give`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterable
+from functools import partial
+
+from msgspec.structs import asdict, replace
+
+from lucos.access.operations.trail import also_from_socket
+from lucos.access.owners.ledger import (
+    accounts_of,
+    change_names,
+    close_account,
+    names_in,
+    take_names,
+)
+from lucos.access.owners.stock import Stock, amounts_of, read_live, read_stock
+from lucos.access.quotas.accounts import ACCOUNTS, ACCOUNTS_MAX, Account, Quota, ports_in, stem_of
+from lucos.access.quotas.amounts import GIB, check_quota, total
+from lucos.access.records import read_records
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import operation
+from lucos.agent.operations.trackers import managed
+from lucos.api import requests
+from lucos.backups.control import registry
+from lucos.common.errors import Refused
+from lucos.common.plain import listed
+from lucos.compat.older_hosts import check_upgraded
+from lucos.environments.messages import GiveAway
+from lucos.environments.name_lookup import unknown
+from lucos.model.ve.owners import NO_LIMIT, QuotaRow
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.volume import may_be_volume
+
+
+@operation(requests.Quotas, needs=Permission.LOOK, open_to_owners=True)
+async def quotas(context: Context, _: requests.Quotas) -> list[QuotaRow]:
+    if not (accounts := await accounts_of(context.agent, context.caller.confined_to)):
+        return []
+    stock, rows = await read_stock(context.agent), []
+    for owner, account in sorted(accounts.items()):
+        used = total(await amounts_of(context.agent, stock, account))
+        row = QuotaRow(owner, used_cpus=used.cpus, used_memory_mib=used.memory_mib, **asdict(account.quota))
+        rows.append(replace(row, used_disk_gib=round(used.disk_bytes / GIB, 3)))
+    return rows
+
+
+@operation(requests.SetQuota, needs=Permission.GOVERN)
+async def set_quota(context: Context, request: requests.SetQuota) -> None:
+    owner, accounts = request.owner.lower(), await accounts_of(context.agent)
+    _check_ports(request.ports or (), [each for each in accounts.values() if each.owner != owner])
+    if owner not in accounts and len(accounts) >= ACCOUNTS_MAX:
+        raise Refused(f"a LUC has at most {ACCOUNTS_MAX} quotas", hint="luc quota rm removes one")
+    new = None if owner in accounts else await _new_account(context, owner, inherit=request.inherit)
+    given = {field: getattr(request, field) for field in Quota.__struct_fields__}
+    changes = {field: None if it == NO_LIMIT else it for field, it in given.items() if it is not None}
+
+    def changed(account: Account | None) -> Account:
+        if (account := account or new) is None:
+            raise Refused(f"the quota of {owner} was removed meanwhile", hint="repeat the command")
+        return replace(account, quota=replace(account.quota, **changes))
+
+    async with also_from_socket(context, request):
+        context.begin_step()
+        await registry.amend(context.agent, ACCOUNTS + owner, Account, changed)
+
+
+def _check_ports(ports: Iterable[str], others: Collection[Account]) -> None:
+    for text in ports:
+        wanted = ports_in(text)
+        for owner, theirs in ((each.owner, it) for each in others for it in each.quota.ports):
+            if wanted.start in ports_in(theirs) or ports_in(theirs).start in wanted:
+                raise Refused(f"the ports {text} overlap {theirs} of {owner}", hint="luc quota ls lists all")
+
+
+async def _new_account(context: Context, owner: str, *, inherit: bool) -> Account:
+    access = (await read_records(context.agent)).access
+    known = {*access.users, *(f"token:{token.name}" for token in access.tokens.values() if not token.user)}
+    if owner not in known:
+        raise unknown("user", owner, known)
+    names = sorted(name for name, of in (await read_live(context.agent)).owners.items() if of == owner)
+    if names and not inherit:
+        raise Refused(
+            f"somebody called {owner} has made {listed(names, 3)}: this user, or a namesake",
+            hint="if it is the same person, add --inherit; else first luc give NAME root",
+        )
+    return Account(owner, 0.0 if inherit else time.time(), names=dict.fromkeys(names, time.time()))
+
+
+@operation(requests.RemoveQuota, needs=Permission.GOVERN)
+async def remove_quota(context: Context, request: requests.RemoveQuota) -> None:
+    owner, accounts = request.owner.lower(), await accounts_of(context.agent)
+    if owner not in accounts:
+        raise unknown("owner with a quota", owner, accounts)
+    async with also_from_socket(context, request):
+        context.begin_step()
+        await close_account(context.agent, owner)
+
+
+@operation(requests.Give, needs=Permission.GOVERN)
+async def give(context: Context, request: requests.Give) -> None:
+    """If it is interrupted, no owner reaches the object until it is repeated."""
+    agent, owner = context.agent, request.owner.lower()
+    await check_upgraded(agent, f"{request.name} cannot get an owner")
+    account, stock = (await accounts_of(agent, owner)).get(owner), await read_stock(agent)
+    if account is None and owner not in ("root", context.caller.name):
+        raise Refused(f"{owner} has no quota", hint=f"luc quota set {owner} gives one")
+    names = _given_names(stock, request)
+    if account and not request.inherit and (left := _left_under(stock, names - stock.live.names_of(account))):
+        raise Refused(
+            f"deleted disks of {listed(left, 3)} are still kept, and may be of another owner",
+            hint=f"--inherit gives them to {owner}, too; luc disk ls --set-aside lists them",
+        )
+    disks = tuple(sorted(name.removesuffix(OF_DISK) for name in names & stock.live.disks.keys()))
+    order = partial(GiveAway, owner=owner, ve=request.name if request.kind == "ve" else "", disks=disks)
+    async with also_from_socket(context, request):
+        await managed(context, order, {request.name})
+        await take_names(agent, names, but_from=owner)
+        await change_names(agent, owner, add=names)
+    for account in (await accounts_of(agent, owner)).values():
+        amounts = await amounts_of(agent, await read_stock(agent), account)
+        try:
+            check_quota(account, {}, amounts)
+        except Refused:
+            await context.warn(owner, f"{owner} now has more than its quota; luc quota ls shows it")
+
+
+def _given_names(stock: Stock, request: requests.Give) -> set[str]:
+    name, live = request.name, stock.live
+    if request.kind == "disk":
+        if (record := live.disks.get(name + OF_DISK)) is None:
+            raise unknown("disk", name, (each.disk.name for each in live.disks.values()))
+        if record.vm:
+            raise Refused(f"{record.vm} has the disk {name}", hint=f"give its VE, or luc disk detach {name}")
+        return {record.disk.kept}
+    if name not in live.ves:
+        raise unknown("VE", name, live.ves)
+    if any(vm.adopted for vm in live.ves[name].vms) and request.owner != "root":
+        raise Refused(
+            f"{name} is adopted, so it has files and devices of its host", hint="luc import copies it"
+        )
+    return names_in(live.ves[name])
+
+
+def _left_under(stock: Stock, names: set[str]) -> list[str]:
+    current = {*stock.live.disks, *(vm.id for ve in stock.live.ves.values() for vm in ve.vms)}
+    left = {of.name for of, volume in stock.volumes if volume.why or of.name not in current}
+    left |= {name for name in stock.images.keys() - current if may_be_volume(name)}
+    return sorted(name for name in left if stem_of(name) in names)

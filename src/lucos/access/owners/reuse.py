@@ -1,0 +1,117 @@
+"""A governor may use a name that an owner has deleted. What it leaves must not be that owner's."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.access.owners.ledger import accounts_of, change_names, names_in, take_names
+from lucos.access.owners.reservations import end_reservations
+from lucos.access.owners.stock import read_live
+from lucos.access.quotas.accounts import ACCOUNTS, Account, stem_of
+from lucos.actors import Message
+from lucos.agent.components import AgentComponents
+from lucos.agent.operations.context import Context
+from lucos.agent.queries.trackers import lineages_of
+from lucos.backups.control import registry
+from lucos.backups.environments.restore import CreateVe
+from lucos.common.errors import InputError, LucError, OperationFailed, Refused
+from lucos.environments.messages import (
+    AdoptVm,
+    ApplyVe,
+    DeployFleet,
+    ManageAside,
+    ManageDisk,
+    ManageVms,
+    RunVe,
+)
+from lucos.environments.workflows.adopt import ve_name
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.resources.schedulers.queue import SubmitVjob
+from lucos.volumes.lineage import Lineage
+
+
+@asynccontextmanager
+async def reusing_names(context: Context, order: Message) -> AsyncIterator[None]:
+    """Updates the accounts for an order that creates VEs, jobs or data disks."""
+    names = _names_of(order)
+    try:
+        async with _taking_names(context, order):
+            yield
+    except OperationFailed:  # a restored VE that fails to start exists all the same
+        await end_reservations(context.whole_agent, names)
+        raise
+    await end_reservations(context.whole_agent, names)
+
+
+@asynccontextmanager
+async def _taking_names(context: Context, order: Message) -> AsyncIterator[None]:
+    """Takes the names first, as the host may die. A refusal that has left nothing gives them back."""
+    agent, governs = context.agent, not context.caller.confined_to
+    if governs and isinstance(order, ManageVms | ManageDisk) and order.verb in ("remove", "rm"):
+        await _drop_overtaken(agent)
+    names = _names_of(order)
+    accounts = await accounts_of(agent) if governs and names else {}
+    if names := names & _held_in(accounts):
+        names -= (await read_live(agent)).owners.keys()
+    if not names:
+        yield
+        return
+    kept = await _kept_under(agent, names)
+    await take_names(agent, names, but_from=order.ve.owner if isinstance(order, CreateVe) else "")
+    try:
+        yield
+    except (Refused, InputError):
+        with suppress(LucError):
+            live, free = await read_live(agent), names - _held_in(await accounts_of(agent))
+            if await _kept_under(agent, names) == kept:
+                for owner, account in accounts.items():
+                    if back := free & live.names_of(account):
+                        await registry.amend(agent, ACCOUNTS + owner, Account, partial(_with, back, account))
+        raise
+
+
+def _names_of(order: Message) -> set[str]:
+    names: set[str] = set()
+    match order:
+        case CreateVe(ve=ve) | RunVe(ve=ve) | ApplyVe(ve=ve):
+            names = names_in(ve)
+        case DeployFleet(fleet=fleet):
+            names = names_in(fleet.ve)
+        case SubmitVjob():
+            names = {job.name for job in (order.vjob, *order.more)}
+        case AdoptVm():
+            names = {ve_name(order.vm, order.ve)}
+        case ManageDisk(verb="create"):
+            names = {order.disk.kept}
+        case ManageAside(verb="recover") if order.disk:
+            names = {order.disk + OF_DISK}
+        case _:
+            pass
+    return names
+
+
+async def _drop_overtaken(agent: AgentComponents) -> None:
+    """After a recovery or an interrupted `luc give`, only the record says that a name is another's."""
+    if accounts := await accounts_of(agent):
+        owners = (await read_live(agent)).owners
+        for owner, account in accounts.items():
+            if lost := [name for name in account.names if owners.get(name, owner) != owner]:
+                await change_names(agent, owner, drop=lost)
+
+
+def _held_in(accounts: dict[str, Account]) -> set[str]:
+    return {name for account in accounts.values() for name in account.names}
+
+
+async def _kept_under(agent: AgentComponents, names: set[str]) -> dict[str, Lineage]:
+    return {name: each for name, each in (await lineages_of(agent)).items() if stem_of(name) in names}
+
+
+def _with(names: set[str], before: Account, now: Account | None) -> Account | None:
+    if now is None or now.since_s != before.since_s:
+        return now
+    return replace(now, names=now.names | {name: before.names[name] for name in names})

@@ -1,0 +1,195 @@
+"""All that the LUC keeps under names, and which of it is an owner's."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from lucos.access.owners.ledger import names_in
+from lucos.access.owners.versions import versions_bytes
+from lucos.access.quotas.accounts import Account, stem_of
+from lucos.access.quotas.amounts import Amount, Amounts, merged, of_disk, of_vms
+from lucos.agent.components import AgentComponents
+from lucos.agent.config import AgentConfig
+from lucos.agent.disks import open_images
+from lucos.agent.queries.trackers import documents_of, lineages_of, reports_of
+from lucos.common.errors import InputError, UnknownObject
+from lucos.environments.records import checkpoints, ves
+from lucos.environments.records.disk_claims import DISKS, DiskRecord
+from lucos.environments.records.undo_log import UNDO, Undo
+from lucos.images.blobs.catalogue import Named
+from lucos.model import VeCheckpoint, VirtualEnvironment, Vjob, VmSpec
+from lucos.model.lifecycle import VolumeState
+from lucos.model.ve.allow_rules import rule_of
+from lucos.model.ve.owners import SHARED
+from lucos.model.ve.vjob import INPUT_BYTES_MAX
+from lucos.resources.schedulers.queue.records import VJOBS
+from lucos.resources.schedulers.queue.vjob import VjobRecord
+from lucos.volumes.lineage import Lineage, Volume
+
+
+class Live(NamedTuple):
+    """What exists now. Data disks go by `NAME+disk`."""
+
+    ves: dict[str, VirtualEnvironment]
+    disks: dict[str, DiskRecord]
+    jobs: dict[str, Vjob]
+
+    @property
+    def owners(self) -> dict[str, str]:
+        found = {name: job.user for name, job in self.jobs.items()}
+        found |= {name: disk.owner for name, disk in self.disks.items()}
+        return found | {name: ve.owner for name, ve in self.ves.items()}
+
+    def names_of(self, account: Account) -> set[str]:
+        """Account and record must agree: a name in a record may be that of a removed user, or of a host's."""
+        owners = self.owners
+        return {name for name in account.names if owners.get(name, account.owner) == account.owner}
+
+
+@dataclass(frozen=True)
+class Stock:
+    """What exists, and what is kept of the past."""
+
+    live: Live
+    lineages: dict[str, Lineage]
+    undos: tuple[Undo, ...]
+    checkpoints: tuple[VeCheckpoint, ...]
+    images: dict[str, Named]
+    shared: set[str]
+
+    @property
+    def volumes(self) -> Iterator[tuple[Lineage, Volume]]:
+        for lineage in self.lineages.values():
+            yield from ((lineage, each) for each in lineage.volumes if each.state is not VolumeState.DELETED)
+
+    @property
+    def records(self) -> list[VirtualEnvironment]:
+        """The VEs as they are, and as they may come back."""
+        earlier = [each.ve for each in self.checkpoints if not each.void] + [each.ve for each in self.undos]
+        return [*self.live.ves.values(), *earlier]
+
+    @property
+    def names(self) -> set[str]:
+        """Those under which anything is kept."""
+        data = [lineage.name for lineage, _ in self.volumes] + [n for n in self.images if not is_plain(n)]
+        return {
+            *self.live.owners,
+            *(name for ve in self.records for name in names_in(ve)),
+            *map(stem_of, data),
+        }
+
+    def trusted_names(self, but_by: set[str]) -> set[str]:
+        """The VEs that others let in or wait for, whether they exist or not."""
+        found: set[str] = set()
+        for ve in (ve for ve in self.live.ves.values() if ve.name not in but_by):
+            allowed = ve.network.allow.values() if ve.network else ()
+            found |= {*(ve.after or ()), *(rule_of(text).ve for rules in allowed for text in rules)}
+        return found
+
+    def users_of(self, image: str) -> set[str]:
+        """The names of those that would read an image of this name at a later start."""
+        vms = [vm for ve in self.records for vm in ve.vms] + [
+            vm for j in self.live.jobs.values() for vm in j.vms
+        ]
+        uses = [(vm.ve, each) for vm in vms for each in images_in([vm])]
+        uses += [(name, record.disk.image) for name, record in self.live.disks.items()]
+        return {name for name, reference in uses if reference.partition("@")[0] == image}
+
+    def images_of(self, account: Account) -> set[str]:
+        """Those that the owner has made, and those of its VMs and data disks."""
+        names = self.live.names_of(account)
+        return {
+            name
+            for name, image in self.images.items()
+            if account.has_made(image.owner, image.created_s)
+            or (not (image.owner or is_plain(name)) and "of" in image.about and stem_of(name) in names)
+        }
+
+    def bases_of(self, account: Account) -> set[str]:
+        """The images to start from. Not the disk of a VM: its name may pass to another owner."""
+        return self.shared | {name for name in self.images_of(account) if self.images[name].owner}
+
+
+def is_plain(image: str) -> bool:
+    """Whether no VM, data disk or job could ever take this image for its own."""
+    return not {*image} & {*".+"}
+
+
+def images_in(vms: Iterable[VmSpec]) -> set[str]:
+    return {image for vm in vms for image in (vm.image, *vm.cdroms, *(d.image for d in vm.disks)) if image}
+
+
+async def read_live(agent: AgentComponents) -> Live:
+    return Live(
+        {ve.name: ve for ve in await documents_of(agent, ves.PREFIX, VirtualEnvironment)},
+        {each.disk.kept: each for each in await documents_of(agent, DISKS, DiskRecord)},
+        {each.vjob.name: each.vjob for each in await documents_of(agent, VJOBS, VjobRecord)},
+    )
+
+
+async def read_stock(agent: AgentComponents) -> Stock:
+    """In the order in which a deletion passes data on, so that none is missed."""
+    return Stock(
+        await read_live(agent),
+        await lineages_of(agent),
+        await documents_of(agent, UNDO, Undo),
+        await documents_of(agent, checkpoints.PREFIX, VeCheckpoint),
+        *await asyncio.to_thread(_catalogue, agent.config),
+    )
+
+
+def _catalogue(config: AgentConfig) -> tuple[dict[str, Named], set[str]]:
+    with closing(open_images(config)) as library:
+        images, tags = (
+            {each.name: each for each in library.catalogue.all()},
+            library.catalogue.all_image_tags(),
+        )
+    return images, {name for name, image in images.items() if SHARED in tags.get(image.blob, ())}
+
+
+async def sizes_of(agent: AgentComponents, references: Iterable[str]) -> dict[str, int]:
+    """In bytes; 0 for what is not in the store."""
+    sizes = dict.fromkeys(["", *references], 0)
+
+    def read() -> None:
+        with closing(open_images(agent.config)) as library:
+            for reference in filter(None, sizes):
+                with suppress(UnknownObject, InputError):
+                    sizes[reference] = library.catalogue.resolve(reference).version.size_bytes
+
+    await asyncio.to_thread(read)
+    return sizes
+
+
+async def amounts_of(agent: AgentComponents, stock: Stock, account: Account) -> Amounts:
+    """All that counts against the owner's quota."""
+    live, names = stock.live, stock.live.names_of(account)
+    vms = [vm for name in names if (each := live.ves.get(name) or live.jobs.get(name)) for vm in each.vms]
+    disks = [live.disks[name].disk for name in names & live.disks.keys()]
+    volumes = {of.image_of(volume): volume for of, volume in stock.volumes if stem_of(of.name) in names}
+    stored = stock.images_of(account) | (volumes.keys() & stock.images.keys())
+    sizes = await sizes_of(agent, {*stored, *images_in(vms), *(disk.image for disk in disks)})
+    # With its checkpoints, a disk can take more than its size.
+    versioned = sorted(name for name in stored if not is_plain(name))
+    room = await asyncio.to_thread(versions_bytes, agent.config, versioned) if versioned else {}
+    # A disk can be larger than its VE file says, and only its host knows.
+    absent = {member.node for member in agent.members() if not member.present}
+    reports = await reports_of(agent, {host for each in volumes.values() for host in each.hosts} - absent)
+    on_hosts = {disk.disk: disk.size_bytes for report in reports.values() for disk in report.disks}
+    uploads = (name.rpartition("+")[2] for name in stock.images if name.endswith(account.upload_mark))
+    return merged(
+        of_vms(vms, sizes.__getitem__),
+        *(of_disk(disk, sizes.__getitem__) for disk in disks),
+        {name: Amount(disk_bytes=max(sizes[name], room.get(name, 0))) for name in stored},
+        {name: Amount(disk_bytes=on_hosts.get(it.disk, it.unsaved_bytes)) for name, it in volumes.items()},
+        *map(of_upload, uploads),
+    )
+
+
+def of_upload(name: str) -> Amounts:
+    """It counts with the most that it can grow to, so that its further pieces need no check."""
+    return {f"+{name}": Amount(disk_bytes=INPUT_BYTES_MAX)}

@@ -1,0 +1,71 @@
+"""What counts against a quota."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import NamedTuple
+
+from lucos.access.quotas.accounts import Account
+from lucos.common.errors import Refused
+from lucos.model import DataDisk, VmSpec
+
+GIB = 2**30
+
+
+class Amount(NamedTuple):
+    cpus: int = 0
+    memory_mib: int = 0
+    disk_bytes: int = 0
+
+
+Amounts = Mapping[str, Amount]
+"""By the name of a VM, a volume or an image. So what is both asked for and on record counts once."""
+
+
+def of_disk(disk: DataDisk, size_bytes: Callable[[str], int]) -> Amounts:
+    return {disk.kept: Amount(disk_bytes=max(disk.size_gib * GIB, size_bytes(disk.image)))}
+
+
+def of_vms(vms: Iterable[VmSpec], size_bytes: Callable[[str], int]) -> Amounts:
+    """A VM counts with its maxima, as a guest need not give back what it once had."""
+    found: dict[str, Amount] = {}
+    for vm in vms:
+        disk_bytes = max(vm.disk_gib * GIB, size_bytes(vm.image))
+        found[vm.id] = Amount(max(vm.cpu, vm.cpu_max), max(vm.memory_mib, vm.memory_max_mib), disk_bytes)
+        for disk in vm.disks:
+            found |= of_disk(disk, size_bytes)
+    return found
+
+
+def merged(*parts: Amounts) -> Amounts:
+    found: dict[str, Amount] = {}
+    for part in parts:
+        for name, amount in part.items():
+            found[name] = Amount(*map(max, amount, found.get(name, amount)))
+    return found
+
+
+def total(amounts: Amounts) -> Amount:
+    return Amount(*map(sum, zip(*amounts.values(), strict=True)))
+
+
+def check_quota(account: Account, had: Amounts, wanted: Amounts) -> None:
+    """Raise `Refused` if something grows beyond its limit. Who is beyond it may still do the rest."""
+    quota = account.quota
+    limits = (
+        (quota.cpus, 1, "CPUs"),
+        (quota.memory_mib, 1, "MiB of memory"),
+        (quota.disk_gib, GIB, "GiB of disk"),
+    )
+    for before, after, (limit, unit, what) in zip(
+        total(had), total(merged(had, wanted)), limits, strict=True
+    ):
+        if limit is not None and after > max(before, limit * unit):
+            has, more = (f"{round(each / unit, 2):.10g}" for each in (before, after - before))
+            kept = "disks that are set aside" if unit == GIB else "stopped VMs and waiting jobs"
+            raise Refused(
+                f"the quota of {account.owner} is {limit} {what}: "
+                f"{has} are taken or asked for, and this needs "
+                + ("more" if more == "0" else f"{more} more"),
+                hint=f"{kept} count too; delete some, or ask whoever governs this LUC for luc quota set",
+            )

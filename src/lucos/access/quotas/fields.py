@@ -1,0 +1,193 @@
+"""What an owner may say in each field of a VE or a batch job. A field without a rule must keep its default.
+
+What a governor has put into the owner's VE may always stay.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container
+from functools import cache
+from typing import Any, NamedTuple
+
+import msgspec
+
+from lucos.access.quotas.accounts import Account, ports_in
+from lucos.backups.environments.schedules import schedule_in
+from lucos.common.errors import Forbidden
+from lucos.model import Constraint, DataDisk, Hardware, VirtualEnvironment, Vjob, VmSpec
+from lucos.model.entities import CloudInit, Reliability
+from lucos.model.ve.network import LanLink, Network, Publish
+from lucos.model.ve.vjob import KEEP_S, Command
+from lucos.model.vm.limits import USUAL_SHARES, Limits
+from lucos.model.vm.near import USERS, site_in
+
+RULE_KINDS = ("among", "ban", "fence", "gather", "latency", "split", "splitAmong", "spread")
+"""These say where the VE's own VMs run. Others keep hosts or capacity from other owners."""
+_GOVERNOR = "leave it out, or have whoever governs this LUC apply the file"
+
+
+class Reach(NamedTuple):
+    """The `images` that an owner may start from, and the `names` of its VEs and jobs, in small letters."""
+
+    account: Account
+    images: Container[str]
+    names: Container[str]
+
+
+Rule = Callable[[Reach, Any], str]
+"""Returns a hint if it refuses the value. It gets the items of a tuple one by one."""
+
+
+def _free(names: str) -> dict[str, Rule]:
+    """A value that has fields is still held to their rules."""
+    return dict.fromkeys(names.split(), lambda *_: "")
+
+
+def _closed(names: str) -> dict[str, Rule]:
+    return dict.fromkeys(names.split(), lambda *_: _GOVERNOR)
+
+
+def _only(allows: Callable[[Reach, Any], object], hint: str = _GOVERNOR) -> Rule:
+    return lambda reach, value: "" if allows(reach, value) else hint
+
+
+def _granted(option: str) -> str:
+    return f"luc quota ls shows what you may; whoever governs this LUC allows more by luc quota set {option}"
+
+
+_image = _only(
+    lambda reach, image: not image or image.partition("@")[0] in reach.images,
+    "luc image ls lists your images and the shared ones; luc image clone makes an image of a VM's disk",
+)
+_own = _only(lambda reach, name: name.lower() in reach.names, "name only your own VEs and jobs")
+_shares = _only(lambda _, shares: shares <= USUAL_SHARES)
+
+RULES: dict[type[msgspec.Struct], dict[str, Rule]] = {
+    VirtualEnvironment: {
+        **_free("name vms constraints source reliability network publish publish_udp tags"),
+        **_closed("state settled leaving life restored sleep off stopping deleting owner"),
+        "after": _own,
+    },
+    VmSpec: {
+        **_free("id ve cpu memory_mib workload constraints leased heartbeat_s cloud_init cpu_model fresh"),
+        **_free("disk_gib lan disks durability hardware cards cpu_max memory_max_mib limits lan_allow"),
+        **_free("unset shutdown_timeout_s waits_for_host other_site"),
+        **_closed("interface machine adopted leases uuid vendor image_hardware"),
+        "image": _image,
+        "cdroms": _image,
+        # Hosts would send probes to an address.
+        "near": _only(lambda _, near: near == USERS or site_in(near)),
+    },
+    Constraint: {
+        **_free("vms nodes continuous sets groups resource amount weight relocate label"),
+        "kind": _only(lambda _, kind: kind in RULE_KINDS, f"owners have the rules {', '.join(RULE_KINDS)}"),
+    },
+    Network: {
+        **_free("fixed allow"),
+        # Hosts route the range of a VE, so it could draw traffic that is meant for others.
+        **_closed("subnet subnet6 number mtu macs"),
+        "uplink": _only(lambda reach, _: reach.account.quota.uplink, _granted("--uplink")),
+    },
+    Publish: {
+        **_free("vms at check protocol ipv6 nearest"),
+        **_closed("address"),
+        "port": _only(
+            lambda reach, port: any(port in ports_in(each) for each in reach.account.quota.ports),
+            _granted("--port"),
+        ),
+    },
+    LanLink: {
+        **_closed("address gateway mac"),
+        "lan": _only(lambda reach, lan: lan in ("", *reach.account.quota.lans), _granted("--lan")),
+    },
+    DataDisk: {**_free("name size_gib"), **_closed("life serial"), "image": _image},
+    Limits: {
+        **_free("cpu_pct disk_iops disk_mibps network_mbps"),
+        **dict.fromkeys(("cpu_shares", "disk_shares", "network_shares"), _shares),
+    },
+    Hardware: _free("firmware tpm machine disk_bus card_model clock os sockets threads network_boot"),
+    CloudInit: {**_free("user_data ssh_keys user"), **_closed("host_seed")},
+    Reliability: {
+        **_free("restart restart_from heartbeat_s"),
+        # Hosts take these checkpoints without asking the quota.
+        **_closed("checkpoint_every_s checkpoints_kept checkpoint_memory"),
+    },
+    Vjob: {
+        **_free("name vms cpu_pct priority duration_s deadline_s duration_hard command user array index"),
+        **_free("array_size network"),
+        **_closed("time_s key"),
+        "after": _own,
+        "keep_s": _only(lambda _, keep_s: keep_s <= KEEP_S, "the jobs of owners are kept for 7 days at most"),
+    },
+    Command: {
+        **_free("run results"),
+        "input": _only(lambda reach, name: name.endswith(reach.account.upload_mark), "upload it yourself"),
+    },
+}
+# What makes an item of a tuple the same as one on record. So an address cannot move to another port or LAN.
+_IDENTITY: dict[type, Callable[[Any], object]] = {
+    VmSpec: lambda vm: vm.id,
+    DataDisk: lambda disk: disk.name,
+    Publish: lambda entry: (entry.port, entry.address),
+    LanLink: lambda link: link.lan,
+    Constraint: lambda rule: msgspec.structs.replace(rule, label=""),
+}
+
+
+def check_ve(reach: Reach, ve: VirtualEnvironment, known: VirtualEnvironment | None) -> None:
+    """Raise `Forbidden` for what the VE of a file may not have. `known` is its record."""
+    check_fields(reach, ve.name, ve, known)
+    if schedule_in(ve.source) != schedule_in(known.source if known else ""):
+        hint = "leave it as it is, or have whoever governs this LUC apply the file"
+        raise Forbidden(f"{ve.name}: an owner cannot set or change [backup]", hint=hint)
+
+
+def check_earlier(reach: Reach, ve: VirtualEnvironment, known: VirtualEnvironment | None) -> None:
+    """A record that comes back must not bring ports, LANs or an uplink that were taken away since."""
+
+    def ways_out(record: VirtualEnvironment) -> VirtualEnvironment:
+        vms = tuple(
+            VmSpec(vm.id, vm.ve, "", cards=tuple(LanLink(link.lan, link.address) for link in vm.links))
+            for vm in record.vms
+        )
+        network = record.network and Network(uplink=record.network.uplink)
+        return VirtualEnvironment(record.name, vms, network=network, publish=record.published)
+
+    try:
+        check_fields(reach, ve.name, ways_out(ve), known and ways_out(known))
+    except Forbidden as error:
+        raise Forbidden(error.message, hint="whoever governs this LUC can bring it back") from None
+
+
+def check_fields(reach: Reach, subject: str, given: msgspec.Struct, known: object = None) -> None:
+    subject, rules = getattr(given, "id", subject), RULES.get(type(given), {})
+    for field, default in defaults_of(type(given)).items():
+        value, had = getattr(given, field), getattr(known, field, default)
+        if value in (default, had):
+            continue
+        earlier = {_identity(each): each for each in _items(had)}
+        for item in _items(value):
+            before = earlier.get(_identity(item))
+            if item != before and (hint := rules[field](reach, item) if field in rules else _GOVERNOR):
+                said = f"{field} = {msgspec.json.encode(item).decode()[:80]}"
+                raise Forbidden(f"{subject}: {reach.account.owner} may not have {said}", hint=hint)
+            if isinstance(item, msgspec.Struct):
+                check_fields(reach, subject, item, before)
+
+
+@cache
+def defaults_of(kind: type[msgspec.Struct]) -> dict[str, object]:
+    return {
+        field.name: field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
+        for field in msgspec.structs.fields(kind)
+    }
+
+
+def _items(value: object) -> tuple[object, ...]:
+    return value if isinstance(value, tuple) else (value,)
+
+
+def _identity(item: object) -> object:
+    if type(item) in _IDENTITY:
+        return _IDENTITY[type(item)](item)
+    return item if isinstance(item, str) else type(item)

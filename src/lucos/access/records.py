@@ -1,0 +1,151 @@
+"""The registry's records of the HTTPS API.
+
+Users and tokens are one record, so a user goes together with the tokens. Sessions are another, which no
+backup has.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+from hashlib import sha256
+from typing import NamedTuple, TypeVar
+
+import msgspec
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from lucos.access.messages import WEB, AccessChanged
+from lucos.actors import address
+from lucos.agent.context import AgentContext
+from lucos.api.auth.sessions import OidcClient
+from lucos.api.web import TOKEN_PREFIX, Role, TokenRow, WebSettings, authority_mark
+from lucos.backups.control import registry
+from lucos.cluster.authorities import read_authorities
+from lucos.common.errors import EnvironmentMissing, Refused
+from lucos.resources.records import value_of
+
+PREFIX = "web/"
+SETTINGS = f"{PREFIX}settings"
+ACCESS = f"{PREFIX}access"
+SESSIONS = f"{PREFIX}sessions"
+USERS_MAX = 1000
+TOKENS_MAX = 1000
+NO_ROLE = "none"
+
+T = TypeVar("T")
+
+
+class User(msgspec.Struct, frozen=True):
+    """`identity`: of one who comes from a provider. A new `stamp` ends all sessions, in the same write."""
+
+    role: str
+    password_hash: str = ""
+    identity: str = ""
+    stamp: str = ""
+
+
+class SessionRecord(msgspec.Struct, frozen=True, array_like=True):
+    user: str
+    stamp: str
+    expires_s: float
+
+
+Sessions = dict[str, SessionRecord]
+"""By the `digest` of their secrets."""
+
+
+class _SessionTable(msgspec.Struct, frozen=True):
+    sessions: Sessions = {}
+
+
+class Access(msgspec.Struct, frozen=True):
+    """`users` go by name, and `tokens` by the `digest` of their secrets."""
+
+    users: dict[str, User] = {}
+    tokens: dict[str, TokenRow] = {}
+    oidc: OidcClient | None = None
+
+    def with_user(self, name: str, user: User) -> Access:
+        if name not in self.users and len(self.users) >= USERS_MAX:
+            raise Refused(f"a LUC has at most {USERS_MAX} users", hint="luc user rm removes one")
+        return msgspec.structs.replace(self, users=self.users | {name: user})
+
+    def honours(self, session: SessionRecord) -> bool:
+        user = self.users.get(session.user)
+        return user is not None and user.stamp == session.stamp and user.role != NO_ROLE
+
+    def in_force(self, token: TokenRow) -> TokenRow:
+        """The token with the lesser of its own role and its user's.
+
+        Neither of look and operate is the lesser: one sees all owners, and the other makes changes.
+        """
+        role = self.users.get(token.user, User("")).role if token.user else Role.GOVERN
+        if role in (Role.GOVERN, token.role):
+            return token
+        return msgspec.structs.replace(token, role=role if token.role == Role.GOVERN else NO_ROLE)
+
+
+class Records(NamedTuple):
+    """`settings` is None while the API is disabled."""
+
+    settings: WebSettings | None
+    access: Access
+    sessions: Sessions
+
+
+def new_secret(agent: AgentContext) -> str:
+    return f"{TOKEN_PREFIX}{_mark(agent)}_{secrets.token_hex(20)}"
+
+
+def new_stamp() -> str:
+    return secrets.token_hex(8)
+
+
+def session_name(key: str) -> str:
+    return f"session:{key[:8]}"
+
+
+def digest(secret: str) -> str:
+    """A secret has 160 random bits, so a quick hash without salt protects it."""
+    return sha256(secret.encode()).hexdigest()
+
+
+async def read_records(agent: AgentContext, prefix: str = PREFIX) -> Records:
+    """Raises `Unreachable`."""
+    found = {record.key: record for record in await registry.read(agent, prefix)}
+    return Records(
+        value_of(found[SETTINGS], WebSettings) if SETTINGS in found else None,
+        value_of(found[ACCESS], Access) if ACCESS in found else Access(),
+        value_of(found[SESSIONS], _SessionTable).sessions if SESSIONS in found else {},
+    )
+
+
+async def amend_access(agent: AgentContext, change: Callable[[Access], Access]) -> Access:
+    return await _amend(agent, ACCESS, Access, change)
+
+
+async def amend_sessions(agent: AgentContext, change: Callable[[Sessions], Sessions]) -> None:
+    await _amend(agent, SESSIONS, _SessionTable, lambda table: _SessionTable(change(table.sessions)))
+
+
+async def _amend(agent: AgentContext, key: str, kind: type[T], change: Callable[[T], T]) -> T:
+    before = after = kind()
+
+    def changed(found: T | None) -> T:
+        nonlocal before, after
+        after = change(before := found or kind())
+        return after
+
+    await registry.amend(agent, key, kind, changed)
+    if after != before:
+        agent.runtime.deliver(address(agent.node, WEB), AccessChanged(spreads=True), WEB)
+    return after
+
+
+def _mark(agent: AgentContext) -> str:
+    path = agent.config.security.ca
+    try:
+        authorities = read_authorities(path)
+    except (OSError, ValueError) as error:
+        raise EnvironmentMissing(f"cannot read {path}: {error}", hint="luc doctor says more") from None
+    return authority_mark(authorities.certificates[authorities.used].public_bytes(Encoding.DER))

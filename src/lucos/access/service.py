@@ -1,0 +1,248 @@
+"""Runs this host's HTTPS server, a child process, while the registry says so."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from collections.abc import Coroutine
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from lucos.access import audit
+from lucos.access.certificate import WebCertificate
+from lucos.access.gate import Gate
+from lucos.access.messages import WEB, AccessChanged, AskAudit, AskWeb, WebTold
+from lucos.access.records import SETTINGS, read_records
+from lucos.access.urls import SPARES_MAX, host_url
+from lucos.actors import Message, address
+from lucos.agent.components import AgentComponents
+from lucos.agent.operations.catalog import TABLE
+from lucos.api.requests import Audit
+from lucos.api.web import Offer, ServerTask, WebHost, WebSettings, has_web_ui
+from lucos.common.errors import LucError, Unreachable
+from lucos.common.jsonlines import encode_line
+from lucos.compat.older_hosts import older_hosts
+
+if TYPE_CHECKING:
+    from lucos.access.logins import Logins
+
+LOOK_S = 30.0
+"""Between two reads of the settings. The host that changes them tells all that it reaches at once."""
+RETRY_S = 2.0
+START_S = 90.0
+STOP_S = 3.0
+
+log = logging.getLogger("lucos.web")
+
+
+def offers() -> list[Offer]:
+    return [
+        Offer(kind.__name__.lower(), entry.needs, entry.recorded, entry.reads)
+        for kind, entry in TABLE.items()
+        if not entry.local
+    ]
+
+
+class WebService:
+    """Port `web`."""
+
+    def __init__(self, agent: AgentComponents) -> None:
+        self._agent = agent
+        self._certificate = WebCertificate(agent)
+        self._pair = "", ""
+        self._gate: Gate | None = None
+        self._logins: Logins | None = None
+        self._server: asyncio.subprocess.Process | None = None
+        self._settings: WebSettings | None = None
+        self._meter: asyncio.Task[None] | None = None
+        self._trouble = ""
+        self._is_spare = True
+        self._changing = asyncio.Lock()
+        self._ended = asyncio.Event()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    @property
+    def enabled(self) -> bool:
+        return self._settings is not None
+
+    def start(self) -> None:
+        self._spawn(self._keep())
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._stop()
+
+    def keys_changed(self) -> None:
+        """The host certificate may have a new CA, which the web certificate must follow."""
+        self._spawn(self._renew())
+
+    async def _renew(self) -> None:
+        """Needs no registry. The server reloads a changed file itself, and restarts only for other files."""
+        async with self._changing:
+            if self._settings and not self._settings.certificate and self._serves():
+                await self._certificate.renew_if_due()
+                if self._certificate.pair() != self._pair:
+                    await self._restart(self._settings)
+
+    def receive(self, message: Message, sender: str) -> None:
+        if isinstance(message, AskWeb | AskAudit):
+            self._spawn(self._answer(message, sender))
+        elif isinstance(message, AccessChanged) and self._gate:
+            self._gate.known.note_change()
+            self._spawn(self._stand_by(spreads=message.spreads))
+
+    async def _stand_by(self, *, spreads: bool = False) -> None:
+        """Read now what a page needs when it comes here: its host may take the registry's leader along."""
+        gate, logins, agent = self._gate, self._logins, self._agent
+        if gate and logins:
+            with suppress(Unreachable):
+                self._is_spare = sum(host < agent.node for host in await logins.addresses()) < SPARES_MAX
+                if spreads:
+                    for host in (await logins.spares()).keys() - {agent.node, *await older_hosts(agent)}:
+                        agent.runtime.deliver(address(host, WEB), AccessChanged(), WEB)
+                await gate.known.fresh()
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        self._tasks.add(task := asyncio.create_task(work))
+        task.add_done_callback(self._tasks.discard)
+
+    async def _answer(self, message: AskWeb | AskAudit, sender: str) -> None:
+        found: object
+        try:
+            if isinstance(message, AskWeb):
+                await self._follow()
+                found = self._state()
+            else:
+                request = msgspec.json.decode(message.request, type=Audit)
+                found = await asyncio.to_thread(audit.read, Path(self._agent.config.agent.state_dir), request)
+            told = WebTold(message.call_id, msgspec.json.encode(found))
+        except (LucError, OSError, msgspec.MsgspecError) as error:
+            told = WebTold(message.call_id, b"", str(error))
+        self._agent.runtime.deliver(sender, told, WEB)
+
+    def _state(self) -> WebHost:
+        if self._settings is None or not self._serves():
+            return WebHost(self._agent.node, trouble=self._trouble)
+        url = host_url(self._settings, self._agent.node, self._agent.config.agent.listen)
+        if self._settings.certificate:
+            return WebHost(self._agent.node, url, has_ui=has_web_ui())
+        return WebHost(
+            self._agent.node, url, self._certificate.trouble, self._certificate.names(), has_web_ui()
+        )
+
+    def _serves(self) -> bool:
+        return self._server is not None and self._server.returncode is None
+
+    async def _keep(self) -> None:
+        pause_s = RETRY_S
+        while True:
+            self._ended.clear()
+            await self._renew()
+            try:
+                await self._follow()
+                if self._is_spare:
+                    self._spawn(self._stand_by())
+                pause_s = LOOK_S
+            except Unreachable:  # as at the start of a host
+                pause_s = min(2 * pause_s, LOOK_S)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._ended.wait(), pause_s)
+                await asyncio.sleep(RETRY_S)
+
+    async def _follow(self) -> None:
+        """Raises `Unreachable` without the registry, and then changes nothing."""
+        async with self._changing:
+            settings = (await read_records(self._agent, SETTINGS)).settings
+            if settings == self._settings and (settings is None or self._serves()):
+                return
+            if settings and not settings.certificate:
+                await self._certificate.renew_if_due()
+            await self._restart(settings)
+
+    async def _restart(self, settings: WebSettings | None) -> None:
+        await self._stop()
+        self._settings, before = settings, self._trouble
+        self._trouble = await self._start(settings) if settings else ""
+        if self._trouble:
+            await self._stop()
+            if self._trouble != before:
+                log.warning("no HTTPS: %s", self._trouble)
+        elif settings:
+            from lucos.access.owners.meter import keep_metering
+
+            self._meter = asyncio.create_task(keep_metering(self._agent))
+
+    async def _start(self, settings: WebSettings) -> str:
+        """Returns why the server does not serve; "" if it does."""
+        from lucos.access.logins import Logins
+
+        me, security = self._agent.config.agent, self._agent.config.security
+        self._pair = (
+            (settings.certificate, settings.key) if settings.certificate else self._certificate.pair()
+        )
+        task = ServerTask(
+            f"{me.socket}.web",
+            "" if settings.all_addresses else me.listen,
+            settings.port,
+            *self._pair,
+            security.ca,
+            offers(),
+        )
+        try:
+            gate = Gate(self._agent, Path(task.socket))
+            await gate.start()
+            self._gate = gate
+            logins = Logins(self._agent, task.socket, settings, gate.known)
+            await logins.start()
+            self._logins = logins
+            self._spawn(self._stand_by())
+            # It ends when its standard input does, so also when the agent is killed.
+            server = self._server = await asyncio.create_subprocess_exec(
+                *(sys.executable, "-P", "-m", "lucos.web"),
+                stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE,
+            )
+            assert server.stdin is not None
+            assert server.stdout is not None
+            server.stdin.write(encode_line(task))
+            line = await asyncio.wait_for(server.stdout.readline(), START_S)
+        except TimeoutError:
+            return f"its server did not start within {START_S:g} s"
+        except (LucError, OSError) as error:
+            return f"its server cannot start: {error}"
+        if not line:
+            return f"its server ended with {await server.wait()}; journalctl -u luc-agent says why"
+        if not (trouble := msgspec.json.decode(line, type=str)):
+            self._spawn(self._await_end(server))
+        return trouble
+
+    async def _await_end(self, server: asyncio.subprocess.Process) -> None:
+        code = await server.wait()
+        if server is self._server:
+            log.warning("the HTTPS server ended with %s, and starts again", code)
+            self._ended.set()
+
+    async def _stop(self) -> None:
+        if self._meter:
+            self._meter.cancel()
+        server, gate, self._server, self._gate = self._server, self._gate, None, None
+        if server:
+            assert server.stdin is not None
+            server.stdin.close()
+            try:
+                await asyncio.wait_for(server.communicate(), STOP_S)
+            except TimeoutError:
+                with suppress(ProcessLookupError):
+                    server.kill()
+                await server.communicate()
+        if logins := self._logins:
+            self._logins = None
+            await logins.stop()
+        if gate:
+            await gate.stop()

@@ -1,0 +1,51 @@
+"""Decides who gets a session. Nothing here reads a clock or the registry."""
+
+from __future__ import annotations
+
+import re
+
+from msgspec.structs import replace
+
+from lucos.access.records import NO_ROLE, Access, SessionRecord, Sessions, User, digest
+from lucos.api.auth.sessions import OidcProved
+from lucos.api.web import Role
+from lucos.common.errors import Busy, Refused, Unauthenticated
+
+VALID_S = 12 * 3600.0
+SESSIONS_MAX = 2000
+SESSIONS_OF_ONE_MAX = 10
+
+
+def with_session(sessions: Sessions, access: Access, key: str, new: SessionRecord, now_s: float) -> Sessions:
+    """A login ends no session of another user: `access` may be older than such a one."""
+    kept = {each: session for each, session in sessions.items() if session.expires_s > now_s}
+    own = [each for each, session in kept.items() if session.user == new.user]
+    own.sort(key=lambda each: (access.honours(kept[each]), kept[each].expires_s))
+    while own and (len(own) >= SESSIONS_OF_ONE_MAX or len(kept) >= SESSIONS_MAX):
+        del kept[own.pop(0)]
+    if len(kept) >= SESSIONS_MAX:
+        raise Busy(f"this LUC already has {SESSIONS_MAX} sessions", hint="try later, or use a token")
+    return kept | {key: new}
+
+
+def with_oidc_user(access: Access, proved: OidcProved, stamp: str) -> tuple[Access, str]:
+    """With the role that the user's groups give now, and the user's name. Who has no role is not added.
+
+    VEs belong to a name, and people may choose theirs at the provider. So a part of the name comes from the
+    subject, which they cannot choose.
+    """
+    if access.oidc is None or access.oidc.settings != proved.settings:
+        raise Unauthenticated("the LUC's provider has changed meanwhile", hint="log in again")
+    identity = digest(f"{proved.settings.issuer} {proved.subject}")
+    roles = {proved.settings.roles.get(group) for group in proved.groups}
+    role = next((each for each in (Role.GOVERN, Role.OPERATE, Role.LOOK) if each in roles), NO_ROLE)
+    for name, user in access.users.items():
+        if user.identity == identity:
+            return access.with_user(
+                name, user if user.role == role else replace(user, role=role, stamp=stamp)
+            ), name
+    words = re.findall("[a-z0-9]+", proved.name.partition("@")[0].lower())
+    name = f"{'.'.join(words)[:23] or 'user'}-{identity[:8]}"
+    if name in access.users:
+        raise Refused(f"another user is called {name}", hint="ask whoever governs this LUC")
+    return access if role == NO_ROLE else access.with_user(name, User(role, "", identity, stamp)), name

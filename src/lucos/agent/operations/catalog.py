@@ -1,0 +1,22 @@
+"""The complete table of operations. Importing a topic registers its handlers."""
+
+from lucos.access import operations as web  # noqa: F401
+from lucos.access.owners import quotas as quotas
+from lucos.access.owners import usage as usage
+from lucos.agent.operations import checkpoints as checkpoints
+from lucos.agent.operations import datadisks as datadisks
+from lucos.agent.operations import guests as guests
+from lucos.agent.operations import images as images
+from lucos.agent.operations import info as info
+from lucos.agent.operations import jobs as jobs
+from lucos.agent.operations import nodes as nodes
+from lucos.agent.operations import records as records
+from lucos.agent.operations import rules as rules
+from lucos.agent.operations import upgrades as upgrades
+from lucos.agent.operations import ves as ves
+from lucos.agent.operations import vms as vms
+from lucos.agent.operations import volumes as volumes
+from lucos.agent.operations.table import TABLE as TABLE
+from lucos.agent.operations.table import answer as answer
+from lucos.backups import operations as backups  # noqa: F401
+from lucos.monitoring import operations as monitoring  # noqa: F401

@@ -1,0 +1,68 @@
+"""Starts a backup as a VE that is cut off from all networks, waits for its guests, and deletes it."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from contextlib import suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.agent.guests.commands import run_in_guest
+from lucos.agent.operations.context import Context
+from lucos.agent.operations.trackers import managed
+from lucos.agent.queries.trackers import survey_of
+from lucos.api.backups import BackupRow
+from lucos.backups.control import registry
+from lucos.backups.environments import contents
+from lucos.backups.environments.records import TESTS, TargetRecord
+from lucos.backups.environments.restore import DiscardVe
+from lucos.backups.operations.relay import quiet
+from lucos.backups.operations.restore import restore, ve_in
+from lucos.common.errors import LucError
+from lucos.environments.name_lookup import locations
+from lucos.model import Outcome, VmState
+
+ASK_S = 1.0
+COMMAND_S = 30.0
+
+
+async def boot_test(
+    context: Context, target: TargetRecord, row: BackupRow, timeout_s: float
+) -> list[Outcome]:
+    """An outcome for each VM that ran at the backup, by its name then."""
+    ve = contents.as_test(contents.without_network(await ve_in(target, row)))
+    name = f"{ve.name[:40]}-verify-{secrets.token_hex(4)}"
+    await registry.add(context.agent, TESTS + name, row.id)
+    async with registry.leased(context.agent, TESTS + name, f"a test of {ve.name}"):
+        try:
+            started = await restore(context, target, row, ve, name)
+            asked = (o for o in started if o.state == VmState.RUNNING or not o.ok)
+            outcomes = await asyncio.gather(*(_answered(context, each, timeout_s) for each in asked))
+        finally:
+            with suppress(LucError):  # the host of the schedules tries again
+                await discard_test(context, name)
+    return [replace(each, vm=f"{ve.name}.{each.vm.partition('.')[2]}") for each in outcomes]
+
+
+async def _answered(context: Context, started: Outcome, timeout_s: float) -> Outcome:
+    if not started.ok:
+        return started
+    now_s, vm, why = asyncio.get_running_loop().time, started.vm, ""
+    began_s = now_s()
+    while now_s() < began_s + timeout_s:
+        try:
+            node = locations(await survey_of(context.agent, vm.partition(".")[0])).get(vm, "")
+            await run_in_guest(context.agent, vm, node, "exit 0", COMMAND_S, shell="any")
+        except LucError as error:
+            why = error.message.removeprefix(f"{vm}: ")
+            await asyncio.sleep(max(ASK_S, (now_s() - began_s) / 20))
+        else:
+            return Outcome(vm, True, node=node, duration_s=now_s() - began_s, note="its guest answers")
+    return Outcome(vm, False, node=started.node, error=f"no answer in {timeout_s:g} s: {why}")
+
+
+async def discard_test(context: Context, name: str) -> None:
+    await managed(quiet(context), partial(DiscardVe, ve=name), {name})
+    await registry.delete(context.agent, TESTS + name)

@@ -1,0 +1,239 @@
+"""Brings VEs back from backups, and the records of a LUC."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from contextlib import suppress
+from functools import partial
+from hashlib import blake2b
+
+from msgspec.structs import replace
+
+from lucos.access.owners.reservations import with_reservations
+from lucos.actors.ports import Record
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.jobs import check_name
+from lucos.agent.operations.table import operation
+from lucos.agent.operations.trackers import managed
+from lucos.agent.queries.description import AGENT
+from lucos.agent.queries.trackers import documents_of
+from lucos.api import requests
+from lucos.api.backups import OF_LUC, BackupRow
+from lucos.backups.control import cluster_backup, registry
+from lucos.backups.control.service import store_room
+from lucos.backups.control.targets import hosts_without, in_repository, job, note, probe
+from lucos.backups.environments import contents
+from lucos.backups.environments.records import TARGETS, TargetRecord
+from lucos.backups.environments.restore import CheckNewVe, CreateVe
+from lucos.backups.environments.retention import choose, describe, doubts
+from lucos.backups.environments.schedules import with_schedule_of
+from lucos.backups.operations.relay import at_target, quiet, rows_at
+from lucos.backups.repository import Damaged
+from lucos.backups.rows import rows_of, target_of
+from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, UnknownObject
+from lucos.common.plain import amount, listed
+from lucos.compat.older_hosts import older_hosts
+from lucos.disks.service import protocol
+from lucos.environments.messages import ManageAside
+from lucos.environments.records.disk_claims import DISKS, DiskRecord
+from lucos.environments.records.ves import PREFIX as VES
+from lucos.model import Outcome, VirtualEnvironment, from_json
+from lucos.model.actions import BY
+from lucos.model.events import EventKind
+from lucos.model.names import VE_NAME_RULE, is_ve_name
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.volume import OF_ASIDE, may_be_volume
+from lucos.monitoring.alerts.messages import ALERTER, ReadReceivers
+from lucos.resources.records import value_of
+
+TRIES, AWAY_S, ASK_S = 5, 3600.0, 10.0
+"""A restore that waits for its data has so many tries. Between two, the target may be away for `AWAY_S`."""
+
+
+@operation(requests.RestoreBackup, needs=Permission.OPERATE)
+async def restore_backup(context: Context, request: requests.RestoreBackup) -> list[Outcome]:
+    if request.name and not is_ve_name(request.name):
+        raise InputError(f"{request.name!r} cannot be the name of a VE", hint=f"use {VE_NAME_RULE}")
+
+    async def work(context: Context, target: TargetRecord) -> list[Outcome]:
+        rows = await rows_at(context, target)
+        row = choose(rows, request.ve, request.backup)
+        ve = await ve_in(target, row)
+        for doubt in () if request.backup else doubts(rows, row):
+            await context.warn(row.name, doubt)
+        if not request.force:
+            await _check_room(context, row)
+        newest = [each for each in rows if (each.name, each.luc) == (row.name, row.luc)][-1]
+        if newest != row:  # an old [backup] might prune what a later one has kept
+            with suppress(Damaged):
+                ve = replace(ve, source=with_schedule_of((await ve_in(target, newest)).source, ve.source))
+            if request.name in ("", ve.name):
+                await context.warn(row.name, _later_ones(row, newest))
+        ve = ve if request.network else contents.without_network(ve)
+        ve = ve if request.rules else contents.without_rules(ve)
+        outcomes = await restore(context, target, row, ve, request.name or ve.name)
+        source = f"from the backup {describe(row)}"
+        text = f"{source} of {row.name} on {target.name}"
+        by = {BY: context.caller.name}
+        note(context.agent, EventKind.BACKUP_RESTORED, request.name or ve.name, text, id=row.id, **by)
+        return [replace(each, note=f"{each.note}; {source}".removeprefix("; ")) for each in outcomes]
+
+    return await at_target(context, request, request.target, work)
+
+
+def _later_ones(row: BackupRow, newest: BackupRow) -> str:
+    keep = f"luc backup restore {row.name} --backup {newest.id} --as NAME"
+    return (
+        f"{row.name} has later backups than {row.id}. Its next ones count as newer, so a schedule may prune "
+        f"those within a day; {keep} keeps the data of the last"
+    )
+
+
+async def _check_room(context: Context, row: BackupRow) -> None:
+    room_bytes = await store_room(context.agent)
+    if room_bytes is not None and row.data_bytes > room_bytes:
+        why = (
+            f"{row.name} has {amount(row.data_bytes)}, and the image store has room for {amount(room_bytes)}"
+        )
+        raise Refused(why, hint="free some room, or add hosts; --force if the store has most of that data")
+
+
+async def ve_in(target: TargetRecord, row: BackupRow) -> VirtualEnvironment:
+    if row.name == OF_LUC:
+        raise Refused(f"{row.id} is a backup of a LUC", hint="on a new server: luc init --from-backup")
+    document = await in_repository(
+        target.access, lambda it: it.document(it.backup(row.id), contents.DOCUMENT)
+    )
+    return contents.as_new(from_json(document, VirtualEnvironment))
+
+
+async def restore(
+    context: Context, target: TargetRecord, row: BackupRow, ve: VirtualEnvironment, name: str
+) -> list[Outcome]:
+    """Make the VE `name` of a backup. All that can be checked is, before any data is read."""
+    agent = context.agent
+    volumes = {volume: volume for volume in contents.kept_volumes(ve) if volume in row.disks}
+    ve, images = await _images_for(context, target, row, ve)
+    if name != ve.name:
+        taken = [record.disk.name for record in await documents_of(agent, DISKS, DiskRecord)]
+        ve, names = contents.copy_of(ve, name, taken)
+        volumes = {names[volume]: volume for volume in volumes}
+    if ve.after:
+        there = {each.name for each in await documents_of(agent, VES, VirtualEnvironment)}
+        if absent := [each for each in ve.after if each not in there]:
+            await context.warn(name, f"{name} usually starts after {listed(absent)}, which this LUC lacks")
+    await check_name(context, name)
+    await managed(quiet(context), partial(CheckNewVe, ve=ve), {name})
+    lacking = [*await older_hosts(agent)] or [*await hosts_without(agent, target.name)]
+    if lacking:
+        text = f"{listed(lacking, 3)} cannot read {target.name}, so the VMs start when all data has arrived"
+        await context.warn(name, text)
+
+    async def fetch(disk: str, image: str, of: str) -> int:
+        def request(job_id: str) -> protocol.RestoreDisk:
+            return protocol.RestoreDisk(
+                job_id, target_of(target.access), row.id, disk, image, of, not lacking, name
+            )
+
+        for _ in range(TRIES - 1 if lacking else 0):  # a failure would delete all that has arrived
+            try:
+                return await job(agent, name, request)
+            except (OperationFailed, UnknownObject) as error:
+                await context.warn(name, f"{error.message}; the restore tries again")
+                await _wait_for(target)
+        return await job(agent, name, request)
+
+    for image, disk in images.items():
+        with suppress(AlreadyExists):  # another restore was quicker
+            await fetch(disk, image, "")
+    # The same names each time: a restore that is repeated finds what has arrived.
+    ids = {each: blake2b(f"{row.id} {each}".encode(), digest_size=6).hexdigest() for each in volumes}
+    try:
+        sources = {}
+        for each, disk in volumes.items():
+            version = await fetch(disk, ids[each] + OF_ASIDE, "aside")
+            sources[each] = f"{ids[each]}{OF_ASIDE}@{version}"
+        outcomes = await managed(quiet(context), partial(CreateVe, ve=ve, sources=sources), {name})
+    finally:
+        for each in ids.values():
+            with suppress(LucError):
+                await managed(quiet(context), partial(ManageAside, verb="rm", id=each), {name})
+    disks = {new: old for new, old in volumes.items() if new != old and new.endswith(OF_DISK)}
+    for new, old in ((new.removesuffix(OF_DISK), old.removesuffix(OF_DISK)) for new, old in disks.items()):
+        outcomes.append(Outcome(new, True, note=f"a copy of the disk {old}"))
+    return outcomes
+
+
+async def _wait_for(target: TargetRecord) -> None:
+    for _ in range(int(AWAY_S / ASK_S)):
+        await asyncio.sleep(ASK_S)
+        with suppress(LucError):
+            await probe(target.access)
+            return
+
+
+async def _images_for(
+    context: Context, target: TargetRecord, row: BackupRow, ve: VirtualEnvironment
+) -> tuple[VirtualEnvironment, dict[str, str]]:
+    """The VE with images that it will find, and for each that the LUC lacks its disk in the backup."""
+
+    async def exists(image: str) -> bool:
+        with suppress(UnknownObject):
+            await context.agent.check_image(image)
+            return True
+        return False
+
+    async def is_another(image: str) -> bool:
+        if not await exists(image):  # no new image can have the name of a version, or of a VM's disk
+            return "@" in image or may_be_volume(image)
+        access, disk = target_of(target.access), contents.IMAGE + image
+        return not await job(
+            context.agent, ve.name, lambda it: protocol.CompareDisk(it, access, row.id, disk, image)
+        )
+
+    names, wanted = {}, {}
+    for image in contents.needed_images(ve, row.disks):
+        saved = contents.IMAGE + image in row.disks
+        if saved and await is_another(image):
+            names[image] = f"{re.sub('[@.+]', '-', image)[:100]}-{row.id[:6]}"
+            await context.warn(
+                ve.name, f"this LUC lacks {image} as the backup has it: that is {names[image]} now"
+            )
+        if await exists(names.get(image, image)):
+            continue
+        if saved:
+            wanted[names.get(image, image)] = contents.IMAGE + image
+        elif any(image in vm.cdroms for vm in ve.vms):
+            names[image] = ""
+            await context.warn(
+                ve.name, f"the CD {image} is neither here nor in the backup: its drive is empty"
+            )
+        else:
+            why = f"{ve.name} needs the image {image}, which is neither here nor in the backup"
+            raise Refused(why, hint="luc image import makes it")
+    return contents.with_images(ve, names), wanted
+
+
+@operation(requests.RestoreLuc, needs=Permission.GOVERN, local=True)
+async def restore_luc(context: Context, request: requests.RestoreLuc) -> list[str]:
+    access = request.access
+    saved = await in_repository(access, partial(cluster_backup.saved_in, backup=request.backup))
+    targets = [
+        value_of(Record(*each, 0), TargetRecord)
+        for each in saved.records.items()
+        if each[0].startswith(TARGETS)
+    ]
+    # The target may be mounted elsewhere by now, or have other credentials. Several may have one key.
+    opened = [each for each in targets if each.access.key == access.key]
+    opened = [each for each in opened if each.access.address == access.address.rstrip("/")] or opened
+    moved = {each.key: replace(each, access=access) for each in opened if len(opened) == 1}
+    rows = await in_repository(access, rows_of)
+    names = {*saved.ves, *(row.name for row in rows)} - {"", OF_LUC}
+    names |= {disk for row in rows for disk in row.disks if disk.endswith(OF_DISK)}
+    for key, value in with_reservations(saved.records, names).items():
+        await registry.add(context.agent, key, moved.get(key, value))
+    for key in moved:  # else luc doctor would say that no host reaches it
+        await registry.lease(context.agent, key, context.agent.node, registry.LEASE_S)
+    context.agent.runtime.deliver(ALERTER, ReadReceivers(), AGENT)
+    return saved.ves

@@ -1,0 +1,154 @@
+"""Makes backups. That of a VE is a checkpoint, which the disk service sends to the target."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from functools import partial
+
+from lucos.agent.operations.arguments.selection import for_each
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import operation
+from lucos.agent.operations.trackers import managed
+from lucos.agent.queries.trackers import documents_of, lineages_of
+from lucos.api import requests
+from lucos.api.backups import OF_LUC
+from lucos.backups.control import cluster_backup, registry
+from lucos.backups.control.targets import in_repository, job, note
+from lucos.backups.environments.contents import DOCUMENT, IMAGE, kept_volumes, needed_images
+from lucos.backups.environments.records import TargetRecord
+from lucos.backups.environments.retention import boards_of, said
+from lucos.backups.operations.relay import at_target, quiet, rows_at
+from lucos.backups.repository import Backup
+from lucos.backups.rows import BOARDS, HOST, LUC, NOTE, NUMBER, target_of
+from lucos.common.errors import LucError, Refused, UnknownObject
+from lucos.common.plain import amount
+from lucos.disks.service import protocol
+from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
+from lucos.environments.name_lookup import unknown
+from lucos.environments.records import checkpoints, ves
+from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, to_json
+from lucos.model.actions import BY
+from lucos.model.events import EventKind
+from lucos.volumes import lineage
+
+AT_ONCE = 2
+
+
+@operation(requests.RunBackup, needs=Permission.OPERATE)
+async def run_backup(context: Context, request: requests.RunBackup) -> list[Outcome]:
+    turn = asyncio.Semaphore(AT_ONCE)
+
+    async def one(context: Context, target: TargetRecord, name: str) -> list[Outcome]:
+        async with turn:
+            return [await _back_up(context, target, name, request.note)]
+
+    async def work(context: Context, target: TargetRecord) -> list[Outcome]:
+        return await for_each(context, request.ve, request.tags, partial(one, context, target))
+
+    return await at_target(context, request, request.target, work)
+
+
+async def _back_up(context: Context, target: TargetRecord, name: str, remark: str) -> Outcome:
+    agent, by = context.agent, {BY: context.caller.name}
+    ve = await _ve_called(context, name) if name != OF_LUC else None
+    labels = {LUC: await registry.luc_id(agent), HOST: agent.node} | ({NOTE: remark} if remark else {})
+    began_s = asyncio.get_running_loop().time()
+    async with registry.attempt(
+        agent, target.name, name, f"a backup of {said(name)} to {target.name}"
+    ) as own:
+        try:
+            numbers = [row.number for row in await rows_at(context, target) if row.name == name]
+            labels[NUMBER] = str(max(numbers, default=0) + 1)
+            backup = await (
+                _of_ve(context, target, ve, labels, own) if ve else _of_luc(context, target, labels)
+            )
+        except LucError as error:
+            note(agent, EventKind.BACKUP_FAILED, name, f"to {target.name}: {error.message}", **by)
+            raise
+    text = f"{amount(backup.sent_bytes)} sent to {target.name}"
+    note(agent, EventKind.BACKUP_MADE, name, f"{backup.id}: {text}", id=backup.id, **by)
+    took_s = asyncio.get_running_loop().time() - began_s
+    return Outcome(name, True, node=agent.node, duration_s=took_s, image=backup.id, note=text)
+
+
+async def _ve_called(context: Context, name: str) -> VirtualEnvironment:
+    for ve in await documents_of(context.agent, ves.PREFIX + name, VirtualEnvironment):
+        if ve.name == name:
+            return ve
+    known = [ve.name for ve in await documents_of(context.agent, ves.PREFIX, VirtualEnvironment)]
+    if (whole := name.partition(".")[0]) in known:
+        raise Refused(f"a backup has a whole VE, and {name} is a VM", hint=f"luc backup run {whole}")
+    raise unknown("VE", name, known)
+
+
+async def _of_luc(context: Context, target: TargetRecord, labels: dict[str, str]) -> Backup:
+    documents = {cluster_backup.DOCUMENT: await cluster_backup.collect(context.agent)}
+    return await in_repository(target.access, lambda it: it.write(OF_LUC, documents=documents, labels=labels))
+
+
+async def _of_ve(
+    context: Context, target: TargetRecord, ve: VirtualEnvironment, labels: dict[str, str], backup_id: str
+) -> Backup:
+    for vm in (vm for vm in ve.vms if vm.adopted):
+        hint = "luc import makes a VM of it whose disks the LUC keeps"
+        raise Refused(f"{vm.id} was adopted from libvirt, which looks after its disks", hint=hint)
+    checkpoint = await _checkpoint(context, ve, checkpoints.FOR_BACKUP + target.name)
+    disks = await _volumes(context, checkpoint)
+    for image in needed_images(checkpoint.ve, disks):
+        try:
+            await context.agent.check_image(image)
+            disks[IMAGE + image] = image
+        except UnknownObject as error:
+            await context.warn(ve.name, f"the backup lacks an image of {ve.name}: {error.message}")
+
+    def request(name: str) -> protocol.BackUp:
+        documents = {DOCUMENT: to_json(checkpoint.ve)}
+        marked = labels | {BOARDS: " ".join(boards_of(checkpoint.ve))}
+        return protocol.BackUp(
+            name, target_of(target.access), ve.name, disks, documents, marked, time_s, backup_id
+        )
+
+    time_s = checkpoint.time_s if checkpoint.ve.state is not VeState.SLEEPING else 0.0
+    return await job(context.agent, ve.name, request)
+
+
+async def _checkpoint(context: Context, ve: VirtualEnvironment, mark: str) -> VeCheckpoint:
+    """A new checkpoint, which replaces that of the backup before.
+
+    It stays until the next: the hosts' disks are based on its versions, so the store keeps those anyway.
+    """
+
+    async def found() -> list[VeCheckpoint]:
+        read = await documents_of(context.agent, f"{checkpoints.PREFIX}{ve.name}/", VeCheckpoint)
+        return [each for each in read if not each.void]
+
+    # A suspended VE does not change, and another checkpoint would store its memory again.
+    if ve.state is VeState.SLEEPING and (same := [c for c in await found() if checkpoints.of_sleep(c, ve)]):
+        return same[-1]
+    question = partial(CheckpointVe, ve=ve.name, note=mark, time_s=time.time())
+    for outcome in await managed(quiet(context), question, {ve.name}):
+        if outcome.note.startswith("not frozen"):
+            await context.warn(outcome.vm, f"{outcome.vm} is kept as after a loss of power: {outcome.note}")
+    if not (mine := [each for each in await found() if each.note == mark]):
+        raise Refused(f"the checkpoint of {ve.name} was removed meanwhile", hint="try again")
+    for earlier in (each for each in mine[:-1] if each.number != ve.restored):
+        with suppress(LucError):  # the next backup tries again
+            remove = partial(RemoveCheckpoint, ve=ve.name, number=earlier.number)
+            await managed(quiet(context), remove, {ve.name})
+    return mine[-1]
+
+
+async def _volumes(context: Context, checkpoint: VeCheckpoint) -> dict[str, str]:
+    """The version of each volume that has data. Raises `Refused` rather than leave one out."""
+    lineages = await lineages_of(context.agent)
+    versions, wanted = checkpoints.locate(checkpoint, lineages), kept_volumes(checkpoint.ve)
+    missing = [name for name in wanted if name not in versions]
+    stored = await context.agent.image_sizes(missing) if missing else {}
+    for name in missing:
+        volume = lineages[name].current if name in lineages else None
+        if name in stored or name in checkpoint.disks or (volume and (volume.hosts or volume.removed)):
+            why = f"the newest data of {lineage.said(name)} is not in the store; no backup was made"
+            raise Refused(why, hint="luc disk ls shows where it is")
+    return {name: versions[name] for name in wanted if name in versions}

@@ -1,0 +1,175 @@
+"""Lists, verifies, scrubs and prunes backups."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import operation
+from lucos.agent.queries.trackers import documents_of
+from lucos.api import requests
+from lucos.api.backups import OF_LUC, BackupRow, BackupsPruned, BackupVerification
+from lucos.backups.control import registry
+from lucos.backups.control.health import overview
+from lucos.backups.control.targets import in_repository, job, note
+from lucos.backups.environments.records import DAMAGE, PRUNE, SCRUB, SCRUB_DAYS, State, TargetRecord
+from lucos.backups.environments.retention import choose, is_of, of_name, plan_prune
+from lucos.backups.operations.boot_test import boot_test
+from lucos.backups.operations.relay import at_target, cancellable, rows_at
+from lucos.backups.repository import Repository
+from lucos.backups.rows import pruned_of, target_of, verification_of
+from lucos.common.errors import LucError
+from lucos.common.plain import amount, counted, listed
+from lucos.disks.service import protocol
+from lucos.environments.records.ves import PREFIX as VES
+from lucos.model import VirtualEnvironment
+from lucos.model.actions import BY
+from lucos.model.events import EventKind
+from lucos.model.ve.backup import Keep
+
+
+@operation(requests.Backups, needs=Permission.LOOK)
+async def backups(context: Context, request: requests.Backups) -> list[BackupRow]:
+    async def work(context: Context, target: TargetRecord) -> list[BackupRow]:
+        return of_name(await rows_at(context, target), request.ve)
+
+    return await at_target(context, request, request.target, work)
+
+
+@operation(requests.VerifyBackups, needs=Permission.OPERATE)
+async def verify_backups(context: Context, request: requests.VerifyBackups) -> BackupVerification:
+    async def work(context: Context, target: TargetRecord) -> BackupVerification:
+        rows = of_name(await rows_at(context, target), request.ve) if request.ve or request.backup else []
+        if request.boot and not request.backup:  # a cluster tests the backups that it makes
+            rows = [row for row in rows if not row.foreign] or rows
+        if request.backup or request.boot:
+            rows = [choose(rows, request.ve, request.backup)]
+        ids = [row.id for row in rows]
+        found = verification_of(
+            await job(
+                context.agent,
+                target.name,
+                lambda it: protocol.VerifyBackups(it, target_of(target.access), ids),
+            )
+        )
+        await _report(context, target, found)
+        if request.boot and not found.damaged:
+            return replace(
+                found, booted=tuple(await boot_test(context, target, rows[0], request.boot_timeout_s))
+            )
+        return found
+
+    return await at_target(context, request, request.target, work)
+
+
+async def scrub_target(context: Context, state: State) -> BackupVerification:
+    """Verify today's part of a target. It is never relayed, as that would verify all of it."""
+    agent = context.agent
+    target = (await registry.find_target(agent, state.target)).record
+
+    def asked(name: str) -> protocol.ScrubTarget:
+        return protocol.ScrubTarget(
+            name, target_of(target.access), target.scrub_days or SCRUB_DAYS, state.cursor
+        )
+
+    async def work() -> BackupVerification:
+        async with registry.attempt(agent, target.name, SCRUB, f"a scrub of {target.name}"):
+            done = await job(agent, target.name, asked)
+            await registry.amend(
+                agent, state.key, State, lambda now: now and replace(now, cursor=done.cursor)
+            )
+            if done.timed_out:
+                text = f"is too slow to be scrubbed in {counted(target.scrub_days, 'day')}"
+                note(agent, EventKind.WARNING, target.name, f"{text}: read {amount(done.size_bytes)} today")
+            await _report(context, target, found := verification_of(done))
+            return found
+
+    return await cancellable(context, work(), {target.name})
+
+
+async def _report(context: Context, target: TargetRecord, found: BackupVerification) -> None:
+    for backup, why in found.damaged.items():
+        note(context.agent, EventKind.BACKUP_DAMAGED, target.name, f"{backup}: {why}", id=backup)
+    if found.repaired:
+        text = f"repaired {counted(found.repaired, 'damaged chunk')}; the target's drive may be failing"
+        note(context.agent, EventKind.WARNING, target.name, text)
+    await _note_damage(context, target)
+
+
+async def _note_damage(context: Context, target: TargetRecord) -> None:
+    """For `luc doctor`, which asks no target."""
+    with suppress(LucError):
+        damaged = await in_repository(target.access, Repository.damaged)
+        state = State(target.name, DAMAGE, error=listed(sorted(damaged)))
+        await registry.amend(context.agent, state.key, State, lambda _: state if damaged else None)
+
+
+@operation(requests.PlanPrune, needs=Permission.LOOK)
+async def plan(context: Context, request: requests.PlanPrune) -> list[BackupRow]:
+    return await at_target(context, request, request.target, partial(_plan, ve=request.ve, keep=request.keep))
+
+
+async def _plan(context: Context, target: TargetRecord, ve: str, keep: Keep | None) -> list[BackupRow]:
+    """Schedules bind only the backups that this LUC has made, of VEs that it has now."""
+    ves = {ve.name: ve for ve in await documents_of(context.agent, VES, VirtualEnvironment)}
+    duties = (await overview(context.agent, ves.values())).duties
+    rules = {d.state.name: [each for _, each in d.schedules] for d in duties if d.state.target == target.name}
+
+    def rules_of(row: BackupRow) -> Sequence[Keep]:
+        lives = row.name == OF_LUC or (row.name in ves and is_of(row, ves[row.name]))
+        return [keep] if keep else rules.get(row.name, ()) if lives and not row.foreign else ()
+
+    return plan_prune(of_name(await rows_at(context, target), ve), rules_of)
+
+
+@operation(requests.PruneBackups, needs=Permission.GOVERN)
+async def prune_backups(context: Context, request: requests.PruneBackups) -> BackupsPruned:
+    return await at_target(context, request, request.target, partial(_prune, request=request))
+
+
+async def prune_by_schedules(context: Context, target: str) -> BackupsPruned:
+    return await at_target(context, requests.PruneBackups(target), target, partial(_prune, request=None))
+
+
+async def _prune(
+    context: Context, target: TargetRecord, request: requests.PruneBackups | None
+) -> BackupsPruned:
+    agent = context.agent
+    async with registry.attempt(agent, target.name, PRUNE, f"a prune of {target.name}"):
+        spare: list[str] = []
+        if request is None:
+            states = (state for state, _ in await registry.states(agent) if state.target == target.name)
+            spare = [each for state in states for each in state.unfinished]
+            going = (row.id for row in await _plan(context, target, "", None) if not row.kept)
+            request = requests.PruneBackups(target.name, tuple(going))
+        remove, abandon = request.remove, request.abandon
+
+        def asked(name: str) -> protocol.PruneBackups:
+            return protocol.PruneBackups(name, target_of(target.access), [*remove], [*abandon], spare)
+
+        pruned = pruned_of(remove, await job(agent, target.name, asked))
+
+    def with_waits(state: State | None) -> State | None:
+        stuck = {
+            each: what for each, what in pruned.waiting_for.items() if state and each in state.waiting_for
+        }
+        return state and replace(state, waiting_for=(*pruned.waiting_for,), stuck=stuck)
+
+    with suppress(LucError):
+        await registry.amend(agent, State(target.name, PRUNE).key, State, with_waits)
+    if remove or pruned.freed_bytes:
+        text = f"{counted(len(remove), 'backup')} deleted, {amount(pruned.freed_bytes)} freed"
+        note(
+            agent,
+            EventKind.BACKUP_PRUNED,
+            target.name,
+            text,
+            ids=[*remove[:100]],
+            **{BY: context.caller.name},
+        )
+    await _note_damage(context, target)
+    return pruned

@@ -1,0 +1,188 @@
+"""The health of the registry, for `luc doctor` and error messages."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from ssl import Purpose
+from urllib.parse import urlsplit
+
+import msgspec
+
+from lucos.actors.real.etcd.client import EtcdFailed
+from lucos.actors.real.etcd.cluster import EtcdCluster, EtcdStatus
+from lucos.actors.real.etcd.member import QUOTA_BYTES
+from lucos.agent.config import AgentConfig
+from lucos.agent.disks import certificates
+from lucos.cluster.etcd.defragmentation import NEARLY_FULL
+from lucos.cluster.etcd.member import keeps
+from lucos.cluster.etcd.member_plan import Seat, majority, seats_wanted
+from lucos.cluster.etcd.state_file import known
+from lucos.cluster.etcd.survey import survey
+from lucos.common.errors import LucError
+from lucos.networks.encryption import RELAY_TAG
+from lucos.overlay import Member
+
+MIB = 2**20
+
+
+class Problem(msgspec.Struct, frozen=True):
+    """A fault, and the command that repairs it ("" if waiting is enough)."""
+
+    text: str
+    command: str = ""
+
+
+class MemberHealth(msgspec.Struct, frozen=True):
+    """A member of the registry. `error` is empty if it answers. `learning`: it has no vote yet."""
+
+    host: str
+    url: str
+    leads: bool = False
+    learning: bool = False
+    size_mib: float = 0.0
+    used_mib: float = 0.0
+    version: str = ""
+    error: str = ""
+
+
+class Health(msgspec.Struct, frozen=True):
+    """`kind` is "sqlite", "etcd" (kept by somebody else) or "managed". `works`: records can be changed now.
+
+    `survives` is a sentence that says what happens when hosts are lost.
+    """
+
+    kind: str
+    works: bool
+    survives: str = ""
+    members: tuple[MemberHealth, ...] = ()
+    problems: tuple[Problem, ...] = ()
+
+
+def health(config: AgentConfig, timeout_s: float = 3.0) -> Health:
+    """Ask each member; blocks for `timeout_s` at most and never raises."""
+    kind = "managed" if config.registry.managed else "etcd" if config.registry.etcd else "sqlite"
+    if kind == "sqlite":
+        return _health_of_file(Path(config.registry.path))
+    try:
+        urls = {_host(url): url for url in config.registry.etcd}
+        if kind == "managed":
+            urls = known(config).members
+        secure = any(url.startswith("https:") for url in urls.values())
+        tls = certificates(config).context(Purpose.SERVER_AUTH) if secure else None
+    except LucError as error:
+        return Health(kind, False, problems=(Problem(error.message, error.hint),))
+    cluster = EtcdCluster(list(urls.values()), tls, timeout_s)
+
+    def ask(host: str) -> MemberHealth:
+        try:
+            return _member(host, urls[host], cluster.status(urls[host]))
+        except EtcdFailed as error:
+            return MemberHealth(host, urls[host], error=str(error))
+
+    with ThreadPoolExecutor(len(urls)) as threads:
+        found = list(threads.map(ask, sorted(urls)))
+    return judge(kind, found, config.agent.node if kind == "managed" and keeps(config) else "")
+
+
+def judge(kind: str, members: Sequence[MemberHealth], copy: str = "") -> Health:
+    """Assess the members' answers. `copy` names a further host that has the records, if any."""
+    voters = [member for member in members if not member.learning]
+    lost = [member for member in voters if member.error]
+    works = len(voters) - len(lost) >= majority(len(voters))
+    # Without a quorum no member has a leader. With one, a member that has none is cut off from its peers.
+    silent = [member for member in lost if works or not member.version]
+    problems = [_loss(kind, member, works) for member in silent]
+    for member in members:
+        if member.used_mib * MIB > NEARLY_FULL * QUOTA_BYTES:
+            text = f"{member.host} has {member.used_mib:.0f} MiB of records and takes {QUOTA_BYTES / MIB:.0f}"
+            problems.append(Problem(text, "luc checkpoints shows what takes room, and deletes it with --rm"))
+    if not works:
+        text = "most hosts that keep the registry are down or cut off, so nothing can be changed"
+        left = sorted({member.host for member in voters if member.version} | ({copy} - {""}))
+        problems.append(Problem(text, _way_out(kind, left)))
+    return Health(kind, works, survival([member.host for member in voters]), tuple(members), tuple(problems))
+
+
+def missing_members(config: AgentConfig, hosts: Collection[Member], timeout_s: float = 3.0) -> list[Problem]:
+    """Whether a managed registry has fewer members than its `hosts` allow. Blocks, and never raises."""
+    if not config.registry.managed:
+        return []
+    try:
+        tls = certificates(config).context(Purpose.SERVER_AUTH)
+        states = survey(EtcdCluster([*known(config).members.values()], tls, timeout_s), {})
+    except (LucError, EtcdFailed):  # `health` says why
+        return []
+    able = sum(host.present and RELAY_TAG not in host.tags for host in hosts)
+    return judge_seats([state.seat for state in states], able)
+
+
+def judge_seats(seats: Sequence[Seat], hosts: int) -> list[Problem]:
+    """`hosts` counts those that could have a member."""
+    voters, wanted = sum(not seat.learns for seat in seats), seats_wanted(hosts)
+    fix = "hosts add members automatically; if this lasts, luc events and journalctl -u luc-registry say why"
+    if voters < wanted:
+        return [Problem(f"the registry has only {voters} of {wanted} voters", fix)]
+    if hosts > 1 and sum(seat.answers for seat in seats) < 2:
+        return [Problem("only one host has a current copy of the registry", fix)]
+    return []
+
+
+def survival(keepers: Sequence[str], hosts: Sequence[str] = ()) -> str:
+    """Describe for users which failures a LUC of `hosts` survives, with `keepers` as registry members."""
+    names = _and(sorted(keepers))
+    others = _and(sorted(set(hosts).difference(keepers)))
+    if len(keepers) == 1:
+        rest = "but nothing can be changed, and leased VMs freeze."
+        advice = " With a third host any one of them may be lost." if len(hosts) == 2 else ""
+        where = others or "other hosts"
+        return f"{names} keeps the registry: while it is down, VMs on {where} run, {rest}{advice}"
+    spare = len(keepers) - majority(len(keepers))
+    if not spare:
+        return f"{names} keep the registry: nothing can be changed while one of them is down."
+    return f"{names} keep the registry: {'one' if spare == 1 else 'two'} of them may be down."
+
+
+def _way_out(kind: str, left: Sequence[str]) -> str:
+    """The advice for a registry that has lost its majority."""
+    if kind == "etcd":
+        return "start most of them"
+    last = f"luc recover on {' or '.join(left)}" if left else "luc leave --force, then luc init"
+    return f"start them, or repair the network to them; only if they are gone for good: {last}"
+
+
+def _loss(kind: str, member: MemberHealth, works: bool) -> Problem:
+    fault = "cannot vote" if member.version else "does not answer"
+    text = f"{member.host} keeps the registry and {fault}: {member.error}"
+    if kind == "etcd":
+        return Problem(text, f"systemctl restart etcd on {member.host}")
+    gone = f", or luc node remove {member.host} if that host is gone for good" if works else ""
+    return Problem(text, f"systemctl restart luc-registry on {member.host}{gone}")
+
+
+def _member(host: str, url: str, status: EtcdStatus) -> MemberHealth:
+    return MemberHealth(
+        host,
+        url,
+        status.leads,
+        status.learns,
+        status.db_size / MIB,
+        status.db_size_in_use / MIB,
+        status.version,
+        "" if status.leader else "it has no leader, as it does not reach a quorum",
+    )
+
+
+def _health_of_file(path: Path) -> Health:
+    survives = f"The registry is the file {path}: hosts of other machines cannot use it."
+    missing = (Problem(f"there is no {path}", "luc agent makes it"),)
+    return Health("sqlite", path.exists(), survives, problems=() if path.exists() else missing)
+
+
+def _host(url: str) -> str:
+    return urlsplit(url).hostname or url
+
+
+def _and(names: Sequence[str]) -> str:
+    return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else "".join(names)

@@ -1,0 +1,375 @@
+"""The agent's part in the registry: it tracks etcd's members, and adds or removes them while it has the lock.
+
+It stops the agent when the other hosts use another registry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import random
+import time
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+from typing import TypeVar
+
+import msgspec
+
+from lucos.actors import Message, address
+from lucos.actors.ports import REGISTRY, Record, RegistryGet, RegistryLease, RegistryPut, RegistryReply
+from lucos.actors.real.etcd.client import EtcdFailed
+from lucos.actors.real.etcd.cluster import EtcdCluster, EtcdMember
+from lucos.actors.records import Request
+from lucos.agent.context import AgentContext
+from lucos.cluster.etcd import identity, member
+from lucos.cluster.etcd.connection import place_of
+from lucos.cluster.etcd.defragmentation import Note
+from lucos.cluster.etcd.identity import odd_one_out
+from lucos.cluster.etcd.member_changes import Care
+from lucos.cluster.etcd.messages import KEEPER, Keeping, KeepRegistry, ThisRegistry, WhichRegistry
+from lucos.cluster.etcd.state_file import KnownRegistry, endpoints_of, known, nearest_first, remember
+from lucos.cluster.etcd.survey import survey
+from lucos.common.errors import LucError, Refused, Unreachable
+from lucos.resources.records import record_of
+
+T = TypeVar("T")
+
+ROUND_S = 3.0
+# The first HURRIES rounds are quick, since other hosts are usually met soon after the start.
+HURRY_S = 0.3
+HURRIES = 20
+# How often a host that is no member of etcd refreshes the list of members.
+FOLLOW_S = 20.0
+# The lock's holder renews it each round.
+LOCK_S = 12.0
+ASKED_MAX = 3
+TRIES_MAX = 5
+ASK_TIMEOUT_S = 5.0
+REMOVE_TIMEOUT_S = 60.0
+SETTLE_S = 10.0
+
+log = logging.getLogger("lucos.registry")
+
+
+class Keeper:
+    """`endpoints` lists etcd's URLs, nearest first, and changes in place. `note` emits an event.
+
+    Whoever changes this host's member or the authority's key holds `changing`.
+    """
+
+    def __init__(self, agent: AgentContext, note: Note) -> None:
+        self._agent = agent
+        self._config = agent.config
+        self._node = agent.config.agent.node
+        self._address = agent.config.agent.listen
+        self._managed = agent.config.registry.managed
+        self._id = known(self._config).id if self._managed else ""
+        self._before: tuple[str, ...] = ()
+        self._tries = 0
+        self._here = False
+        self._followed_s = 0.0
+        self._task: asyncio.Task[None] | None = None
+        self._answers: set[asyncio.Task[None]] = set()
+        self.changing = asyncio.Lock()
+        self._closing = False
+        self.endpoints = endpoints_of(self._config)
+        if self._managed:
+            tls = member.tls(self._config)
+            self._cluster = EtcdCluster(self.endpoints, tls)
+            self._care = Care(agent, self.endpoints, tls, note)
+
+    def start(self) -> None:
+        self._agent.runtime.register_port(KEEPER, self._receive)
+        self._task = asyncio.create_task(self._run())
+
+    async def close(self) -> None:
+        """Stop; this host's member runs on."""
+        # Python 3.11 can lose a cancellation that comes together with an answer (CPython issue 86296).
+        self._closing = True
+        tasks = [*self._answers, *([self._task] if self._task else [])]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    # --- leaving ------------------------------------------------------------------------------------------
+
+    async def leave(self) -> None:
+        """Remove this host from the registry's members before it leaves for good; see `remove`."""
+        self._here = True
+        if any(other.present and other.node != self._node for other in self._agent.members()):
+            await self.remove(self._node)
+
+    async def remove(self, node: str) -> None:
+        """Remove `node` from the registry's members, and let another host replace it if there is one.
+
+        Returns when it is removed. Raises `Refused` if the registry cannot go on without it, and
+        `Unreachable` if the registry does not answer.
+        """
+        if not self._managed:
+            return
+        await self._mark(node, gone=True)
+        if not await self._members_become(lambda now: all(one.name != node for one in now), REMOVE_TIMEOUT_S):
+            await self._mark(node, gone=False)
+            raise Refused(
+                f"{node} keeps the registry, and the other hosts cannot go on without it now",
+                hint="luc doctor shows which of them do not answer",
+            )
+        # An even number of voters loses one more. Let that pass, so that it delays no command after this one.
+        await self._members_become(lambda now: sum(not one.learns for one in now) % 2 == 1, SETTLE_S)
+
+    async def _members_become(
+        self, wanted: Callable[[tuple[EtcdMember, ...]], bool], timeout_s: float
+    ) -> bool:
+        """Returns False if they are not as `wanted` in time."""
+        deadline_s = time.monotonic() + timeout_s
+        while time.monotonic() < deadline_s:
+            with suppress(Unreachable):  # the members that stay may have to elect a leader
+                if wanted(await self._members()):
+                    return True
+            await asyncio.sleep(HURRY_S)
+        return False
+
+    async def revoke(self, serials: Collection[str]) -> None:
+        """Make this host's etcd member refuse these certificates, by serial number.
+
+        Call it periodically: it does nothing while the member is starting or stopping.
+        """
+        if self._managed and not self._closing and not self.changing.locked():
+            async with self.changing:
+                await self._attempt(asyncio.to_thread(member.revoke, self._config, serials))
+
+    async def answering(self) -> dict[str, bool]:
+        """Whether each voting member of the registry answers. Raises `EtcdFailed`."""
+        states = await asyncio.to_thread(survey, self._cluster, {})
+        return {state.host: state.seat.answers for state in states if not state.member.learns}
+
+    async def restart(self, authorities: Collection[str]) -> None:
+        """See `member.restart`."""
+        async with self.changing:
+            await asyncio.to_thread(member.restart, self._config, authorities)
+
+    async def keepers(self) -> set[str]:
+        """The members of a registry that the LUC keeps by itself. Raises `Unreachable`."""
+        if not self._managed:
+            return set()
+        return {one.name for one in await self._members()}
+
+    async def _members(self) -> tuple[EtcdMember, ...]:
+        try:
+            return await asyncio.to_thread(self._cluster.members)
+        except EtcdFailed as error:
+            raise Unreachable(f"the registry does not answer: {error}", hint="luc doctor says why") from None
+
+    async def _mark(self, node: str, *, gone: bool) -> None:
+        """Record whether `node` has left for good."""
+        while True:
+            record = await self._record()
+            old = identity.decode(record.value)
+            if (node in old.gone) == gone:
+                return
+            new = msgspec.structs.replace(old, gone=tuple(sorted({*old.gone} ^ {node})))
+            put = RegistryPut(0, identity.KEY, new.encode(), record.version)
+            if (await self._ask_registry(put)).ok:
+                return
+
+    # --- rounds -------------------------------------------------------------------------------------------
+
+    async def _run(self) -> None:
+        if self._managed and member.keeps(self._config):
+            await self._attempt(asyncio.to_thread(member.service(self._config).start))
+        for number in itertools.count():
+            if self._closing:
+                return
+            busy = await self._attempt(self._round())
+            await asyncio.sleep(HURRY_S if busy or number < HURRIES else ROUND_S * random.uniform(0.8, 1.2))
+
+    async def _attempt(self, work: Awaitable[T]) -> T | None:
+        try:
+            return await work
+        except (LucError, EtcdFailed) as error:
+            log.info("registry: %s", error)
+        except OSError as error:
+            log.warning("registry: %s", error)
+        return None
+
+    async def _round(self) -> bool:
+        """Run one round. Returns whether the next should follow soon."""
+        keeps = self._managed and member.keeps(self._config)
+        if keeps or (self._managed and time.monotonic() > self._followed_s + FOLLOW_S):
+            await self._follow(keeps)
+        if self._tries < TRIES_MAX:
+            await self._compare()
+        if self._managed and not self._here:
+            # This host may have left and rejoined while it was still listed as gone.
+            await self._mark(self._node, gone=False)
+            self._here = True
+        if not keeps:
+            return False
+        try:
+            return await self._maintain()
+        except Unreachable:
+            # Reads work but writes fail, so etcd may be full.
+            await self._care.relieve()
+            raise
+
+    async def _follow(self, keeps: bool) -> None:
+        """Refresh the list of members. If this host was removed from it, delete its data and the CA key."""
+        try:
+            async with self.changing:
+                members = await asyncio.to_thread(self._cluster.members)
+                if keeps and not any(member.peer_url(self._address) in one.peer_urls for one in members):
+                    log.info("this host does not keep the registry any more")
+                    await asyncio.to_thread(member.resign, self._config)
+        except EtcdFailed:
+            await self._ask_the_way()
+            raise
+        self._followed_s = time.monotonic()
+        urls = {one.name: one.client_urls[0] for one in members if one.client_urls and not one.learns}
+        self.endpoints[:] = nearest_first(self._config, urls)
+        now = known(self._config)
+        self._id = now.id  # luc recover may have changed it
+        if urls != now.members:
+            remember(self._config, KnownRegistry(self._id, urls))
+            await self._record()
+
+    async def _ask_the_way(self) -> None:
+        """Ask other hosts for the members, which may all have changed while this host was away."""
+        urls = dict(known(self._config).members)
+        for answer in (await self._ask_hosts()).values():
+            if self._id in answer.before:
+                await self._go_over(answer)
+                return
+            if answer.id == self._id:
+                urls |= answer.members
+        self.endpoints[:] = nearest_first(self._config, urls)
+
+    async def _go_over(self, to: ThisRegistry) -> None:
+        """Switch to the registry that was recovered from this host's, and delete the old one's data."""
+        async with self.changing:
+            await asyncio.to_thread(member.resign, self._config)
+            remember(self._config, KnownRegistry(to.id, to.members))
+            self._id = to.id
+            self.endpoints[:] = nearest_first(self._config, to.members)
+
+    async def _maintain(self) -> bool:
+        """Make the next change of members, unless another agent has the lock. Returns whether it did."""
+        record = await self._record()
+        if record.holder not in ("", self._node):
+            return False
+        if not (await self._ask_registry(RegistryLease(0, identity.KEY, self._node, LOCK_S))).ok:
+            return False
+        gone = identity.decode(record.value).gone
+        hosts = {other.node: other.address for other in self._agent.members() if other.present}
+        busy, states = await self._care.step(hosts, gone)
+        # Keep a host listed as gone while it is present, or it would be added again.
+        for host in set(gone).difference(hosts, (state.host for state in states)):
+            await self._mark(host, gone=False)
+        return busy
+
+    # --- the registry's identity --------------------------------------------------------------------------
+
+    async def _compare(self) -> None:
+        """End this agent if the hosts it meets use another registry."""
+        mine = identity.decode((await self._record()).value)
+        answers = await self._ask_hosts()
+        found = {host: one for host, one in answers.items() if one.id and one.id not in mine.before}
+        if not found:
+            return
+        self._tries = TRIES_MAX
+        for answer in found.values():
+            if mine.id in answer.before:
+                await self._go_over(answer)
+                return
+        odd = odd_one_out(mine.id, {host: answer.id for host, answer in found.items()})
+        if odd:
+            self._agent.refuse(
+                Refused(
+                    f"the registry of {self._node} ({place_of(self._config)}, {mine.id}) is not the one of "
+                    f"{odd} ({found[odd].place}, {found[odd].id}): neither host would know the other's VEs",
+                    hint=f"luc invite on {odd} prints the command that joins this host to its registry",
+                )
+            )
+
+    async def _ask_hosts(self) -> dict[str, ThisRegistry]:
+        """Ask a few random hosts which registry they use."""
+        others = [other.node for other in self._agent.members() if other.present and other.node != self._node]
+        asked = random.sample(others, min(ASKED_MAX, len(others)))
+        self._tries += bool(asked)
+        questions = [
+            self._agent.runtime.ask(address(host, KEEPER), WhichRegistry, ASK_TIMEOUT_S) for host in asked
+        ]
+        answers = await asyncio.gather(*questions, return_exceptions=True)
+        return {h: a for h, a in zip(asked, answers, strict=True) if isinstance(a, ThisRegistry)}
+
+    async def _identify(self) -> str:
+        """The registry's id, which is created if it has none."""
+        while not self._id:
+            if record := await self._read_identity():
+                self._id = identity.decode(record.value).id
+            else:
+                new = identity.new_identity(time.time())
+                await self._ask_registry(RegistryPut(0, identity.KEY, new.encode(), 0))
+        return self._id
+
+    async def _read_identity(self) -> Record | None:
+        return record_of(await self._ask_registry(RegistryGet(0, identity.KEY)), identity.KEY)
+
+    async def _record(self) -> Record:
+        await self._identify()
+        record = await self._read_identity()
+        if record is None:
+            raise Unreachable("the registry is being recovered", hint="try again in a few seconds")
+        now = identity.decode(record.value)
+        self._before = now.before
+        if self._managed and self._id in now.before:
+            self._id = now.id
+            remember(self._config, KnownRegistry(now.id, known(self._config).members))
+        return record
+
+    async def _ask_registry(self, request: Request) -> RegistryReply:
+        def question(call_id: int) -> Request:
+            return msgspec.structs.replace(request, call_id=call_id)
+
+        reply = await self._agent.runtime.ask(REGISTRY, question, ASK_TIMEOUT_S)
+        assert isinstance(reply, RegistryReply)
+        if reply.error:
+            raise Unreachable(reply.error, hint="luc doctor says why")
+        return reply
+
+    # --- requests from other hosts ------------------------------------------------------------------------
+
+    def _receive(self, message: Message, sender: str) -> None:
+        if isinstance(message, WhichRegistry | KeepRegistry):
+            answer = asyncio.create_task(self._answer(message, sender))
+            self._answers.add(answer)
+            answer.add_done_callback(self._answers.discard)
+
+    async def _answer(self, message: WhichRegistry | KeepRegistry, sender: str) -> None:
+        reply: Message
+        if isinstance(message, KeepRegistry):
+            reply = Keeping(message.call_id, await self._keep(message))
+        else:
+            reply = await self._describe(message.call_id)
+        self._agent.runtime.deliver(sender, reply, KEEPER)
+
+    async def _describe(self, call_id: int) -> ThisRegistry:
+        members = known(self._config).members if self._managed else {}
+        if not self._id:
+            await self._attempt(self._identify())
+        return ThisRegistry(call_id, self._id, place_of(self._config), members, self._before)
+
+    async def _keep(self, order: KeepRegistry) -> str:
+        """Become a member of the registry. Returns an error text, or ""."""
+        if not self._managed:
+            return "its configuration names another registry"
+        async with self.changing:
+            try:
+                await asyncio.to_thread(
+                    member.become, self._config, order.member, order.peers, order.authority_key
+                )
+            except LucError as error:
+                return f"{error.message}; {error.hint}" if error.hint else error.message
+            except OSError as error:
+                return str(error)
+        return ""

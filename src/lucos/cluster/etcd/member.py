@@ -1,0 +1,218 @@
+"""This host's own member of the LUC's etcd: its options, its data, the authority's key that goes with it."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Collection, Mapping
+from contextlib import closing, suppress
+from pathlib import Path
+from ssl import Purpose, SSLContext
+
+from lucos.actors.ports import RegistryPut
+from lucos.actors.real.etcd.client import EtcdClient
+from lucos.actors.real.etcd.member import as_environment, member_options, revoking, url
+from lucos.actors.real.etcd.registry import EtcdRecords
+from lucos.agent.config import REGISTRY_PEER_PORT, REGISTRY_PORT, AgentConfig
+from lucos.agent.disks import certificates
+from lucos.cluster.etcd import identity
+from lucos.cluster.etcd.revocation import write_revoked
+from lucos.cluster.etcd.service import UNIT, Service
+from lucos.cluster.etcd.state_file import KnownRegistry, known, state_file, use
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import OperationFailed, Refused
+
+START_TIMEOUT_S = 60.0
+FIRST = "first"
+
+
+def client_url(address: str) -> str:
+    return url(address, REGISTRY_PORT, secure=True)
+
+
+def peer_url(address: str) -> str:
+    return url(address, REGISTRY_PEER_PORT, secure=True)
+
+
+def authority_key(config: AgentConfig) -> Path:
+    """The path of the authority's key, which only members of the registry have."""
+    return Path(config.security.ca).with_name("ca.key")
+
+
+def revoked_file(config: AgentConfig) -> Path:
+    """The revocation list of this host's member."""
+    return Path(config.agent.state_dir) / "etcd.crl"
+
+
+def service(config: AgentConfig) -> Service:
+    return Service(Path(config.agent.state_dir))
+
+
+def keeps(config: AgentConfig) -> bool:
+    """Whether this host has a member of the registry."""
+    return service(config).environment.exists()
+
+
+def begin(config: AgentConfig) -> None:
+    """Begin the LUC's registry with this host as its only member, and wait until it answers; blocks.
+
+    Does nothing if this host keeps one already. Raises `EnvironmentMissing` without etcd, `Refused` when this
+    host uses a registry that others keep, `OperationFailed` when the member does not answer.
+    """
+    if keeps(config) and state_file(config).exists():
+        service(config).start()
+        if config.agent.node in known(config).members:  # a learner takes no writes
+            wait(config, known(config).id)
+        return
+    if state_file(config).exists():
+        registry = known(config)
+        raise Refused(
+            f"this host uses the registry {registry.id}, which {', '.join(registry.members)} keep",
+            hint="luc leave takes this host out of its LUC first",
+        )
+    node, address = config.agent.node, config.agent.listen
+    new = identity.new_identity(time.time())
+    try:
+        _start(config, FIRST, {node: peer_url(address)}, {"initial-cluster-token": new.id})
+        use(config, KnownRegistry(new.id, {node: client_url(address)}))
+        wait(config, new.id)
+    except BaseException:
+        discard(config)
+        raise
+
+
+def become(config: AgentConfig, member: int, peers: Mapping[str, str], key: bytes) -> None:
+    """Start this host's member, which the cluster has added with the id `member`; blocks.
+
+    `peers` has the URLs of all members by name, and `key` is the authority's key. Safe to repeat.
+    """
+    folder = f"{member:x}"
+    if not _has(config, folder):
+        resign(config)
+        if key:
+            write_durably(authority_key(config), key, 0o600)
+        _start(config, folder, peers, {"initial-cluster-state": "existing"})
+    service(config).start()
+
+
+def revoke(config: AgentConfig, serials: Collection[str]) -> None:
+    """Make this host's member, if it has one, refuse these certificates, by serial number; blocks.
+
+    A member that an older release started needs a restart of luc-registry first.
+    """
+    if keeps(config) and authority_key(config).exists():
+        path, here = revoked_file(config), service(config)
+        write_revoked(path, authority_key(config).parent, serials)
+        known_options = here.environment.read_text()
+        more = _lines(as_environment(revoking(path)))
+        if more not in known_options:
+            write_durably(here.environment, (known_options + more).encode())
+
+
+def accepted(config: AgentConfig) -> frozenset[str]:
+    """The authorities that `restart` last gave this host's member. It reads them only when it starts."""
+    with suppress(FileNotFoundError):
+        return frozenset(_accepted_file(config).read_text().split())
+    return frozenset()
+
+
+def restart(config: AgentConfig, authorities: Collection[str]) -> None:
+    """Restart this host's member, if it has one, now that ca.pem has these authorities; blocks.
+
+    This also ends the connections that were open.
+    """
+    if keeps(config):
+        service(config).restart()
+        write_durably(_accepted_file(config), " ".join(authorities).encode())
+
+
+def _accepted_file(config: AgentConfig) -> Path:
+    return Path(config.agent.state_dir) / "etcd.authorities"
+
+
+def resign(config: AgentConfig) -> None:
+    """Stop this host's member, if it has one, and delete its data and the authority's key; blocks."""
+    if keeps(config):
+        _delete(config)
+        authority_key(config).unlink(missing_ok=True)
+
+
+def end(config: AgentConfig) -> None:
+    """Stop this host's member, if it has one, and delete all that this host has of the registry; blocks.
+
+    For a host that left, or was removed, or whose `luc init` failed half way. Call it with the agent stopped.
+    """
+    resign(config)
+    discard(config)
+
+
+def records(config: AgentConfig) -> EtcdRecords:
+    """Connect to the records through this host's member. For one thread; the caller closes it."""
+    return EtcdRecords(EtcdClient([client_url(config.agent.listen)], tls(config)))
+
+
+def tls(config: AgentConfig) -> SSLContext:
+    """For connections to members."""
+    return certificates(config).context(Purpose.SERVER_AUTH)
+
+
+def _has(config: AgentConfig, folder: str) -> bool:
+    """Whether this host's member is the one with that folder."""
+    with suppress(FileNotFoundError):
+        options = service(config).environment.read_text().splitlines()
+        return f"ETCD_DATA_DIR={service(config).data / folder}" in options
+    return False
+
+
+def _start(config: AgentConfig, folder: str, peers: Mapping[str, str], more: Mapping[str, str]) -> None:
+    here, files = service(config), certificates(config)
+    revoked = revoked_file(config) if authority_key(config).exists() else None
+    options = member_options(
+        config.agent.node,
+        client_url(config.agent.listen),
+        peers,
+        here.data / folder,
+        (files.ca, files.certificate, files.key),
+        revoked,
+    )
+    shutil.rmtree(here.data, ignore_errors=True)
+    here.data.mkdir(parents=True, exist_ok=True, mode=0o700)
+    if revoked:
+        write_revoked(revoked, authority_key(config).parent, ())
+    write_durably(here.environment, _lines(as_environment(options | dict(more))).encode())
+    here.start()
+
+
+def _lines(variables: Mapping[str, str]) -> str:
+    return "".join(f"{name}={value}\n" for name, value in variables.items())
+
+
+def discard(config: AgentConfig) -> None:
+    """Delete this host's member, its data and the list of members. The authority's key stays."""
+    _delete(config)
+    state_file(config).unlink(missing_ok=True)
+
+
+def _delete(config: AgentConfig) -> None:
+    here = service(config)
+    here.stop()
+    here.environment.unlink(missing_ok=True)
+    revoked_file(config).unlink(missing_ok=True)
+    shutil.rmtree(here.data, ignore_errors=True)
+
+
+def wait(config: AgentConfig, expected: str) -> None:
+    """Wait until this host's member accepts a write, namely that of the registry's identity."""
+    deadline_s = time.monotonic() + START_TIMEOUT_S
+    with closing(records(config)) as own:
+        while True:
+            until_s = min(time.monotonic() + 5.0, deadline_s)
+            put = RegistryPut(1, identity.KEY, identity.Identity(expected).encode(), 0)
+            reply = own.answer(put, until_s)
+            if reply.records:
+                return
+            if time.monotonic() > deadline_s:
+                raise OperationFailed(
+                    f"this host's member of the registry does not answer: {reply.error}",
+                    hint=f"systemctl status {UNIT} says why",
+                )

@@ -1,0 +1,144 @@
+"""Adds and removes members of the registry, a step at a time. Only the agent with the lock does this."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Mapping
+from ssl import SSLContext
+
+from lucos.actors import address
+from lucos.actors.real.etcd.client import EtcdFailed
+from lucos.actors.real.etcd.cluster import EtcdCluster
+from lucos.agent.context import AgentContext
+from lucos.cluster.etcd.defragmentation import Note, Upkeep
+from lucos.cluster.etcd.member import authority_key, client_url, peer_url
+from lucos.cluster.etcd.member_plan import Do, MemberChange, next_step
+from lucos.cluster.etcd.messages import KEEPER, Keeping, KeepRegistry
+from lucos.cluster.etcd.releases import releases_of, too_old
+from lucos.cluster.etcd.survey import MemberState, survey
+from lucos.common.errors import Unreachable
+from lucos.model.events import EventKind
+from lucos.networks.encryption import RELAY_TAG
+
+# A member that does not answer within it counts as lost for now.
+STATUS_TIMEOUT_S = 2.0
+START_TIMEOUT_S = 60.0
+LOOK_S = 0.3
+# The time for a learner to catch up, and how long a host that failed is not tried again.
+LEARN_S = 120.0
+UNABLE_S = 900.0
+
+log = logging.getLogger("lucos.registry")
+
+
+class Care:
+    def __init__(self, agent: AgentContext, endpoints: list[str], tls: SSLContext, note: Note) -> None:
+        self._agent = agent
+        self._config = agent.config
+        self._cluster = EtcdCluster(endpoints, tls, STATUS_TIMEOUT_S)
+        self._note = note
+        self._upkeep = Upkeep(self._cluster, note)
+        self._unable_until_s: dict[str, float] = {}
+        self._learns_since_s: dict[int, float] = {}
+
+    async def step(self, hosts: Mapping[str, str], gone: tuple[str, ...]) -> tuple[bool, list[MemberState]]:
+        """Make the next change, if any. Returns whether one was made, and the members' states before it.
+
+        `hosts` has the addresses of the present hosts. Raises `EtcdFailed`.
+        """
+        peers = {peer_url(at): host for host, at in hosts.items()}
+        states = await asyncio.to_thread(survey, self._cluster, peers)
+        now_s = time.monotonic()
+        old = too_old(releases_of(self._agent.members()), [s.host for s in states if s.member.name])
+        able = {host for host in hosts if host not in old and self._unable_until_s.get(host, 0.0) < now_s}
+        # With a member behind NAT, the loss of its relay could take two members at once.
+        able -= {member.node for member in self._agent.members() if RELAY_TAG in member.tags}
+        sites = {member.node: member.site for member in self._agent.members()}
+        # A host with a new address deletes its member. Its seat is removed, and then filled again.
+        moved = [
+            state.host
+            for state in states
+            if state.host in hosts and not state.seat.answers
+            if peer_url(hosts[state.host]) not in state.member.peer_urls
+        ]
+        step = next_step(able, [state.seat for state in states], (*gone, *moved), sites)
+        if step is None or step.do is Do.START:
+            self._watch_learner(states, now_s)
+        if step is None:
+            await asyncio.to_thread(self._upkeep.tidy, states)
+            return False, states
+        log.info("%s %s: members are %s", step.do, step.host, [state.seat for state in states])
+        return await self._carry_out(step, states, hosts), states
+
+    async def relieve(self) -> None:
+        """Free space in a full registry that refuses writes, if this host's member is the leader."""
+        own = client_url(self._config.agent.listen)
+        await asyncio.to_thread(self._upkeep.relieve, own)
+
+    async def _carry_out(
+        self, step: MemberChange, states: list[MemberState], hosts: Mapping[str, str]
+    ) -> bool:
+        host = step.host
+        if step.do is Do.ADD:
+            await asyncio.to_thread(self._cluster.add, peer_url(hosts[host]))
+            return True
+        member = next(state.member for state in states if state.host == host)
+        match step.do:
+            case Do.START:
+                peers = {state.host: state.member.peer_urls[0] for state in states}
+                await self._start(host, member.id, peers)
+            case Do.PROMOTE:
+                try:
+                    await asyncio.to_thread(self._cluster.promote, member.id)
+                except EtcdFailed as error:
+                    log.info("%s still learns the registry: %s", host, error)
+                    self._watch_learner(states, time.monotonic(), refused=True)
+                    return False
+                self._note(EventKind.REGISTRY_JOINED, f"{host} keeps the registry, too")
+            case Do.REMOVE:
+                await asyncio.to_thread(self._cluster.remove, member.id)
+                self._note(EventKind.REGISTRY_LEFT, f"{host} does not keep the registry any more")
+        return True
+
+    async def _start(self, host: str, member: int, peers: dict[str, str]) -> None:
+        key = authority_key(self._config)
+        secret = key.read_bytes() if key.exists() else b""
+        asking = asyncio.create_task(
+            self._agent.runtime.ask(
+                address(host, KEEPER), lambda call: KeepRegistry(call, member, peers, secret), START_TIMEOUT_S
+            )
+        )
+        try:
+            # Other changes wait for this one, so stop waiting for a host that is gone.
+            while not asking.done():
+                if host not in self._agent.present():
+                    return
+                await asyncio.wait([asking], timeout=LOOK_S)
+            answer = asking.result()
+            error = answer.error if isinstance(answer, Keeping) else ""
+        except Unreachable as unreachable:
+            error = unreachable.message
+        finally:
+            asking.cancel()
+        if error:
+            self._give_up(host, error)
+
+    def _watch_learner(self, states: list[MemberState], now_s: float, *, refused: bool = False) -> None:
+        """Give up a learner that stays unreachable, or whose promotion etcd has `refused`, for `LEARN_S`."""
+        learners = {
+            state.member.id: state
+            for state in states
+            if state.member.learns and (refused or not state.seat.answers)
+        }
+        self._learns_since_s = {one: self._learns_since_s.get(one, now_s) for one in learners}
+        for one, since_s in self._learns_since_s.items():
+            host, error = learners[one].host, learners[one].error
+            if now_s - since_s > LEARN_S and self._unable_until_s.get(host, 0.0) < now_s:
+                why = error or "its etcd member does not catch up"
+                self._give_up(host, f"{why}; journalctl -u luc-registry there says more")
+
+    def _give_up(self, host: str, why: str) -> None:
+        self._unable_until_s[host] = time.monotonic() + UNABLE_S
+        self._note(EventKind.REGISTRY_REFUSED, f"{host} cannot keep the registry: {why}")

@@ -1,0 +1,83 @@
+"""`luc recover`: rebuilds the registry from one host's data after most members were lost."""
+
+from __future__ import annotations
+
+import time
+from contextlib import closing
+from pathlib import Path
+
+import msgspec
+
+from lucos.actors.ports import RegistryPut
+from lucos.actors.real.etcd.client import EtcdFailed
+from lucos.actors.real.etcd.cluster import EtcdCluster
+from lucos.actors.real.etcd.registry import RECORD, unpacked
+from lucos.agent.config import AgentConfig
+from lucos.cluster.etcd import identity, member
+from lucos.cluster.etcd.health import health
+from lucos.cluster.etcd.state_file import known
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import OperationFailed, Refused
+from lucos.compat.from_sqlite import fill, refuse_running
+
+ANSWER_TIMEOUT_S = 30.0
+SAVED = "registry.saved"
+
+
+def recover(config: AgentConfig) -> None:
+    """Start a new registry from this host's copy of the records. Other hosts join it automatically.
+
+    Raises `Refused` if the agent runs, if the registry works, or if this host has no copy. The registry gets
+    a new id, so lost hosts that return discard their old data.
+    """
+    saved = Path(config.agent.state_dir) / SAVED
+    if not saved.exists():
+        _check(config)
+        refuse_running(config)
+        write_durably(saved, msgspec.msgpack.encode(_copy(config)), 0o600)
+    # The file now has the records, so a repeated command continues from it.
+    values = msgspec.msgpack.decode(saved.read_bytes(), type=dict[str, bytes])
+    old = identity.decode(values.pop(identity.KEY))
+    member.discard(config)
+    member.begin(config)
+    fill(config, {key: unpacked(value) for key, value in values.items()})
+    _name(config, old)
+    saved.unlink()
+
+
+def _check(config: AgentConfig) -> None:
+    node = config.agent.node
+    if not member.keeps(config):
+        keepers = " or ".join(known(config).members) if config.registry.managed else "the hosts of your etcd"
+        raise Refused(f"{node} has no copy of the registry", hint=f"run luc recover on {keepers}")
+    if health(config).works:
+        raise Refused(
+            "the registry works: there is nothing to recover",
+            hint="luc node remove HOST takes out a host that is gone for good",
+        )
+
+
+def _copy(config: AgentConfig) -> dict[str, bytes]:
+    """Read the records from this host's member alone, which needs no majority."""
+    member.service(config).start()
+    own = member.client_url(config.agent.listen)
+    cluster = EtcdCluster([own], member.tls(config))
+    deadline_s = time.monotonic() + ANSWER_TIMEOUT_S
+    while True:
+        try:
+            return cluster.copy(own, RECORD)
+        except EtcdFailed as error:
+            if time.monotonic() > deadline_s:
+                hint = "systemctl status luc-registry says why"
+                raise OperationFailed(f"this host's member does not answer: {error}", hint=hint) from None
+        time.sleep(0.1)
+
+
+def _name(config: AgentConfig, old: identity.Identity) -> None:
+    """Record in the new registry's identity which registries it replaces."""
+    new = identity.Identity(known(config).id, before=(*old.before, old.id))
+    with closing(member.records(config)) as records:
+        put = RegistryPut(1, identity.KEY, new.encode(), 1)
+        reply = records.answer(put, time.monotonic() + ANSWER_TIMEOUT_S)
+    if not reply.ok:
+        raise OperationFailed(f"the registry refuses writes: {reply.error}", hint="repeat luc recover")

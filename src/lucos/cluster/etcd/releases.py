@@ -1,0 +1,71 @@
+"""Which hosts can keep the registry, by the release of their etcd.
+
+A cluster runs at the release of its oldest member, and never goes back. An older etcd cannot join it, and a
+newer one can. Debian 12 has 3.4, Debian 13 has 3.5. Source: https://etcd.io/docs/v3.5/upgrades/upgrade_3_5/
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from collections.abc import Collection, Iterable, Mapping
+
+from lucos.cluster.etcd.member_plan import seats_wanted
+from lucos.common.errors import Refused
+from lucos.networks.encryption import RELAY_TAG
+from lucos.overlay import Member
+
+ETCD_TAG = "etcd"
+"""The membership tag in which a host announces its release of etcd, such as 3.5."""
+UPGRADE = "Debian 13 has etcd 3.5"
+
+
+def installed_release() -> str:
+    """The release of this host's etcd; "" without one."""
+    try:
+        said = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=False).stdout
+    except OSError:
+        return ""
+    return ".".join(map(str, numbers(said)))
+
+
+def numbers(version: str) -> tuple[int, ...]:
+    """(3, 5) of a text with 3.5.16 in it; empty if it has no version."""
+    found = re.search(r"(\d{1,4})\.(\d{1,4})", version)
+    return (int(found[1]), int(found[2])) if found else ()
+
+
+def releases_of(members: Iterable[Member]) -> dict[str, str]:
+    """By host. It is "" for agents of earlier releases, which announce none.
+
+    Hosts behind NAT are left out: they never keep the registry.
+    """
+    return {member.node: member.tags.get(ETCD_TAG, "") for member in members if RELAY_TAG not in member.tags}
+
+
+def registry_release(releases: Mapping[str, str], keepers: Collection[str]) -> str:
+    """The release of the registry that `keepers` keep; "" if it is not known."""
+    return min((releases.get(host, "") for host in keepers), key=numbers, default="")
+
+
+def too_old(releases: Mapping[str, str], keepers: Collection[str]) -> list[str]:
+    """The hosts whose etcd is known to be older than the registry's."""
+    least = numbers(registry_release(releases, keepers))
+    return sorted(host for host, release in releases.items() if () < numbers(release) < least)
+
+
+def refuse_too_old(node: str, release: str, releases: Mapping[str, str], keepers: Collection[str]) -> None:
+    """Raise `Refused` for a new host that the registry needs and that cannot keep it.
+
+    With three hosts that can, the LUC survives the loss of any one, and older hosts are welcome.
+    """
+    unable = too_old({**releases, node: release}, keepers)
+    able = releases.keys() - {*unable}
+    if node in unable and node not in releases and seats_wanted(len(able)) == 1:
+        raise Refused(
+            f"{node} has etcd {release}, which cannot join the registry's etcd "
+            f"{registry_release(releases, keepers)}: the LUC would not survive the loss of "
+            f"{' or '.join(sorted(keepers))}",
+            hint=f"upgrade {node} ({UPGRADE}), or let three hosts with the newer etcd join first. "
+            f"While the LUC has no VMs: luc leave on its hosts, luc init on {node}, then luc join on them",
+        )

@@ -1,0 +1,41 @@
+"""The revocation list by which etcd refuses the certificates of removed hosts."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Collection
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from lucos.cluster.pki import AUTHORITY_DAYS, read_authority
+from lucos.common.atomic_files import write_durably
+
+
+def write_revoked(path: Path, authority: Path, serials: Collection[str]) -> None:
+    """Write to `path` a list of exactly these serial numbers (hexadecimal), signed by the authority in that
+    folder.
+
+    Raises `InputError` where the authority's key is absent.
+    """
+    numbers = {int(serial, 16) for serial in serials}
+    if _read(path) == numbers:
+        return
+    signer = read_authority(authority)
+    now = datetime.datetime.now(datetime.UTC)
+    builder = x509.CertificateRevocationListBuilder().issuer_name(signer.certificate.subject)
+    builder = builder.last_update(now).next_update(now + datetime.timedelta(days=AUTHORITY_DAYS))
+    for number in sorted(numbers):
+        entry = x509.RevokedCertificateBuilder().serial_number(number).revocation_date(now)
+        builder = builder.add_revoked_certificate(entry.build())
+    write_durably(path, builder.sign(signer.key, hashes.SHA256()).public_bytes(Encoding.DER), 0o600)
+
+
+def _read(path: Path) -> set[int] | None:
+    """The serial numbers in the list; None if the file is missing or invalid."""
+    try:
+        return {entry.serial_number for entry in x509.load_der_x509_crl(path.read_bytes())}
+    except (FileNotFoundError, ValueError):
+        return None

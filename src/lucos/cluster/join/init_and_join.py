@@ -1,0 +1,93 @@
+"""The steps of `luc init` and `luc join`. A repeated command continues where it stopped."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from lucos.agent.config import AgentConfig
+from lucos.agent.disks import hypervisor_settings
+from lucos.api.errors import read_ending
+from lucos.cluster import etcd
+from lucos.cluster.join import host_detection, setup, systemd
+from lucos.cluster.join.client import read_place
+from lucos.cluster.join.setup import SetupOptions
+from lucos.cluster.join.token import read_token
+from lucos.common.errors import Refused
+
+Say = Callable[[str], None]
+
+
+def begin(directory: Path, options: SetupOptions, say: Say) -> AgentConfig:
+    """Make this host the first of a new LUC and start its services; nothing changes for a member."""
+    host_detection.check_root("luc init")
+    config = setup.member_config(directory)
+    if config is None:
+        host_detection.check_programs(options.hypervisor_settings)
+        config = setup.found(directory, setup.complete(options, say))
+        say(f"{config.agent.node} is the first host of a new LUC, at {config.agent.listen}")
+    else:
+        setup.refuse_other_driver(config, options)
+        say(f"this host is a member already: {config.agent.node} at {config.agent.listen}")
+        share(directory, say)
+    _start(config)
+    return config
+
+
+def share(directory: Path, say: Say) -> None:
+    """Make the registry and images of a host that was set up by hand available to other hosts.
+
+    Restarts the agent. Does nothing if they are shared already, or if this host is in no LUC.
+    """
+    if os.geteuid() != 0:  # the agent's socket will refuse this user
+        return
+    config = setup.member_config(directory)
+    if config is None or config.registry.managed or config.registry.etcd:
+        return
+    host_detection.check_programs(hypervisor_settings(config))
+    say("the registry of this host was a file; it becomes one that other hosts can use")
+    if systemd.systemd_runs():
+        systemd.install()
+        systemd.stop_agent()
+    setup.rewrite(directory, etcd.grow(config))
+    if systemd.systemd_runs():
+        _start(config)
+
+
+def join(directory: Path, options: SetupOptions, address: str, token: str, say: Say) -> AgentConfig:
+    """Make this host a member of the LUC of the agent at `address`, and start its services."""
+    place, read = read_place(address), read_token(token)
+    host_detection.check_root("luc join")
+    config = setup.member_config(directory)
+    if config is None:
+        host_detection.check_programs(options.hypervisor_settings)
+        config = setup.enter(directory, options, place, read)
+        say(f"{config.agent.node} is a member now, at {config.agent.listen}")
+    else:
+        _refuse_removed(config)
+        setup.refuse_other(config, read)
+        setup.refuse_other_driver(config, options)
+        say(f"this host is a member already: {config.agent.node} at {config.agent.listen}")
+        if setup.needs_certificate(config):
+            setup.enter_again(config, place, read)
+            say("it has a new certificate now")
+    _start(config)
+    return config
+
+
+def _refuse_removed(config: AgentConfig) -> None:
+    """Raise `Refused` if this host was removed from its LUC, as its agent recorded when it ended."""
+    ending = read_ending(config.agent.socket)
+    if ending and ending.removed:
+        raise Refused(ending.message, hint=ending.hint)
+
+
+def _start(config: AgentConfig) -> None:
+    """Start a member's services, unless they run already."""
+    systemd.install()
+    if config.registry.managed:
+        with suppress(Refused):  # others keep the registry: this host joined them
+            etcd.begin(config)
+    systemd.start(Path(config.agent.socket))

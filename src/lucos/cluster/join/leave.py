@@ -1,0 +1,117 @@
+"""The steps of `luc leave`: hand the host's duties to others, then remove its services and files."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Container
+from pathlib import Path
+
+from lucos.agent.config import AgentConfig
+from lucos.agent.disks import GUESTS, IMAGES, SHARED_IMAGES, hypervisor_settings
+from lucos.agent.leaving import progress_printer
+from lucos.api import requests
+from lucos.api.client import Client
+from lucos.api.errors import clear_ending, read_ending
+from lucos.cluster import etcd
+from lucos.cluster.join import config_files, host_detection, setup, systemd
+from lucos.cluster.join.former_luc import kept_disks, note_former
+from lucos.cluster.key_exchange import keys_file
+from lucos.common.errors import Refused, Unreachable
+from lucos.common.plain import counted
+from lucos.disks.replication.roles import JOURNALS, REPLICAS
+from lucos.disks.store.upkeep import GIVEN, WHOLE
+from lucos.hostnet import wireguard
+from lucos.hostnet.etc_hosts import write_names
+from lucos.hypervisors.adapters import find_driver
+
+DEPARTURE_S = 180.0
+# A marker beside the configuration: the LUC has released this host, and only local cleanup remains.
+_DEPARTED = ".left"
+
+
+def leave(directory: Path, say: Callable[[str], None], *, force: bool, images: bool) -> None:
+    """Take this host out of its LUC, so that it can join another. `images` deletes its images too.
+
+    Disks that the LUC has not taken stay, and with them the images that they are based on.
+    A removed host leaves without asking the LUC. `force` is for a host whose LUC does not answer.
+    """
+    host_detection.check_root("luc leave")
+    config = setup.member_config(directory)
+    if config is None:
+        config_files.erase(directory)
+        say("this host is in no LUC")
+        return
+    departed = directory / _DEPARTED
+    if not departed.exists():
+        _depart(config, force, say)
+        departed.touch()
+    if systemd.systemd_runs():
+        systemd.stop()
+    etcd.end(config)
+    write_names({})
+    if keys_file(config).exists():
+        wireguard.remove_all(config.agent.listen if config.network.relay else "")
+        keys_file(config).unlink()
+    state_dir = Path(config.agent.state_dir)
+    kept = len(kept_disks(state_dir))
+    _clear(state_dir, images and not kept, {GUESTS, JOURNALS, REPLICAS} if kept or force else set())
+    if kept or force:
+        note_former(state_dir, setup.authority_of(config))
+    if kept:
+        say(
+            f"{counted(kept, 'disk')} and the images stay in {state_dir}; "
+            "luc disk ls finds them after luc init, or when this host joins that LUC again"
+        )
+    clear_ending(config.agent.socket)
+    security = config.security
+    config_files.erase(directory, Path(security.certificate).name, Path(security.key).name)
+    departed.unlink()
+    say(f"{config.agent.node} left its LUC; luc join or luc init makes it a member again")
+
+
+def _depart(config: AgentConfig, force: bool, say: Callable[[str], None]) -> None:
+    """Ask the agent to hand this host's duties to the other hosts."""
+    me = config.agent
+    ending = read_ending(me.socket)
+    if not (ending and ending.removed):
+        try:
+            Client(me.socket).call(
+                requests.Depart(force), on_event=progress_printer(say), answer_timeout_s=DEPARTURE_S
+            )
+            return
+        except Unreachable as error:
+            if not force:
+                raise Unreachable(
+                    error.message,
+                    hint="luc doctor says what is wrong, then repeat luc leave; if its LUC is gone: "
+                    f"luc leave --force, and luc node remove {me.node} on a host that is left",
+                ) from None
+    if vms := _own_vms(config):
+        raise Refused(
+            f"{me.node} still runs {', '.join(vms)}, which its LUC has given up",
+            hint=f"stop them, then repeat luc leave: {'; '.join([*vms.values()][:3])}",
+        )
+
+
+def _own_vms(config: AgentConfig) -> dict[str, str]:
+    return find_driver(config.hypervisor.driver).running(hypervisor_settings(config))
+
+
+def _clear(state_dir: Path, images: bool, kept: Container[str]) -> None:
+    """Delete the agent's saved state, which must not be carried into another LUC."""
+    if not state_dir.is_dir():
+        return
+    shared, own = state_dir / SHARED_IMAGES, state_dir / IMAGES
+    # With --force, the marker may be left from an earlier try that was interrupted.
+    if (shared / GIVEN).exists() and not kept:
+        shutil.rmtree(shared)
+    elif (shared / WHOLE).exists() and not own.exists():
+        shared.rename(own)  # this host was the last one, and has all of them
+        (own / WHOLE).unlink()
+    for path in state_dir.iterdir():
+        if path.name in kept or (path.name.partition(".")[0] in (IMAGES, SHARED_IMAGES) and not images):
+            continue
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink()

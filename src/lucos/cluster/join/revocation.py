@@ -1,0 +1,166 @@
+"""Rejects the certificates of removed hosts, which must join again."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import time
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+
+import msgspec
+from cryptography import x509
+
+from lucos.api.errors import Removed
+from lucos.cluster.authorities import read_authorities
+from lucos.cluster.join import removal_notice
+from lucos.cluster.join.removal_notice import Notice, Question
+from lucos.cluster.join.roster import Removal, Roster, named
+from lucos.cluster.pki import CLOCK_SKEW, issued_s, name_of
+from lucos.common.errors import LucError
+from lucos.model.events import EventKind
+
+LOOK_S = 10.0
+FIRST_LOOK_S = 2.0
+RETRY_S = 0.5
+ASKED_MAX = 16
+REPEAT_S = 600.0
+# Anybody can send a notice, and each costs two checks of a signature.
+NOTICE_PAUSE_S = 0.1
+RETURN = "luc leave there, then luc join again"
+
+log = logging.getLogger("lucos.joining")
+
+
+class Exclusion:
+    """Tracks removals. `refuse(error)` stops this agent; `note(kind, text, subject)` emits an event.
+
+    `inquire(datagram, addresses)` sends that to hosts which may know that this one was removed. It asks those
+    that are not `present()`, also while its registry answers: they may have gone on with `luc recover`.
+    Without addresses, as the registry does not answer, it goes to those of the configuration.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        address: str,
+        certificate: bytes,
+        roster: Roster,
+        refuse: Callable[[LucError], None],
+        note: Callable[[EventKind, str, str], None],
+        inquire: Callable[[bytes, Sequence[str]], None] = lambda *_: None,
+        present: Callable[[], Collection[str]] = tuple,
+    ) -> None:
+        self._node = node
+        read = x509.load_pem_x509_certificate(certificate)
+        self._issued_s = issued_s(read)
+        self._named = named(read.public_key(), address, read)
+        self._roster = roster
+        self._refuse = refuse
+        self._note = note
+        self._inquire, self._present = inquire, present
+        self._addresses: dict[str, str] = {}
+        self._noticed_s = float("-inf")
+        self._removed: dict[str, Removal] = {}
+        self._told_s: dict[str, float] = {}
+        self._excluded: Removed | None = None
+        self._looked = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        """Read the removals before this host takes part, if the registry answers in time; then poll."""
+        self._task = asyncio.create_task(self._follow())
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._looked.wait(), FIRST_LOOK_S)
+        if self._excluded is not None:
+            raise self._excluded
+
+    def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    def objection(self, certificate: bytes) -> str:
+        """Why the host with that certificate (PEM) may not take part, "" when it may."""
+        read = x509.load_pem_x509_certificate(certificate)
+        node = name_of(read)
+        removal = self._removed.get(node)
+        if removal is None or issued_s(read) > removal.time_s:
+            return ""
+        self._tell(node)
+        return f"{node} was removed from this LUC: {RETURN}"
+
+    def voided(self) -> dict[str, float] | None:
+        """By removed host, the latest `not_before` (Unix time) of a void certificate; None until read."""
+        if not self._looked.is_set():
+            return None
+        skew_s = CLOCK_SKEW.total_seconds()
+        return {node: removal.time_s - skew_s for node, removal in self._removed.items()}
+
+    def serials(self) -> set[str]:
+        """The known serial numbers (hexadecimal) of void certificates."""
+        return {serial for removal in self._removed.values() for serial in removal.serials}
+
+    def told(self, why: str) -> None:
+        """Stop because another host reports this one as removed. The local registry may be outdated."""
+        if self._task is not None and not self._task.cancelling():
+            log.warning("another host turns this one away: %s", why)
+            self._refuse(self._removal())
+
+    def hear(self, datagram: bytes, source: str, ca: str) -> bytes:
+        """The answer, if any, to a datagram in plain text from the IP address `source`. `ca` is a path."""
+        match removal_notice.decode(datagram):
+            case Question(node, since_s):
+                removal = self._removed.get(node)
+                if removal and removal.address == source and since_s <= removal.time_s:
+                    self._tell(node)
+                    return removal.notice
+            case Notice(node, time_s) as notice if node == self._node and self._issued_s <= time_s:
+                if time.monotonic() > self._noticed_s + NOTICE_PAUSE_S:
+                    self._noticed_s = time.monotonic()
+                    signer = removal_notice.signer_of(notice, read_authorities(ca))
+                    if signer and not self.objection(signer):
+                        self.told(f"{source} has the notice of its removal")
+            case _:
+                pass
+        return b""
+
+    def _removal(self) -> Removed:
+        return Removed(f"{self._node} was removed from its LUC", hint="luc leave, then luc join again")
+
+    async def _follow(self) -> None:
+        question = msgspec.msgpack.encode(Question(self._node, self._issued_s))
+        while True:
+            try:
+                if not self._looked.is_set():
+                    self._addresses = await self._roster.addresses()
+                away = self._addresses.keys() - {self._node, *self._present()}
+                if asked := random.sample(sorted(away), min(len(away), ASKED_MAX)):
+                    self._inquire(question, [self._addresses[host] for host in asked])
+                await self._look()
+                self._looked.set()
+            except LucError as error:
+                log.info("cannot tell who was removed: %s", error)
+                self._inquire(question, ())
+            # At first without delay: a removed host must stop before its registry starts VMs.
+            await asyncio.sleep(LOOK_S if self._looked.is_set() else min(LOOK_S, RETRY_S))
+
+    async def _look(self) -> None:
+        before, self._removed = self._removed, await self._roster.removals()
+        mine = self._removed.get(self._node)
+        if mine is not None and self._issued_s <= mine.time_s:
+            await self._roster.came_back(self._node, time.time())
+            self._excluded = self._removal()
+            self._refuse(self._excluded)
+        elif not self._looked.is_set():
+            await self._roster.hold(self._node, self._named)
+        for node, removal in self._removed.items():
+            # Only the host that did the removal emits the event, and not again after its restart.
+            known_s = before[node].back_s if node in before else 0.0
+            if removal.by == self._node and self._looked.is_set() and removal.back_s > known_s:
+                self._tell(node)
+
+    def _tell(self, node: str) -> None:
+        if time.monotonic() > self._told_s.get(node, float("-inf")) + REPEAT_S:
+            self._told_s[node] = time.monotonic()
+            self._note(EventKind.NODE_REFUSED, f"was removed from the LUC and came back: {RETURN}", node)

@@ -1,0 +1,311 @@
+"""The server that admits new hosts. The inviting agent runs it while an invitation is valid."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import logging
+import ssl
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from itertools import starmap
+from pathlib import Path
+
+import msgspec
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+from cryptography.hazmat.primitives.serialization import Encoding
+
+import lucos
+from lucos.agent.config import AgentConfig, RegistryConfig
+from lucos.cluster import pki
+from lucos.cluster.authorities import read_authorities
+from lucos.cluster.etcd import known
+from lucos.cluster.etcd.releases import refuse_too_old, releases_of
+from lucos.cluster.join.former_luc import former_luc
+from lucos.cluster.join.protocol import (
+    JOINING_OFFSET,
+    PLEA_BYTES_MAX,
+    Answer,
+    Application,
+    Greeting,
+    JoinRequest,
+    Membership,
+    refusal,
+    signed_part,
+)
+from lucos.cluster.join.roster import Invitation, Roster, named, taken
+from lucos.cluster.join.token import make_token
+from lucos.common.errors import AlreadyExists, InputError, LucError, Refused
+from lucos.common.jsonlines import encode_line
+from lucos.model.events import EventKind
+from lucos.model.host_port import at_port
+from lucos.networks.encryption import ENCRYPT_TAG
+from lucos.overlay import Member, MembershipSettings
+
+VALID_S = 3600.0
+CONNECTIONS_MAX = 32
+TALK_S = 45.0
+# A member that is demoted to a learner gets the authority's key back after about 15 s.
+AWAY_S = 30.0
+HANDSHAKE_S = 5.0
+SEEDS_MAX = 5
+RETRY_S = 5.0
+
+log = logging.getLogger("lucos.joining")
+
+
+class JoinServer:
+    """`members()` lists the LUC's hosts; `note(kind, text, subject)` emits an event."""
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        roster: Roster,
+        members: Callable[[], Iterable[Member]],
+        note: Callable[[EventKind, str, str], None],
+    ) -> None:
+        self._config = config
+        self._roster = roster
+        self._members = members
+        self._note = note
+        self._folder = Path(config.security.ca).parent
+        self._server: asyncio.Server | None = None
+        self._closing: asyncio.TimerHandle | None = None
+        self.opening: asyncio.Task[None] | None = None
+        self._talks = 0
+        self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self._context.minimum_version = ssl.TLSVersion.TLSv1_3
+        self._shown = b""
+        self.port = config.agent.transport_port + JOINING_OFFSET
+
+    @property
+    def may_invite(self) -> bool:
+        """Whether this host has the authority's key."""
+        return (self._folder / "ca.key").exists()
+
+    async def invite(self) -> str:
+        """A new token, valid for `VALID_S` and any number of hosts; the server listens for as long.
+
+        Raises `Refused` on a host without the authority's key.
+        """
+        self._check_authority()
+        if not (self._config.registry.managed or self._config.registry.etcd):
+            raise Refused(
+                f"the registry of {self._config.agent.node} is a file that only this machine can read",
+                hint="luc invite as root, without --socket, turns it into one that hosts share",
+            )
+        token = make_token(pki.read_authority(self._folder).certificate)
+        now_s = time.time()
+        invitation = Invitation(now_s + VALID_S, self._config.agent.node, token.authority.hex())
+        await self._roster.invite(token.public, invitation, now_s)
+        await self._open(VALID_S)
+        return token.text()
+
+    def start(self) -> None:
+        """Open again after a restart, if an invitation of this host is still valid."""
+        self.opening = asyncio.create_task(self._reopen())
+
+    async def _reopen(self) -> None:
+        while self.may_invite:
+            try:
+                until_s = await self._roster.last_invitation(self._config.agent.node)
+                if until_s > time.time():
+                    await self._open(until_s - time.time())
+                return
+            except LucError as error:
+                log.info("cannot tell yet whether an invitation is valid: %s", error)
+                await asyncio.sleep(RETRY_S)
+
+    def close(self) -> None:
+        if self.opening is not None:
+            self.opening.cancel()
+        if self._closing is not None:
+            self._closing.cancel()
+        if self._server is not None:
+            self._server.close()
+            self._server = None
+
+    def load_certificate(self) -> None:
+        """Show new hosts the certificate that this one has now."""
+        security = self._config.security
+        self._context.load_cert_chain(security.certificate, security.key)
+        shown = x509.load_pem_x509_certificate(Path(security.certificate).read_bytes())
+        self._shown = shown.public_bytes(Encoding.DER)
+
+    async def _open(self, for_s: float) -> None:
+        if self._server is None:
+            self.load_certificate()
+            listen = self._config.agent.listen
+            try:
+                self._server = await asyncio.start_server(
+                    self._come,
+                    listen,
+                    self.port,
+                    ssl=self._context,
+                    ssl_handshake_timeout=HANDSHAKE_S,
+                    limit=PLEA_BYTES_MAX,
+                )
+            except OSError as error:
+                raise Refused(
+                    f"cannot listen on {listen}, port {self.port}, for new hosts: {error.strerror}",
+                    hint=f"ss -tlnp 'sport = :{self.port}' shows which program has the port",
+                ) from None
+            self.port = self._server.sockets[0].getsockname()[1]
+        if self._closing is not None:
+            self._closing.cancel()
+        self._closing = asyncio.get_running_loop().call_later(for_s, self.close)
+
+    async def _come(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._talks += 1
+        try:
+            if self._talks <= CONNECTIONS_MAX:
+                async with asyncio.timeout(TALK_S):
+                    await self._talk(reader, writer)
+        except (OSError, TimeoutError, ValueError, asyncio.IncompleteReadError) as error:
+            log.info("a newcomer's connection ended: %s", error)
+        finally:
+            self._talks -= 1
+            writer.close()
+            with suppress(OSError):
+                await writer.wait_closed()
+
+    async def _talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        node, ca = self._config.agent.node, Path(self._config.security.ca).read_text()
+        former = former_luc(Path(self._config.agent.state_dir))
+        writer.write(encode_line(Greeting(node, ca, time.time(), lucos.__version__, former, True)))
+        await writer.drain()
+        line = await reader.readline()
+        if not line:
+            return
+        try:
+            answer = Answer(await self._admit(msgspec.json.decode(line, type=JoinRequest)))
+        except LucError as error:
+            answer = refusal(error)
+        except (msgspec.MsgspecError, RecursionError) as error:
+            answer = refusal(InputError(f"not a request to join: {error}"))
+        writer.write(encode_line(answer))
+        await writer.drain()
+
+    async def _admit(self, join_request: JoinRequest) -> Membership:
+        await self._check_invitation(join_request)
+        await self._have_authority()
+        application = msgspec.json.decode(join_request.application, type=Application)
+        node = application.node
+        pki.check_name(node)
+        public = pki.read_request(application.request.encode())
+        _check_addresses(application)
+        self._check_members(application)
+        staying = releases_of(member for member in self._members() if member.status != "left")
+        if application.renews:
+            if not await self._roster.knows(node):
+                raise Refused(
+                    f"{node} was removed from this LUC", hint="luc leave --force, then luc join again"
+                )
+        elif application.nat:
+            self._check_relaying()
+        else:
+            refuse_too_old(node, application.etcd, staying, _keepers(self._config))
+        # Before the files of keys are read: from here on, the steps of a renewal wait for the new host.
+        await self._roster.claim(node, named(public, application.addresses[0]))
+        removal = (await self._roster.removals()).get(node)
+        after_s = removal.time_s if removal else 0.0
+        certificate = pki.sign_request(self._folder, public, node, application.addresses, after_s)
+        holder = named(public, application.addresses[0], x509.load_pem_x509_certificate(certificate))
+        await self._roster.hold(node, holder)
+        self._note(EventKind.NODE_JOINED, f"{application.addresses[0]} got its certificate", node)
+        return self._membership(certificate)
+
+    async def _have_authority(self) -> None:
+        """Wait for the authority's key, which is absent while this host's role in the registry changes."""
+        until_s = time.monotonic() + AWAY_S
+        while not self.may_invite and time.monotonic() < until_s:
+            await asyncio.sleep(AWAY_S / 100)
+        self._check_authority()
+
+    def _check_authority(self) -> None:
+        """Raise `Refused` without the authority's key, which only members of the registry have."""
+        if not self.may_invite:
+            others = _keepers(self._config)
+            raise Refused(
+                f"{self._config.agent.node} does not keep the registry, and only hosts that do can invite",
+                hint=f"type luc invite on {' or '.join(others) or 'another host'}",
+            )
+
+    async def _check_invitation(self, join_request: JoinRequest) -> None:
+        signed = signed_part(self._shown, join_request.application)
+        hint = f"luc invite on {self._config.agent.node} prints a new line"
+        try:
+            Ed25519PublicKey.from_public_bytes(join_request.invitation).verify(join_request.signature, signed)
+        except (InvalidSignature, ValueError):
+            raise Refused("the token does not prove an invitation", hint=hint) from None
+        invitation = await self._roster.invitation(join_request.invitation)
+        if invitation is None:
+            raise Refused("this LUC knows no invitation with this token", hint=hint)
+        late_s = time.time() - invitation.until_s
+        if late_s > 0:
+            raise Refused(f"the token expired {late_s / 60:.0f} minutes ago", hint=hint)
+        # A host that was removed may know the token, and could rewrite the part that names the authority.
+        if invitation.authority not in ("", read_authorities(self._config.security.ca).used):
+            raise Refused("the LUC has changed its authority since the token was made", hint=hint)
+
+    def _check_members(self, application: Application) -> None:
+        """Refuse a name or address that a member has. The roster lacks hosts that were set up by hand."""
+        for member in self._members():
+            same_address = member.address == application.addresses[0]
+            if member.node == application.node and member.status != "left" and not same_address:
+                raise taken(member.node, member.address)
+            if same_address and member.present and member.node != application.node:
+                raise AlreadyExists(
+                    f"{member.node} is a member and has the address {member.address}, too",
+                    hint="--listen ADDRESS gives this host another one",
+                )
+
+    def _check_relaying(self) -> None:
+        """Refuse a host behind NAT that some member could not reach."""
+        members, me = [m for m in self._members() if m.status != "left"], self._config.agent
+        if ":" in me.listen:
+            raise Refused(f"{me.node} cannot relay: its LUC has IPv6 addresses", hint="join without --nat")
+        if old := sorted(member.node for member in members if ENCRYPT_TAG not in member.tags):
+            raise Refused(
+                f"hosts of an earlier release cannot reach one behind NAT: {', '.join(old)}",
+                hint="install the newest package there, then type luc join again",
+            )
+        if len(members) >= (most := MembershipSettings().view_max):
+            raise Refused(f"a LUC with hosts behind NAT has at most {most} hosts", hint="join without --nat")
+
+    def _membership(self, certificate: bytes) -> Membership:
+        config = self._config
+        others = [each for each in self._members() if each.present and each.node != config.agent.node]
+        places = [(config.agent.listen, config.agent.membership_port)]
+        places += [(each.address, each.membership_port) for each in others[: SEEDS_MAX - 1]]
+        return Membership(
+            certificate.decode(),
+            Path(config.security.ca).read_text(),
+            Path(config.security.keyring).read_text(),
+            tuple(starmap(at_port, places)),
+            RegistryConfig(etcd=config.registry.etcd, managed=config.registry.managed),
+            known(config) if config.registry.managed else None,
+            config.images.stores,
+            config.images.replicas,
+        )
+
+
+def _keepers(config: AgentConfig) -> list[str]:
+    """The hosts that keep the registry."""
+    return sorted(known(config).members) if config.registry.managed else []
+
+
+def _check_addresses(application: Application) -> None:
+    hint = "--listen ADDRESS names an address that other hosts reach"
+    if not 1 <= len(application.addresses) <= 8:
+        raise InputError("a new host needs 1 to 8 addresses", hint=hint)
+    for address in application.addresses:
+        try:
+            read = ipaddress.ip_address(address)
+        except ValueError as error:
+            raise InputError(str(error), hint=hint) from None
+        if read.is_unspecified or read.is_multicast or read.is_link_local:
+            raise InputError(f"{address} is not an address of a host", hint=hint)

@@ -1,0 +1,159 @@
+"""How agents get certificates and secrets from each other, over their mutual TLS."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Collection, Iterable
+
+from cryptography import x509
+
+from lucos.actors import Message, address
+from lucos.actors.message import node_of
+from lucos.agent.context import AgentContext
+from lucos.cluster import pki
+from lucos.cluster.etcd import known
+from lucos.cluster.renewal.key_files import KeyFiles
+from lucos.cluster.renewal.messages import (
+    RENEWER,
+    FetchSecret,
+    KeyHandedOver,
+    RenewCertificate,
+    SignWebCa,
+)
+from lucos.common.errors import LucError, Refused, Unreachable
+
+ASK_TIMEOUT_S = 5.0
+ASKED_MAX = 6
+_NO_SIGNER = "no host with the CA's key signs"
+
+
+class Exchange:
+    """`keepers()` names the members of the registry. Only they get the key of an authority."""
+
+    def __init__(
+        self, agent: AgentContext, files: KeyFiles, keepers: Callable[[], Awaitable[Collection[str]]]
+    ) -> None:
+        self._agent = agent
+        self._files = files
+        self._keepers = keepers
+
+    async def fetch(self, key: str, hosts: Iterable[str]) -> bytes:
+        """The secret of a key, from the first of `hosts` that has it. Raises `Unreachable`."""
+        return await _ask(
+            self._agent, hosts, lambda call: FetchSecret(call, key), "no host hands it the new key"
+        )
+
+    async def renew_certificate(self, authority: str, hosts: Iterable[str]) -> x509.Certificate:
+        """Give this host a new key, and a certificate that it or one of `hosts` signs. Raises `LucError`."""
+        old = self._files.certificate()
+        key, key_text = pki.create_key()
+        if signer := self._files.signers().get(authority):
+            text = pki.renew_certificate(signer, old, key.public_key())
+        else:
+            own, request = self._files.secrets().certificate, pki.request_certificate(self._agent.node, key)
+            text = await _ask(
+                self._agent,
+                hosts,
+                lambda call: RenewCertificate(call, authority, own, request),
+                "no host signs for it",
+            )
+        new = x509.load_pem_x509_certificate(text)
+        if self._files.authorities().signer_of(new) != authority or new.public_key() != key.public_key():
+            raise Refused("its new certificate is not one that the authority has made for it")
+        if new.not_valid_after_utc.timestamp() < time.time() + pki.HOST_DAYS * 0.9 * 24 * 3600:
+            raise Refused(
+                f"its new certificate would end on {new.not_valid_after_utc:%Y-%m-%d}: a clock is wrong"
+            )
+        await asyncio.to_thread(self._files.replace_pair, text, key_text)
+        return new
+
+    async def answer(self, message: FetchSecret | RenewCertificate | SignWebCa, sender: str) -> None:
+        host = node_of(sender)
+        try:
+            if not await self._agent.roster.knows(host):
+                raise Refused(f"{host} is no member")
+            if isinstance(message, FetchSecret):
+                reply = KeyHandedOver(message.call_id, await self._secret(message.key, host))
+            elif isinstance(message, SignWebCa):
+                root = pki.web_authority(self._signer(message.authority), message.names)
+                reply = KeyHandedOver(message.call_id, root)
+            else:
+                reply = KeyHandedOver(message.call_id, self._sign(message, host))
+        except (LucError, OSError, ValueError) as error:
+            reply = KeyHandedOver(message.call_id, error=str(error))
+        self._agent.runtime.deliver(sender, reply, RENEWER)
+
+    async def _secret(self, key: str, host: str) -> bytes:
+        if secret := self._files.keyring().get(key):
+            return secret
+        signer = self._signer(key)
+        if host not in await self._keepers():
+            raise Refused(f"{host} does not keep the registry")
+        return pki.key_text(signer.key)
+
+    def _sign(self, message: RenewCertificate, host: str) -> bytes:
+        old = x509.load_pem_x509_certificate(message.certificate)
+        if pki.name_of(old) != host or not self._files.authorities().signer_of(old):
+            raise Refused(f"that is not the certificate of {host}")
+        sign = pki.web_certificate if message.web else pki.renew_certificate
+        return sign(self._signer(message.authority), old, pki.read_request(message.request))
+
+    def _signer(self, authority: str) -> pki.Authority:
+        if signer := self._files.signers().get(authority):
+            return signer
+        raise Refused("it does not have that key")
+
+
+def holders(agent: AgentContext, *first: str) -> list[str]:
+    """The other hosts, in the order in which they are likely to have a secret."""
+    present = [host for host in agent.present() if host != agent.node]
+    keepers = [*known(agent.config).members] if agent.config.registry.managed else []
+    return [host for host in (*first, *keepers, *present) if host in present or not agent.whole]
+
+
+async def request_web_certificate(agent: AgentContext, files: KeyFiles) -> bytes:
+    """A new web certificate and its key as PEM text, from the CA of the host certificate."""
+    host, (key, key_text) = files.certificate(), pki.create_key()
+    authority = files.authorities().signer_of(host)
+    if signer := files.signers().get(authority):
+        return pki.web_certificate(signer, host, key.public_key()) + key_text
+    own, request = files.secrets().certificate, pki.request_certificate(agent.node, key)
+    text = await _ask(
+        agent,
+        holders(agent),
+        lambda call: RenewCertificate(call, authority, own, request, web=True),
+        _NO_SIGNER,
+    )
+    new = x509.load_pem_x509_certificate(text)
+    if (new.not_valid_after_utc - new.not_valid_before_utc).days > pki.WEB_DAYS:
+        raise Refused("the host with the CA's key runs an earlier release")
+    if not 0 <= time.time() - new.not_valid_before_utc.timestamp() < 86_400:
+        raise Refused("the clocks of this host and of the host with the CA's key differ")
+    return text + key_text
+
+
+async def request_web_ca(agent: AgentContext, names: tuple[str, ...]) -> bytes:
+    """The root certificate for browsers, limited to `names`, as PEM text."""
+    files = KeyFiles(agent.config.security)
+    authority = files.authorities().used
+    if signer := files.signers().get(authority):
+        return pki.web_authority(signer, names)
+    return await _ask(agent, holders(agent), lambda call: SignWebCa(call, authority, names), _NO_SIGNER)
+
+
+async def _ask(
+    agent: AgentContext, hosts: Iterable[str], question: Callable[[int], Message], failure: str
+) -> bytes:
+    whys = []
+    for host in [host for host in dict.fromkeys(hosts) if host != agent.node][:ASKED_MAX]:
+        try:
+            answer = await agent.runtime.ask(address(host, RENEWER), question, ASK_TIMEOUT_S)
+        except Unreachable:
+            whys.append(f"{host} does not answer")
+            continue
+        assert isinstance(answer, KeyHandedOver)
+        if not answer.error:
+            return answer.content
+        whys.append(f"{host}: {answer.error}")
+    raise Unreachable(f"{failure} ({'; '.join(whys)})" if whys else failure)

@@ -1,0 +1,127 @@
+"""The files of a host's keys. A power cut leaves each change undone or done."""
+
+from __future__ import annotations
+
+import base64
+import os
+import shutil
+from collections.abc import Sequence
+from hashlib import sha256
+from pathlib import Path
+
+from cryptography import x509
+
+from lucos.actors.real import Secrets
+from lucos.agent.config import Security
+from lucos.cluster import pki
+from lucos.cluster.authorities import Authorities, read_authorities
+from lucos.cluster.join.config_files import PAIR
+from lucos.common.atomic_files import rename_durably, sync_folder, write_durably
+from lucos.common.errors import EnvironmentMissing
+
+
+def key_id(membership_key: bytes) -> str:
+    return sha256(b"luc membership " + membership_key).hexdigest()[:16]
+
+
+class KeyFiles:
+    """Methods block. They raise `LucError`, `OSError`, or `ValueError` for a damaged file."""
+
+    def __init__(self, security: Security) -> None:
+        self._ca, self._keyring = Path(security.ca), Path(security.keyring)
+        self._certificate, self._key = Path(security.certificate), Path(security.key)
+        self._ca_key = self._ca.with_name("ca.key")
+
+    def secrets(self) -> Secrets:
+        return Secrets(
+            _read(self._ca, "the authority's certificate"),
+            _read(self._certificate, "this host's certificate"),
+            _read(self._key, "this host's key"),
+        )
+
+    def certificate(self) -> x509.Certificate:
+        return x509.load_pem_x509_certificate(self._certificate.read_bytes())
+
+    def authorities(self) -> Authorities:
+        return read_authorities(self._ca)
+
+    def signers(self, among: Authorities | None = None) -> dict[str, pki.Authority]:
+        """Those of the authorities, by default of ca.pem, whose keys this host has."""
+        return {
+            name: pki.Authority(certificate, key)
+            for name, certificate in (among or self.authorities()).certificates.items()
+            for key in pki.read_keys(self._authority_keys())
+            if key.public_key() == certificate.public_key()
+        }
+
+    def add_authority_key(self, key: bytes) -> None:
+        write_durably(self._ca_key, self._authority_keys().rstrip() + b"\n" + key)
+
+    def accept_authorities(self, authorities: Authorities, names: Sequence[str]) -> None:
+        """Write ca.pem with these authorities, and delete the keys of all others."""
+        signers = self.signers(authorities)
+        # Earlier releases read only the first key.
+        if keys := b"".join(pki.key_text(signers[name].key) for name in names if name in signers):
+            write_durably(self._ca_key, keys)
+        write_durably(self._ca, authorities.text(names))
+
+    def keyring(self) -> dict[str, bytes]:
+        """The keys of membership by id, the one in use first."""
+        return {key_id(key): key for key in pki.read_keyring(self._keyring)}
+
+    def write_keyring(self, keys: Sequence[bytes]) -> None:
+        write_durably(self._keyring, b"".join(base64.b64encode(key) + b"\n" for key in keys))
+
+    def replace_pair(self, certificate: bytes, key: bytes) -> None:
+        """Replace the host's certificate and key at one instant.
+
+        Both files become links through one link to a folder, so that one rename changes both.
+        """
+        through = self._key.parent.resolve() / f".{self._key.stem}{PAIR}"
+        files = {"certificate": self._certificate, "key": self._key}
+        targets = {
+            name: os.path.relpath(through / name, path.parent.resolve()) for name, path in files.items()
+        }
+        if not all(path.is_symlink() and os.readlink(path) == targets[name] for name, path in files.items()):
+            _switch(through, {name: path.read_bytes() for name, path in files.items()})
+            for name, path in files.items():
+                _link(path, targets[name])
+        _switch(through, {"certificate": certificate, "key": key})
+
+    def _authority_keys(self) -> bytes:
+        try:
+            return self._ca_key.read_bytes()
+        except FileNotFoundError:
+            return b""
+
+
+def _switch(link: Path, files: dict[str, bytes]) -> None:
+    """Fill the one of two folders to which `link` does not point, and let it point there."""
+    old, new = (link.with_name(f"{link.name}-{number}") for number in (1, 2))
+    if link.resolve() == new:
+        old, new = new, old
+    shutil.rmtree(new, ignore_errors=True)
+    new.mkdir(mode=0o700)
+    for name, content in files.items():
+        write_durably(new / name, content)
+    sync_folder(new.parent)
+    if link.is_dir() and not link.is_symlink():  # a copy of /etc/luc has followed the links
+        shutil.rmtree(link)
+    _link(link, new.name)
+    shutil.rmtree(old, ignore_errors=True)
+
+
+def _link(path: Path, target: str) -> None:
+    draft = path.with_name(path.name + ".tmp")
+    draft.unlink(missing_ok=True)
+    draft.symlink_to(target)
+    rename_durably(draft, path)
+
+
+def _read(path: Path, what: str) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError as error:
+        raise EnvironmentMissing(
+            f"cannot read {what} {path}: {error.strerror}", hint="luc init makes certificates and keys"
+        ) from None

@@ -1,0 +1,61 @@
+"""The registry's record of renewals."""
+
+from __future__ import annotations
+
+import time
+from typing import NamedTuple
+
+from lucos.actors.ports import Record
+from lucos.agent.context import AgentContext
+from lucos.cluster.authorities import Authorities, read_authorities
+from lucos.cluster.etcd import known
+from lucos.cluster.etcd.identity import created_s
+from lucos.cluster.join.removal_notice import Notice, decode, signer_of
+from lucos.cluster.join.roster import Removal, Roster
+from lucos.cluster.renewal import plan
+from lucos.cluster.renewal.plan import Renewal
+from lucos.resources.records import value_of
+
+KEY = "renewal"
+
+
+class Read(NamedTuple):
+    renewal: Renewal
+    record: Record | None
+    roster: Roster
+
+    async def write(self, new: Renewal) -> bool:
+        """Returns False if the record has changed since it was read."""
+        return await self.roster.put(KEY, new, self.record)
+
+
+async def read_renewal(agent: AgentContext) -> Read:
+    """Raises `Unreachable`. Without a record, removals by earlier releases call for no change."""
+    roster = agent.roster
+    if record := await roster.record(KEY):
+        return Read(value_of(record, Renewal), record, roster)
+    removals = await roster.removals() if agent.config.registry.managed else {}
+    earlier = {host: removal.time_s for host, removal in removals.items() if not removal.notice}
+    return Read(Renewal(removals=earlier, membership_s=time.time()), None, roster)
+
+
+async def with_due(agent: AgentContext, read: Read) -> Renewal:
+    """The record with the changes that are due. None is where the administrator hands out the keys."""
+    if not agent.config.registry.managed:
+        return read.renewal
+    authorities, began_s = read_authorities(agent.config.security.ca), created_s(known(agent.config).id)
+    removals = {
+        host: removal.time_s
+        for host, removal in (await agent.roster.removals()).items()
+        # A host that leaves deletes its keys.
+        if removal.by != host and not is_settled(removal, authorities, began_s)
+    }
+    ends_s = max(one.not_valid_after_utc.timestamp() for one in authorities.certificates.values())
+    return plan.ask_what_is_due(read.renewal, removals, ends_s, time.time())
+
+
+def is_settled(removal: Removal, authorities: Authorities, registry_began_s: float) -> bool:
+    """Whether a removal came from a backup of the LUC, and so from the time of another authority."""
+    notice = decode(removal.notice)
+    trusted = isinstance(notice, Notice) and signer_of(notice, authorities)
+    return removal.time_s < registry_began_s and not trusted

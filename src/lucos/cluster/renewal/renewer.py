@@ -1,0 +1,343 @@
+"""The agent's part in renewals: it does this host's duties, reports them, and moves the LUC on."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from lucos.actors import Message, address
+from lucos.actors.real import Secrets
+from lucos.actors.real.etcd.client import EtcdFailed
+from lucos.agent.context import AgentContext
+from lucos.api.answers import KeyState
+from lucos.cluster import pki
+from lucos.cluster.authorities import parse_authorities
+from lucos.cluster.etcd import member
+from lucos.cluster.etcd.keeper import Keeper
+from lucos.cluster.join.removal_notice import make_notice
+from lucos.cluster.join.roster import Progress, named
+from lucos.cluster.join.token import fingerprint
+from lucos.cluster.renewal import plan
+from lucos.cluster.renewal.exchange import Exchange, holders
+from lucos.cluster.renewal.key_files import KeyFiles, key_id
+from lucos.cluster.renewal.messages import (
+    RENEWER,
+    FetchSecret,
+    KeysStepped,
+    RenewCertificate,
+    SignWebCa,
+)
+from lucos.cluster.renewal.plan import Change, Duty, Holdings, Kind, Renewal
+from lucos.cluster.renewal.record import Read, read_renewal, with_due
+from lucos.cluster.renewal.status import key_state
+from lucos.common.errors import LucError, Refused, Unreachable
+from lucos.model.events import EventKind
+
+LOOK_S = 10.0
+# For HURRIED_S after a step began, hosts that have work with it look each HURRY_S.
+HURRY_S = 0.5
+HURRIED_S = 60.0
+# A certificate that nobody renews is asked for less and less often.
+RETRY_MAX_S = 3600.0
+# A duty that has failed for this long is reported as the host's trouble.
+TROUBLE_S = 30.0
+OLD_DISKS = "its disk service runs an earlier release (systemctl restart luc-disks there; guests wait for it)"
+
+log = logging.getLogger("lucos.keys")
+
+
+class Renewer:
+    """`use(secrets, keyring)` gives the agent's ports the keys of the files, whenever these have changed.
+
+    `disks_reload()` blocks, and says whether the disk service takes new files by itself.
+    """
+
+    def __init__(
+        self,
+        agent: AgentContext,
+        keeper: Keeper,
+        use: Callable[[Secrets, list[bytes]], None],
+        disks_reload: Callable[[], bool],
+        note: Callable[[EventKind, str], None],
+    ) -> None:
+        self._agent, self._keeper, self._config = agent, keeper, agent.config
+        self._use, self._disks_reload, self._note = use, disks_reload, note
+        self._files = KeyFiles(agent.config.security)
+        self._exchange = Exchange(agent, self._files, keeper.keepers)
+        self._in_use: tuple[Secrets, list[bytes]] | None = None
+        self._reported: tuple[int, Progress] | None = None
+        self._number = -1
+        self._hurried_s = time.monotonic() + HURRIED_S
+        self._failing_s: float | None = None
+        self._retry_s, self._tried_s = 0.0, 0.0
+        self._wake = asyncio.Event()
+        self._closing = False
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def start(self) -> None:
+        self._agent.runtime.register_port(RENEWER, self._receive)
+        self._keep(asyncio.create_task(self._run()))
+
+    async def close(self) -> None:
+        self._closing = True
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def hurry(self) -> None:
+        """Have all hosts read the record now."""
+        for host in self._agent.present():
+            self._agent.runtime.deliver(address(host, RENEWER), KeysStepped(), RENEWER)
+
+    async def state(self) -> KeyState:
+        return await key_state(self._agent)
+
+    def notice(self, node: str, time_s: float) -> bytes:
+        """What tells `node` that it was removed, whichever keys the LUC has by then."""
+        return make_notice(self._files.secrets(), node, time_s)
+
+    async def ask(self, *, authority: bool) -> None:
+        """Put a change of the key of membership on record, and with `authority` one of that before it."""
+        if authority and not self._config.registry.managed:
+            raise Refused(
+                "this LUC does not keep its registry by itself, and cannot make that trust another authority",
+                hint="without --authority, the key of membership changes",
+            )
+        while True:
+            read = await read_renewal(self._agent)
+            asked = plan.ask(read.renewal, Kind.AUTHORITY if authority else Kind.MEMBERSHIP)
+            if await read.write(replace(asked, membership_s=time.time())):
+                return self.hurry()
+
+    def _receive(self, message: Message, sender: str) -> None:
+        if isinstance(message, KeysStepped):
+            self._hurried_s = time.monotonic() + HURRIED_S
+            self._wake.set()
+        elif isinstance(message, FetchSecret | RenewCertificate | SignWebCa):
+            self._keep(asyncio.create_task(self._exchange.answer(message, sender)))
+
+    def _keep(self, task: asyncio.Task[None]) -> None:
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    # --- rounds -------------------------------------------------------------------------------------------
+
+    async def _run(self) -> None:
+        while not self._closing:
+            self._wake.clear()
+            # The certificate first: a host whose certificate has ended cannot reach the registry.
+            calm = await self._attempt(self._keep_certificate())
+            calm &= await self._attempt(self._round())
+            hurried = not calm and time.monotonic() < self._hurried_s
+            with suppress(TimeoutError):
+                async with asyncio.timeout(HURRY_S if hurried else LOOK_S):
+                    await self._wake.wait()
+
+    async def _attempt(self, work: Awaitable[bool]) -> bool:
+        try:
+            return await work
+        except (LucError, EtcdFailed, OSError, ValueError) as error:
+            log.info("keys: %s", error)
+            return False
+
+    def _load(self) -> None:
+        now = self._files.secrets(), [*self._files.keyring().values()]
+        if now != self._in_use:
+            self._use(*now)
+            self._in_use = now
+
+    async def _keep_certificate(self) -> bool:
+        """Renew the certificate if it is due. Returns whether there is no hurry."""
+        self._load()
+        left_s = self._files.certificate().not_valid_after_utc.timestamp() - time.time()
+        if left_s > plan.CERTIFICATE_LEFT_S:
+            self._retry_s = 0.0
+            return True
+        if time.monotonic() < self._tried_s + self._retry_s:
+            return False
+        if holders(self._agent) or self._files.signers():
+            self._retry_s = min(2 * self._retry_s + 1.0, max(left_s / 20, 1.0), RETRY_MAX_S)
+            self._tried_s = time.monotonic()
+            await self._certify(self._files.authorities().used)
+        return False
+
+    async def _certify(self, authority: str, *first: str) -> None:
+        new = await self._exchange.renew_certificate(authority, holders(self._agent, *first))
+        self._load()
+        self._note(EventKind.CERTIFICATE_RENEWED, f"valid until {new.not_valid_after_utc:%Y-%m-%d}")
+
+    async def _round(self) -> bool:
+        """Do what the record asks of this host. Returns whether there is no hurry."""
+        read = await read_renewal(self._agent)
+        renewal = read.renewal
+        if renewal.number != self._number:
+            self._number, self._failing_s = renewal.number, None
+            self._hurried_s = time.monotonic() + HURRIED_S
+        leads = self._leads()
+        if leads and await self._lead(read):
+            return False
+        if renewal.change:
+            progress = await self._take_part(read, renewal.change)
+        else:
+            progress = Progress()
+            await self._keep_authority_key()
+        await self._report(progress, again=renewal.change is not None)
+        if leads:
+            return renewal.change is None
+        return renewal.change is None or progress.step == renewal.number
+
+    async def _report(self, progress: Progress, *, again: bool) -> None:
+        certificate = self._files.certificate()
+        if again or self._reported != (certificate.serial_number, progress):
+            mine = named(certificate.public_key(), self._config.agent.listen, certificate)
+            if await self._agent.roster.report(self._agent.node, replace(mine, progress=progress)):
+                self._reported = certificate.serial_number, progress
+
+    # --- this host's duties -------------------------------------------------------------------------------
+
+    def _holdings(self, change: Change) -> Holdings:
+        if change.kind is Kind.MEMBERSHIP:
+            keyring = self._files.keyring()
+            return Holdings((*keyring,), keyring)
+        own = self._files.authorities()
+        return Holdings(
+            (*own.certificates,),
+            self._files.signers(parse_authorities(change.certificates.encode())),
+            own.signer_of(self._files.certificate()),
+            member.accepted(self._config) if member.keeps(self._config) else None,
+        )
+
+    async def _take_part(self, read: Read, change: Change) -> Progress:
+        try:
+            for _ in range(len(change.accepted) + len(Duty)):
+                has = self._holdings(change)
+                self._load()
+                if (duty := plan.duty(change, has)) is None:
+                    if change.kind is Kind.AUTHORITY and not await asyncio.to_thread(self._disks_reload):
+                        return Progress(trouble=OLD_DISKS)
+                    return Progress(read.renewal.number)
+                done = await self._do(duty, read, change, has)
+                self._failing_s = None
+                if not done:
+                    break
+        except (LucError, EtcdFailed, OSError, ValueError) as error:
+            log.info("keys: %s", error)
+            self._failing_s = self._failing_s or time.monotonic()
+            if time.monotonic() > self._failing_s + TROUBLE_S:
+                return Progress(trouble=str(error))
+        return Progress()
+
+    async def _do(self, duty: Duty, read: Read, change: Change, has: Holdings) -> bool:
+        """Returns False if the duty has to wait."""
+        match duty:
+            case Duty.FETCH:
+                try:
+                    secret = await self._exchange.fetch(
+                        plan.missing(change, has)[0], holders(self._agent, change.maker)
+                    )
+                except Unreachable:
+                    hosts, keepers = await self._agent.roster.progress(), await self._keeper.keepers()
+                    if not plan.is_lost(change, self._agent.node, has, hosts, keepers):
+                        raise
+                    await read.write(plan.ask(read.renewal, change.kind))
+                    return False
+                await self._add_secret(change.kind, secret)
+            case Duty.WRITE:
+                await self._write(change)
+            case Duty.CERTIFY:
+                await self._certify(change.wanted, change.maker)
+            case Duty.RESTART:
+                waiting = plan.awaited(read.renewal, await self._steps())
+                answers = await self._keeper.answering()
+                if not plan.may_restart(self._agent.node, answers, waiting):
+                    if silent := [host for host, answered in answers.items() if not answered]:
+                        raise Unreachable(f"it waits for the registry's member on {', '.join(silent)}")
+                    return False
+                await self._keeper.restart(change.accepted)
+        return True
+
+    async def _write(self, change: Change) -> None:
+        if change.kind is Kind.MEMBERSHIP:
+            keyring = self._files.keyring()
+            await asyncio.to_thread(self._files.write_keyring, [keyring[key] for key in change.accepted])
+            return
+        authorities = parse_authorities(change.certificates.encode())
+        async with self._keeper.changing:
+            await asyncio.to_thread(self._files.accept_authorities, authorities, change.accepted)
+
+    async def _add_secret(self, kind: Kind, secret: bytes) -> None:
+        if kind is Kind.MEMBERSHIP:
+            await asyncio.to_thread(self._files.write_keyring, [*self._files.keyring().values(), secret])
+            return
+        async with self._keeper.changing:
+            if member.keeps(self._config):
+                await asyncio.to_thread(self._files.add_authority_key, secret)
+
+    async def _keep_authority_key(self) -> None:
+        """A host that became a member of the registry during a change may have got only the old key."""
+        used = self._files.authorities().used
+        if self._config.registry.managed and member.keeps(self._config) and used not in self._files.signers():
+            with suppress(Unreachable):
+                secret = await self._exchange.fetch(used, holders(self._agent)[:1])
+                await self._add_secret(Kind.AUTHORITY, secret)
+
+    # --- moving the LUC on --------------------------------------------------------------------------------
+
+    def _leads(self) -> bool:
+        """Several hosts may lead at once, as each writes the record only if it is still as it was read."""
+        if self._config.registry.managed:
+            return member.keeps(self._config)
+        return self._agent.node == self._agent.present()[0]
+
+    async def _steps(self) -> dict[str, int]:
+        return {
+            host: said.step if said else 0 for host, said in (await self._agent.roster.progress()).items()
+        }
+
+    async def _lead(self, read: Read) -> bool:
+        """Returns whether the record has changed."""
+        old = await with_due(self._agent, read)
+        if kind := plan.to_begin(old):
+            await self._begin(read, old, kind)
+            return True
+        new = plan.advance(old, await self._steps()) if old.change else old
+        if new == read.renewal and (read.record or not self._config.registry.managed):
+            return False
+        if await read.write(new) and old.change and new.change != old.change:
+            self._tell(old.change.kind, new.change)
+        return True
+
+    async def _begin(self, read: Read, old: Renewal, kind: Kind) -> None:
+        me = self._agent.node
+        if kind is Kind.MEMBERSHIP:
+            secret = os.urandom(pki.KEY_BYTES)
+            new = plan.begin(old, kind, (*self._files.keyring(),), key_id(secret), me)
+        else:
+            own = (
+                parse_authorities(old.change.certificates.encode())
+                if old.change
+                else self._files.authorities()
+            )
+            made = pki.next_authority(own.certificates[own.used])
+            secret, name = pki.key_text(made.key), fingerprint(made.certificate).hex()
+            new = plan.begin(old, kind, (*own.certificates,), name, me)
+            assert new.change
+            text = own.with_new(made.certificate).text(new.change.accepted).decode()
+            new = replace(new, change=replace(new.change, certificates=text))
+        # The record first: after a crash in between, the secret is lost and the change begins anew.
+        if await read.write(new):
+            await self._add_secret(kind, secret)
+            self._tell(kind, new.change)
+
+    def _tell(self, kind: Kind, change: Change | None) -> None:
+        if change:
+            self._note(EventKind.KEYS_CHANGING, f"the {kind} changes: {change.step}")
+        else:
+            self._note(EventKind.KEYS_CHANGED, f"the {kind} has changed, and no host accepts the old one")
+        self.hurry()

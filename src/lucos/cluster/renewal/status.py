@@ -1,0 +1,86 @@
+"""How the keys of a LUC stand, for `luc keys show` and `luc doctor`."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from lucos.access.records import SETTINGS, read_records
+from lucos.agent.context import AgentContext
+from lucos.agent.queries.trackers import member_of
+from lucos.api.answers import Finding, Holdup, KeyState, Status
+from lucos.api.web import authority_mark
+from lucos.cluster import pki
+from lucos.cluster.authorities import parse_authorities
+from lucos.cluster.join.roster import Progress
+from lucos.cluster.renewal import plan
+from lucos.cluster.renewal.key_files import KeyFiles
+from lucos.cluster.renewal.record import read_renewal, with_due
+from lucos.common.errors import LucError, Unreachable
+
+NAMED_MAX = 20
+
+
+async def key_state(agent: AgentContext) -> KeyState:
+    """Raises `Unreachable`."""
+    read = await read_renewal(agent)
+    renewal, files = await with_due(agent, read), KeyFiles(agent.config.security)
+    progress = await agent.roster.progress() if renewal.change else {}
+    waiting = plan.awaited(renewal, {host: said.step if said else 0 for host, said in progress.items()})
+    holdups = await asyncio.gather(*(_holdup(agent, host, progress[host]) for host in waiting[:NAMED_MAX]))
+    changing = f"the {renewal.asked[0]} is about to change" if renewal.asked else ""
+    if change := renewal.change:
+        changing = f"the {change.kind} changes: {change.step}"
+    authorities = files.authorities()
+    newest = authorities.certificates[authorities.used]
+    if change and change.kind is plan.Kind.AUTHORITY:
+        newest = parse_authorities(change.certificates.encode()).certificates[change.wanted]
+    web = (await read_records(agent, SETTINGS)).settings
+    return KeyState(
+        files.certificate().not_valid_after_utc.timestamp(),
+        authorities.certificates[authorities.used].not_valid_after_utc.timestamp(),
+        renewal.membership_s if read.record else 0.0,
+        changing,
+        len(waiting),
+        tuple(filter(None, holdups)),
+        authority_mark(newest.public_bytes(Encoding.DER)),
+        agent.config.registry.managed and web is not None and not web.certificate,
+    )
+
+
+async def _holdup(agent: AgentContext, host: str, progress: Progress | None) -> Holdup | None:
+    """None for a host that is at work on the step."""
+    with suppress(Unreachable):
+        member = await member_of(agent, host)
+        if member is None or not member.present:
+            fix = f"start {host} and its agent; if it is gone for good: luc node remove {host}"
+            return Holdup(host, "it does not answer", fix)
+    if progress is None:
+        return Holdup(host, "it runs an earlier release", f"install the newest package on {host}")
+    return Holdup(host, progress.trouble, f"luc doctor on {host}") if progress.trouble else None
+
+
+async def examine_keys(agent: AgentContext) -> list[Finding]:
+    """A warning for each host that holds a change up. Another check reports a registry that is down."""
+    try:
+        state = await key_state(agent)
+    except (LucError, OSError, ValueError):
+        return []
+    days = (state.authority_until_s - plan.AUTHORITY_LEFT_S - time.time()) / plan.DAY_S
+    if state.affects_clients and not state.changing and days < pki.LOW_DAYS:
+        text = f"the CA rotates in {days:.0f} days, and HTTPS clients must then trust the new CA"
+        fix = "luc keys renew --authority rotates it at a time of your choice"
+        return [Finding(agent.node, "keys", Status.WARNING, text, fix)]
+    return [
+        Finding(
+            agent.node,
+            "keys",
+            Status.WARNING,
+            f"{state.changing}; {one.node} holds that up: {one.why}",
+            one.fix,
+        )
+        for one in state.holdups
+    ] or ([Finding(agent.node, "keys", Status.OK, state.changing)] if state.changing else [])

@@ -1,0 +1,255 @@
+"""A host's part in an upgrade: it has apt install the package, reboots, and says how that stands."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Coroutine
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+import lucos
+from lucos.actors import Message
+from lucos.actors.boot import boot_id
+from lucos.agent.context import AgentContext
+from lucos.agent.disks import UNIT_VARIABLE, disks_dir, shares_images
+from lucos.api.answers import Status
+from lucos.api.releases import HostRelease
+from lucos.cluster.etcd import health
+from lucos.cluster.etcd.member_plan import majority
+from lucos.cluster.upgrade import package
+from lucos.cluster.upgrade.messages import (
+    INSTALLER,
+    AskInstaller,
+    BeginInstall,
+    InstallerState,
+    PackagePiece,
+    PlanReboot,
+)
+from lucos.cluster.upgrade.package import FILE, FOLDER, LOG, NAME, UNIT, last_lines, misfit, read_package
+from lucos.common.atomic_files import write_durably
+from lucos.common.errors import InputError, LucError, OperationFailed, Refused
+from lucos.common.jsonlines import Failure
+from lucos.compat.older_hosts import hold_collections, note_upgraded
+from lucos.disks.service import control, protocol
+from lucos.monitoring.doctor.connectivity import EXAMINE_S
+from lucos.monitoring.doctor.messages import DOCTOR, Examine, Examined
+from lucos.resources.messages import HOST, SetDraining, Snapshot, TakeSnapshot
+
+log = logging.getLogger("lucos.agent")
+
+PACKAGE_BYTES_MAX = 1 << 30
+ASK_S = 5.0
+RETRY_S, RETRY_MAX_S = 3.0, 120.0
+OLDER_HOSTS_S = 30.0
+_PACKAGED = "/opt/luc"
+
+
+class _Reboot(msgspec.Struct, frozen=True):
+    """The reboot for a `version`. It was ordered in the `boot`, and is `done` once the host is healthy.
+
+    That may take a later version, which then ends the drain.
+    """
+
+    version: str = ""
+    undrain: bool = False
+    boot: str = ""
+    ignore: tuple[str, ...] = ()
+    done: bool = False
+
+
+def is_packaged() -> bool:
+    """Whether this agent is the package's service. One of a lab must never upgrade or reboot its machine."""
+    return Path(lucos.__file__).is_relative_to(_PACKAGED) and UNIT_VARIABLE in os.environ
+
+
+class Installer:
+    """`receive` is the port `INSTALLER`. It works from `start` until `close`."""
+
+    def __init__(self, agent: AgentContext) -> None:
+        self._agent = agent
+        self._folder = Path(agent.config.agent.state_dir) / FOLDER.name
+        self._record = self._folder / "reboot.json"
+        self._unhealthy = ""
+        self._turn = asyncio.Lock()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def start(self) -> None:
+        self._begin(self._follow_older_hosts())
+        self._begin(self.finish_reboot())
+
+    def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    def receive(self, message: Message, sender: str) -> None:
+        if isinstance(message, AskInstaller | PackagePiece | BeginInstall | PlanReboot):
+            self._begin(self._answer(message, sender))
+
+    async def _answer(self, order: AskInstaller | PackagePiece | BeginInstall | PlanReboot, to: str) -> None:
+        answer = InstallerState(order.call_id)
+        try:
+            async with self._turn:
+                if isinstance(order, AskInstaller):
+                    answer = replace(answer, release=await asyncio.to_thread(self._release))
+                elif not is_packaged():
+                    raise Refused(self._release().obstacle, hint="upgrade it as it was installed")
+                elif await asyncio.to_thread(self._unit_state) == "active":
+                    raise Refused(f"{self._agent.node} is installing a package", hint="wait for that")
+                elif isinstance(order, PackagePiece):
+                    await asyncio.to_thread(self._write, order)
+                elif isinstance(order, BeginInstall):
+                    await asyncio.to_thread(self._install, order.sha256)
+                else:
+                    await self._reboot(order)
+        except OSError as error:
+            why = f"{self._agent.node} cannot write to {self._folder}: {error.strerror}"
+            answer = replace(answer, failure=Failure.of(OperationFailed(why, hint="luc doctor --all")))
+        except LucError as error:
+            answer = replace(answer, failure=Failure.of(error))
+        self._agent.runtime.deliver(to, answer, INSTALLER)
+
+    def _release(self) -> HostRelease:
+        node = self._agent.node
+        release = HostRelease(node, version=lucos.__version__, installs=True)
+        if not is_packaged():
+            return replace(release, obstacle=f"the agent of {node} does not run as a service of the package")
+        unit, reboot, (installed, architecture) = self._unit_state(), self._read_reboot(), _installed()
+        failure = self._unhealthy
+        if unit == "failed":
+            failure = "apt has failed"
+            with suppress(OSError):
+                failure += f": {last_lines((self._folder / LOG).read_text(errors='replace'))}"
+        return replace(
+            release,
+            installed=installed,
+            architecture=architecture,
+            doing="install" if unit == "active" else "reboot" if reboot.boot and not reboot.done else "",
+            failure=failure,
+            rebooted=reboot.done and reboot.version == lucos.__version__,
+            needed=self._needed(),
+            backup_jobs=self._backup_jobs(),
+        )
+
+    def _backup_jobs(self) -> int:
+        with suppress(LucError):
+            return len(control.ask(disks_dir(self._agent.config), protocol.BackupJobs(), ASK_S / 2))
+        return 0
+
+    def _needed(self) -> str:
+        config, node = self._agent.config, self._agent.node
+        if config.images.offer and not shares_images(config):
+            return f"{node} keeps the images of this LUC"
+        state = health(config, ASK_S / 2)
+        voters = [member for member in state.members if not member.learning]
+        others = [member for member in voters if member.host != node and not member.error]
+        if state.kind == "sqlite" or len(others) < majority(len(voters)):
+            return f"the registry does not work without {node}"
+        return ""
+
+    def _unit_state(self) -> str:
+        # is-active would load a unit that has gone, of which systemd 252 complains in the journal each time.
+        row = package.run("systemctl", "list-units", "--all", "--plain", "--no-legend", "--full", UNIT).stdout
+        state = row.split()[2] if row.strip() else "inactive"
+        return "active" if state.endswith("activating") else state
+
+    def _write(self, piece: PackagePiece) -> None:
+        self._folder.mkdir(mode=0o700, exist_ok=True)
+        with (self._folder / FILE).open("ab" if piece.offset else "wb") as file:
+            if piece.offset != file.tell() or piece.offset + len(piece.data) > PACKAGE_BYTES_MAX:
+                why = f"{self._agent.node} has {file.tell()} bytes of a package, not {piece.offset}"
+                raise InputError(why, hint="send it again")
+            file.write(piece.data)
+
+    def _install(self, sha256: str) -> None:
+        node, sent = self._agent.node, read_package(self._folder / FILE)
+        if sent.sha256 != sha256:
+            raise InputError(f"{node} has got another package than was checked", hint="send it again")
+        installed, architecture = _installed()
+        if why := misfit(sent, node, architecture, lucos.__version__, installed):
+            raise Refused(why)
+        package.run("systemctl", "reset-failed", UNIT)
+        if (begun := package.run(*package.install_command(self._folder))).returncode:
+            raise OperationFailed(f"{node} cannot start apt: {last_lines(begun.stderr)}")
+
+    # --- Reboots ----------------------------------------------------------------------------------------
+
+    async def _reboot(self, order: PlanReboot) -> None:
+        node, planned = self._agent.node, self._read_reboot()
+        snapshot = await self._agent.runtime.ask(HOST, TakeSnapshot, ASK_S)
+        assert isinstance(snapshot, Snapshot)
+        # After an interruption the drain is that of the upgrade.
+        undrain = not snapshot.node.draining or (planned.undrain and not planned.done)
+        planned = _Reboot(lucos.__version__, undrain)
+        self._write_reboot(planned)
+        if not order.now:
+            return
+        if why := await asyncio.to_thread(self._needed):
+            raise Refused(f"{node} does not reboot: {why}", hint="luc doctor says why")
+        self._write_reboot(replace(planned, boot=boot_id(), ignore=order.ignore))
+        if (asked := await asyncio.to_thread(package.run, "systemctl", "reboot", "--no-block")).returncode:
+            self._write_reboot(planned)
+            raise OperationFailed(f"{node} does not reboot: {last_lines(asked.stderr)}")
+
+    async def finish_reboot(self) -> None:
+        """The host does this itself, as `luc upgrade` ends with the reboot of the host that it runs on."""
+        reboot, wait_s = self._read_reboot(), RETRY_S
+        while reboot.boot not in ("", boot_id()) and not reboot.done:
+            await asyncio.sleep(wait_s)
+            wait_s = min(1.5 * wait_s, RETRY_MAX_S)
+            try:
+                examined = await self._agent.runtime.ask(DOCTOR, partial(Examine, others=()), EXAMINE_S)
+                assert isinstance(examined, Examined)
+                errors = (f for f in examined.findings if f.status is Status.ERROR)
+                self._unhealthy = next(
+                    (f"{f.check}: {f.text}" for f in errors if f.check not in reboot.ignore), ""
+                )
+                if not self._unhealthy:
+                    if reboot.undrain:
+                        await self._agent.runtime.ask(HOST, partial(SetDraining, draining=False), ASK_S)
+                    self._write_reboot(replace(reboot, done=True))
+                    return
+            except (LucError, OSError) as error:
+                self._unhealthy = str(error)
+
+    def _read_reboot(self) -> _Reboot:
+        with suppress(OSError, msgspec.MsgspecError):
+            return msgspec.json.decode(self._record.read_bytes(), type=_Reboot)
+        return _Reboot()
+
+    def _write_reboot(self, reboot: _Reboot) -> None:
+        self._folder.mkdir(mode=0o700, exist_ok=True)
+        write_durably(self._record, msgspec.json.encode(reboot))
+
+    # --- Older hosts ------------------------------------------------------------------------------------
+
+    async def _follow_older_hosts(self) -> None:
+        """Collections begin minutes after a disk service, and after each freed disk: that is time enough."""
+        noted, older, seen = False, True, list[str]()
+        while True:
+            await asyncio.sleep(OLDER_HOSTS_S if noted else RETRY_S)
+            try:
+                if not noted:
+                    await note_upgraded(self._agent)
+                    noted = True
+                if (present := self._agent.present()) != seen or older:
+                    older, seen = bool(await hold_collections(self._agent)), present
+            except (LucError, OSError) as error:
+                log.info("it is unknown which hosts are upgraded: %s", error)
+
+    def _begin(self, work: Coroutine[object, object, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+
+def _installed() -> tuple[str, str]:
+    """The version of the package, "" unless it is wholly installed, and this host's architecture."""
+    said = package.run("dpkg-query", "--show", "--showformat=${db:Status-Status} ${Version}", NAME).stdout
+    state, _, version = said.partition(" ")
+    return version if state == "installed" else "", package.run("dpkg", "--print-architecture").stdout.strip()

@@ -1,0 +1,255 @@
+"""Takes one host after the other to a package, and stops at the first that does not come back healthy.
+
+It keeps no record: the hosts say how far they are. So the same command goes on after an interruption.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+from lucos.api import requests
+from lucos.api.answers import Finding, Status
+from lucos.api.client import Client
+from lucos.api.releases import HostRelease
+from lucos.cluster.upgrade.package import FOLDER, LOG, Package, misfit
+from lucos.common.errors import OperationFailed, Refused, Unreachable
+from lucos.common.plain import amount, listed
+from lucos.compat.ssh_upgrade import install_by_ssh
+from lucos.model import Event
+from lucos.model.events import EventKind
+from lucos.model.vm.redundancy import is_temporary
+
+T = TypeVar("T")
+
+PIECE_BYTES = 256 * 1024
+"""Orders and leases share the connection, so a piece must be short on a slow link too."""
+POLL_S = 2.0
+ANSWER_S = 120.0
+START_S, INSTALL_S, REBOOT_S = 60.0, 300.0, 1800.0
+"""How long hosts may be unwell: before the first step, after an installation, and after a reboot."""
+REPLICAS, BACKUPS = "replicas", "backups"
+_AGAIN = "the same command goes on afterwards"
+
+
+class Trouble(NamedTuple):
+    """Why the upgrade cannot go on yet. While work is `under_way`, it waits without a limit."""
+
+    text: str
+    hint: str = ""
+    under_way: bool = False
+
+
+@dataclass
+class Rollout:
+    """`ignore` are checks of `luc doctor` that may fail. `timeout_s` replaces the times that hosts get."""
+
+    client: Client
+    package: Package
+    say: Callable[[str], None]
+    reboot: bool = False
+    ignore: tuple[str, ...] = ()
+    timeout_s: float | None = None
+    by_ssh: Callable[[HostRelease, Package], str] = install_by_ssh
+    now_s: Callable[[], float] = time.monotonic
+    sleep: Callable[[float], None] = time.sleep
+
+    def run(self) -> str:
+        """Returns what holds in the end."""
+        here = str(self._call(requests.Ping())["node"])
+        self._check(self._call(requests.Releases()))
+        self._wait(self._unready, START_S, "no host was changed")
+        # This host comes last: from it, the owner can still mend what a bad package does.
+        hosts = sorted(self._call(requests.Releases()), key=lambda host: (host.node == here, host.node))
+        self._check(hosts)
+        names = [host.node for host in hosts]
+        if self.reboot:
+            self._check_reboots(hosts)
+        for host in hosts:
+            if not self._has_package(host):
+                self._step(host.node, names, self._install, INSTALL_S)
+        # Reboots come afterwards, as only upgraded hosts wait for the disks of VMs that leave them.
+        for node in names if self.reboot else ():
+            if self._release(node).rebooted:
+                continue
+            if node == here:
+                self._reboot(node)
+                return f"all hosts run luc {self.package.version}; {here} reboots, and then takes VMs again"
+            self._step(node, names, self._reboot, REBOOT_S)
+        return f"all hosts run luc {self.package.version}" + ", and have rebooted with it" * self.reboot
+
+    @property
+    def _ignored(self) -> tuple[str, ...]:
+        """A backup that is old or has failed says nothing about a host, and the next may take hours."""
+        return (*self.ignore, BACKUPS)
+
+    def _check(self, hosts: Iterable[HostRelease]) -> None:
+        for host in hosts:
+            if why := misfit(self.package, host.node, host.architecture, host.version, host.installed):
+                raise Refused(why, hint="no host was changed")
+            if host.obstacle:
+                raise Refused(host.obstacle, hint="no host was changed; upgrade it as it was installed")
+
+    def _check_reboots(self, hosts: list[HostRelease]) -> None:
+        for host in hosts:
+            if host.needed and not host.rebooted:
+                hint = "leave --reboot out, and type reboot on each host at a time when all VMs can wait"
+                raise Refused(f"{host.node} cannot reboot unnoticed: {host.needed}", hint=hint)
+
+    def _has_package(self, host: HostRelease) -> bool:
+        return host.version == host.installed == self.package.version
+
+    def _step(self, node: str, names: list[str], work: Callable[[str], None], limit_s: float) -> None:
+        self._wait(partial(self._absent, names), START_S, f"the upgrade stops before {node}")
+        running = {row.id for row in self._call(requests.Ps()) if row.state == "running" and not row.trouble}
+        began_s = self.now_s()
+        work(node)
+        self._wait(partial(self._unwell, node, running), limit_s, f"the upgrade stops at {node}")
+        self.say(f"{node}: healthy with luc {self.package.version}, after {self.now_s() - began_s:.0f} s")
+
+    # --- What is done to a host ---------------------------------------------------------------------------
+
+    def _install(self, node: str) -> None:
+        host = self._release(node)
+        if self._has_package(host):  # somebody was quicker
+            return
+        if not host.version:
+            raise Unreachable(f"the upgrade stops before {node}, which does not answer", hint=_AGAIN)
+        self.say(f"{node}: upgrading from luc {host.version}")
+        if host.installs:
+            self.say(f"  sending {amount(self.package.path.stat().st_size)}")
+            with self.package.path.open("rb") as file:
+                while data := file.read(PIECE_BYTES):
+                    self._call(requests.SendPackage(node, file.tell() - len(data), data))
+        self._wait(partial(self._working, node), START_S, f"the upgrade stops before {node}")
+        if host.installs:
+            self._call(requests.InstallPackage(node, self.package.sha256))
+        elif why := self.by_ssh(host, self.package):
+            self.say(f"{node}: its agent is too old to install a package, and ssh does not help: {why}")
+            line = f"apt install {shlex.quote(f'./{self.package.path.name}')}"
+            self.say(f"{node}: copy {self.package.path} to {node}, and type there: {line}")
+
+    def _reboot(self, node: str) -> None:
+        self._wait(partial(self._indispensable, node), START_S, f"the upgrade stops before {node} reboots")
+        self._call(requests.RebootHost(node))
+        self.say(f"{node}: draining")
+        report = self.client.call(requests.Drain(node), on_event=self._tell, answer_timeout_s=None)
+        if report.stuck:
+            stuck = listed((f"{vm} ({why})" for vm, why in report.stuck.items()), 3)
+            raise OperationFailed(
+                f"the upgrade stops before {node} reboots: these cannot leave it: {stuck}",
+                hint=f"make room or stop them; {_AGAIN}. Else type luc node undrain {node}",
+            )
+        self._wait(partial(self._working, node), START_S, f"the upgrade stops before {node} reboots")
+        self.say(f"{node}: rebooting")
+        self._call(requests.RebootHost(node, True, self._ignored))
+
+    def _tell(self, event: Event) -> None:
+        if event.kind in (EventKind.WARNING, EventKind.MIGRATION_END, EventKind.MIGRATION_FAILED):
+            self.say(f"  {event.subject}: {event.text}")
+
+    # --- What is waited for -------------------------------------------------------------------------------
+
+    def _unready(self) -> Trouble | None:
+        troubles = filter(None, map(self._busy, self._call(requests.Releases())))
+        return next(troubles, None) or self._errors(self._call(requests.Doctor(everyone=True)))
+
+    def _absent(self, names: list[str]) -> Trouble | None:
+        alive = {row.name for row in self._call(requests.Nodes()) if row.status == "alive"}
+        return next((_silent(node) for node in names if node not in alive), None)
+
+    def _working(self, node: str) -> Trouble | None:
+        """What would fail with the disk service, and may have taken hours."""
+        if BACKUPS not in self.ignore and self._release(node).backup_jobs:
+            text = f"{node} works on backups (--ignore {BACKUPS} does not wait for that)"
+            return Trouble(text, under_way=True)
+        for row in self._call(requests.Ps()):
+            if row.migrating_to and node in (row.node, row.migrating_to):
+                return Trouble(f"{row.id} moves to {row.migrating_to}", under_way=True)
+        return None
+
+    def _busy(self, host: HostRelease) -> Trouble | None:
+        if not host.version:
+            return _silent(host.node)
+        if host.doing == "install":
+            return Trouble(f"{host.node} installs the package", under_way=True)
+        if host.doing and host.failure.partition(":")[0] not in self.ignore:
+            why = f"fails a check after its reboot: {host.failure}" if host.failure else "reboots"
+            return Trouble(f"{host.node} {why}", f"luc doctor on {host.node} says more")
+        return None
+
+    def _unwell(self, node: str, running: set[str]) -> Trouble | None:
+        host = self._release(node)
+        if busy := self._busy(host):
+            return busy
+        if not host.installs:
+            return Trouble(f"{node} still runs luc {host.version}", under_way=True)
+        if not self._has_package(host):
+            if host.failure:
+                hint = f"{FOLDER / LOG} there says more; {_AGAIN}"
+                raise OperationFailed(f"the upgrade stops at {node}: {host.failure}", hint=hint)
+            return Trouble(f"{node} runs luc {host.version}", f"journalctl -u luc-agent on {node} says why")
+        # Also those of other hosts, which have images and replicas here.
+        rows = [row for row in self._call(requests.Ps()) if row.id in running]
+        if lost := [row.id for row in rows if row.state == "lost"]:
+            return Trouble(f"no host reports {listed(lost, 3)}", "luc events says why")
+        if row := next((row for row in rows if row.trouble), None):
+            return Trouble(f"{row.id} is {row.state}: {row.trouble}", "luc events says more")
+        return self._errors(self._call(requests.ExamineHost(node)))
+
+    def _indispensable(self, node: str) -> Trouble | None:
+        if needed := self._release(node).needed:
+            return Trouble(needed, "luc doctor says why")
+        at_risk = [
+            row
+            for row in self._call(requests.Ps())
+            if is_temporary(row.at_risk) and REPLICAS not in self.ignore
+        ]
+        for row in at_risk:
+            text = f"{row.id} is at risk: {row.at_risk} (--ignore {REPLICAS} does not wait for that)"
+            return Trouble(text, under_way=True)
+        return None
+
+    def _errors(self, findings: Iterable[Finding]) -> Trouble | None:
+        for found in findings:
+            if found.status is Status.ERROR and found.check not in self._ignored:
+                repair = f"to repair, on {found.node}: {found.fix}; " * bool(found.fix)
+                hint = f"{repair}--ignore {found.check} goes on in spite of it"
+                return Trouble(f"{found.node} fails the check {found.check}: {found.text}", hint)
+        return None
+
+    def _wait(self, look: Callable[[], Trouble | None], limit_s: float, otherwise: str) -> None:
+        limit_s = self.timeout_s or limit_s
+        since_s, said = self.now_s(), set()
+        while True:
+            try:
+                trouble = look()
+            except Unreachable as error:  # this host's own agent starts again
+                trouble = Trouble(error.message, error.hint)
+            if trouble is None:
+                return
+            if trouble.under_way:
+                since_s = self.now_s()
+            elif self.now_s() >= since_s + limit_s:
+                hint = "; ".join(filter(None, (trouble.hint, _AGAIN)))
+                raise OperationFailed(f"{otherwise}: {trouble.text}", hint=hint)
+            if (words := re.sub(r"\b[\d.]+", "", trouble.text)) not in said:
+                said.add(words)
+                self.say(f"  waiting: {trouble.text}")
+            self.sleep(POLL_S)
+
+    def _release(self, node: str) -> HostRelease:
+        return self._call(requests.Releases(node))[0]
+
+    def _call(self, request: requests.Request[T]) -> T:
+        return self.client.call(request, answer_timeout_s=ANSWER_S)
+
+
+def _silent(node: str) -> Trouble:
+    hint = f"journalctl -u luc-agent on {node} says why; luc node remove {node} if it is gone for good"
+    return Trouble(f"{node} does not answer", hint)

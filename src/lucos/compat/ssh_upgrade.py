@@ -1,0 +1,49 @@
+"""Installs the package by ssh, on a host whose agent is too old to do that."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import subprocess
+
+from lucos.api.releases import HostRelease
+from lucos.cluster.upgrade.package import FILE, FOLDER, LOG, NAME, UNIT, Package, install_command, last_lines
+from lucos.common.errors import OperationFailed
+
+# It asks nothing, and trusts no host whose key root does not know yet.
+_OPTIONS = ("BatchMode=yes", "StrictHostKeyChecking=yes", "ConnectTimeout=10", "ServerAliveInterval=15")
+
+
+def install_by_ssh(host: HostRelease, package: Package) -> str:
+    """Returns why root cannot log in there; "" when the package is installed. Raises `OperationFailed`."""
+    if not shutil.which("ssh"):
+        return "this host has no ssh"
+    refusals = []
+    for place in filter(None, (host.address, host.node)):
+        ssh = ["ssh", *(f"-o{option}" for option in _OPTIONS), f"root@{place}"]
+        # Behind NAT an address may be that of another machine.
+        is_it = f'dpkg -s {NAME} >/dev/null && [ "$(systemctl show -P MainPID luc-agent)" = {host.pid} ]'
+        if (tried := _run([*ssh, is_it], b"")).returncode:
+            refusals.append(_said(tried) or f"{place} does not run that agent from the package")
+            continue
+        script = f"""set -e
+            while systemctl is-active -q {UNIT}; do sleep 1; done
+            mkdir -p {FOLDER}; cd {FOLDER}; cat >{FILE}; : >{LOG}
+            echo '{package.sha256}  {FILE}' | sha256sum --check --quiet >&2
+            systemctl reset-failed {UNIT} 2>/dev/null || true
+            {shlex.join(install_command(FOLDER, "--wait"))} || {{ cat {LOG} >&2; exit 1; }}"""
+        if (done := _run([*ssh, script], package.path.read_bytes())).returncode:
+            raise OperationFailed(
+                f"{host.node} was not upgraded: {_said(done)}",
+                hint=f"{FOLDER / LOG} there says more; the same command goes on afterwards",
+            )
+        return ""
+    return refusals[0]
+
+
+def _run(command: list[str], given: bytes) -> subprocess.CompletedProcess[bytes]:
+    return subprocess.run(command, input=given, capture_output=True, check=False)
+
+
+def _said(done: subprocess.CompletedProcess[bytes]) -> str:
+    return last_lines(done.stderr.decode(errors="replace"))

@@ -1,1 +1,0 @@
-"""What owners may have and have used. `lucos.agent.operations.owners` holds requests to it."""

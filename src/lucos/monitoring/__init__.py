@@ -1,0 +1,1 @@
+"""Health of the cluster: doctor, alerts, metrics, and the data of the web UI."""

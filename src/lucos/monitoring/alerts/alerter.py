@@ -1,0 +1,294 @@
+"""The alerter of a host. That of one host, the sender, looks at the LUC and tells the receivers.
+
+It goes on without the registry. Each host saves the receivers, and shows their version as a tag of its
+membership. Who sees another version reads the registry, so a LUC without receivers needs no polling.
+The sender is the first host on the ring that has the tag. It shares its ledger with the next ones, its heirs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+from msgspec.structs import replace
+
+from lucos.actors import Actor, Calls, Message, World, address, perform
+from lucos.api.alerts import AlertRow
+from lucos.backups.control.health import Overview
+from lucos.backups.control.registry import Known
+from lucos.backups.environments.records import SCHEDULES, STATES, TARGETS, State, TagSchedule, TargetRecord
+from lucos.backups.environments.schedules import duties
+from lucos.cluster.join.roster import NAMES
+from lucos.common.errors import RegistryFailed
+from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
+from lucos.model.events import EventKind
+from lucos.monitoring.alerts.ledger import Entry, Ledger
+from lucos.monitoring.alerts.messages import (
+    ALERTER,
+    COURIER,
+    DELIVERY_S,
+    AlertsSent,
+    AlertsTold,
+    AskAlerts,
+    Deliver,
+    LedgerShared,
+    ReadReceivers,
+    SendAlerts,
+    ShareLedger,
+)
+from lucos.monitoring.alerts.receivers import RECEIVERS, Receiver, Receivers
+from lucos.monitoring.alerts.rules import Sight
+from lucos.monitoring.alerts.webhooks import batch_size
+from lucos.overlay.messages import MEMBERSHIP, MembersChanged, SetTags, Watch
+from lucos.overlay.ring import Ring
+from lucos.resources.records import read_keys, records, value_of
+
+TAG = "alerts"
+HEIRS = 8
+ROUND_S = 15.0
+ROUND_PER_OBJECT_S = 0.002
+"""A survey costs the sender time for each host and VM, so a large LUC has fewer."""
+READ_AGAIN_S, ANSWER_S, SURVEY_S = 5.0, 3.0, 12.0
+RETRY_FIRST_S, RETRY_MAX_S = 10.0, 300.0
+ROWS_MAX = 50
+"""In one message."""
+
+
+class _Saved(msgspec.Struct, frozen=True):
+    """`unshared`: the ledger may have what the sender's lacks."""
+
+    version: int = 0
+    receivers: tuple[Receiver, ...] = ()
+    entries: tuple[Entry, ...] = ()
+    unshared: bool = False
+
+
+class Alerter(Actor):
+    """`clock` gives Unix time."""
+
+    def __init__(self, world: World, clock: Callable[[], float]) -> None:
+        super().__init__(world)
+        self._clock = clock
+        self._calls = Calls(world)
+        state = world.load()
+        self._saved = msgspec.json.decode(state, type=_Saved) if state else _Saved()
+        self._version, self._unshared = self._saved.version, self._saved.unshared
+        self._receivers = {each.name: each for each in self._saved.receivers}
+        self._ledger = Ledger(self._saved.entries)
+        self._tags: dict[str, str] = {}  # of the hosts that are present
+        self._failing: dict[str, str] = {}
+        self._telling: set[str] = set()
+        self._reading = self._stale = self._watching = self._sends = False
+        world.send(MEMBERSHIP, Watch())
+        self._read()
+        self._watch()
+
+    def receive(self, message: Message, sender: str) -> None:
+        if self._calls.settle(message):
+            return
+        match message:
+            case MembersChanged():
+                self._members_changed(message)
+            case ReadReceivers():
+                self._read()
+            case ShareLedger() if self._receivers:
+                self._unshared |= message.pass_on
+                self._merge(message.entries)
+                self.world.send(sender, LedgerShared(message.call_id, self._saved.entries))
+            case AskAlerts():
+                perform(self._answer(message, sender))
+            case SendAlerts():
+                perform(self._send(message, sender))
+            case _:
+                pass
+
+    def _save(self) -> None:
+        entries = tuple(self._ledger.entries.values())
+        saved = _Saved(self._version, tuple(self._receivers.values()), entries, self._unshared)
+        if saved != self._saved:
+            self._saved = saved
+            self.world.save(msgspec.json.encode(saved))
+
+    def _merge(self, entries: tuple[Entry, ...]) -> None:
+        self._ledger.merge(entries if self._receivers else (), self._clock())
+        self._save()
+
+    # --- Receivers --------------------------------------------------------------------------------------
+
+    @property
+    def _tag(self) -> str:
+        return str(self._version) if self._receivers else ""
+
+    def _members_changed(self, message: MembersChanged) -> None:
+        before = self._tags
+        self._tags = {member.node: member.tags.get(TAG, "") for member in message.members if member.present}
+        if any(tag not in (self._tag, before.get(node)) for node, tag in self._tags.items()):
+            self._read()
+        if not before:
+            self._show_tag()
+
+    def _show_tag(self) -> None:
+        if self._tags.get(self.world.node, self._tag) != self._tag:
+            self._tags[self.world.node] = self._tag
+            self.world.send(MEMBERSHIP, SetTags({TAG: self._tag}))
+
+    def _read(self) -> None:
+        self._stale = True
+        if not self._reading:
+            perform(self._keep_reading())
+
+    async def _keep_reading(self) -> None:
+        self._reading = True
+        while self._stale:
+            self._stale = False
+            try:
+                await self._read_receivers()
+            except RegistryFailed:
+                self._stale = True
+                await self._calls.pause(READ_AGAIN_S)
+        self._reading = False
+
+    async def _read_receivers(self) -> None:
+        found = await records(self._calls, RECEIVERS)
+        receivers = value_of(found[0], Receivers).all if found else ()
+        self._version, self._receivers = found[0].version if found else 0, {it.name: it for it in receivers}
+        self._failing = {name: why for name, why in self._failing.items() if name in self._receivers}
+        if not receivers:
+            self._ledger, self._unshared, self._sends = Ledger(), False, False
+        self._save()
+        self._show_tag()
+        self._watch()
+
+    # --- Rounds -----------------------------------------------------------------------------------------
+
+    def _line(self) -> list[str]:
+        """The sender and its heirs, as far as this host sees. A host always knows those before it."""
+        ring = Ring([self.world.node, *(node for node, tag in self._tags.items() if tag)])
+        return ring.after(0, HEIRS + 1)
+
+    def _watch(self) -> None:
+        if self._receivers and not self._watching:
+            perform(self._keep_watching())
+
+    async def _keep_watching(self) -> None:
+        self._watching, objects = True, 0
+        while self._receivers:
+            # First, so that a host that has just started has met the others.
+            await self._calls.pause(ROUND_S + objects * ROUND_PER_OBJECT_S)
+            objects = 0
+            if self._line()[0] != self.world.node:
+                await self._stand_by()
+            elif sight := await self._look():
+                objects = sum(1 + len(snapshot.vms) for snapshot in sight.survey.snapshots.values())
+                await self._round(sight)
+        self._watching = False
+
+    async def _stand_by(self) -> None:
+        self._sends = False
+        self._ledger.look_away()
+        self._failing.clear()
+        if self._unshared:
+            entries = self._saved.entries
+            question = partial(ShareLedger, entries=entries, pass_on=True)
+            if answer := await self._calls.reply(address(self._line()[0], ALERTER), question, ANSWER_S):
+                self._unshared = entries != self._saved.entries
+                self._merge(answer.entries)
+
+    async def _look(self) -> Sight | None:
+        survey: Surveyed | None = await self._calls.reply(ENVIRONMENTS, Survey, SURVEY_S)
+        reply = await read_keys(self._calls, NAMES)
+        roster = {it.key.removeprefix(NAMES) for it in reply.records} if reply and not reply.error else None
+        if survey is None:
+            return None
+        backups = None
+        if roster is not None and not survey.error:
+            self._read()
+            with suppress(RegistryFailed):
+                backups = await self._backups(survey)
+        return Sight(self.world.node, self._clock(), survey, roster, backups, self._failing)
+
+    async def _backups(self, survey: Surveyed) -> Overview:
+        read = partial(records, self._calls)
+        targets = [Known(value_of(it, TargetRecord), it.holder) for it in await read(TARGETS)]
+        tagged = [value_of(it, TagSchedule) for it in await read(SCHEDULES)]
+        states = [(value_of(it, State), bool(it.holder)) for it in await read(STATES)]
+        return Overview(targets, duties(survey.ves, [it.record for it in targets], tagged, states), [])
+
+    async def _round(self, sight: Sight) -> None:
+        await self._share()
+        self._sends = bool(self._receivers) and self._line()[0] == self.world.node
+        if not self._sends:
+            return
+        before = self._saved.entries
+        self._ledger.judge(sight)
+        self._unshared = True
+        self._save()
+        if self._saved.entries != before:
+            await self._share()
+        for name in sorted(self._receivers.keys() - self._telling):
+            perform(self._tell(name))
+
+    async def _share(self) -> None:
+        question = partial(ShareLedger, entries=self._saved.entries)
+        heirs = {node: (address(node, ALERTER), question) for node in self._line() if node != self.world.node}
+        answers = await self._calls.replies(heirs, ANSWER_S) if heirs else {}
+        self._merge(tuple(entry for answer in answers.values() if answer for entry in answer.entries))
+
+    # --- Delivery ---------------------------------------------------------------------------------------
+
+    async def _tell(self, name: str) -> None:
+        """After a failure the heirs try in turn: another site may still reach the receiver."""
+        self._telling.add(name)
+        failures = 0
+        while self._sends and name in self._receivers:
+            owed = self._ledger.owed(self._receivers[name])[:ROWS_MAX]
+            if not owed or (line := self._line())[0] != self.world.node:
+                break
+            node = line[failures % len(line)]
+            del owed[batch_size(self._receivers[name], [entry.row() for entry in owed]) :]
+            rows = tuple(entry.row() for entry in owed)
+            if not (error := await self._deliver_from(node, name, rows)):
+                self._failing.pop(name, None)
+                self._ledger.note_told(name, owed, self._clock())
+                self._unshared = True
+                self._merge(())
+                for row in rows:
+                    self.world.emit(EventKind.ALERT_SENT, row.subject, f"to {name}: {row.state}: {row.text}")
+                await self._share()
+                continue
+            why = f"from {node}: {error}"
+            if name not in self._failing:
+                self.world.emit(EventKind.ALERT_FAILED, name, f"{why}; hosts keep trying")
+            self._failing[name], failures = why, failures + 1
+            await self._calls.pause(min(RETRY_FIRST_S * 2.0 ** min(failures // len(line), 8), RETRY_MAX_S))
+            await self._share()  # another host may have been the sender meanwhile
+        self._telling.discard(name)
+
+    async def _deliver_from(self, node: str, name: str, rows: tuple[AlertRow, ...]) -> str:
+        """Returns why it has failed, or ""."""
+        if node != self.world.node:
+            question = partial(SendAlerts, receiver=name, rows=rows)
+            sent = await self._calls.reply(address(node, ALERTER), question, DELIVERY_S + 2 * ANSWER_S)
+            return sent.error if sent else "that host does not answer"
+        if name not in self._receivers:
+            return "it does not know this receiver yet"
+        order = partial(Deliver, receiver=self._receivers[name], rows=rows)
+        sent = await self._calls.reply(COURIER, order, DELIVERY_S + ANSWER_S)
+        return sent.error if sent else "the delivery did not end in time"
+
+    async def _send(self, request: SendAlerts, asker: str) -> None:
+        error = await self._deliver_from(self.world.node, request.receiver, request.rows)
+        self.world.send(asker, AlertsSent(request.call_id, error))
+
+    async def _answer(self, request: AskAlerts, asker: str) -> None:
+        if not self._receivers:
+            told = AlertsTold(0)
+        elif (first := self._line()[0]) == self.world.node:
+            told = AlertsTold(0, first, tuple(self._ledger.rows()), dict(self._failing))
+        else:  # each step leads to an earlier host
+            told = await self._calls.reply(address(first, ALERTER), AskAlerts, ANSWER_S) or AlertsTold(0)
+        if request.look and not told.node and (sight := await self._look()):
+            told = AlertsTold(0, self.world.node, tuple(Ledger().glance(sight)))
+        self.world.send(asker, replace(told, call_id=request.call_id))

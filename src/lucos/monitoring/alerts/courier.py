@@ -1,0 +1,44 @@
+"""The port that carries alerts to their receivers, each delivery in a thread."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+
+from lucos.actors import Message
+from lucos.monitoring.alerts.messages import DELIVERY_S, AlertsSent, Deliver
+
+AT_ONCE = 32
+
+
+class Courier:
+    def __init__(
+        self, node: str, deliver: Callable[[str, Message], None], limit_s: float = DELIVERY_S
+    ) -> None:
+        self._node, self._deliver, self._limit_s = node, deliver, limit_s
+        self._at_work = 0
+
+    def receive(self, message: Message, sender: str) -> None:
+        if not isinstance(message, Deliver):
+            return
+        if self._at_work >= AT_ONCE:
+            self._deliver(sender, AlertsSent(message.call_id, f"{AT_ONCE} deliveries are under way"))
+            return
+        loop = asyncio.get_running_loop()
+
+        def done(error: str) -> None:
+            self._at_work -= 1
+            self._deliver(sender, AlertsSent(message.call_id, error))
+
+        def work() -> None:
+            from lucos.monitoring.alerts.delivery import deliver  # HTTP and mail take memory
+
+            error = deliver(message.receiver, self._node, message.rows, self._limit_s)
+            with suppress(RuntimeError):  # the agent has ended
+                loop.call_soon_threadsafe(done, error)
+
+        self._at_work += 1
+        # Not a thread of the loop's pool: a name server that hangs must hold up nothing else.
+        threading.Thread(target=work, name="alerts", daemon=True).start()

@@ -1,0 +1,29 @@
+"""How alerts stand, for `luc alert` and `luc doctor`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+from lucos.agent.context import AgentContext
+from lucos.api.answers import Finding, Status
+from lucos.common.errors import Unreachable
+from lucos.monitoring.alerts.messages import ALERTER, AlertsTold, AskAlerts
+
+ANSWER_S, LOOK_S = 4.0, 40.0
+
+
+async def ask_sender(agent: AgentContext, *, look: bool = False) -> AlertsTold:
+    with suppress(Unreachable):
+        told = await agent.runtime.ask(ALERTER, partial(AskAlerts, look=look), LOOK_S if look else ANSWER_S)
+        assert isinstance(told, AlertsTold)
+        return told
+    return AlertsTold(0)
+
+
+async def examine_alerts(agent: AgentContext) -> list[Finding]:
+    told = await ask_sender(agent)
+    return [
+        Finding(told.node, "alerts", Status.ERROR, f"{name} gets no alerts: {why}", f"luc alert test {name}")
+        for name, why in sorted(told.failing.items())
+    ]

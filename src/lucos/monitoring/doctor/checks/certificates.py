@@ -1,0 +1,103 @@
+"""Checks of this host's configuration and certificates."""
+
+from __future__ import annotations
+
+import datetime
+import socket
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from cryptography import x509
+
+from lucos.agent.config import Identity, Security
+from lucos.api.answers import Finding
+from lucos.cluster.authorities import Authorities, read_authorities
+from lucos.cluster.pki import LOW_DAYS, read_keyring
+from lucos.monitoring.doctor.findings import error, ok, warning
+
+
+def check_configuration(me: Identity, file: Path) -> list[Finding]:
+    """Check that `agent.listen` is a local address. The file has been parsed already."""
+    if not _is_own(me.listen):
+        fix = f"ip address lists this host's addresses; set agent.listen in {file} to one"
+        return [error(f"{me.listen} (agent.listen) is not an address of this host", fix)]
+    return [ok(f"{me.node} at {me.listen}")]
+
+
+def _is_own(address: str) -> bool:
+    """Whether a socket can bind to the address, on any free port."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    with socket.socket(family, socket.SOCK_DGRAM) as trial:
+        try:
+            trial.bind((address, 0))
+        except OSError:
+            return False
+    return True
+
+
+class Papers(NamedTuple):
+    """The contents of a certificate, and whether the authority has signed it."""
+
+    names: Sequence[str]
+    begins: datetime.datetime
+    ends: datetime.datetime
+    signed: bool
+
+
+def check_certificates(me: Identity, security: Security) -> list[Finding]:
+    certificates = []
+    for file in (security.ca, security.certificate):
+        try:
+            certificates.append(x509.load_pem_x509_certificate(Path(file).read_bytes()))
+        except OSError as failure:
+            return [_unreadable(file, failure)]
+        except ValueError:
+            return [error(f"{file} is not a certificate", "luc join gives this host a new one")]
+    for file in (security.key, security.keyring):
+        try:
+            Path(file).read_bytes()
+        except OSError as failure:
+            return [_unreadable(file, failure)]
+    read_keyring(Path(security.keyring))
+    papers = _papers(read_authorities(security.ca), certificates[1])
+    return judge_certificates(me, papers, datetime.datetime.now(datetime.UTC))
+
+
+def _unreadable(file: str, failure: OSError) -> Finding:
+    if isinstance(failure, PermissionError):
+        return warning(f"only root can read {file}", "sudo luc doctor")
+    return error(f"cannot read {file}: {failure.strerror}", "luc join gives this host new ones")
+
+
+def _papers(authorities: Authorities, mine: x509.Certificate) -> Papers:
+    try:
+        names = mine.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        told = [
+            *names.get_values_for_type(x509.DNSName),
+            *map(str, names.get_values_for_type(x509.IPAddress)),
+        ]
+    except x509.ExtensionNotFound:
+        told = []
+    signer = authorities.signer_of(mine)
+    authority = authorities.certificates[signer or authorities.used]
+    ends = min(mine.not_valid_after_utc, authority.not_valid_after_utc)
+    return Papers(told, mine.not_valid_before_utc, ends, bool(signer))
+
+
+def judge_certificates(me: Identity, papers: Papers, now: datetime.datetime) -> list[Finding]:
+    renew = "luc invite on another host, then luc join here, gives this host a new one"
+    days = (papers.ends - now).days
+    if not papers.signed:
+        return [error("the authority of this LUC did not sign this host's certificate", renew)]
+    if now < papers.begins:
+        since = f"{papers.begins:%Y-%m-%d %H:%M} UTC"
+        return [error(f"this host's certificate is valid from {since} on: the clock is wrong", "timedatectl")]
+    if now >= papers.ends:
+        return [error(f"expired on {papers.ends:%Y-%m-%d}", renew)]
+    if me.node not in papers.names:
+        names = ", ".join(papers.names) or "nobody"
+        return [error(f"the certificate is for {names}, not for {me.node}", renew)]
+    if days < LOW_DAYS:
+        return [warning(f"expires in {days} days", renew)]
+    return [ok(f"valid until {papers.ends:%Y-%m-%d}, for {', '.join(papers.names)}")]

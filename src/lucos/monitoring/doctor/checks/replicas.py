@@ -1,0 +1,94 @@
+"""What a LUC lacks to keep the replicas that a VE asks for, and to restart its VMs on another site."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+
+from lucos.agent.context import AgentContext
+from lucos.agent.disks import disks_dir
+from lucos.api.answers import Finding, Status
+from lucos.cluster.etcd import known
+from lucos.cluster.etcd.health import missing_members
+from lucos.cluster.etcd.member_plan import majority
+from lucos.common.errors import LucError
+from lucos.common.plain import listed
+from lucos.disks.service import control, protocol
+from lucos.environments.durability import has_kept_disks
+from lucos.model import VmSpec
+from lucos.model.vm.durability import REPLICATED
+from lucos.monitoring.data_at_risk import ClusterRedundancy
+from lucos.overlay import Member
+from lucos.overlay.members import Status as MemberStatus
+from lucos.resources.messages import Snapshot
+
+CHECK = "replicas"
+
+
+def examine_replicas(agent: AgentContext, vms: Collection[VmSpec]) -> list[Finding]:
+    sites = {m.node: m.site for m in agent.members() if m.status is not MemberStatus.LEFT}
+    keepers = known(agent.config).members if agent.config.registry.managed else ()
+    return [*judge_replicas(agent.node, vms, sites, keepers)]
+
+
+def examine_store_sites(agent: AgentContext, vms: Collection[VmSpec]) -> list[Finding]:
+    """Blocks. Nothing while the disk service or the registry is away: other checks say that."""
+    if any(vm.other_site for vm in vms) and len({member.site for member in agent.members()}) > 1:
+        with suppress(LucError):
+            sites = control.ask(disks_dir(agent.config), protocol.StoreSites())
+            return judge_store_sites(agent.node, vms, sites)
+    return []
+
+
+def judge_store_sites(node: str, vms: Collection[VmSpec], sites: Collection[str] | None) -> list[Finding]:
+    """`sites` have copies of all images; None for stores that the administrator chose."""
+    apart = [vm.id for vm in vms if vm.other_site]
+    if sites is None or len(sites) > 1 or not apart:
+        return []
+    text = f"{listed(apart, 3)}: images are not yet on two sites, so a restart may wait for a lost site"
+    return [Finding(node, CHECK, Status.WARNING, text, "hosts copy them by themselves; luc doctor, later")]
+
+
+def examine_redundancy(
+    agent: AgentContext, members: Collection[Member], snapshots: Mapping[str, Snapshot]
+) -> list[Finding]:
+    """Blocks. The members of the registry are asked anew, here and by `check_registry`."""
+    found = [("registry", it.text, it.command) for it in missing_members(agent.config, members)]
+    degraded = ClusterRedundancy(snapshots).degradations()
+    found += [("redundancy", it.text, it.fix) for it in degraded if it.part != "registry"]
+    return [Finding(agent.node, check, Status.WARNING, text, fix) for check, text, fix in found]
+
+
+def judge_risks(snapshots: Mapping[str, Snapshot]) -> Iterator[Finding]:
+    """The VMs that are at risk now, by host and cause."""
+    fix = "luc disk ls shows how far a new replica is; if none is being made: luc doctor --all"
+    for host, snapshot in sorted(snapshots.items()):
+        for why in sorted({view.at_risk for view in snapshot.vms} - {""}):
+            vms = [view.instance.spec.id for view in snapshot.vms if view.at_risk == why]
+            yield Finding(host, CHECK, Status.WARNING, f"{listed(vms, 3)}: at risk: {why}", fix)
+
+
+def judge_replicas(
+    node: str, vms: Collection[VmSpec], sites: Mapping[str, str], keepers: Collection[str]
+) -> Iterator[Finding]:
+    """`sites` has the site of each host, and `keepers` are the hosts that keep the registry."""
+
+    def warning(ids: list[str], text: str, fix: str) -> Finding:
+        return Finding(node, CHECK, Status.WARNING, f"{listed(ids, 3)}: {text}", fix)
+
+    replicated = [vm for vm in vms if vm.durability == REPLICATED and has_kept_disks(vm)]
+    apart = [vm.id for vm in replicated if vm.other_site]
+    if replicated and len(sites) < 2:
+        text = "at risk, as the LUC has no other host for a replica"
+        yield warning([vm.id for vm in replicated], text, "luc invite adds a host, which then gets one")
+    elif apart and len({*sites.values()}) < 2:
+        fix = "luc invite, and add --site NAME to the command that it prints"
+        yield warning(apart, "at risk, as the LUC has no other site for a replica", fix)
+    elif apart and (counted := Counter(sites[host] for host in keepers if host in sites).most_common(1)):
+        site, seats = counted[0]
+        if len(keepers) - seats < majority(len(keepers)):
+            there = f"the site {site}" if site else "the hosts without a site"
+            text = f"no VM restarts by itself after the loss of {there}, as most of the registry is there"
+            fix = "add hosts of a third site until no site has most of it; or luc recover after the loss"
+            yield warning(apart, text, fix)

@@ -1,0 +1,257 @@
+"""The agent's part of `luc doctor`: connectivity tests between hosts, in both directions at once."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Coroutine, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import chain
+from typing import Any
+
+from lucos.actors import Message, address
+from lucos.actors.message import node_of
+from lucos.agent.config import REGISTRY_PEER_PORT, REGISTRY_PORT
+from lucos.agent.context import AgentContext
+from lucos.agent.queries.trackers import all_hosts, member_of
+from lucos.api.answers import Finding, Status
+from lucos.backups.control.health import examine_backups
+from lucos.cluster.etcd import known
+from lucos.cluster.etcd.releases import releases_of
+from lucos.cluster.key_exchange import KeyExchange
+from lucos.cluster.renewal.status import examine_keys
+from lucos.common.errors import LucError
+from lucos.model.conditions import ConditionKind
+from lucos.monitoring.alerts.status import examine_alerts
+from lucos.monitoring.doctor.checks.conditions import judge_conditions
+from lucos.monitoring.doctor.checks.encryption import judge_encryption
+from lucos.monitoring.doctor.checks.services import judge_vms
+from lucos.monitoring.doctor.checks.volumes import examine_volumes
+from lucos.monitoring.doctor.host import TIMEOUT_S, examine_with
+from lucos.monitoring.doctor.host_facts import about_this_host
+from lucos.monitoring.doctor.host_pairs import (
+    REFUSED,
+    CheckedHost,
+    Visit,
+    judge_keepers,
+    judge_stopped,
+    judge_visits,
+)
+from lucos.monitoring.doctor.messages import DOCTOR, Examine, Examined, Knock, Meet, Met, Sight
+from lucos.monitoring.doctor.packets import Ear, Voice
+from lucos.networks.encryption import encrypts, endpoint_of
+from lucos.networks.underlay import MTU_TAG, MTU_USUAL, WIREGUARD_BYTES
+from lucos.overlay import Member
+from lucos.overlay import Status as MemberStatus
+from lucos.resources.messages import HOST, Snapshot, TakeSnapshot
+
+CONNECT_S = 1.5
+MEET_S = 4.0
+EXAMINE_S = TIMEOUT_S + MEET_S
+ROUND_S = 0.15
+ROUNDS = 8
+OTHERS_MAX = 32
+# Packet lengths for probing the path's MTU. The link's own MTU is tried too.
+LENGTHS = (576, 1280, 1400)
+
+
+class Doctor:
+    """`receive` answers the doctors of other hosts, `examine` is for `luc doctor`."""
+
+    def __init__(self, agent: AgentContext, encryption: KeyExchange | None = None) -> None:
+        self._agent = agent
+        self._encryption = encryption
+        self._knocked: dict[str, float] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def receive(self, message: Message, sender: str) -> None:
+        match message:
+            case Knock():
+                self._knocked[node_of(sender)] = time.monotonic()
+            case Meet():
+                self._begin(self._answer_meeting(message, sender))
+            case Examine():
+                self._begin(self._answer_examination(message, sender))
+            case _:
+                pass
+
+    async def examine(self, everyone: bool) -> list[Finding]:
+        """Check this host and its connections. With `everyone`, collect the findings of all hosts."""
+        members = {m.node: m for m in self._agent.members() if m.status is not MemberStatus.LEFT}
+        me = self._agent.node
+        general = judge_stopped(await self._stopped()) + self._keepers(members.values())
+        general += await examine_volumes(self._agent)
+        general += await examine_backups(self._agent)
+        general += await examine_alerts(self._agent)
+        general += await examine_keys(self._agent)
+        if not everyone:
+            return [*await self._examine([name for name in sorted(members) if name != me]), *general]
+        hosts, unknown = await all_hosts(self._agent)
+        for who in unknown:
+            general.append(Finding(me, "hosts", Status.WARNING, f"not checked: {who}", "luc doctor"))
+        names = sorted({*members, *hosts})
+        asked = [me, *(node for node in hosts if node != me)]
+        found = await asyncio.gather(*(self._findings_of(node, _next_half(names, node)) for node in asked))
+        return list(dict.fromkeys(chain(*found, general)))
+
+    async def _findings_of(self, node: str, others: Sequence[str]) -> Sequence[Finding]:
+        """Ask `node` to check itself and its connections to `others`."""
+        try:
+            if node == self._agent.node:
+                return await self._examine(others)
+            question = partial(Examine, others=tuple(others[:OTHERS_MAX]))
+            answer = await self._agent.runtime.ask(address(node, DOCTOR), question, EXAMINE_S)
+        except LucError:
+            return [Finding(node, "agent", Status.ERROR, "its agent did not answer", f"luc doctor on {node}")]
+        assert isinstance(answer, Examined)
+        return answer.findings
+
+    def _keepers(self, members: Iterable[Member]) -> list[Finding]:
+        config = self._agent.config
+        if not config.registry.managed:
+            return []
+        releases = releases_of(member for member in members if member.present)
+        return judge_keepers(self._agent.node, releases, known(config).members)
+
+    async def _stopped(self) -> list[str]:
+        """The hosts whose agents were stopped but that are still members; none if the registry is down."""
+        left = [m.node for m in self._agent.members() if m.status is MemberStatus.LEFT]
+        with suppress(LucError):
+            return [node for node in left if await self._agent.roster.knows(node)]
+        return []
+
+    async def _examine(self, others: Sequence[str]) -> list[Finding]:
+        config = self._agent.config
+        found = await asyncio.gather(*map(self._member, others[:OTHERS_MAX]))
+        visited = [member for member in found if member]
+        (here, about), visits, vms = await asyncio.gather(
+            asyncio.to_thread(lambda: (examine_with(config), about_this_host(config))),
+            asyncio.gather(*map(self._visit, visited)),
+            self._vms(),
+        )
+        if encryption := self._encryption:
+            members, configured = self._agent.members(), config.network.encrypt is not None
+            here += judge_encryption(encryption.keys, members, encryption.trouble, configured=configured)
+        here = [finding for finding in here if all(finding.check != each.check for each in vms)]
+        me = CheckedHost(config.agent.node, config.agent.listen)
+        wrong_clock = any(each.check == ConditionKind.CLOCK for each in vms)
+        return here + vms + judge_visits(me, about, visits, wrong_clock=wrong_clock)
+
+    async def _vms(self) -> list[Finding]:
+        """What the host actor knows. Its conditions replace the checks of their names."""
+        node = self._agent.node
+        try:
+            snapshot = await self._agent.runtime.ask(address(node, HOST), TakeSnapshot, MEET_S)
+        except LucError as error:
+            return [Finding(node, "vms", Status.WARNING, f"not checked: {error.message}", "luc doctor")]
+        assert isinstance(snapshot, Snapshot)
+        return [*judge_conditions(snapshot.node), *judge_vms(node, snapshot.vms)]
+
+    async def _member(self, node: str) -> Member | None:
+        with suppress(LucError):
+            return await member_of(self._agent, node)
+        return None
+
+    async def _visit(self, member: Member) -> Visit:
+        asking = asyncio.ensure_future(self._ask_meeting(member))
+        here = await self._look_at(member, asking)
+        met, behind_s = await asking
+        return Visit(
+            CheckedHost(member.node, member.address),
+            here,
+            met.sight if met else None,
+            met.about if met else None,
+            behind_s,
+            self._packet_bytes(member),
+            member.membership_port,
+            member.transport_port if self._encrypts(member) else 0,
+        )
+
+    async def _ask_meeting(self, member: Member) -> tuple[Met | None, float]:
+        """The answer, and how much the other clock is behind ours."""
+        if not member.present:
+            return None, 0.0
+        began_s = time.time()
+        try:
+            met = await self._agent.runtime.ask(address(member.node, DOCTOR), Meet, MEET_S)
+        except LucError:
+            return None, 0.0
+        assert isinstance(met, Met)
+        # The other host read its clock between these two times, so report the smallest possible offset.
+        early_s, late_s = began_s - met.about.clock_s, time.time() - met.about.clock_s
+        return met, max(0.0, early_s) + min(0.0, late_s)
+
+    async def _answer_meeting(self, message: Meet, sender: str) -> None:
+        member = await self._member(node_of(sender))
+        if member is not None:
+            rounds = asyncio.ensure_future(asyncio.sleep(ROUND_S * ROUNDS))
+            sight = await self._look_at(member, rounds)
+            about = await asyncio.to_thread(about_this_host, self._agent.config)
+            self._agent.runtime.deliver(sender, Met(message.call_id, about, sight), DOCTOR)
+
+    async def _answer_examination(self, message: Examine, sender: str) -> None:
+        found = await self._examine(message.others)
+        self._agent.runtime.deliver(sender, Examined(message.call_id, tuple(found)), DOCTOR)
+
+    async def _look_at(self, member: Member, meanwhile: asyncio.Future[Any]) -> Sight:
+        """Try another host's TCP ports, and exchange datagrams with it until `meanwhile` is done."""
+        began_s = time.monotonic()
+        lengths = (*(length - self._tunnel_bytes(member) for length in LENGTHS), self._packet_bytes(member))
+        ports = self._ports(member)
+        trying = asyncio.gather(*(_try(member.address, port) for port in ports))
+        own = self._agent.config.agent.listen if self._agent.config.network.relay else ""
+        with Ear(member.address, own) as ear, Voice(member.address, lengths) as voice:
+            while not meanwhile.done():
+                voice.speak()
+                self._agent.runtime.deliver(address(member.node, DOCTOR), Knock(), DOCTOR)
+                await asyncio.wait({meanwhile}, timeout=ROUND_S)
+        troubles = zip(ports, await trying, strict=True)
+        closed = {f"{port}/tcp": why for port, why in troubles if why}
+        return Sight(closed, self._knocked.get(member.node, 0.0) >= began_s, ear.longest_bytes)
+
+    def _ports(self, member: Member) -> list[int]:
+        """A host's TCP ports. Members of the registry have two more."""
+        config = self._agent.config
+        ports = [member.transport_port, config.images.port]
+        with suppress(LucError):
+            if config.registry.managed and member.node in known(config).members:
+                ports += [REGISTRY_PORT, REGISTRY_PEER_PORT]
+        return ports
+
+    def _packet_bytes(self, member: Member) -> int:
+        """The smaller MTU of the two hosts, less what WireGuard takes."""
+        mine = next(m for m in self._agent.members() if m.node == self._agent.node)
+        return min(int(m.tags.get(MTU_TAG, MTU_USUAL)) for m in (mine, member)) - self._tunnel_bytes(member)
+
+    def _tunnel_bytes(self, member: Member) -> int:
+        return WIREGUARD_BYTES if self._encrypts(member) else 0
+
+    def _encrypts(self, member: Member) -> bool:
+        return self._encryption is not None and encrypts(self._encryption.keys.me, endpoint_of(member))
+
+    def _begin(self, work: Coroutine[object, object, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+
+def _next_half(names: Sequence[str], node: str) -> list[str]:
+    """The hosts that `node` tests: the next half of the ring, so that every pair is tested."""
+    at = names.index(node)
+    return [*names[at + 1 :], *names[:at]][: len(names) // 2]
+
+
+async def _try(host: str, port: int) -> str:
+    """Why a port cannot be connected to, "" if it can."""
+    try:
+        async with asyncio.timeout(CONNECT_S):
+            _, writer = await asyncio.open_connection(host, port)
+    except TimeoutError:
+        return "no answer"
+    except ConnectionRefusedError:
+        return REFUSED
+    except OSError as error:
+        return error.strerror or str(error)
+    writer.close()
+    return ""

@@ -1,0 +1,107 @@
+"""All checks that a host can do by itself."""
+
+from __future__ import annotations
+
+import platform
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+
+from lucos.agent.config import (
+    REGISTRY_PEER_PORT,
+    REGISTRY_PORT,
+    AgentConfig,
+    HypervisorConfig,
+    Identity,
+    load_config,
+)
+from lucos.agent.disks import hypervisor_settings
+from lucos.api.answers import Finding
+from lucos.common.errors import InputError, LucError
+from lucos.hostnet.firewall.host_rules import VXLAN_PORT
+from lucos.hypervisors.adapters import find_driver
+from lucos.monitoring.doctor.checks import certificates, conditions, dry_runs, machine, services
+from lucos.monitoring.doctor.checks.firewalls import check_forwarding
+from lucos.monitoring.doctor.checks.lans import check_lans
+from lucos.monitoring.doctor.checks.policy import check_policy
+from lucos.monitoring.doctor.findings import Check, error, run_checks, warning
+from lucos.monitoring.ganglia import check_ganglia
+
+# AppArmor compiles a profile for the trial VM, which takes seconds on a busy host.
+TIMEOUT_S = 30.0
+FILE = Path("/etc/luc/agent.toml")
+NOTHING: Mapping[str, Check] = {}
+
+
+def examine_host(file: Path) -> list[Finding]:
+    """Check this host. Works without an agent, a registry or a configuration."""
+    try:
+        config = load_config(file)
+    except PermissionError:
+        found = warning(f"only root can read {file}", "sudo luc doctor")
+    except InputError as failure:
+        if file.exists():
+            found = error(failure.message, failure.hint or f"edit {file}")
+        else:
+            fix = "luc init begins a LUC; luc join takes this host into one"
+            found = warning(f"there is no {file}: this host is in no LUC", fix)
+    else:
+        return examine_with(config, file, {"agent": partial(services.check_agent, config, file)})
+    usual = AgentConfig(Identity("", ""), hypervisor=HypervisorConfig())
+    checks = {"configuration": lambda: [found], **_machine_checks(usual)}
+    checks.pop("start", None)
+    return run_checks(platform.node(), checks, TIMEOUT_S)
+
+
+def examine_with(
+    config: AgentConfig, file: Path = FILE, more: Mapping[str, Check] = NOTHING
+) -> list[Finding]:
+    """Check a host with a known configuration. `more` adds checks, such as that of the agent itself."""
+    me = config.agent
+    checks: dict[str, Check] = {
+        "configuration": partial(certificates.check_configuration, me, file),
+        "certificates": partial(certificates.check_certificates, me, config.security),
+        **more,
+        "disk service": partial(services.check_disk_service, config),
+        "registry": partial(services.check_registry, config),
+        "ports": partial(machine.check_ports, needed_ports(config)),
+        **_machine_checks(config),
+        **({"lans": partial(check_lans, config.network.lans)} if config.network.lans else {}),
+        **({"ganglia": partial(check_ganglia, config.ganglia)} if config.ganglia.address else {}),
+        **({"policy": partial(check_policy, config.scheduler)} if config.scheduler.own_policy else {}),
+    }
+    return run_checks(me.node, checks, TIMEOUT_S)
+
+
+def _driver_checks(config: AgentConfig) -> Mapping[str, Check]:
+    try:
+        return find_driver(config.hypervisor.driver).checks(hypervisor_settings(config))
+    except LucError as failure:
+        found = error(failure.message, failure.hint)
+        return {"hypervisor": lambda: [found]}
+
+
+def _machine_checks(config: AgentConfig) -> dict[str, Check]:
+    return {
+        "root": machine.check_root,
+        **_driver_checks(config),
+        "memory": conditions.check_memory,
+        "disk": partial(conditions.check_disk, config),
+        "folders": partial(conditions.check_layout, config),
+        "read-only": partial(conditions.check_writes, config),
+        "clock": machine.check_clock,
+        "nftables": dry_runs.check_rules,
+        "devices": dry_runs.check_devices,
+        "forwarding": check_forwarding,
+    }
+
+
+def needed_ports(config: AgentConfig) -> list[tuple[str, int]]:
+    """What this host listens on."""
+    me = config.agent
+    registry = [REGISTRY_PORT, REGISTRY_PEER_PORT] if config.registry.managed else []
+    return [
+        ("udp", me.membership_port),
+        ("udp", VXLAN_PORT),
+        *(("tcp", port) for port in (me.transport_port, config.images.port, *registry)),
+    ]

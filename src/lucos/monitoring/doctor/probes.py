@@ -1,0 +1,172 @@
+"""Measures the host for its conditions. Each probe has a thread, so a drive that hangs stops no other."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import os
+import socket
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from threading import Thread
+from typing import Generic, TypeVar
+
+from lucos.agent.config import AgentConfig
+from lucos.agent.disks import disks_dir
+from lucos.cluster.etcd.member import keeps, service
+from lucos.hostnet.links import links_with
+from lucos.model.vm.redundancy import Redundancy
+from lucos.monitoring.doctor.redundancy import RedundancyProbe
+from lucos.overlay import Member, Status
+from lucos.resources.host.symptoms import PROBE_S, Flush, Memory, Probed, Space, Unwritable
+
+HUNG_S = 60.0
+_NO_WRITES = (errno.EROFS, errno.EIO, errno.EUCLEAN)
+_NET, _CGROUPS = Path("/sys/class/net"), Path("/sys/fs/cgroup")
+# The limit of a container, and what in `memory.stat` cannot be reclaimed: in cgroup v2, and in v1.
+_LIMITS = {"memory.max": ("anon", "shmem"), "memory/memory.limit_in_bytes": ("total_rss", "total_shmem")}
+
+T = TypeVar("T")
+log = logging.getLogger("lucos.agent")
+
+
+def measure_drives(config: AgentConfig) -> tuple[Space, ...]:
+    """The drive of the VMs' disks, and that of the agent's state if it is another."""
+    found: dict[int, Space] = {}
+    for wanted in (disks_dir(config), Path(config.agent.state_dir)):
+        folder = _existing(wanted)
+        state = os.statvfs(folder)
+        free, size = state.f_bavail, state.f_blocks - state.f_bfree + state.f_bavail  # as df counts
+        amounts = free * state.f_frsize, size * state.f_frsize
+        space = Space(str(folder), *amounts, not found, state.f_favail, state.f_files)
+        found.setdefault(folder.stat().st_dev, space)
+    return tuple(found.values())
+
+
+def find_unwritable(config: AgentConfig) -> tuple[Unwritable, ...]:
+    """Try to make a file. The flags of a mount do not show that ext4 has stopped writing after an error."""
+    folders = {Path(config.agent.state_dir): True, disks_dir(config): True}
+    folders.setdefault(Path(config.security.ca).parent, False)
+    found = []
+    for folder, vital in folders.items():
+        try:
+            tempfile.TemporaryFile(dir=folder).close()
+        except OSError as error:
+            if error.errno in _NO_WRITES:
+                why = os.strerror(error.errno).lower()
+                found.append(Unwritable(str(folder), why, vital, guests=folder == disks_dir(config)))
+    return tuple(found)
+
+
+def measure_memory() -> Memory:
+    kib = _numbers(Path("/proc/meminfo"))
+    free_bytes, size_bytes = kib["MemAvailable:"] << 10, kib["MemTotal:"] << 10
+    for name, held in _LIMITS.items():
+        with suppress(OSError, ValueError, KeyError):  # no such limit
+            limit_bytes = int((_CGROUPS / name).read_text())
+            used = _numbers((_CGROUPS / name).with_name("memory.stat"))
+            free_bytes = min(free_bytes, max(limit_bytes - sum(used[kind] for kind in held), 0))
+            size_bytes = min(size_bytes, limit_bytes)
+    return Memory(free_bytes, size_bytes)
+
+
+def time_flush(config: AgentConfig) -> Flush | None:
+    """Write as etcd does, where it does. None on a host that does not keep the registry."""
+    if not (config.registry.managed and keeps(config)):
+        return None
+    folder, began_s = service(config).data, time.monotonic()
+    with suppress(OSError), tempfile.TemporaryFile(dir=folder, buffering=0) as file:
+        file.write(bytes(4096))
+        os.fdatasync(file.fileno())
+        return Flush(str(folder), time.monotonic() - began_s)
+    return None
+
+
+def count_link_losses(own: list[str]) -> dict[str, int]:
+    """Of all network cards, which may lie under a bond or a bridge, and of the `own` devices."""
+    found = {}
+    for index, name in socket.if_nameindex():
+        device = _NET / name
+        with suppress(OSError, ValueError):
+            # In a network namespace, /sys may show the devices of another one.
+            if (name in own or (device / "device").exists()) and int(
+                (device / "ifindex").read_text()
+            ) == index:
+                found[name] = int((device / "carrier_down_count").read_text())
+    return found
+
+
+def _existing(folder: Path) -> Path:
+    return next(each for each in (folder, *folder.parents) if os.path.exists(each))
+
+
+def _numbers(file: Path) -> dict[str, int]:
+    return {words[0]: int(words[1]) for words in map(str.split, file.read_text().splitlines())}
+
+
+class Probe(Generic[T]):
+    """Runs `measure` in a daemon thread, once at a time. `value` is its last result, or `nothing`."""
+
+    def __init__(self, measure: Callable[[], T], nothing: T) -> None:
+        self._measure = measure
+        self.value = self._nothing = nothing
+        self._began_s: float | None = None
+        self._failed = False
+
+    @property
+    def waited_s(self) -> float:
+        """For how long the present try has not returned."""
+        began_s = self._began_s
+        return 0.0 if began_s is None else time.monotonic() - began_s
+
+    def start(self) -> None:
+        if self._began_s is None:
+            self._began_s = time.monotonic()
+            try:
+                Thread(target=self._run, name="probe", daemon=True).start()
+            except RuntimeError:  # no memory for a thread
+                self._began_s = None
+
+    def _run(self) -> None:
+        try:
+            self.value, self._failed = self._measure(), False
+        except Exception as error:
+            if not self._failed:
+                log.warning("a probe of this host failed: %r", error)
+            self.value, self._failed = self._nothing, True
+        self._began_s = None
+
+
+async def keep_probing(
+    config: AgentConfig,
+    ahead_s: Callable[[], dict[str, float]],
+    members: Callable[[], list[Member]],
+    tell: Callable[[Probed], None],
+) -> None:
+    """Each `PROBE_S`, `tell` what the probes have found by then."""
+    own = [link["ifname"] for link in await asyncio.to_thread(links_with, config.agent.listen)]
+    drives = Probe[tuple[Space, ...]](partial(measure_drives, config), ())
+    writes = Probe[tuple[Unwritable, ...]](partial(find_unwritable, config), ())
+    memory = Probe[Memory | None](measure_memory, None)
+    flush = Probe[Flush | None](partial(time_flush, config), None)
+    links = Probe[dict[str, int]](partial(count_link_losses, own), {})
+    copies = RedundancyProbe(config)
+    redundancy = Probe(copies.measure, Redundancy())
+    while True:
+        copies.members = [member for member in members() if member.status is not Status.LEFT]
+        for probe in (drives, writes, memory, flush, links, redundancy):
+            probe.start()
+        await asyncio.sleep(PROBE_S)
+        unwritable, flushed = writes.value, flush.value
+        if (waited_s := writes.waited_s) > HUNG_S:
+            unwritable += (Unwritable(config.agent.state_dir, f"no answer for {waited_s:.0f} s", False),)
+        if (waited_s := flush.waited_s) >= PROBE_S and config.registry.managed:
+            flushed = Flush(str(service(config).data), waited_s)
+        tell(
+            Probed(drives.value, unwritable, memory.value, flushed, ahead_s(), links.value, redundancy.value)
+        )

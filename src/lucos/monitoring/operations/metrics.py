@@ -1,0 +1,53 @@
+"""Operations for Prometheus."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from lucos.agent.context import AgentContext
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import operation
+from lucos.agent.queries.trackers import documents_of
+from lucos.api import requests
+from lucos.api.metrics import ScrapeTarget
+from lucos.backups.control.health import overview
+from lucos.common.errors import LucError
+from lucos.environments.records.ves import PREFIX
+from lucos.model import VirtualEnvironment
+from lucos.model.host_port import at_port
+from lucos.monitoring.metrics import Series, exposition, of_host, of_records
+from lucos.overlay.ring import Ring
+from lucos.resources.host.snapshots import AskLastSample, LastSample
+from lucos.resources.messages import HOST
+
+# Together they stay below the 10 s that Prometheus waits.
+SAMPLE_S, RECORDS_S = 3.0, 5.0
+
+
+@operation(requests.Metrics, needs=Permission.LOOK)
+async def metrics(context: Context, _: requests.Metrics) -> str:
+    """The first host on the ring adds what the registry says, so that it is there once."""
+    agent = context.agent
+    sample = await agent.runtime.ask(HOST, AskLastSample, SAMPLE_S)
+    assert isinstance(sample, LastSample)
+    first = Ring(agent.present()).names[0] == agent.node
+    return exposition([*of_host(sample), *(await _of_registry(agent) if first else ())])
+
+
+async def _of_registry(agent: AgentContext) -> list[Series]:
+    try:
+        async with asyncio.timeout(RECORDS_S):
+            ves = await documents_of(agent, PREFIX, VirtualEnvironment)
+            backups = await overview(agent, ves)
+    except (LucError, TimeoutError):
+        return [Series("registry_up", {}, 0)]
+    return [Series("registry_up", {}, 1), *of_records(ves, backups, time.time())]
+
+
+@operation(requests.ScrapeTargets, needs=Permission.LOOK)
+async def scrape_targets(context: Context, request: requests.ScrapeTargets) -> list[ScrapeTarget]:
+    """Without the registry it fails, and Prometheus keeps the list that it has."""
+    present = {member.node: member.address for member in context.agent.members() if member.present}
+    hosts = await context.agent.roster.addresses() | present
+    return [ScrapeTarget((at_port(hosts[name], request.port),), {"instance": name}) for name in sorted(hosts)]

@@ -1,0 +1,42 @@
+"""Operations that give the page its data."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import operation
+from lucos.agent.queries.trackers import NAMED_MAX
+from lucos.api import requests
+from lucos.api.overview import HostRows, LoadSeries, LucOverview, VmRows
+from lucos.common.plain import listed
+
+if TYPE_CHECKING:
+    from lucos.monitoring.overview.answers import Answers
+
+
+def _answers(context: Context) -> Answers:
+    return context.whole_agent.overview.answers(context.caller.confined_to, context.own_names)
+
+
+@operation(requests.Overview, needs=Permission.LOOK, open_to_owners=True)
+async def overview(context: Context, request: requests.Overview) -> LucOverview:
+    return await _answers(context).overview(request)
+
+
+@operation(requests.VmWindow, needs=Permission.LOOK, open_to_owners=True)
+async def vm_window(context: Context, request: requests.VmWindow) -> VmRows:
+    return await _answers(context).vms(request)
+
+
+@operation(requests.HostWindow, needs=Permission.LOOK, open_to_owners=True)
+async def host_window(context: Context, request: requests.HostWindow) -> HostRows:
+    return await _answers(context).hosts(request)
+
+
+@operation(requests.LoadHistory, needs=Permission.LOOK, open_to_owners=True)
+async def load_history(context: Context, request: requests.LoadHistory) -> LoadSeries:
+    series, lacking = await _answers(context).loads(request)
+    if lacking:
+        await context.warn("hosts", f"this history lacks the load of {listed(lacking, NAMED_MAX)}")
+    return series

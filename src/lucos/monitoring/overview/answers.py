@@ -1,0 +1,110 @@
+"""Answers the page's requests from the last survey."""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+from statistics import fmean
+
+from msgspec.structs import replace
+
+from lucos.actors import address
+from lucos.api import requests
+from lucos.api.overview import CONCERNS_SHOWN, SITES_SHOWN, HostRows, LoadSeries, LucOverview, VmRows
+from lucos.common.errors import Forbidden, InputError, UnknownObject
+from lucos.monitoring.overview.census import Owner
+from lucos.monitoring.overview.history import OF_HOST, SPANS, series_of
+from lucos.monitoring.overview.messages import LOADS, AskLoads
+from lucos.monitoring.overview.recorder import SAMPLE_S
+from lucos.monitoring.overview.selection import select_hosts, select_vms
+from lucos.monitoring.overview.summary import Summary
+from lucos.monitoring.overview.watcher import WAIT_S, Picture, Watcher
+
+HISTORIES_MAX = 128
+"""How many hosts one request asks for their histories."""
+
+
+class Answers:
+    """With an `owner`, they tell only of that one's VMs."""
+
+    def __init__(self, watcher: Watcher, owner: Owner | None, *, simulated: bool) -> None:
+        self._watcher, self._owner, self._simulated = watcher, owner, simulated
+
+    async def _look(self, *, fresh: bool) -> tuple[Picture, Summary]:
+        picture, owner = await self._watcher.look(fresh=fresh), self._owner
+        if owner is None:
+            return picture, picture.summary
+        return picture, await self._watcher.derived(picture, owner, partial(Summary, picture.census, owner))
+
+    async def overview(self, request: requests.Overview) -> LucOverview:
+        picture, summary = await self._look(fresh=request.fresh)
+        hosts, here = summary.shown.get(request.site, []), self._watcher.questions
+        return LucOverview(
+            node=here.node,
+            time_s=time.time(),
+            age_s=0.0 if picture.began_s is None else round(here.now_s() - picture.began_s, 1),
+            complete=picture.began_s is not None,
+            simulated=self._simulated,
+            totals=summary.totals,
+            ves=summary.ves,
+            states=summary.states,
+            tags=summary.tags,
+            sites=summary.sites[:SITES_SHOWN],
+            sites_total=len(summary.sites),
+            hosts=hosts,
+            vms={host.name: summary.marks(host.name) for host in hosts},
+            concerns=summary.concerns[:CONCERNS_SHOWN],
+            concerns_total=len(summary.concerns),
+            moves=self._watcher.moves.shown(picture.census, self._owner),
+        )
+
+    async def vms(self, request: requests.VmWindow) -> VmRows:
+        picture, summary = await self._look(fresh=request.fresh)
+        select = partial(select_vms, summary.vms, summary.texts, picture.census.hosts.values(), request)
+        key, first = (self._owner, replace(request, offset=0, count=0, fresh=False)), request.offset
+        rows = await self._watcher.derived(picture, key, select)
+        return VmRows(len(rows), first, rows[first : first + request.count], picture.began_s is not None)
+
+    async def hosts(self, request: requests.HostWindow) -> HostRows:
+        picture, summary = await self._look(fresh=request.fresh)
+        key, first = (self._owner, replace(request, offset=0, count=0, fresh=False)), request.offset
+        rows = await self._watcher.derived(picture, key, partial(select_hosts, summary.hosts, request))
+        return HostRows(len(rows), first, rows[first : first + request.count], picture.began_s is not None)
+
+    async def loads(self, request: requests.LoadHistory) -> tuple[LoadSeries, list[str]]:
+        """The series, and the hosts whose part it lacks."""
+        if request.vm and request.node:
+            raise InputError("a history is that of a VM or of a host", hint="give either vm or node")
+        if self._owner is not None and not request.vm:
+            raise Forbidden(f"{self._owner.name} sees only the loads of own VMs", hint="give vm")
+        watcher, picture = self._watcher, await self._watcher.look()
+        # Each host has a sample in the last step by then, so a sum does not dip at its end.
+        span, until_s = SPANS[request.span], time.time() - SAMPLE_S - 1.0
+        hosts = self._holders(picture, request)
+        if len(hosts) > HISTORIES_MAX:
+            return series_of([watcher.history.read(OF_HOST, request.span, until_s)], span, until_s, sum), []
+        subject = picture.census.subjects.get(request.vm, request.vm)
+        question = partial(AskLoads, vm=subject, span=request.span, until_s=until_s)
+        asked = {host: (address(host, LOADS), question) for host in hosts if picture.census.answers(host)}
+        told = await watcher.questions.replies(asked, WAIT_S)
+        parts = (each.steps for each in told.values() if each)
+        if request.vm:
+            return series_of(parts, span, until_s, fmean), []
+        return series_of(parts, span, until_s, sum), [host for host in hosts if not told.get(host)]
+
+    def _holders(self, picture: Picture, request: requests.LoadHistory) -> list[str]:
+        """Each host keeps the part of a VM's history that it has seen."""
+        census = picture.census
+        if picture.began_s is None or not (request.vm or request.node):
+            return list(census.hosts)
+        if request.node:
+            if request.node not in census.hosts:
+                raise UnknownObject(f"there is no host {request.node}", hint="luc node ls lists them")
+            return [request.node]
+        row = census.vms.get(request.vm)
+        if row is None or (self._owner and not self._owner.has(row)):
+            raise UnknownObject(f"there is no VM {request.vm}", hint="luc ps lists them")
+        if len(census.hosts) <= HISTORIES_MAX:
+            return list(census.hosts)
+        earlier = (move.source for move in self._watcher.moves.ended if move.vm == row.id and move.source)
+        return [row.node, *earlier][:HISTORIES_MAX]

@@ -1,0 +1,105 @@
+"""The rows of all VMs and hosts after a survey, with what the one before knew of hosts that are silent."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Container, Mapping
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from lucos.agent.queries.listings import node_rows, vm_rows
+from lucos.api.answers import NodeRow, VmRow
+from lucos.common.plain import listed
+from lucos.environments.messages import Surveyed
+from lucos.environments.name_lookup import instances_of
+from lucos.model.vm.redundancy import Degradation
+from lucos.monitoring.data_at_risk import ClusterRedundancy
+from lucos.monitoring.overview.history import subject_of
+from lucos.overlay.members import Status
+
+SILENT, UNKNOWN, LOST = "silent", "unknown", "lost"
+
+
+@dataclass(frozen=True)
+class Owner:
+    """`names` are those of its account. A namesake's VE bears its name, too."""
+
+    name: str
+    names: Mapping[str, float] = field(hash=False)
+
+    def has(self, row: VmRow | None, time_s: float = math.inf) -> bool:
+        """Whether the VM is the owner's, and was at that time."""
+        if row is None or row.owner != self.name:
+            return False
+        return row.ve in self.names and self.names[row.ve] <= time_s
+
+
+@dataclass(frozen=True)
+class Census:
+    """Rows are in the order of their names. `error` is the registry's.
+
+    `missed` hosts did not answer this survey. `ves` are those on record. VMs move away from the `sources`.
+    `subjects` says under which name hosts keep the history of each VM.
+    """
+
+    vms: dict[str, VmRow] = field(default_factory=dict)
+    hosts: dict[str, NodeRow] = field(default_factory=dict)
+    error: str = ""
+    missed: frozenset[str] = frozenset()
+    ves: frozenset[str] = frozenset()
+    sources: tuple[str, ...] = ()
+    subjects: dict[str, str] = field(default_factory=dict)
+    degraded: tuple[Degradation, ...] = ()
+
+    def answers(self, host: str) -> bool:
+        return host in self.hosts and host not in self.missed
+
+
+def census_of(survey: Surveyed, before: Census, backups: Mapping[str, str], *, gaps: bool = False) -> Census:
+    """With `gaps`, the survey has not reached some hosts, and lacks their names."""
+    hosts = {row.name: row for row in node_rows(survey, ())}
+    if gaps:
+        hosts = dict(sorted((before.hosts | hosts).items()))
+    missed = frozenset(hosts.keys() - survey.snapshots.keys())
+    late = set()
+    for name in missed:
+        row, last = hosts[name], before.hosts.get(name)
+        if row.status == Status.ALIVE and last and before.answers(name):
+            late.add(name)  # a busy host misses one survey now and then
+            hosts[name] = last
+        elif row.status in (Status.ALIVE, Status.SUSPECT, SILENT):
+            hosts[name] = NodeRow(name, row.site, SILENT, row.address, vms=last.vms if last else 0)
+    vms = {row.id: row for row in vm_rows(survey, stopped=True)}
+    if missed:
+        vms = _with_unseen(vms, hosts, late, before)
+    vms |= {row.id: replace(row, backup=backups[row.ve]) for row in vms.values() if row.ve in backups}
+    sources = [row.node for row in vms.values() if row.migrating_to]
+    sources += [row.node for row in before.vms.values() if vms.get(row.id, row).node != row.node]
+    subjects = {vm.id: subject_of(vm) for ve in survey.ves for vm in ve.vms}
+    subjects |= {vm: subject_of(instance.spec) for vm, instance in instances_of(survey).items()}
+    ves = frozenset(ve.name for ve in survey.ves)
+    degraded = tuple(ClusterRedundancy(survey.snapshots, partial=bool(late)).degradations())
+    return Census(vms, hosts, survey.error, missed, ves, tuple(sources), subjects, degraded)
+
+
+def _with_unseen(
+    vms: dict[str, VmRow], hosts: Mapping[str, NodeRow], late: Container[str], before: Census
+) -> dict[str, VmRow]:
+    silent = {name: None for name, row in hosts.items() if row.status == SILENT or name in late}
+    anywhere = f"no answer from {listed(list(silent), 3)}, where it may run" if silent else ""
+    unseen = [row for row in vms.values() if row.state == LOST]
+    # The VMs of jobs are on no record.
+    unseen += [r for r in before.vms.values() if r.node in silent and not (r.id in vms or r.ve in before.ves)]
+    for row in unseen:
+        last = before.vms.get(row.id)
+        node = last.node if last else ""
+        if last and node in late:
+            vms[row.id] = replace(last, owner=row.owner, tags=row.tags)
+        elif node in silent or (silent and not node and (last is None or last.state == UNKNOWN)):
+            why = f"its host {node} does not answer" if node else anywhere
+            idle = replace(row, cpu_demand_pct=0.0, cpu_used_pct=0.0, migrating_to="", doing="")
+            vms[row.id] = replace(idle, state=UNKNOWN, node=node, trouble=why)
+        elif node in hosts and hosts[node].status == Status.DEAD:
+            vms[row.id] = replace(row, node=node, trouble=row.trouble or f"its host {node} is dead")
+    return {name: vms[name] for name in sorted(vms)}
