@@ -69,7 +69,7 @@ def test_an_earlier_agent_gets_the_form_that_it_knows(tmp_path: Path) -> None:
     assert "earlier release" in refused.value.hint
 
 
-def test_a_program_of_47fff8c_calls_an_operation_by_its_name(tmp_path: Path) -> None:
+def test_a_program_of_0_1_calls_an_operation_by_its_name(tmp_path: Path) -> None:
     with closing(SimulatedAgent(tmp_path / "agent.sock", SchedulerSettings())):
         client = Client(tmp_path / "agent.sock")
         client.call(requests.Launch("mini", "web"))

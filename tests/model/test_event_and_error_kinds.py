@@ -77,7 +77,7 @@ def test_a_reply_with_an_error_of_a_later_release_is_read() -> None:
     [
         ({"error": "in any words", "cause": "RegistryFailed"}, True),
         ({"error": "registry: may still run on h2", "cause": "Refused"}, False),
-        ({"error": "registry: no answer"}, True),  # from a host of b20ff81
+        ({"error": "registry: no answer"}, True),  # from a host of 0.2.0
         ({"error": "h1 has no room for docker.registry"}, False),
     ],
 )

@@ -76,7 +76,7 @@ def test_runs_of_a_release_with_fewer_settings_stay_done(runs: list[Run], tmp_pa
     folder = tmp_path / runs[0].folder
     summary = json.loads(msgspec.json.encode(run_one(runs[0].scenario, 1, folder)))
     settings = summary["settings"]
-    del settings["users"], settings["scheduler"]["policy"], settings["hypervisor"]["save_mibps"]  # b20ff81
+    del settings["users"], settings["scheduler"]["policy"], settings["hypervisor"]["save_mibps"]  # 0.2.0
     (folder / SUMMARY).write_text(json.dumps(summary))
     assert Sweep(runs, tmp_path, changed=ignore).count(RunState.DONE) == 1
     settings["of_a_later_release"] = 1

@@ -9,7 +9,7 @@ from lucos.model.ready import ready
 
 @ready
 class HostRelease(msgspec.Struct, frozen=True):
-    """How far a host is in an upgrade. An agent of b20ff81 tells only `version` and `pid`.
+    """How far a host is in an upgrade. An agent of 0.2.0 tells only `version` and `pid`.
 
     `version`: of its agent; empty if that does not answer.
     `installs`: whether its agent can install a package.

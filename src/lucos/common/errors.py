@@ -168,7 +168,7 @@ def from_wire(kind: str, message: str, hint: str = "") -> LucError:
 
 
 def cause_of(told: object, text: str, op: str = "") -> ErrorKind:
-    """The cause that a host has `told`. Hosts of b20ff81 tell none: only here is it read from their text.
+    """The cause that a host has `told`. Hosts of 0.2.0 tell none: only here is it read from their text.
 
     `op`: the operation that `text` answers, if any.
     """

@@ -1,4 +1,4 @@
-"""Which hosts still run b20ff81 or an earlier release, and the refusal of what they would lose.
+"""Which hosts still run 0.2.0 or an earlier release, and the refusal of what they would lose.
 
 Such a host drops the fields that it does not know from each record that it writes.
 """

@@ -303,7 +303,7 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
     `stopping`, `deleting`, `leaving`: VMs that `luc stop`, `luc rm` and `luc apply` have yet to end.
     `owner`: the user who started it first; "" if an earlier release wrote the record.
     `tags`: None if its file names none. Such a file leaves the tags of a VE as they are.
-    `publish`, `publish_udp`: its TCP and UDP ports. They are apart, as b20ff81 would take all for TCP ports.
+    `publish`, `publish_udp`: its TCP and UDP ports. They are apart, as 0.2.0 would take all for TCP ports.
     `after`: the VEs that come back before it after a power cut.
     """
 

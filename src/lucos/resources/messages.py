@@ -61,7 +61,7 @@ Cause = ErrorKind | UnsetType
 class Executed(Performed, frozen=True):
     """The host actor's answer to `Execute`, and to the port's messages that it forwards (`orders.Order`).
 
-    `cause` is why a VM was refused its ownership record or its volumes. Hosts of b20ff81 do not send it.
+    `cause` is why a VM was refused its ownership record or its volumes. Hosts of 0.2.0 do not send it.
     """
 
     cause: Cause = UNSET

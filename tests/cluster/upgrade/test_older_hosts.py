@@ -1,4 +1,4 @@
-"""What hosts of b20ff81 would lose is refused until the last of them is upgraded."""
+"""What hosts of 0.2.0 would lose is refused until the last of them is upgraded."""
 
 from __future__ import annotations
 

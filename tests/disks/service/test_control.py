@@ -62,7 +62,7 @@ def test_a_failure_is_not_taken_for_an_older_service(tmp_path: Path) -> None:
 
 
 @contextmanager
-def failing_as_b20ff81() -> Iterator[list[object]]:
+def failing_as_0_2() -> Iterator[list[object]]:
     """Answer one request in this folder with an internal error, as that release does."""
     heard: list[object] = []
 
@@ -91,17 +91,17 @@ def failing_as_b20ff81() -> Iterator[list[object]]:
         (protocol.Shut("a"), {"disk": "a"}, True),
     ],
 )
-def test_what_a_service_of_b20ff81_lacks_is_told_from_its_failures(
+def test_what_a_service_of_0_2_lacks_is_told_from_its_failures(
     asked: Request, sent: dict[str, object], lacks: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    with failing_as_b20ff81() as heard, pytest.raises(LucError) as caught:
+    with failing_as_0_2() as heard, pytest.raises(LucError) as caught:
         ask(tmp_path, asked)
     assert heard == [{"op": asked.op, "args": sent}]
     assert isinstance(caught.value, Unsupported) is lacks
 
 
-def test_an_agent_of_b20ff81_is_understood(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_agent_of_0_2_is_understood(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def answer_to(op: str, **args: object) -> dict[str, object]:
         with socket.socket(socket.AF_UNIX) as client, client.makefile("rb") as lines:
             client.connect(NAME)

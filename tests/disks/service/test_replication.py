@@ -674,7 +674,7 @@ def test_the_disks_of_a_vm_choose_one_near_host_and_vms_spread() -> None:
     assert first(Policy(), ("h2", "h3", "h4")) == "far"
 
 
-# --- Hosts of b20ff81 keep journals ---------------------------------------------------------------------
+# --- Hosts of 0.2.0 keep journals ---------------------------------------------------------------------
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-<!-- As the release b20ff81 wrote it. -->
+<!-- As the release 0.2.0 wrote it. -->
 <domain type="qemu">
   <name>ve.a</name>
   <uuid>$uuid</uuid>

@@ -72,7 +72,7 @@ class Duty:
 
 
 def schedule_in(source: str) -> Schedule | None:
-    """The [backup] of a VE's file. Its record has no field for it, as agents of b20ff81 would drop that."""
+    """The [backup] of a VE's file. Its record has no field for it, as agents of 0.2.0 would drop that."""
     return _parsed(source) if "backup" in source else None
 
 

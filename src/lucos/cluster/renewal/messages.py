@@ -21,7 +21,7 @@ class FetchSecret(Message, frozen=True):
 class RenewCertificate(Message, frozen=True):
     """Ask `authority` for a successor of the sender's `certificate`; answered by `KeyHandedOver`.
 
-    `web` asks for a web certificate instead. bd5fe081 ignores the field.
+    `web` asks for a web certificate instead. 0.3.0 ignores the field.
     """
 
     call_id: int

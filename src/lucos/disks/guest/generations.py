@@ -38,7 +38,7 @@ def said(owner: str) -> str:
 class Journal(NamedTuple):
     """The record of a replica of the disk of `vm`, or of a journal, on `node` at `address` (host:port).
 
-    Hosts of b20ff81 take both for journals. They cannot read a replica, so they do not go on without it.
+    Hosts of 0.2.0 take both for journals. They cannot read a replica, so they do not go on without it.
     """
 
     vm: str

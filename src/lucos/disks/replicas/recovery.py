@@ -1,6 +1,6 @@
 """How a replicated disk comes back when its own host is lost.
 
-Hosts of b20ff81 keep a journal in place of a replica. Such a writer puts a new journal on record, then checks
+Hosts of 0.2.0 keep a journal in place of a replica. Such a writer puts a new journal on record, then checks
 that the disk is still its own. Whoever recovers the disk takes it, then reads the records. So either the
 writer fails, or its journal is read and thereby closed. `records` has the rule for replicas.
 """

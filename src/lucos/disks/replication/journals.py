@@ -1,4 +1,4 @@
-"""Journals, which hosts of b20ff81 have in place of replicas: the writes to a disk since its last commit.
+"""Journals, which hosts of 0.2.0 have in place of replicas: the writes to a disk since its last commit.
 
 A journal is an SQLite file of numbered batches. It takes batches until somebody reads it or the disk service
 ends, and never after that. So a reader gets every batch that the writer got an answer for.

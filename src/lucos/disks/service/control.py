@@ -35,7 +35,7 @@ _FIRST_OPERATIONS = {
     *("unsaved", "void"),
 }
 _LATER_ARGUMENTS = frozenset({"former", "force", "least", "source", "other_site", "group", "site", "leaves"})
-"""A process of b20ff81 knows those operations, without these arguments. It cannot say so itself."""
+"""A process of 0.2.0 knows those operations, without these arguments. It cannot say so itself."""
 
 
 class NoAnswer(Unreachable):
@@ -94,7 +94,7 @@ class _Call(msgspec.Struct):
 
 
 class _Failure(NamedTuple):
-    """On this socket an error is a list of three, as processes of b20ff81 expect it."""
+    """On this socket an error is a list of three, as processes of 0.2.0 expect it."""
 
     kind: ErrorKind
     message: str
@@ -110,7 +110,7 @@ class _Answer(msgspec.Struct, omit_defaults=True):
     result: msgspec.Raw = msgspec.Raw(b"null")
     error: _Failure | None = None
     unsupported: bool | None = None
-    """With an error: whether it is `Unsupported`. A process of b20ff81 does not say."""
+    """With an error: whether it is `Unsupported`. A process of 0.2.0 does not say."""
 
 
 @contextmanager
@@ -151,7 +151,7 @@ def ask(folder: Path, request: Request[T], silence_s: float | None = None) -> T:
 
 
 def _is_too_new(call: _Call, failure: _Failure) -> bool:
-    """A process of b20ff81 answers what it does not know with an internal error."""
+    """A process of 0.2.0 answers what it does not know with an internal error."""
     new = call.op not in _FIRST_OPERATIONS or not _LATER_ARGUMENTS.isdisjoint(call.args)
     return new and failure.kind is ErrorKind.OTHER
 
@@ -221,7 +221,7 @@ class _Handler(BaseRequestHandler):
             self.request.sendall(encode_line(answer))
 
     def _perform(self, call: _Call) -> object:
-        # Agents of b20ff81 look for the words "KeyError: 'OP'" and "unexpected keyword".
+        # Agents of 0.2.0 look for the words "KeyError: 'OP'" and "unexpected keyword".
         if call.op not in self.server.operations:
             raise Unsupported(f"no such operation (KeyError: '{call.op}')")
         kind, handler = self.server.operations[call.op]

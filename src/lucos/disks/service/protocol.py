@@ -43,12 +43,12 @@ class Attach(Request[dict[str, str]]):
     source_address: str = ""
 
     def arguments(self) -> dict[str, Any]:
-        # A service of b20ff81 would choose by itself which data goes on `again`. `former` makes it refuse.
+        # A service of 0.2.0 would choose by itself which data goes on `again`. `former` makes it refuse.
         return super().arguments() | ({"former": self.former} if self.again else {})
 
     @classmethod
     def upgrade(cls, arguments: dict[str, Any]) -> dict[str, Any]:
-        again = arguments.get("again", False)  # a word in b20ff81
+        again = arguments.get("again", False)  # a word in 0.2.0
         return arguments | {"again": bool(again) if isinstance(again, str) else again}
 
 

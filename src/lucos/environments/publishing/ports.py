@@ -40,7 +40,7 @@ class Published(msgspec.Struct, frozen=True):
     """`ports` is by port. `at` is by `ADDRESS:PORT`, for ports that are published at one address only.
 
     `vms` has the names and addresses of the publishing VEs' VMs, by VE.
-    `udp` is by `ADDRESS:PORT` or `:PORT`. It is apart, as hosts of b20ff81 would take it for TCP.
+    `udp` is by `ADDRESS:PORT` or `:PORT`. It is apart, as hosts of 0.2.0 would take it for TCP.
     """
 
     ports: dict[int, Entrance] = {}

@@ -1,4 +1,4 @@
-"""Keeps a host from collecting while its LUC has hosts of b20ff81, whose saves a collection can damage.
+"""Keeps a host from collecting while its LUC has hosts of 0.2.0, whose saves a collection can damage.
 
 The agent knows the hosts, and other processes collect. So the agent leaves a file in the host's state.
 """
