@@ -38,7 +38,8 @@ _HEADED = re.compile(r"(Continuous and discrete|Continuous:|Discrete[:.]|Tip:)")
 TABLE_HEAD = """\
 # All rules
 
-Each rule has a page with pictures of what it allows and forbids. [Rules](../rules.md) says how to write them.
+Each rule has a page with pictures of what it allows and forbids.
+[Rules](../reference/rules.md) says how to write them.
 *Continuous* (C) rules hold at every instant of a plan, *discrete* (D) ones in its result. A plan may break a
 soft rule, at the cost of its weight.
 

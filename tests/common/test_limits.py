@@ -22,7 +22,7 @@ from lucos.plasma import compiler, modules, syntax, values
 from lucos.simulator.traces import columns, recorder
 from lucos.simulator.workload import recorded_loads
 
-PAGE = Path(__file__).parents[2] / "docs/limits.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/limits.md"
 
 
 def test_the_page_states_the_limits_that_are_kept() -> None:

@@ -1,4 +1,4 @@
-"""docs/backups.md: its example with a real guest, and the way back when the LUC is lost."""
+"""docs/how-to/backups.md: its example with a real guest, and the way back when the LUC is lost."""
 
 import json
 import os
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from reader import save, sh
 
-PAGE = "backups.md"
+PAGE = "how-to/backups.md"
 DISK = f"orders{os.getpid()}"
 """The labs of a machine share its store, in which an earlier one may have left a disk."""
 

@@ -1,4 +1,4 @@
-"""docs/hypervisors.md: plain QEMU without libvirt, in a lab and under the conformance suite."""
+"""docs/reference/hypervisors.md: plain QEMU without libvirt, in a lab and under the conformance suite."""
 
 import os
 import re
@@ -21,7 +21,9 @@ pytestmark = pytest.mark.lab
 def typed(containing):
     """The commands of the page's console block that has this text."""
     blocks = (
-        each.text for each in documents.blocks("console") if each.place.startswith("docs/hypervisors.md:")
+        each.text
+        for each in documents.blocks("console")
+        if each.place.startswith("docs/reference/hypervisors.md:")
     )
     (text,) = (text for text in blocks if containing in text)
     return [line.removeprefix("# ") for line in text.splitlines()]
@@ -38,7 +40,7 @@ def in_guest(line, vm="shop.web"):
 
 def test_a_guest_lives_on_plain_qemu(lab_name):
     *prepare, up, run, ps, migrate, stop, down = typed("luc lab up")
-    save("hypervisors.md", "toml ve", "shop", "shop.luc")
+    save("reference/hypervisors.md", "toml ve", "shop", "shop.luc")
 
     def guests():
         return [(host.name, pid) for host in lab.lab_state(lab_name).hosts for pid in host.guests]

@@ -1,4 +1,4 @@
-"""docs/luc-rules.md: the lab's story with real guests, and the scenario."""
+"""docs/how-to/cluster-rules.md: the lab's story with real guests, and the scenario."""
 
 import json
 from pathlib import Path
@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from reader import save, sh
 
-PAGE = "luc-rules.md"
+PAGE = "how-to/cluster-rules.md"
 
 
 def hosts():

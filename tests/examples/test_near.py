@@ -1,4 +1,4 @@
-"""docs/near.md: a real VM follows a real client, and simulated VMs follow their users for a day."""
+"""docs/how-to/near.md: a real VM follows a real client, and simulated VMs follow their users for a day."""
 
 import json
 import os
@@ -46,8 +46,8 @@ def follows(host):
 @pytest.mark.lab
 @pytest.mark.usefixtures("lab_name")
 def test_a_vm_follows_a_client_to_the_other_site():
-    save("near.md", "toml ve", "chat", "chat.luc")
-    save("near.md", "sh", "hello", "client.sh")
+    save("how-to/near.md", "toml ve", "chat", "chat.luc")
+    save("how-to/near.md", "sh", "hello", "client.sh")
     sh("luc lab up --nodes 2 --sites 2 --rtt-ms 40")
     sh("luc run chat.luc")
     sh("luc migrate chat.web h1")

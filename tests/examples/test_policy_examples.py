@@ -1,4 +1,4 @@
-"""docs/policies.md: its policies in the simulator and with real guests, and policies that misbehave."""
+"""docs/how-to/policies.md: its policies in the simulator and with real guests, and faulty policies."""
 
 import csv
 import json
@@ -13,7 +13,7 @@ from lucos.policies.settings import OwnPolicySettings
 from lucos.resources.schedulers.entropy import EntropySettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
 
-PAGE = "policies.md"
+PAGE = "how-to/policies.md"
 VE = '[ve]\nname = "stove"\nimage = "mini"\n[[vm]]\nname = "w"\ncount = 2\nworkload = "cpu:12"\n'
 
 

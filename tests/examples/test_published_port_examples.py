@@ -1,4 +1,4 @@
-"""docs/networking.md: the nearest VM, UDP and IPv6, with real guests in a lab of two sites."""
+"""docs/how-to/networking.md: the nearest VM, UDP and IPv6, with real guests in a lab of two sites."""
 
 import subprocess
 import sys
@@ -10,7 +10,7 @@ from reader import save, sh
 from lucos.lab import lab_shell_argv
 from lucos.lab.processes import PATIENCE_S, wait_until
 
-PAGE = "networking.md"
+PAGE = "how-to/networking.md"
 # For each line of its input it has an echo on each of its flows, which it opens once.
 TALK = """
 import socket, sys

@@ -222,14 +222,16 @@ def test_bad_input_is_refused_before_the_first_run(old: str, new: str, message: 
 
 
 def test_shipped_and_shown_files_load() -> None:
-    shown = re.findall(r"```toml experiment\n(.*?)```", (ROOT / "docs/experiments.md").read_text(), re.DOTALL)
+    shown = re.findall(
+        r"```toml experiment\n(.*?)```", (ROOT / "docs/how-to/experiments.md").read_text(), re.DOTALL
+    )
     Path("shown.toml").write_text("".join(shown), encoding="utf-8-sig", newline="\r\n")
     for file in ("shown.toml", *(ROOT / "experiments").glob("*.toml")):
         assert len(Experiment(file).runs) > 1
 
 
 def test_the_python_example_works() -> None:
-    page = (ROOT / "docs/experiments.md").read_text()
+    page = (ROOT / "docs/how-to/experiments.md").read_text()
     shown = dict(re.findall(r"```(toml experiment|python)\n(.*?)```", page, re.DOTALL))
     Path("moves.toml").write_text(shown["toml experiment"])
     exec(shown["python"], {})

@@ -111,7 +111,7 @@ def test_generated_parts_are_fresh() -> None:
 
 
 def test_the_configuration_shows_no_default_that_toml_lacks() -> None:
-    assert "`null`" not in (documents.ROOT / "docs/configuration.md").read_text()
+    assert "`null`" not in (documents.ROOT / "docs/reference/configuration.md").read_text()
 
 
 def test_a_stale_part_is_noticed() -> None:

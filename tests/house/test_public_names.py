@@ -1,4 +1,4 @@
-"""docs/python.md says which names are public, and what a release has offered stays."""
+"""docs/reference/python.md says which names are public, and what a release has offered stays."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from documents import ROOT
 from lucos.compat.moved_modules import MOVED
 from lucos.placement.interchange import Numbered
 
-OFFERED, _, DEPRECATED = (ROOT / "docs" / "python.md").read_text().partition("\n## Deprecated\n")
+OFFERED, _, DEPRECATED = (ROOT / "docs" / "reference/python.md").read_text().partition("\n## Deprecated\n")
 
 
 def _listed(text: str) -> dict[str, list[str]]:
@@ -34,7 +34,9 @@ def test_packages_export_what_the_page_lists() -> None:
     }
     for package in sorted(exporting):
         listed = offered.get(package, []) + deprecated.get(package, [])
-        assert sorted(import_module(package).__all__) == sorted(listed), f"{package} in docs/python.md"
+        assert sorted(import_module(package).__all__) == sorted(listed), (
+            f"{package} in docs/reference/python.md"
+        )
 
 
 def test_offered_names_give_no_warning() -> None:

@@ -73,9 +73,9 @@ def test_prometheus_scrapes_all_metrics_and_answers_the_dashboard(luc, tmp_path)
     assert not run("promtool", "check", "metrics", input=luc.root.call(requests.Metrics()))
     (tmp_path / "luc-token").write_text(luc.token("prometheus") + "\n")
     (tmp_path / "luc-ca.pem").write_bytes(luc.ca.read_bytes())
-    job = re.findall(r"```yaml\n(.*?)```", (INTEGRATIONS.parent / "docs/metrics.md").read_text(), re.DOTALL)[
-        0
-    ]
+    job = re.findall(
+        r"```yaml\n(.*?)```", (INTEGRATIONS.parent / "docs/how-to/metrics.md").read_text(), re.DOTALL
+    )[0]
     job = job.replace("/etc/prometheus", str(tmp_path)).replace("https://192.0.2.1:7443", luc.url)
     file, port = tmp_path / "prometheus.yml", free_port()
     file.write_text(f"global: {{scrape_interval: 5s, evaluation_interval: 5s}}\nrule_files: [{RULES}]\n{job}")

@@ -21,7 +21,7 @@ from lucos.lab.processes import PATIENCE_S, environment, wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow]
 
-PAGE = documents.ROOT / "docs/getting-started.md"
+PAGE = documents.ROOT / "docs/tutorials/getting-started.md"
 # These go on until somebody stops them: who types them waits for what comes.
 ENDLESS = ("luc events --follow", "luc console")
 

@@ -28,7 +28,7 @@ CAUSES = (
 
 
 def test_the_manual_lists_each_kind_of_event_once() -> None:
-    page = (Path(__file__).parents[2] / "docs/api.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/api.md").read_text()
     table = page.partition("## Kinds of events")[2].partition("\n## ")[0]
     listed, family = [], ""
     for row in re.findall(r"^\| (`.*?) \|", table, re.MULTILINE):

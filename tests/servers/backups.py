@@ -1,4 +1,4 @@
-"""docs/backups.md on stock servers, with real guests, a folder and a real S3 server: `make test-backups`."""
+"""docs/how-to/backups.md on stock servers, with real guests, a folder and S3: `make test-backups`."""
 
 from __future__ import annotations
 

@@ -182,7 +182,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Ganglia(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """[ganglia]: a gmond from which the schedulers take [the load of guests](ganglia.md).
+    """[ganglia]: a gmond from which the schedulers take [the load of guests](../how-to/ganglia.md).
 
     `address`: its IP address; empty: none is asked.
     `port`: that of its `tcp_accept_channel`.

@@ -1,4 +1,4 @@
-"""The API for programs: `Client().call(requests.Ps())`. docs/api.md describes it."""
+"""The API for programs: `Client().call(requests.Ps())`. docs/reference/api.md describes it."""
 
 from lucos.api import answers, requests
 from lucos.api.client import Client

@@ -1,6 +1,7 @@
 """Experiments: deploy a fleet, do steps, measure, and repeat for each combination of parameters.
 
-`Experiment(file).run(folder)` gives `Results`; `write_report` and `fit` take them. See docs/experiments.md.
+`Experiment(file).run(folder)` gives `Results`; `write_report` and `fit` take them.
+See docs/how-to/experiments.md.
 """
 
 from lucos.experiments.calibration import fit

@@ -59,7 +59,7 @@ def presence(device: str) -> Presence:
         if entry["scope"] == "link" or (entry.get("dynamic") and entry["family"] == "inet6"):
             continue  # the bridge configures such addresses by itself
         if entry.get("dynamic"):
-            hint = "add a bridge to the host's own configuration (docs/networking.md), and name that"
+            hint = "add a bridge to the host's own configuration (docs/how-to/networking.md), and name that"
             raise Refused(
                 f"{device} has its address by DHCP, which would not renew it for a bridge", hint=hint
             )

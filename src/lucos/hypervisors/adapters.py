@@ -87,7 +87,7 @@ def find_driver(name: str) -> Driver:
         raise EnvironmentMissing(said, hint="install its package again") from error
     if absent := [each for each in _FUNCTIONS if not callable(getattr(driver, each, None))]:
         raise EnvironmentMissing(
-            f"{about} lacks {', '.join(absent)}", hint="docs/hypervisors.md describes them"
+            f"{about} lacks {', '.join(absent)}", hint="docs/reference/hypervisors.md describes them"
         )
     return cast(Driver, driver)
 
@@ -102,7 +102,7 @@ def check_platform(driver: str, platform: Platform) -> None:
     """Raise `EnvironmentMissing` if schedulers would take a started hypervisor for libvirt."""
     if driver != LIBVIRT_DRIVER and not (platform.driver and platform.machine):
         said = f"the hypervisor driver {driver} leaves platform.driver or platform.machine empty"
-        raise EnvironmentMissing(said, hint="docs/hypervisors.md describes them")
+        raise EnvironmentMissing(said, hint="docs/reference/hypervisors.md describes them")
 
 
 def _take_over(settings: HypervisorSettings) -> None:

@@ -100,7 +100,7 @@ class Adopted(msgspec.Struct, frozen=True, omit_defaults=True):
 class VmSpec(msgspec.Struct, frozen=True):
     """The description of a VM. The hypervisor stores it with the VM, so it follows every migration.
 
-    docs/ve-files.md describes the fields that users set. The others:
+    docs/reference/ve-files.md describes the fields that users set. The others:
     `id`: `VE.name`, unique in the LUC.
     `constraints`: the rules of the VE that concern this VM.
     `leased`: the VM runs only while its host holds a lease, so another host may safely restart it.

@@ -1,4 +1,4 @@
-"""The kinds of events. docs/api.md says what each is about."""
+"""The kinds of events. docs/reference/api.md says what each is about."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ class VeState(StrEnum):
 
 
 class VolumeState(StrEnum):
-    """Where the newest data of a volume is. docs/volumes.md describes each state."""
+    """Where the newest data of a volume is. docs/explanation/volumes.md describes each state."""
 
     STORED = "stored"
     OPEN = "open"

@@ -1,4 +1,4 @@
-"""Policies of your own: a class that gets a `State` and answers with a `Decision`. See docs/policies.md."""
+"""Custom policies: a class that gets a `State` and answers with a `Decision`. See docs/how-to/policies.md."""
 
 from lucos.policies.state import Decision, Host, Job, Policy, State, Table, Vm
 

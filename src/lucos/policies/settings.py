@@ -26,7 +26,7 @@ def file_of(name: str) -> str:
 
 
 class OwnPolicySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """[scheduler.policy]: for a [policy of your own](policies.md).
+    """[scheduler.policy]: for a [policy of your own](../how-to/policies.md).
 
     `table`: a CSV file that it reads as `state.table`.
     `options`: keyword arguments of its class.

@@ -1,1 +1,1 @@
-"""Volumes: what guests write, from their first write until it is deleted. docs/volumes.md explains them."""
+"""Volumes: the data of guests, from creation to deletion. docs/explanation/volumes.md explains them."""

@@ -20,7 +20,7 @@ from lucos.cli.main import app
 from lucos.common.errors import Refused
 
 SOURCES = Path(lucos.__file__).parent
-PAGE = Path(__file__).parents[3] / "docs/api.md"
+PAGE = Path(__file__).parents[3] / "docs/reference/api.md"
 # Requests that no module of cli/ names: the command that sends each, and through which module.
 INTERNAL = {
     "connect": ("forward", "api/client.py"),

@@ -1,4 +1,4 @@
-"""Encrypted backups in a folder or on S3. docs/backup-format.md describes what the target holds."""
+"""Encrypted backups in a folder or on S3. docs/reference/backup-format.md describes what the target holds."""
 
 from lucos.backups.repository.keys import check_key, new_key
 from lucos.backups.repository.manifests import Backup, Disk

@@ -281,7 +281,7 @@ class ConfiguredStore:
         return [self._risk] * len(versions)
 
     def store_health(self, fresh: bool = False) -> StoreCopies | None:  # noqa: ARG002
-        fix = 'set stores = ["luc:"] and offer = true under [images] on all hosts, as docs/images.md says'
+        fix = 'set stores = ["luc:"] and offer = true under [images] on all hosts (docs/how-to/images.md)'
         return (
             StoreCopies(self._risk, fix, others=self._risk, uncounted=True) if self._risk else StoreCopies()
         )

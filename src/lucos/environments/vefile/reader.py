@@ -1,6 +1,6 @@
 """VE files (`.luc`): TOML text -> `model.VirtualEnvironment`, with every error at its line.
 
-docs/ve-files.md describes the fields.
+docs/reference/ve-files.md describes the fields.
 """
 
 from __future__ import annotations

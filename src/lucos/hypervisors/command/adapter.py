@@ -1,4 +1,4 @@
-"""The Hypervisor port over a program: docs/hypervisors.md has the contract."""
+"""The Hypervisor port over a program: docs/reference/hypervisors.md has the contract."""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ class Program:
         found = self.call("describe", {"accel": accel}, Described)
         if found.protocol != VERSION:
             said = f"{self.path} speaks protocol {found.protocol}, and this release speaks {VERSION}"
-            raise EnvironmentMissing(said, hint="docs/hypervisors.md describes it")
+            raise EnvironmentMissing(said, hint="docs/reference/hypervisors.md describes it")
         if found.name == "libvirt":
             raise EnvironmentMissing(f"{self.path} calls itself libvirt", hint="give it a name of its own")
         return found
@@ -87,7 +87,7 @@ class Program:
             return msgspec.json.decode(said, type=answer)
         except (msgspec.MsgspecError, UnicodeError) as error:
             text = one_line(said[:80].decode(errors="replace"))
-            hint = "docs/hypervisors.md says what it must answer"
+            hint = "docs/reference/hypervisors.md says what it must answer"
             raise OperationFailed(f"{self.path} {operation} answered {text}: {error}", hint=hint) from None
 
     @contextmanager

@@ -1,4 +1,4 @@
-"""What the driver `command` asks its program, and what that answers. docs/hypervisors.md explains it."""
+"""The protocol between the driver `command` and its program. docs/reference/hypervisors.md explains it."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from lucos.model.entities import VirtualEnvironment, VmSpec
 
 
 class Rollout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """[fleet] of a VE file; docs/fleets.md describes the fields."""
+    """[fleet] of a VE file; docs/how-to/fleets.md describes the fields."""
 
     start: Literal["boot", "clone"] = "boot"
     at_once: Annotated[int, msgspec.Meta(ge=0, le=100)] = 0

@@ -41,7 +41,8 @@ QUEUE_HOSTS_MAX = 1000
 class SchedulerSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """[scheduler]: who decides where VMs run.
 
-    `strategy`: `dvms`, `entropy`, `snooze`, `queue`, `threshold`, `none`, or a [policy](policies.md) such as
+    `strategy`: `dvms`, `entropy`, `snooze`, `queue`, `threshold`, `none`, or a
+    [policy](../how-to/policies.md) such as
     `mine.py:Policy`; the same on all hosts.
     `dvms`: settings of that strategy.
     `entropy`: settings of that strategy.

@@ -1,7 +1,7 @@
 """Exhaustive exploration of small worlds of production actors: every order of messages, timers and a crash.
 
 `Explorer(case).explore()` sees all states of a case within its bounds, or finds the shortest way to one that
-breaks a law; `tell` makes a story of it. `docs/development.md` says what is covered and what is not.
+breaks a law; `tell` makes a story of it. `docs/reference/development.md` says what is covered.
 """
 
 from typing import TYPE_CHECKING

@@ -24,7 +24,7 @@ from support.btrplace_writer import write_instance
 
 Luc = Callable[..., Any]
 
-PAGE = Path(__file__).resolve().parents[4] / "docs" / "planning.md"
+PAGE = Path(__file__).resolve().parents[4] / "docs" / "how-to/planning.md"
 SUMMARY = [
     *("status", "objective", "bound", "actions", "makespan_s", "sum_of_ends_s"),
     *("load_s", "solve_s", "plan_s", "check_s", "peak_rss_mb"),

@@ -73,7 +73,7 @@ class Decision(msgspec.Struct, frozen=True):
 class PolicySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Who runs. All but `policy` and `shares` concern `consolidation`.
 
-    `policy`: `consolidation`, `fcfs`, `easy`, or [your own](policies.md) such as `mine.py:Policy`.
+    `policy`: `consolidation`, `fcfs`, `easy`, or [your own](../how-to/policies.md) such as `mine.py:Policy`.
     `ageing_s`: a job that waited so long counts as one level of priority higher, up to the highest there is.
     `run_s_min`: a job runs at least so long before it may be suspended.
     `sleep_s_min`: it stays suspended at least so long.
