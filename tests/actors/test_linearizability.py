@@ -1,4 +1,4 @@
-"""The judge of histories finds what is wrong in them, and nothing in those that are right."""
+"""The linearizability checker rejects invalid histories and accepts valid ones."""
 
 from __future__ import annotations
 

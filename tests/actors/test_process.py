@@ -1,4 +1,4 @@
-"""A process of ours may open the files of many VMs, and keeps what it writes to itself."""
+"""Our processes raise their open file limit and create private files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The page on limits states those that the code keeps, and what is below them takes time by its size."""
+"""The documented limits match the code, and processing time within them scales with input size."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Packets that no guest sends."""
+"""Malformed packets for fuzzing."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from random import Random
 
 
 def garbled(packet: bytes) -> Iterator[bytes]:
-    """Parts of a packet, some with more after them, and with other bytes here and there."""
+    """Truncated, extended and corrupted variants of a packet."""
     chance = Random(1)
     for _ in range(2000):
         cut = bytearray(packet[: chance.randrange(len(packet) + 1)] + chance.randbytes(chance.randrange(9)))

@@ -1,4 +1,4 @@
-"""Machines on networks of a test's own: namespaces whose links hang on the one that the test runs in."""
+"""Test machines as network namespaces, linked to the namespace in which the test runs."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def ip(commands: str, pid: int = 0) -> None:
 
 
 def machine(stack: ExitStack, port: str, address: str, route: str = "") -> int:
-    """Another machine, a namespace whose eth0 hangs on `port` here; its process."""
+    """Start a machine: a namespace whose eth0 is linked to the local `port`. Returns its process."""
     process = stack.enter_context(subprocess.Popen(["unshare", "--net", "sleep", "infinity"]))
     stack.callback(process.kill)
     here = os.readlink("/proc/self/ns/net")
@@ -63,7 +63,7 @@ def python(pid: int, program: str, *arguments: str) -> subprocess.Popen[str]:
 
 @contextmanager
 def within(pid: int) -> Iterator[None]:
-    """Be on another machine."""
+    """Enter another machine's network namespace."""
     with open("/proc/self/ns/net") as here, open(f"/proc/{pid}/ns/net") as there:
         assert CDLL(None).setns(there.fileno(), 0) == 0
         try:
@@ -73,13 +73,13 @@ def within(pid: int) -> Iterator[None]:
 
 
 async def until_changed(news: tuple[int, int], holds: Callable[[], Awaitable[bool]]) -> None:
-    """Wait until something `holds`. It looks again whenever the kernel has such `news`."""
+    """Wait until `holds` is true. Recheck at each netlink notification of the kind `news`."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, news[0]) as kernel:
         kernel.bind((0, news[1]))
         kernel.setblocking(False)
         async with asyncio.timeout(PATIENCE_S):
             while not await holds():
-                with suppress(OSError):  # more news than its buffer holds
+                with suppress(OSError):  # the netlink buffer overflowed
                     await asyncio.get_running_loop().sock_recv(kernel, 1)
                     while kernel.recv(1):
                         pass

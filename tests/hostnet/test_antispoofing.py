@@ -1,4 +1,4 @@
-"""Guests that say they are somebody else harm nobody: real frames between namespaces of the test's own."""
+"""Anti-spoofing rules, tested with real frames between the test's own namespaces."""
 
 from __future__ import annotations
 

@@ -80,7 +80,7 @@ with socket.create_server(("0.0.0.0", 22)) as server:
         subprocess.run(["nft", shut], check=True)
         lan_bridges.TRIAL_S = 1.0
         (why, _), *_ = arrange({"office": "eth1"}).values()
-        assert "10.0.0.9 did not answer within 1 s: it is as it was before" in why
+        assert "10.0.0.9 did not answer within 1 s: the change was rolled back" in why
         assert presence("eth1") == here
         assert still_connected()
         subprocess.run(["nft", "delete table bridge shut"], check=True)

@@ -1,4 +1,4 @@
-"""The agent has its host's LANs when it starts, and mends them when others change the host's network."""
+"""The agent sets up its host's LANs at start, and repairs them after external network changes."""
 
 from __future__ import annotations
 

@@ -141,9 +141,11 @@ if __name__ == "__main__":
         return not (await ask(2, FindPlace(1, _OWN))).ours
 
     async def check_own_address(stack: ExitStack, h2: int, client: int) -> None:
-        """One host has it at a time, and clients notice at once that it is another one."""
+        """One host at a time holds the floating address, and clients follow a failover at once."""
         assert (await ask(1, FindPlace(1, "10.9.0.50", ask=True))).device == ""
-        assert await ask(1, FindPlace(1, _HOSTS[0])) == Place(1, "lan", taken="lan has it for good")
+        assert await ask(1, FindPlace(1, _HOSTS[0])) == Place(
+            1, "lan", taken="lan has it as a permanent address"
+        )
         assert "answers for it on lan" in (await ask(1, FindPlace(1, _HOSTS[1], ask=True))).taken
         with within(h2):
             assert (await ask(2, HaveAddress(1, _OWN, 60.0))).ours

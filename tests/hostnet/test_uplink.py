@@ -57,7 +57,7 @@ if __name__ == "__main__":
         assert reaches(mate, "10.0.0.3")
         assert reaches(other, "10.0.0.3")
         assert reaches(guest, "10.1.0.1")
-        assert not reaches(guest, "10.0.0.2"), "a host of the LUC"
+        assert not reaches(guest, "10.0.0.2"), "a host of the cluster"
         assert not reaches(guest, "10.2.0.2"), "a VM of another VE"
         assert not reaches(sly, "10.0.0.3"), "it has no uplink"
         ip("route add 10.1.0.0/24 via 10.0.0.1\n", outside)

@@ -136,7 +136,7 @@ class HostUnderTest:
             [*self._enter, "libvirtd", "-p", "/run/libvirt/libvirtd.pid"],
             stdin=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
-            # What it says is told by its codes: daemons speak the language of their machine.
+            # Errors must be recognised by their codes, because daemons use their host's locale.
             env={**os.environ, "LANG": "C.UTF-8", "LANGUAGE": "de"},
         )
         wait_for(self._accepts, 300.0, f"libvirtd of {self.name}")
@@ -179,7 +179,7 @@ class HostUnderTest:
 
 
 def wait_for(condition: Callable[[], bool], timeout_s: float, what: str) -> None:
-    """Poll until `condition` holds; for things that announce themselves to nobody."""
+    """Poll until `condition` holds. For changes that no event reports."""
     deadline_s = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline_s:

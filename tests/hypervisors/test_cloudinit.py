@@ -90,7 +90,7 @@ def test_a_guest_has_a_name_that_dns_knows(tmp_path: Path) -> None:
 
 
 def test_without_a_network(tmp_path: Path) -> None:
-    """cloud-init needs user data and meta data, be there anything to say or not."""
+    """cloud-init needs user-data and meta-data files, even if they are empty."""
     files = read_seed(VmSpec("shop.db", "shop", "debian", cloud_init=CloudInit()), tmp_path)
     assert sorted(files) == ["meta-data", "user-data", "vendor-data"]
     assert files["user-data"].startswith("#cloud-config\n")

@@ -1,11 +1,11 @@
-"""A live migration may take as long as it gets anywhere."""
+"""A live migration does not time out while it makes progress."""
 
 from __future__ import annotations
 
 import pytest
 
 from lucos.common.errors import OperationFailed
-from lucos.hypervisors.timeouts import BEGINNING_S, STALLED_S, MigrationProgress, Pace
+from lucos.hypervisors.timeouts import SETUP_TIMEOUT_S, STALLED_S, MigrationProgress, Pace
 from lucos.model.migration_cost import migration_limit_s
 
 MEMORY_MIB = 8192.0
@@ -31,13 +31,13 @@ def test_a_busy_guest_of_8_gib_gets_the_time_it_needs() -> None:
 
 def test_one_that_stands_still_ends() -> None:
     pace = Pace(0.0)
-    pace.look(BEGINNING_S, None)
-    pace.look(BEGINNING_S + 1, copying(1, 100.0, 0.0))
-    pace.look(BEGINNING_S + 1 + STALLED_S, copying(1, 100.0, 0.0))
+    pace.look(SETUP_TIMEOUT_S, None)
+    pace.look(SETUP_TIMEOUT_S + 1, copying(1, 100.0, 0.0))
+    pace.look(SETUP_TIMEOUT_S + 1 + STALLED_S, copying(1, 100.0, 0.0))
     with pytest.raises(OperationFailed, match="no memory got through for 30 s"):
-        pace.look(BEGINNING_S + 2 + STALLED_S, copying(1, 100.0, 0.0))
+        pace.look(SETUP_TIMEOUT_S + 2 + STALLED_S, copying(1, 100.0, 0.0))
     with pytest.raises(OperationFailed, match="for 120 s"):
-        Pace(0.0).look(BEGINNING_S + 1, None)
+        Pace(0.0).look(SETUP_TIMEOUT_S + 1, None)
     with pytest.raises(OperationFailed, match="not done within 60 s"):
         Pace(0.0, limit_s=60.0).look(60.0, copying(60, 100.0, 0.0))
 

@@ -11,7 +11,7 @@ import pytest
 
 from lucos.actors.ports import Curb
 from lucos.hypervisors.watchdog import LIBVIRT, Watchdog, is_frozen, read, since_boot_s
-from lucos.hypervisors.watchdog_control import allow, heed
+from lucos.hypervisors.watchdog_control import allow, apply_guard
 
 RECORD = """<domstatus><domain><name>{name}</name><metadata>
 <lucos:vm xmlns:lucos="{uri}">{{"value":{{"id":"{name}","leased":{leased}}}}}</lucos:vm>
@@ -132,8 +132,8 @@ def test_the_agent_starts_one_watchdog_and_only_one(tmp_path: Path) -> None:
 def test_the_next_agent_shortens_what_the_last_one_allowed_and_never_prolongs_it(tmp_path: Path) -> None:
     guard = tmp_path / "guard"
     guarded(guard, 600.0, "shop.a")
-    heed(guard, Curb(1, time.monotonic() + 9.0))
+    apply_guard(guard, Curb(1, time.monotonic() + 9.0))
     until_s, vms = read(guard)
     assert (round(until_s - since_boot_s()), vms) == (9, ["shop.a"])
-    heed(guard, Curb(2, time.monotonic() + 600.0))
+    apply_guard(guard, Curb(2, time.monotonic() + 600.0))
     assert read(guard) == (until_s, vms)

@@ -1,4 +1,4 @@
-"""Pictures and the relay, with the VNC server of a QEMU that has nothing but its BIOS."""
+"""Screenshots and the VNC relay, with a QEMU that runs only its BIOS."""
 
 from __future__ import annotations
 

@@ -11,11 +11,11 @@ from lucos.model.actions import BY
 from lucos.model.events import EventKind
 
 By = str | UnsetType
-"""The user who asked for an order. It is unset, and not on the wire, when LUC OS acts by itself."""
+"""The user who made a request. It is unset, and not on the wire, for automatic actions."""
 
 
 def on_behalf(world: World, by: By) -> World:
-    """The same world, but its events name the user."""
+    """Wrap `world` so that its events are attributed to the user `by`."""
     return _Attributed(world, by) if isinstance(by, str) and by else world
 
 

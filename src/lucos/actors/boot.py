@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 def boot_id() -> str:
-    """Changes when the machine reboots."""
+    """The kernel's boot id, which changes at each reboot."""
     return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 
 

@@ -1,4 +1,4 @@
-"""Requests with deadlines on top of one-way messages: the one place that matches answers to questions."""
+"""Request-reply calls with deadlines on top of one-way messages. Only this module matches replies."""
 
 from __future__ import annotations
 
@@ -17,15 +17,16 @@ class CallTimeout(Reminder, frozen=True):
 
 
 class CallAgain(Reminder, frozen=True):
-    """A timer: repeat the question, as it or its answer may have been lost."""
+    """A timer: resend the request, as it or its reply may have been lost."""
 
     call_id: int
 
 
 class UnderWay(Message, frozen=True):
-    """A question is still being worked on. It restarts the caller's timeout, which so bounds only silence.
+    """A keepalive for a request that is still in progress. It restarts the caller's timeout.
 
-    Who works for long sends it unasked, or replies with it to a repeated question. `progress` is for people.
+    A long-running handler sends it periodically, or in reply to a repeated request. `progress` is a text for
+    users.
     """
 
     call_id: int
@@ -48,7 +49,7 @@ class Calls:
         self._next = world.random.randrange(2**31) * 2**16
         self._open: dict[int, tuple[Timer, Then, float]] = {}
         self._again: dict[int, tuple[str, Message, float, Timer]] = {}
-        self._told: dict[int, Callable[[str], None]] = {}
+        self._on_progress: dict[int, Callable[[str], None]] = {}
 
     def number(self) -> int:
         """Allocate a call id, also for a question whose answer is not awaited here."""
@@ -74,7 +75,7 @@ class Calls:
         self._open[call_id] = (timer, then, timeout_s)
         asked = question(call_id)
         if told:
-            self._told[call_id] = told
+            self._on_progress[call_id] = told
         if again_s:
             self._again[call_id] = to, asked, again_s, self._world.after(again_s, CallAgain(call_id))
         self._world.send(to, asked)
@@ -87,9 +88,10 @@ class Calls:
         then: Callable[[dict[str, Any]], None],
         again_s: float = 0.0,
     ) -> dict[str, int]:
-        """Ask several, each `key: (to, question)`; `then({key: answer | None})` follows when all is known.
+        """Send several requests, each `key: (to, question)`, and collect the replies.
 
-        Returns the ids of the calls. `again_s` is as in `ask`.
+        `then({key: answer | None})` is called once all have been answered or timed out. Returns the call ids.
+        `again_s` is as in `ask`.
         """
         answers: dict[str, Any] = {}
         if not questions:
@@ -109,17 +111,17 @@ class Calls:
         }
 
     def reply(self, to: str, question: Callable[[int], Message], timeout_s: float) -> Reply[Any]:
-        """`await` it for the answer, or None at the deadline."""
+        """The awaitable form of `ask`. Its result is the reply, or None on timeout."""
         return Reply(lambda then: self.ask(to, question, timeout_s, then))
 
     def replies(
         self, questions: Mapping[str, tuple[str, Callable[[int], Message]]], timeout_s: float
     ) -> Reply[dict[str, Any]]:
-        """`await` it for what `ask_all` gives."""
+        """The awaitable form of `ask_all`."""
         return Reply(lambda then: self.ask_all(questions, timeout_s, then))
 
     def pause(self, delay_s: float) -> Reply[None]:
-        """`await` it to continue after a delay."""
+        """An awaitable that sleeps for `delay_s`."""
 
         def begin(then: Then) -> None:
             call_id = self.number()
@@ -135,13 +137,13 @@ class Calls:
         """Drop an open call without calling its `then`; harmless if it is settled."""
         if again := self._again.pop(call_id, None):
             again[3].cancel()
-        self._told.pop(call_id, None)
+        self._on_progress.pop(call_id, None)
         entry = self._open.pop(call_id, None)
         if entry is not None:
             entry[0].cancel()
 
     def settle(self, message: Message) -> bool:
-        """True when `message` was an answer or a deadline of ours (also of a call already settled)."""
+        """Handle a reply, keepalive or timer of a call. Returns whether `message` was consumed."""
         call_id = getattr(message, "call_id", None)
         if call_id is None:
             return False
@@ -157,8 +159,8 @@ class Calls:
             timer, then, timeout_s = self._open[call_id]
             timer.cancel()
             self._open[call_id] = self._world.after(timeout_s, CallTimeout(call_id)), then, timeout_s
-            if call_id in self._told:
-                self._told[call_id](message.progress)
+            if call_id in self._on_progress:
+                self._on_progress[call_id](message.progress)
             return True
         then = self._open[call_id][1]
         self.forget(call_id)

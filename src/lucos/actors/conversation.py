@@ -44,7 +44,10 @@ def perform(conversation: Coroutine[Reply[Any], Any, None]) -> None:
 
 
 async def together(work: Sequence[Callable[[], Coroutine[Reply[Any], Any, T]]], at_once: int) -> list[T]:
-    """The results of coroutines that run side by side. The first `LucError` is raised when all have ended."""
+    """Run coroutines, `at_once` at a time, and return their results.
+
+    The first `LucError` is raised after all have finished.
+    """
     results: dict[int, T] = {}
     errors: list[LucError] = []
     waiting, running = iter(enumerate(work)), min(at_once, len(work))

@@ -1,7 +1,7 @@
 """Messages to the hypervisor port about volumes: the disks on this host, and their images in the store.
 
-The port carries them out and reports. By itself it deletes only fresh disks, and the copy that a move left
-behind once the new host has all of it. `lucos.volumes` decides the rest.
+The port executes requests and reports state. On its own it deletes only `fresh` disks, and a migration's
+source copy once the destination has all data. `lucos.volumes` makes all other decisions.
 """
 
 from __future__ import annotations
@@ -16,15 +16,16 @@ from lucos.actors.message import Message
 
 
 class Attachment(msgspec.Struct, frozen=True):
-    """How a VM gets one of its volumes, in `Perform` and `SetSpec`. The new disk is called `disk`.
+    """How to attach one volume to a VM, in `Perform` and `SetSpec`. The new disk is named `disk`.
 
-    The other fields concern a volume that goes on as it was (`LEFT` or `LAST`). With `former`, the ended disk
-    of that name on this host is renamed. Else the new disk begins as the volume's image, and the port refuses
-    while the store says that a host has newer writes, unless `force`. While the store is away, a local copy
-    of the image will do if it has the version `least`.
+    The other fields apply to a volume that keeps its content (`LEFT` or `LAST`). With `former`, the detached
+    local disk of that name is renamed. Otherwise the new disk starts from the volume's image. Unless `force`
+    is set, the port refuses that while the store records newer writes on a host. While the store is
+    unreachable, a cached copy of the image suffices if its version is at least `least`.
 
-    With a `source`, `former` is an ended and whole disk on that host, which renames it. This host takes it
-    over as after a move. If `source` cannot hand it over, the port raises `Refused` and changes nothing.
+    With a `source`, `former` is a detached and complete disk on that host, which renames it. This host takes
+    the disk over as after a migration. If `source` cannot hand it over, the port raises `Refused` and changes
+    nothing.
     """
 
     disk: str
@@ -35,17 +36,23 @@ class Attachment(msgspec.Struct, frozen=True):
 
 
 class LocalDisk(msgspec.Struct, frozen=True):
-    """A disk of the volume called `volume` on this host.
+    """A disk of the volume named `volume` on this host.
 
-    `vm`: the VM of this host that has it, running, paused or `asleep`; "" if none. `leased`: as it is.
-    `ended`: it takes no more writes, as its VM has ended. `served`: it is open in the disk service.
-    `arriving`: a move has announced it, and has not taken it over yet. `left`: another host has done so.
-    `whole`: none of it is on its former host any more. `untold`: it began while the store was away.
-    `replicated`: its VM's file asks for a replica. `replica`: the host whose copy is in step, if any; an
-    ended disk keeps it until it is stored. `replica_leaves`: that host is being emptied.
-    `at_risk`: a clause for people that says why a replicated disk is not as safe as its file asks; else "".
-    `unsaved_bytes`: what the store lacks. `progress`: how far its `StoreDisk` is, for people.
-    `local_bytes`: what a served disk takes of the drive, which is what its guest has written or read.
+    `vm`: the local VM that uses the disk, running, paused or suspended (`asleep`); "" if none.
+    `leased`: that VM runs under the host's lease.
+    `ended`: the disk is detached and accepts no more writes.
+    `served`: the disk is open in the disk service.
+    `arriving`: an incoming migration has announced the disk, but not taken it over yet.
+    `left`: another host has taken the disk over.
+    `whole`: no data remains to be fetched from the previous host.
+    `untold`: the disk was attached while the store was unreachable.
+    `replicated`: the VE file asks for a replica.
+    `replica`: the host whose replica is in sync, if any. A detached disk keeps it until uploaded.
+    `replica_leaves`: the replica's host is being drained.
+    `at_risk`: a text for users that says why a replicated disk is degraded, or "".
+    `unsaved_bytes`: the data that is not in the store yet.
+    `progress`: a text for users on the progress of `StoreDisk`.
+    `local_bytes`: the drive space of a served disk, which is the data that its guest has written or read.
     """
 
     disk: str
@@ -71,12 +78,12 @@ class LocalDisk(msgspec.Struct, frozen=True):
 
     @property
     def moved_bytes(self) -> int:
-        """What a move copies: all that the store lacks, and what else the guest has used."""
+        """The bytes that a migration copies: all unsaved data, and other data that the guest has used."""
         return max(self.unsaved_bytes, self.local_bytes)
 
 
 class ListDisks(Message, frozen=True):
-    """Answered by `DisksListed`, without asking the store more than once for any disk."""
+    """List this host's disks; answered by `DisksListed`. The store is queried at most once per disk."""
 
     call_id: int
 
@@ -84,7 +91,7 @@ class ListDisks(Message, frozen=True):
 class DisksListed(Message, frozen=True):
     """All disks on this host, unless there is an `error`. `full`: their drive is nearly full.
 
-    `room_bytes`: how much more the drive takes of disks, if that is known.
+    `room_bytes`: the free space for disks on that drive, if known.
     """
 
     call_id: int
@@ -95,10 +102,10 @@ class DisksListed(Message, frozen=True):
 
 
 class StoreDisk(Message, frozen=True):
-    """Make an ended or left disk the latest version of `image`; answered by `DiskStored`. The disk stays.
+    """Upload an `ended` or `left` disk as the latest version of `image`; answered by `DiskStored`.
 
-    `image` is the volume's name, or the image of a volume that is set aside. The port creates it if need be,
-    and sends `UnderWay` while it works. A repeated request does no harm.
+    The local disk is kept. `image` is the volume's name, or the image of a volume in the trash. The port
+    creates the image if needed, and sends `UnderWay` while it works. The request is idempotent.
     """
 
     call_id: int
@@ -107,7 +114,7 @@ class StoreDisk(Message, frozen=True):
 
 
 class DiskStored(Message, frozen=True):
-    """The `version` that has all of the disk. `superseded`: the store names another writer of the image."""
+    """The result of `StoreDisk`: the stored `version`, or `superseded` if the image has another writer."""
 
     call_id: int
     version: int = 0
@@ -116,9 +123,9 @@ class DiskStored(Message, frozen=True):
 
 
 class CloseDisk(Message, frozen=True):
-    """End a disk that no VM has, abort its `StoreDisk`, and stop serving it; answered by `Performed`.
+    """Mark an unused disk `ended`, abort its `StoreDisk`, and stop serving it; answered by `Performed`.
 
-    A disk that is left, or not whole, is served on: the copy between its two hosts goes on.
+    A disk that is `left` or not `whole` is still served, so that the copy between its two hosts continues.
     """
 
     call_id: int
@@ -126,9 +133,9 @@ class CloseDisk(Message, frozen=True):
 
 
 class DropDisk(Message, frozen=True):
-    """Delete a disk that is ended, left or arriving; answered by `Performed`, also if it is gone already.
+    """Delete a disk that is `ended`, `left` or `arriving`; answered by `Performed`. Idempotent.
 
-    With `left`, only if it is left.
+    With `left`, the disk is deleted only if another host has taken it over.
     """
 
     call_id: int
@@ -140,11 +147,11 @@ class DropDisk(Message, frozen=True):
 
 
 class StoredImage(msgspec.Struct, frozen=True):
-    """What the store has under a volume's name. `version` is the latest; 0: there is no image.
+    """The state of a volume in the store. `version` is the latest, or 0 without an image.
 
     `age_s` is the age of the last version that changed data.
-    `writer` is the disk that began last, and is `open` until the image has all of it.
-    `replica` is the host whose copy of that disk is in step; "" if none.
+    `writer` is the most recently attached disk. It is `open` until all its writes are in the image.
+    `replica` is the host whose replica of that disk is in sync, or "".
     """
 
     version: int = 0
@@ -155,7 +162,7 @@ class StoredImage(msgspec.Struct, frozen=True):
 
 
 class LookUpImages(Message, frozen=True):
-    """Answered by `ImagesFound`."""
+    """Look up volumes in the store by name; answered by `ImagesFound`."""
 
     call_id: int
     names: tuple[str, ...]
@@ -171,26 +178,28 @@ class ImagesFound(Message, frozen=True):
 
 
 class Verb(StrEnum):
-    """What an `ImageTask` does. UEFI variables and the TPM go with each version.
+    """The operation of an `ImageTask`. Each version includes the UEFI variables and the TPM state.
 
-    `copy`: make `image` of `source` (`NAME` or `NAME@N`), unless it exists, `source` does not, or `source`
-    has the same data as `unless`. It commits a replica of `NAME` first, if that can be read.
-    `rename`: give the image `source`, with its versions and saved memory, the name `image`. It commits a
-    replica first, as `copy` does. No disk that began before may commit to either name afterwards.
-    `revert`: make `source` the latest version of `image`, which it creates if need be. No disk that began
-    before may commit to it afterwards.
-    `remove`: delete the image of a volume that was set aside, with its saved memory.
-    `forget`: delete what the store knows of the writers of `image`, unless that image exists.
-    `recover`: commit the replica that another host keeps of `image`; fails if it cannot be read.
-    `promote`: make the replica of `image` an ended disk called `fence` on its host, and the image's open
-    writer. It copies nothing. The answer's `images` has that host. It fails, and fences nothing, if the
-    replica is behind or its host does not answer. With `source` = `BEHIND`, one that is behind will do if it
-    is consistent and newer than the store. For a journal of an earlier release it is `recover`.
+    `copy`: create `image` from `source` (`NAME` or `NAME@N`). Does nothing if `image` exists, `source` is
+    missing, or `source` has the same data as `unless`. A readable replica of `NAME` is committed first.
+    `rename`: rename the image `source` to `image`, with its versions and saved memory. A replica is committed
+    first, as for `copy`. Earlier disks are fenced: they can commit to neither name.
+    `revert`: make `source` the latest version of `image`, which is created if needed. Earlier disks are
+    fenced.
+    `remove`: delete the image of a volume in the trash, with its saved memory.
+    `forget`: delete the store's writer records for `image`, unless that image exists.
+    `recover`: commit another host's replica of `image`. Fails if the replica cannot be read.
+    `promote`: turn the replica of `image` into an `ended` disk named `fence` on its host, and make that disk
+    the image's open writer. No data is copied. The reply's `images` names the host. Fails without fencing if
+    the replica is out of sync or its host is unreachable. With `source` = `BEHIND`, an out-of-sync replica is
+    accepted if it is consistent and newer than the store. For a journal of an earlier release, this acts as
+    `recover`.
     `snapshot`: add a version with the same data to `image`, for one checkpoint.
-    `publish`: make an image for users of `source`: `shop.db` becomes `shop-db`, or `shop-db-2`. The answer's
-    `images` has its name, if `source` exists. This and `snapshot` refuse while a host has newer writes.
-    `unpin`: give up what the disks of the removed host `source`, if any, are based on. The answer's `images`
-    has the removed hosts for which the store still keeps that.
+    `publish`: create a user-visible image from `source`: `shop.db` becomes `shop-db`, or `shop-db-2`. The
+    reply's `images` has its name, if `source` exists. `publish` and `snapshot` are refused while a host has
+    newer writes.
+    `unpin`: release the base versions of the disks of the removed host `source`, if given. The reply's
+    `images` names the removed hosts that still have pins.
     """
 
     COPY = "copy"
@@ -209,12 +218,13 @@ BEHIND = "behind"
 
 
 class ImageTask(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A change to the store. Several hosts may carry it out, also at once or late.
+    """A change to the store. Several hosts may execute it, even concurrently or late.
 
-    `fence` is a disk's name (`model.vm.volume.Token`). `rename`, `revert`, `forget`, `recover` and `promote`
-    change nothing if the volume's writer is later than that. Else all but `forget` make it the writer, ended.
-    `held`: a host has all of the volume's disk, so `copy` and `rename` commit no replica.
-    `owner`: of the image that `publish` makes. Earlier releases ignore it.
+    `fence` is a fencing token: a disk name (`model.vm.volume.Token`). `rename`, `revert`, `forget`, `recover`
+    and `promote` do nothing if the volume has a later writer. Otherwise all except `forget` record `fence` as
+    the writer, already ended.
+    `held`: a host has the volume's complete disk, so `copy` and `rename` commit no replica.
+    `owner`: the owner of the image that `publish` creates. Earlier releases ignore it.
     """
 
     verb: Verb
@@ -227,7 +237,10 @@ class ImageTask(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ChangeImage(Message, frozen=True):
-    """Answered by `Performed`, whose `version` is the latest of the task's `image`, or 0 if there is none."""
+    """Execute an `ImageTask`.
+
+    Answered by `Performed`, whose `version` is the latest of the task's `image`, or 0 if there is none.
+    """
 
     call_id: int
     task: ImageTask

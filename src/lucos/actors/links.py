@@ -39,7 +39,7 @@ class Segment(msgspec.Struct, frozen=True):
 
 
 class LanGuest(msgspec.Struct, frozen=True):
-    """A local VM's card on a LAN. Without an `address` it uses the one from the LAN's DHCP server."""
+    """A local VM's NIC on a LAN. Without an `address`, it uses the LAN's DHCP server."""
 
     mac: str
     address: str = ""
@@ -47,9 +47,10 @@ class LanGuest(msgspec.Struct, frozen=True):
 
 
 class Rate(msgspec.Struct, frozen=True):
-    """A VM sends at most `mbps` over all its cards, and receives as much (0: no limit).
+    """A VM's bandwidth limit: `mbps` in each direction, summed over its NICs (0: no limit).
 
-    `mac` is its `Interface.mac`. Either all VMs of a host have `shares` of its interfaces, or none has.
+    `mac` is its `Interface.mac`. Either all VMs of a host have `shares` of the host's interfaces, or none
+    has.
     """
 
     mbps: int
@@ -82,9 +83,9 @@ class Passing(msgspec.Struct, frozen=True):
 class Arrange(Message, frozen=True):
     """Set up exactly these segments on this host, which others reach at `address`; answered by `Arranged`.
 
-    `hosts` are the addresses of the LUC's hosts. Only they may send VXLAN frames, and outbound traffic of VMs
-    cannot reach them. `lan_guests` are on this host or about to arrive. `ves` names the VE of each
-    network whose traffic with the outside this host carries: the port reports that to `NEAR`.
+    `hosts` are the addresses of the cluster's hosts. Only they may send VXLAN frames, and outbound VM traffic
+    cannot reach them. `lan_guests` are on this host or about to arrive. `ves` names the VE of each network
+    whose external traffic this host carries. The port reports that traffic to `NEAR`.
     """
 
     call_id: int

@@ -1,4 +1,4 @@
-"""Messages between actors and the codec that carries them between nodes.
+"""Messages between actors and the codec that carries them between hosts.
 
 A frame is msgpack `[WIRE_VERSION, to, sender, message]`; `to` and `sender` are addresses `node/actor`.
 Every message type is a frozen struct tagged with its class name, so one decoder knows them all and
@@ -32,7 +32,7 @@ class Message(msgspec.Struct, frozen=True, tag=True):
 
 
 class Reminder(Message, frozen=True):
-    """A message that an actor sends to itself. The decoder omits it, so no other node can send one."""
+    """A message that an actor sends to itself. The decoder omits it, so no other host can send one."""
 
     def __init_subclass__(cls, **_: Any) -> None:
         pass
@@ -56,10 +56,10 @@ class Stamp(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Datagram(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """A message that travels by datagram: small, may be lost, duplicated or reordered (membership only).
+    """A small membership message, sent over UDP. It may be lost, duplicated or reordered.
 
-    No other type is accepted there, as whoever has the LUC's key can send datagrams. The `stamp` is only on
-    the wire: actors neither write nor see it.
+    No other type is accepted over UDP, because anyone with the gossip key can send datagrams. The `stamp`
+    exists only on the wire: actors neither set nor see it.
     """
 
     stamp: Stamp | None = None

@@ -10,7 +10,10 @@ POLICY = "policy"
 
 
 class AskPolicy(Reminder, frozen=True):
-    """Answered by `PolicyAnswered`. The port adds the time and the table to the state."""
+    """Ask the policy to decide; answered by `PolicyAnswered`.
+
+    The port adds the time and the policy's settings table to the state.
+    """
 
     call_id: int
     state: State

@@ -1,13 +1,13 @@
 """The ports: the messages by which trackers use the outside world. An adapter answers each port.
 
-| port       | actor name   | real adapter                    | embedded / simulated             |
-|------------|--------------|---------------------------------|----------------------------------|
-| Hypervisor | `hypervisor` | `hypervisors.libvirt.adapter`   | `hypervisors.simulated.adapter`          |
-| Registry   | `registry`   | SQLite, etcd (`actors.real`)    | `actors.simulated.registry`      |
-| Links      | `links`      | `hostnet.links` (Linux)     | `hypervisors.simulated.links`    |
-| Solver     | `solver`     | a process (`actors.real.solver`) | `actors.simulated.solver`       |
-| Transport  | (World.send) | gRPC and sealed UDP             | simulated network                |
-| Clock      | (World.now_s, World.after) | asyncio           | virtual                          |
+| port       | actor name    | real adapter                     | embedded / simulated            |
+|------------|---------------|----------------------------------|---------------------------------|
+| Hypervisor | `hypervisor`  | `hypervisors.libvirt.adapter`    | `hypervisors.simulated.adapter` |
+| Registry   | `registry`    | SQLite, etcd (`actors.real`)     | `actors.simulated.registry`     |
+| Links      | `links`       | `hostnet.links` (Linux)          | `hypervisors.simulated.links`   |
+| Solver     | `solver`      | a process (`actors.real.solver`) | `actors.simulated.solver`       |
+| Transport  | (World.send)  | gRPC and sealed UDP              | simulated network               |
+| Clock      | (World.after) | asyncio                          | virtual                         |
 
 `actors.links` has the messages of Links, `actors.keeping` those about disks and images.
 Other hosts send the messages with a `tag` to the host actor, which
@@ -41,7 +41,7 @@ LAST = "@last"
 
 
 class Perform(Message, frozen=True):
-    """Do `action` on this node's hypervisor. The sender always gets exactly one `Performed`.
+    """Do `action` on this host's hypervisor. The sender always gets exactly one `Performed`.
 
     Boot needs `spec`. `image` overrides the spec's image, and may be `LEFT` or `LAST`. Booting an `adopted`
     VM takes it over, and starts it if it is off. `volumes` says by name how the VM gets its volumes; the port
@@ -113,14 +113,14 @@ class Performed(Message, frozen=True):
 
 
 class CutPower(Message, frozen=True):
-    """Wait no longer for a VM that shuts down. Answered by `Performed`; `Refused` if it does not."""
+    """Power off a VM that is shutting down. Answered by `Performed`, with `Refused` for any other VM."""
 
     call_id: int
     vm: str
 
 
 class AbortMigration(Message, frozen=True):
-    """Abort the migration of `vm` away from this node, if one runs; its `Perform` then fails.
+    """Abort the migration of `vm` away from this host, if one runs; its `Perform` then fails.
 
     It also aborts a suspend or a resume. A `Kill` must follow an aborted resume.
     """
@@ -184,7 +184,7 @@ class GiveBack(Message, frozen=True, tag="GiveVmBack"):
 
 
 class Guard(Message, frozen=True):
-    """Allow the leased VMs in `vms` to run until `until_s` on the node's clock.
+    """Allow the leased VMs in `vms` to run until `until_s` on the host's clock (self-fencing).
 
     The hypervisor freezes other leased VMs now, and all at that time, even if the agent has died. A later
     `Guard` can unfreeze them. Answered by `Performed` if it has a `call_id`.
@@ -203,7 +203,7 @@ class Curb(Message, frozen=True):
 
 
 class Ping(Message, frozen=True):
-    """Ask the guest for a sign of life; answered by `Pinged`. The mini guest has `for_s` to give it."""
+    """Check that a guest is alive; answered by `Pinged`. `for_s` is the timeout for the mini guest."""
 
     call_id: int
     vm: str
@@ -214,10 +214,11 @@ MINI_PORT, AGENT_PORT = "org.lucos.guest.0", "org.qemu.guest_agent.0"
 
 
 class Pinged(Performed, frozen=True):
-    """Whether the guest has answered on `port`. Without a `port`: it has none open, or if `ok`, is excused.
+    """Whether the guest answered on `port`.
 
-    A guest is excused while its VM is held, busy or not running, and when the hypervisor fails. After a miss,
-    `io_count` counts its finished disk requests and sent packets, and `run_delay_s` is as in `VmSample`.
+    Without a `port`, the guest has none open or, if `ok`, the check was skipped. It is skipped while the VM
+    is held, busy or not running, and when the hypervisor fails. After a missed ping, `io_count` counts the
+    guest's completed disk requests and sent packets, and `run_delay_s` is as in `VmSample`.
     """
 
     port: str = ""
@@ -278,7 +279,7 @@ class Checkpoint(Message, frozen=True, tag="TakeCheckpoint"):
 
 
 class Sample(Message, frozen=True):
-    """Ask for the VMs of this node and their counters; answered by `Sampled`.
+    """Ask for the VMs of this host and their counters; answered by `Sampled`.
 
     With `period_s`, a port that notices changes keeps answering until the next `Sample`. It answers at the
     end of each period in which a VM came, left, or changed its state or CPU demand. While the total demand is
@@ -291,13 +292,13 @@ class Sample(Message, frozen=True):
 
 
 class VmSample(msgspec.Struct, frozen=True):
-    """Counters of one VM since its QEMU process started on this node (they restart after a migration).
+    """Counters of one VM since its QEMU process started on this host. A migration resets them.
 
-    `run_delay_s` is time its threads were runnable but not running: demand that a saturated host hides.
-    `incoming` is a VM still being received: it does not run here yet. `migrating` is one being sent away.
-    `wanted_pct` is what the guest wants now, in percent of a core, from a port that knows; below 0 it does
-    not, and the counters must tell. `trouble` says why the guest does not come up. With the `cause`
-    `ErrorKind.DISK_FAILED` it says why its disk fails; such a VM runs while it retries.
+    `run_delay_s` is the time that its threads were runnable but not running: demand that a saturated host
+    hides. An `incoming` VM is still being received, and does not run here yet. A `migrating` VM is being sent
+    away. `wanted_pct` is the current CPU demand in percent of a core. It is negative if the port does not
+    know the demand, which must then be derived from the counters. `trouble` says why the guest fails to boot.
+    With the `cause` `ErrorKind.DISK_FAILED`, it says why the disk fails; such a VM runs while it retries.
     """
 
     spec: VmSpec
@@ -314,11 +315,11 @@ class VmSample(msgspec.Struct, frozen=True):
 
 
 class Sampled(Message, frozen=True):
-    """A reading that began at `time_s` on the node's monotonic clock, and took `took_s`.
+    """A reading that started at `time_s` on the host's monotonic clock, and took `took_s`.
 
     Repeated answers to a `Sample` are `partial`: `vms` has the changed VMs and `gone` the vanished ones.
-    `others` always lists all VMs outside the LUC, by the hypervisor's names; stopped ones are `ready`. Their
-    `memory_used_mib`, and the `set_aside_mib` of huge pages, are not available to the LUC.
+    `others` always lists all unmanaged VMs, by the hypervisor's names; stopped ones are `ready`. Their
+    `memory_used_mib`, and the `set_aside_mib` reserved for huge pages, are not available to the cluster.
     """
 
     call_id: int
@@ -343,13 +344,13 @@ DISK_TROUBLE = "paused for its disk: "
 
 
 class DomainChanged(Message, frozen=True):
-    """A VM of this node changed by itself or by a call.
+    """A VM of this host changed by itself or by a call.
 
     `change`: started, incoming, arrived (a migration came in and runs), left (migrated away), stopped,
     crashed, paused, resumed, suspended, rebooted, migration-failed, connection-lost, connection-restored
     (the last two with an empty `vm`: the hypervisor itself went away or came back). `detail` says why, where
     that is known: `SWITCHED_OFF` for a guest that stopped by itself. A guest that does not come up is stuck,
-    and unstuck when it goes on. `DISK_FAILED` and `DISK_RECOVERED` come once, however often a VM retries.
+    and unstuck when it recovers. `DISK_FAILED` and `DISK_RECOVERED` come once, however often a VM retries.
     The `cause` of a guest that is stuck in a panic is `ErrorKind.KERNEL_PANIC`.
     """
 
@@ -426,7 +427,7 @@ class RegistryWatch(Message, frozen=True):
 
 
 class RegistryChanged(Reminder, frozen=True):
-    """A watch has begun, was interrupted, or has seen a put or a delete. It does not see leases."""
+    """A watch has started, was interrupted, or has seen a put or a delete. Lease changes are not reported."""
 
 
 class RegistryReply(Message, frozen=True):

@@ -22,7 +22,7 @@ def begin_process() -> None:
 
 
 def user_name(uid: int) -> str:
-    """Its number, for a user who has no name."""
+    """The name of a user, or the numeric UID if it has no name."""
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:
@@ -30,7 +30,7 @@ def user_name(uid: int) -> str:
 
 
 def login_name(pid: int, uid: int) -> str:
-    """Who logged in and started process `pid`, also through `sudo`. Without a login, the user `uid`."""
+    """The login user of process `pid`, even through `sudo`. Without a login session, the user `uid`."""
     try:
         with open(f"/proc/{pid}/loginuid", "rb") as file:
             login = int(file.read())

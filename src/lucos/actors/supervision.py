@@ -1,6 +1,6 @@
-"""Supervision: decides by the cause what happens to an actor that raised, and limits its restarts.
+"""Supervision: decides by the exception what happens to a failed actor, and limits its restarts.
 
-Source: the seeds' AkkaArc (one-for-one, two retries in a second; decide by the cause of the failure).
+Modelled on the AkkaArc prototype (one-for-one, two retries in a second; decide by the cause of the failure).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ class Decision(StrEnum):
 
 
 class Supervisor:
-    """Decides for one actor. Errors of input cannot have damaged its state; anything else may have."""
+    """Supervises one actor. A `LucError` or `WireError` leaves its state intact; other errors may not."""
 
     def __init__(self, restarts_max: int = 3, within_s: float = 10.0) -> None:
         self._restarts_max = restarts_max

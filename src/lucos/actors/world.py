@@ -30,10 +30,10 @@ class Random(Protocol):
 
 
 class Timer(Protocol):
-    """A message to oneself that has not arrived yet."""
+    """A pending timer message from an actor to itself."""
 
     def cancel(self) -> None:
-        """Make sure it never arrives; harmless when it already has."""
+        """Cancel the delivery. Does nothing if the message was already delivered."""
 
 
 class World(Protocol):
@@ -44,13 +44,13 @@ class World(Protocol):
 
     @property
     def random(self) -> Random:
-        """This actor's own stream."""
+        """This actor's own random number generator."""
 
     def now_s(self) -> float:
-        """Monotonic seconds of this node."""
+        """Monotonic seconds of this host."""
 
     def send(self, to: str, message: Message) -> None:
-        """Send to `node/actor`, or to `actor` on this node. At most once, ordered per peer, possibly lost."""
+        """Send to `node/actor`, or to `actor` on this host. At most once, ordered per peer, possibly lost."""
 
     def after(self, delay_s: float, message: Message) -> Timer:
         """Deliver `message` to this actor after `delay_s`; it is lost if the actor is restarted meanwhile."""
@@ -59,13 +59,13 @@ class World(Protocol):
         """Start a child under this actor's supervision."""
 
     def emit(self, kind: EventKind, subject: str, text: str, **data: Detail) -> None:
-        """Record an event (model.Event) for people, traces and laws."""
+        """Record an event (model.Event) for users, traces and invariant checks."""
 
     def load(self) -> bytes | None:
-        """What this actor saved last, also after a crash of the agent; None at first."""
+        """The state that this actor last saved, or None. It survives a crash of the agent."""
 
     def save(self, state: bytes) -> None:
-        """Make `state` durable before any message sent after this call leaves the node."""
+        """Make `state` durable before any message sent after this call leaves the host."""
 
 
 class Actor:

@@ -21,13 +21,13 @@ def write_durably(path: Path, content: bytes, mode: int = 0o600) -> None:
 
 
 def rename_durably(path: Path, to: Path) -> None:
-    """Rename a file or folder; it has the new name on the medium when this returns."""
+    """Rename a file or folder, and flush the change to disk before returning."""
     path.rename(to)
     sync_folder(to.parent)
 
 
 def sync_folder(path: Path) -> None:
-    """Bring the names in a folder to the medium."""
+    """Flush a folder's entries to disk with fsync."""
     directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(directory)

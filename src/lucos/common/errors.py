@@ -7,9 +7,9 @@
      ├─ EnvironmentMissing        3   not root, a program or library absent or too old
      ├─ Unreachable               4   the agent or a peer does not answer
      │   └─ RegistryFailed        4   the registry does not answer, or a record cannot be read
-     ├─ Refused                   5   understood, but cannot be done now: no room, busy, constraints
-     └─ OperationFailed           6   begun and ended in a definite state other than the one wanted
-         └─ ResultLost            6   a guest has forgotten a command that it began
+     ├─ Refused                   5   understood, but cannot be done now: no capacity, busy, constraints
+     └─ OperationFailed           6   started, but ended in a definite state other than the one wanted
+         └─ ResultLost            6   a guest has lost the result of a command that it started
 
 A message says what is at fault and what to do; `hint` is printed on a line of its own.
 """
@@ -47,7 +47,7 @@ class ErrorKind(StrEnum):
 
     @classmethod
     def _missing_(cls, _value: object) -> ErrorKind:
-        """A host of a later release may have more kinds, and its reply must not be dropped."""
+        """Map an unknown kind to `OTHER`, so that the reply of a later release is not dropped."""
         return cls.OTHER
 
 
@@ -64,12 +64,12 @@ class LucError(Exception):
 
     @property
     def in_full(self) -> str:
-        """With the hint, for where there is one line only."""
+        """The message and its hint on one line."""
         return f"{self.message} ({self.hint})" if self.hint else self.message
 
     @property
     def kind(self) -> ErrorKind:
-        """The name that travels on the wire, of the nearest class of this module; see `from_wire`."""
+        """The error's kind on the wire: the name of its nearest class in `_BY_NAME`. See `from_wire`."""
         return ErrorKind(next(cls.__name__ for cls in type(self).__mro__ if cls.__name__ in _BY_NAME))
 
 
@@ -106,7 +106,7 @@ class Unreachable(LucError):
 
 
 class RegistryFailed(Unreachable):
-    """Between hosts and their parts: people get `Unreachable`, with the members that do not answer."""
+    """A registry request failed. Internal only: users get `Unreachable`, which names the silent members."""
 
 
 class Refused(LucError):
@@ -114,7 +114,7 @@ class Refused(LucError):
 
 
 class Unauthenticated(Refused):
-    """The token is missing, wrong, withdrawn or too old."""
+    """The token is missing, wrong, revoked or expired."""
 
     cause = ErrorKind.UNAUTHENTICATED
 
@@ -126,7 +126,7 @@ class Forbidden(Refused):
 
 
 class Stale(Refused):
-    """What was to be changed has another revision by now."""
+    """The object to be changed no longer has the expected revision."""
 
     cause = ErrorKind.STALE
 
@@ -168,9 +168,10 @@ def from_wire(kind: str, message: str, hint: str = "") -> LucError:
 
 
 def cause_of(told: object, text: str, op: str = "") -> ErrorKind:
-    """The cause that a host has `told`. Hosts of 0.2.0 tell none: only here is it read from their text.
+    """The error cause that a host reported in `told`.
 
-    `op`: the operation that `text` answers, if any.
+    Hosts of 0.2.0 report none. This function is the only place that derives the cause from their `text`. `op`
+    is the operation that `text` answers, if any.
     """
     if isinstance(told, ErrorKind):
         return told

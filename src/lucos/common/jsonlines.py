@@ -34,7 +34,7 @@ class Failure(msgspec.Struct, frozen=True):
 
 
 def defect(error: BaseException, log: str = "the agent's log") -> LucError:
-    """What a client learns of an exception that nobody expected."""
+    """The error that a client gets for an unexpected exception."""
     hint = f"{log} has the details; this is a defect worth reporting"
     return LucError(f"internal error: {type(error).__name__}: {error}", hint=hint)
 

@@ -29,7 +29,7 @@ def use_huge_pages() -> None:
 
 
 def peak_rss_mb() -> float | None:
-    """The most memory it has had; None on Windows, where Python cannot tell."""
+    """The peak resident memory of this process in MiB, or None on Windows."""
     try:
         import resource
     except ImportError:

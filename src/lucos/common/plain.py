@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from unicodedata import category
 
-# Of characters that act instead of being seen, or stand for none.
+# Unicode categories of control, format, unassigned and other non-printing characters.
 _NOT_SEEN = ("Cc", "Cf", "Cn", "Co", "Cs", "Zl", "Zp")
 
 
@@ -17,24 +17,24 @@ def plain(text: str) -> str:
 
 
 def one_line(text: str) -> str:
-    """The same for what is only a part of a line, such as a name."""
+    """Like `plain`, but also replaces line breaks and tabs. For inline text such as a name."""
     return text if text.isprintable() else plain(text).replace("\n", "\ufffd").replace("\t", " ")
 
 
 def counted(number: int, noun: str) -> str:
-    """1 VM, 2 VMs."""
+    """Format a count with its noun: 1 VM, 2 VMs."""
     return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
 def listed(items: Iterable[object], shown_max: int = 8) -> str:
-    """`a, b and 3 more`."""
+    """Format a list of at most `shown_max` items: `a, b and 3 more`."""
     known = list(items)
     rest = len(known) - shown_max
     return ", ".join(map(str, known[:shown_max])) + (f" and {rest} more" if rest > 0 else "")
 
 
 def amount(size_bytes: float) -> str:
-    """12.5 MiB, 1.8 TiB."""
+    """Format a size: 12.5 MiB, 1.8 TiB."""
     size, unit = size_bytes / 2**20, 0
     while size >= 1024 and unit < 2:
         size, unit = size / 1024, unit + 1
@@ -42,7 +42,7 @@ def amount(size_bytes: float) -> str:
 
 
 def lasted(time_s: float) -> str:
-    """40 s, 5 min, 3 h, 14 days."""
+    """Format a duration: 40 s, 5 min, 3 h, 14 days."""
     for unit, unit_s, below in (("s", 1, 90), ("min", 60, 90), ("h", 3600, 48)):
         if time_s < below * unit_s:
             return f"{max(time_s, 0.0) / unit_s:.0f} {unit}"

@@ -1,4 +1,4 @@
-"""Tables as spreadsheets save them: what separates columns, where their names are, how numbers look."""
+"""Reads CSV files from spreadsheets. Detects the separator, the header row and the number format."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from lucos.common.texts import read_text
 
 TABLE_BYTES_MAX = 512 * 1024 * 1024
 TITLE_LINES_MAX = 50
-"""So many lines may be above the names of the columns."""
+"""The header row is searched for in this many lines."""
 TOTALS = ("total", "totals", "sum")
-"""What the last line of a table may be called."""
+"""Labels that mark a table's last row as a totals row."""
 _SEPARATORS = ",;\t|"
 _SHOWN = 60
 
@@ -24,14 +24,14 @@ _SHOWN = 60
 _CLEAR = r"(?:0{0}\d+|\d+{0}(?:\d\d?|\d{{4,}})|\d{{1,3}}(?:{1}\d{{3}})+{0}\d+)"
 _GROUPS = {mark: re.compile(rf"[-+]?\d{{1,3}}(?:{re.escape(mark)}\d{{3}})+") for mark in ",."}
 
-# Between thousands, as in French.
+# Spaces as thousands separators, as in French.
 _SPACES = re.compile(r"(?<=\d)[\u00a0\u202f](?=\d{3}(?!\d))")
 
 
 class Table(NamedTuple):
-    """`rows` has the line and the wanted cells of each row that is not empty, `titles` what is above them.
+    """A parsed table. `rows` yields the line number and the requested cells of each non-empty row.
 
-    `others` are the titles of the columns that nobody wanted.
+    `titles` are the headers of the requested columns, and `others` those of the remaining columns.
     """
 
     text: str
@@ -47,16 +47,16 @@ class Numbers:
 
     def __init__(self, text: str, separator: str) -> None:
         commas = _example(text, separator, ",")
-        # Between commas, a number with one has quotes.
+        # In a comma-separated file, a number with a decimal comma is quoted.
         points = _example(text, separator, ".") if separator != "," or '"' in text else ""
         if commas and points:
             raise ValueError(f"it has decimal points and decimal commas: {points} and {commas}")
         self._mark = "," if commas else "." if points else ""
-        # Programs write points, and commas between columns; a spreadsheet's semicolon comes with either.
+        # Comma-separated files default to decimal points. Semicolon-separated files may use either mark.
         self._points = bool(points) or (separator == "," and not commas)
 
     def read(self, text: str) -> float:
-        """Raises `ValueError` with what is wrong."""
+        """Parse a number. Raises `ValueError` with the reason."""
         plain = text if self._points and "," not in text else self._plain(text)
         try:
             return float(plain if plain.isascii() else _SPACES.sub("", plain))
@@ -64,7 +64,7 @@ class Numbers:
             raise ValueError(f"{text!r} is not a number" if text else "the cell is empty") from None
 
     def _plain(self, text: str) -> str:
-        """A number as Python writes it."""
+        """Convert a number to Python's notation."""
         if not self._mark:
             for mark in ",.":
                 if _GROUPS[mark].fullmatch(text):
@@ -78,7 +78,7 @@ class Numbers:
 
 
 def _example(text: str, separator: str, mark: str) -> str:
-    """A number of the table that can only have `mark` before its fraction, if there is one."""
+    """A number in the table that unambiguously uses `mark` as its decimal mark, or ""."""
     edge = '"' if mark == separator else f'["\n{re.escape(separator)}]'
     clear = _CLEAR.format(re.escape(mark), re.escape("," if mark == "." else "."))
     found = re.search(rf"{edge} *[-+]?({clear}) *%? *(?={edge}|\Z)", text)
@@ -91,9 +91,9 @@ def read_table(
     optional: Sequence[str] = (),
     meant: Callable[[str], str] = lambda name: name,
 ) -> Table:
-    """The columns `wanted` of a table, and the `optional` ones, in any order and letter case.
+    """Read the `wanted` and `optional` columns of a table, in any order and letter case.
 
-    Others have no effect. `meant` turns a name in small letters into that of a column.
+    Other columns are ignored. `meant` maps a lower-case header to its canonical column name.
     """
     return table_in(read_text(path, TABLE_BYTES_MAX), path, wanted, optional, meant)
 
@@ -127,7 +127,7 @@ def table_in(
         except ValueError as error:
             raise InputError(str(error), file=str(path), hint="write all numbers in one way") from None
         places = [names.index(name) if name in names else -1 for name in columns]
-        above = number - text.lower().startswith("sep=")  # Excel's own word on what separates the columns
+        above = number - text.lower().startswith("sep=")  # Excel's separator declaration
         others = [title for place, title in enumerate(titles) if title and place not in places]
         titles = [titles[place] if place >= 0 else "" for place in places]
         return Table(text, _rows(text, separator, number + 1, places, path), above, numbers, titles, others)

@@ -18,9 +18,9 @@ from unicodedata import normalize
 from lucos.common.errors import InputError
 
 TEXT_BYTES_MAX = 2 * 1024 * 1024
-"""Of one text that a person writes."""
+"""The maximum size of a hand-written text file."""
 TOML_DEPTH_MAX = 32
-"""Of lists and tables in each other, and of parts of a key."""
+"""The maximum nesting depth of lists and tables, and the maximum number of parts in a dotted key."""
 
 _MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
@@ -30,7 +30,7 @@ _MARKS = (
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
-# Only so many known words are compared with a misspelt one.
+# The maximum number of known words that are compared with a misspelt one.
 _CANDIDATES_MAX = 2000
 _TOKEN = re.compile(
     r"""'{3}.*?'{3} | "{3}(?:[^"\\]++|\\.|"(?!""))*+"{3} | (?P<open>'{3}|"{3})
@@ -45,7 +45,7 @@ def read_text(path: Path, most_bytes: int = TEXT_BYTES_MAX) -> str:
 
 
 def read_bytes(path: Path, most_bytes: int) -> bytes:
-    """What is in a file; no more is read than may be."""
+    """Read a file. Raises `InputError` if it is unreadable or larger than `most_bytes`."""
     try:
         with path.open("rb") as file:
             data = file.read(most_bytes + 1)
@@ -99,12 +99,12 @@ def parse_toml(text: str) -> dict[str, Any]:
 
 
 def _check_depth(text: str) -> None:
-    """`tomllib` needs much memory for keys of many parts, and ends in its own way when lists are deep."""
+    """Reject deep nesting: `tomllib` needs much memory for long dotted keys, and overflows on deep lists."""
     depth = parts = 0
     for token in _TOKEN.finditer(text):
         first = token[0][0]
         if token["open"]:
-            return  # what does not end is told by tomllib
+            return  # tomllib reports the unterminated string
         if first in "[{":
             depth += 1
         elif first in "]}":
@@ -119,7 +119,7 @@ def _check_depth(text: str) -> None:
 
 
 def spelling(name: str) -> str:
-    """What is left of a name without letter case, accents, punctuation and leading zeros."""
+    """Normalise a name by removing letter case, accents, punctuation and leading zeros."""
     plain = re.sub(r"(?<=\d)[\W_]+(?=\d)", " ", normalize("NFKD", name).casefold())
     return re.sub(r"(?<!\d)0+(?=\d)", "", re.sub(r"[^\w ]|_|(?<!\d) | (?!\d)", "", plain)) or name
 

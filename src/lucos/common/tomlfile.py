@@ -1,9 +1,9 @@
 """Reads TOML files strictly into structs. Each error has a file, line, field and hint.
 
-The types of fields say what errors tell of them: `Meta(description=...)` what a text must be, `examples` what
-may stand there.
+Error messages use the fields' type annotations: `Meta(description=...)` describes valid strings, and
+`examples` supplies sample values.
 
-`Document` keeps where each value comes from: a line of the file, or an override such as `--set hosts=512`.
+`Document` tracks where each value comes from: a line of the file, or an override such as `--set hosts=512`.
 `to_toml` is the inverse, for plain values.
 """
 
@@ -62,7 +62,7 @@ class Places:
             elif header := _HEADER.match(line):
                 table = header[1]
                 outer, _, inner = table.rpartition(".")
-                if outer in arrays:  # it belongs to the latest of these
+                if outer in arrays:  # a subtable of the array's latest element
                     table = f"{outer}.{counts[outer]}.{inner}"
                 if line.lstrip().startswith("[["):
                     arrays.add(table)
@@ -123,9 +123,9 @@ class Document:
         return cls(read_text(path), str(path))
 
     def override(self, path: str, value: Any, origin: str, swept: str = "") -> None:
-        """Give the field at a dotted path another value; `origin` is what errors about it call it.
+        """Override the field at a dotted path. `origin` names the override in error messages.
 
-        `swept` is the key of [sweep] that asks for it.
+        `swept` is the key of [sweep] that causes the override, if any.
         """
         *tables, key = path.split(".")
         at: Any = self.data
@@ -225,7 +225,7 @@ class Document:
         return self.error(path, f"{key}: must be {rule}{shown}", hint)
 
     def _wrong_key(self, where: str, shape: type) -> InputError:
-        """For a table whose keys the user chooses. msgspec does not say which one it refuses."""
+        """The error for an invalid user-chosen key in a table. msgspec does not name the key."""
         steps = tuple(re.findall(r"[\w-]+", where))
         path, kind = ".".join(steps), getattr(field_info(shape, steps), "key_type", None)
         pattern = getattr(getattr(kind, "type", kind), "pattern", None)
@@ -236,7 +236,7 @@ class Document:
 
 
 def _titled(path: str) -> str:
-    """`[vm]` for `vm.0`."""
+    """The table header of a dotted path: `[vm]` for `vm.0`."""
     return f"[{re.sub(r'[.][0-9]+', '', path)}]" if path else "the file"
 
 
@@ -245,7 +245,7 @@ def _is_tables(value: object) -> bool:
 
 
 def _said(info: Any) -> dict[str, Any]:
-    """What the type of a field says of itself, for people."""
+    """The description and examples in a field's type annotation."""
     if isinstance(info, inspect.UnionType):
         return next(filter(None, map(_said, info.types)), {})
     return (info.extra_json_schema or {}) if isinstance(info, inspect.Metadata) else {}
@@ -264,7 +264,7 @@ def _addition(name: str, info: Any) -> str:
 
 
 def unit_hint(key: str, value: object) -> str:
-    """For a quantity with a unit (`1h`) where the key names the unit (`duration_s`): what to write."""
+    """A hint for a value with a unit (`1h`) under a key that already names its unit (`duration_s`)."""
     unit = _UNITS.get(key.rpartition("_")[2])
     if unit is None:
         return ""
@@ -288,7 +288,7 @@ def _structs(info: Any) -> Iterator[Any]:
 
 
 def _items(info: Any) -> Any:
-    """The type of the items of a list, None for what is no list."""
+    """The item type of a list type, or None for other types."""
     if isinstance(info, inspect.UnionType):
         return next(filter(None, map(_items, info.types)), None)
     if isinstance(info, inspect.Metadata):

@@ -1,4 +1,4 @@
-"""Sheets of Excel's workbooks, as the text of tables. It takes the extra `xlsx`."""
+"""Converts sheets of Excel workbooks to CSV text. Needs the extra `xlsx`."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from lucos.common.errors import EnvironmentMissing, InputError
 from lucos.common.texts import size_of
 
 ROWS_MAX = 1_048_576
-"""As in Excel."""
+"""Excel's own row limit."""
 COLUMNS_MAX = 1000
 
 
 def sheets_of(path: Path, names: Sequence[str], most_bytes: int) -> dict[str, str]:
-    """These sheets, with commas between cells; raises `InputError`. `most_bytes` limits the unpacked file."""
+    """The named sheets as CSV text. `most_bytes` limits the uncompressed size. Raises `InputError`."""
     try:
         with ZipFile(path) as archive:
             size_bytes = sum(member.file_size for member in archive.infolist())
@@ -28,7 +28,7 @@ def sheets_of(path: Path, names: Sequence[str], most_bytes: int) -> dict[str, st
         raise InputError(f"cannot read: {error.strerror}", file=str(path)) from None
     except BadZipFile:
         hint = "it may be cut off, have a password, or be an old .xls: save it as .xlsx, or export CSV files"
-        raise InputError("this is no workbook of Excel 2007 or later", file=str(path), hint=hint) from None
+        raise InputError("this is not a workbook of Excel 2007 or later", file=str(path), hint=hint) from None
     if size_bytes > most_bytes:
         words = f"too large: it may have {size_of(most_bytes)}, unpacked"
         raise InputError(words, file=str(path), hint=f"keep only the sheets {' and '.join(names)}")
@@ -44,7 +44,7 @@ def sheets_of(path: Path, names: Sequence[str], most_bytes: int) -> dict[str, st
                 return {name: _text(book[_title(name, book.sheetnames, path)], path) for name in names}
     except InputError:
         raise
-    except Exception as error:  # of zip, XML or openpyxl, which names none
+    except Exception as error:  # zip, XML and openpyxl errors share no base class
         raise InputError(f"cannot read the workbook: {error}", file=str(path), hint="save it again") from None
 
 
@@ -68,7 +68,7 @@ def _text(sheet: Any, path: Path) -> str:
 
 
 def _cell(value: object) -> str:
-    """Each row stays one line, so that errors name it."""
+    """Format a cell without line breaks, so that line numbers in errors match row numbers."""
     if isinstance(value, float) and value.is_integer():
         return str(int(value))
     return "" if value is None else "; ".join(str(value).splitlines())

@@ -1,1 +1,1 @@
-"""What Linux does for the networks of VMs: bridges, VXLAN, DHCP, firewall and limits of traffic."""
+"""Linux host networking for VMs: bridges, VXLAN, DHCP, firewall and traffic limits."""

@@ -6,7 +6,7 @@ import struct
 
 
 def checksum(data: bytes) -> bytes:
-    """Never zero, which in UDP means that there is none."""
+    """The checksum of `data`. It is never zero, which in UDP means that there is no checksum."""
     total = sum(word for (word,) in struct.iter_unpack(">H", data + bytes(len(data) % 2)))
     while total >> 16:
         total = (total & 0xFFFF) + (total >> 16)

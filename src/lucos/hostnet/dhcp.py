@@ -26,17 +26,17 @@ _BROADCAST = IPv4Address("255.255.255.255")
 _DEVICE_NAME_BYTES = 16
 
 Listen = Callable[[str], socket.socket]
-Heed = Callable[[socket.socket, Segment], None]
+Handler = Callable[[socket.socket, Segment], None]
 
 
 class DhcpServer:
     """One socket for each network that has VMs on this host.
 
-    `listen` opens the socket on a bridge, and `heed` answers a request. Both default to IPv4.
+    `listen` opens the socket on a bridge, and `handle` answers a request. Both default to IPv4.
     """
 
-    def __init__(self, listen: Listen | None = None, heed: Heed | None = None) -> None:
-        self._listen, self._heed = listen or _listening, heed or _heed
+    def __init__(self, listen: Listen | None = None, handle: Handler | None = None) -> None:
+        self._listen, self._handle = listen or _listening, handle or _handle
         self._segments: dict[int, Segment] = {}
         self._sockets: dict[int, socket.socket] = {}
 
@@ -61,7 +61,7 @@ class DhcpServer:
 
     def _read(self, network: int) -> None:
         with suppress(OSError):
-            self._heed(self._sockets[network], self._segments[network])
+            self._handle(self._sockets[network], self._segments[network])
 
 
 def _listening(device: str) -> socket.socket:
@@ -78,10 +78,10 @@ def _listening(device: str) -> socket.socket:
     return server
 
 
-def _heed(server: socket.socket, segment: Segment) -> None:
+def _handle(server: socket.socket, segment: Segment) -> None:
     """Answer one request, through a raw socket.
 
-    With a UDP socket the kernel leaves the checksum to the network card. Under vhost nobody completes it, and
+    With a UDP socket the kernel offloads the checksum to the NIC. Under vhost it is never completed, and
     clients that read raw packets drop the answer.
     """
     if not (reply := answer(server.recv(2048), segment)):
@@ -127,12 +127,14 @@ def answer(packet: bytes, segment: Segment) -> bytes | None:
     wanted = asked.get(50, packet[12:16])
     if kind == DHCPREQUEST and wanted not in (link.ip.packed, bytes(4)):
         return _reply(packet, DHCPNAK, IPv4Address(0), [(54, server)])
-    told = [(54, server), (1, link.netmask.packed), (26, struct.pack(">H", segment.mtu))]
-    told += [(12, name.encode())]
-    told += [(3, server), (6, server)] if segment.gateway else []
+    reply_options = [(54, server), (1, link.netmask.packed), (26, struct.pack(">H", segment.mtu))]
+    reply_options += [(12, name.encode())]
+    reply_options += [(3, server), (6, server)] if segment.gateway else []
     if kind == DHCPINFORM:  # RFC 2131, 4.3.5: no address and no lease time
-        return _reply(packet, DHCPACK, IPv4Address(0), told)
-    return _reply(packet, DHCPOFFER if kind == DHCPDISCOVER else DHCPACK, link.ip, [*told, (51, _INFINITY)])
+        return _reply(packet, DHCPACK, IPv4Address(0), reply_options)
+    return _reply(
+        packet, DHCPOFFER if kind == DHCPDISCOVER else DHCPACK, link.ip, [*reply_options, (51, _INFINITY)]
+    )
 
 
 def _options(data: bytes) -> dict[int, bytes]:
@@ -149,7 +151,11 @@ def _options(data: bytes) -> dict[int, bytes]:
     return found
 
 
-def _reply(packet: bytes, kind: int, address: IPv4Address, told: Iterable[tuple[int, bytes]]) -> bytes:
+def _reply(
+    packet: bytes, kind: int, address: IPv4Address, reply_options: Iterable[tuple[int, bytes]]
+) -> bytes:
     head = bytes([BOOTREPLY]) + packet[1:12] + packet[12:16] + address.packed + bytes(4) + packet[24:44]
-    options = b"".join(bytes([code, len(value)]) + value for code, value in [(53, bytes([kind])), *told])
+    options = b"".join(
+        bytes([code, len(value)]) + value for code, value in [(53, bytes([kind])), *reply_options]
+    )
     return (head.ljust(_FIXED_BYTES, b"\0") + _MAGIC_COOKIE + options + b"\xff").ljust(300, b"\0")

@@ -57,7 +57,7 @@ def listening(device: str) -> socket.socket:
     return questions
 
 
-def heed(questions: socket.socket, segment: Segment) -> None:
+def handle(questions: socket.socket, segment: Segment) -> None:
     """Read one request and answer it."""
     packet, (device, _, _, _, sender) = questions.recvfrom(2048)
     if reply := answer(packet, sender.hex(":"), segment):

@@ -20,7 +20,7 @@ _METRIC = 7410
 _PROBES, _PROBE_S = 3, 0.2
 _ETHERTYPE_ARP, _ETHERNET, _REQUEST = 0x0806, 1, 1
 _ARP = struct.Struct("!HHBBH6s4s6s4s")
-_EVERYBODY, _NOBODY = b"\xff" * 6, b"\0" * 6
+_ALL_HOSTS_MAC, _NOBODY = b"\xff" * 6, b"\0" * 6
 
 
 async def find_place(request: FindPlace) -> Place:
@@ -68,7 +68,7 @@ async def _place(call_id: int, address: str) -> Place:
             if own.ip == wanted and known.get("metric") == _METRIC:
                 return Place(call_id, device, ours=True)
             if own.ip == wanted:
-                return Place(call_id, device, taken=f"{device} has it for good")
+                return Place(call_id, device, taken=f"{device} has it as a permanent address")
             if wanted in own.network and not found.device:
                 found = Place(call_id, device)
     return found
@@ -102,7 +102,7 @@ def _send(wire: socket.socket, sender: bytes, address: str) -> None:
     device, *_, own = wire.getsockname()
     asked = IPv4Address(address).packed
     packet = _ARP.pack(_ETHERNET, 0x0800, 6, 4, _REQUEST, own, sender, _NOBODY, asked)
-    wire.sendto(packet, (device, _ETHERTYPE_ARP, 0, _ETHERNET, _EVERYBODY))
+    wire.sendto(packet, (device, _ETHERTYPE_ARP, 0, _ETHERNET, _ALL_HOSTS_MAC))
 
 
 async def _owner(wire: socket.socket, address: bytes) -> str:

@@ -22,7 +22,7 @@ from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObjec
 from lucos.hostnet.taps import LAN_TAP, lan_bridge
 
 TRIAL_S = 20.0
-_ANSWER_S, _LOOK_S = 4.0, 0.05
+_ANSWER_S, _POLL_S = 4.0, 0.05
 _PEERS_MAX = 32
 _VLAN = re.compile(r"(?P<parent>.+)\.(?P<id>[1-9]\d{0,3})")
 _SETTINGS = Path("/proc/sys/net")
@@ -119,7 +119,7 @@ def _wait(done: Callable[[], bool], for_s: float) -> bool:
     while not done():
         if time.monotonic() > until_s:
             return False
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_S)
     return True
 
 
@@ -132,7 +132,7 @@ def connect(lan: str, device: str) -> None:
     link, wanted = links.get(device) or _vlan(device, links), lan_bridge(lan)
     master, own = links.get(link.get("master", ""), link), links.get(wanted)
     if own and own["ifname"] == wanted and _ports(wanted) in ([], [link["ifname"]]):
-        _mend(link["ifname"], wanted)
+        _repair(link["ifname"], wanted)
     elif _kind(master) == "bridge":
         if wanted not in _names(master):
             _rename(master["ifname"], wanted, links)
@@ -211,8 +211,10 @@ def _join(link: Entry, bridge: str) -> None:
             raise OperationFailed(f"{device} cannot be a port of a bridge: {said}")
         if lost := _lost(bridge, answering):
             raise OperationFailed(
-                f"with {device} at a bridge, {', '.join(lost)} did not answer within {TRIAL_S:g} s: "
-                "it is as it was before",
+                (
+                    f"with {device} on a bridge, {', '.join(lost)} did not answer within {TRIAL_S:g} s: the "
+                    "change was rolled back"
+                ),
                 hint="does the switch there allow other MAC addresses?",
             )
         _leave_alone(device, alone=True)
@@ -254,7 +256,7 @@ def _shows_itself(device: str) -> bool:
 
 
 def _answer_for_own_addresses(bridge: str) -> None:
-    """Linux answers ARP on any device for all addresses of the host, which would draw its traffic here."""
+    """Set `arp_ignore`. Otherwise the bridge answers ARP for all host addresses and draws their traffic."""
     setting = _SETTINGS / "ipv4/conf" / bridge / "arp_ignore"
     if setting.exists():
         setting.write_text("1")
@@ -276,7 +278,7 @@ def _ports(bridge: str) -> list[str]:
     return [port for port in ports if not port.startswith(LAN_TAP)]
 
 
-def _mend(device: str, bridge: str) -> None:
+def _repair(device: str, bridge: str) -> None:
     """Repair a port after a network reconfiguration detached it or gave it the bridge's addresses."""
     here = presence(device)
     if here.addresses or here.routes or not _ports(bridge):

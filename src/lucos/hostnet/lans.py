@@ -68,8 +68,8 @@ class Lans:
         )
         said, complaints = await process.communicate()
         if process.returncode:
-            log.error("the LANs of this host could not be made: %s", complaints.decode(errors="replace"))
-            self._complain("the LANs of this host could not be made; the agent's log says more")
+            log.error("the LANs of this host could not be set up: %s", complaints.decode(errors="replace"))
+            self._complain("the LANs of this host could not be set up; the agent's log says more")
             return ()
         before, self._failed = self._failed, json.loads(said)
         for lan, (why, hint) in self._failed.items():

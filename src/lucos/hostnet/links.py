@@ -63,7 +63,7 @@ from lucos.hostnet.programs import read, run
 from lucos.hostnet.qos import Queues, rate_rules
 from lucos.hostnet.taps import link_local
 from lucos.hostnet.traffic.meter import TrafficMeter
-from lucos.hostnet.update_batches import Newcomers
+from lucos.hostnet.update_batches import UpdateBatcher
 from lucos.hostnet.vm_connections import answers, listeners, takes_udp
 from lucos.model import mac_at, mac_of
 from lucos.model.host_port import is_address
@@ -76,7 +76,7 @@ log = logging.getLogger("lucos.links")
 
 GATEWAY = 1
 _OURS = re.compile(r"luc(vx|p)?-\d+h?\Z")
-_EVERYBODY = "00:00:00:00:00:00"
+_ALL_HOSTS_MAC = "00:00:00:00:00:00"
 _TRIES = 3
 _REPORTED_MAX = 256
 # Shorter prefixes stand for a default route, as 0.0.0.0/1 of a VPN does.
@@ -135,7 +135,7 @@ def tables_of(
     closed: Closed,
     denied: UplinkFilter = DEFAULT_FILTER,
 ) -> tuple[str, ...]:
-    """All nftables tables of a host. `hosts` are further addresses of the LUC's hosts."""
+    """All nftables tables of a host. `hosts` are additional addresses of the cluster's hosts."""
     segments = request.segments
     return (
         rules_for(
@@ -218,7 +218,7 @@ def _without(kind: str, device: str, what: str) -> Iterator[tuple[str, str]]:
     elif kind == "address":
         yield "links", f"address del {what} dev {device}"
     elif kind == "flood":
-        yield "forwarding", f"fdb del {_EVERYBODY} dev {device} dst {what} self"
+        yield "forwarding", f"fdb del {_ALL_HOSTS_MAC} dev {device} dst {what} self"
     else:
         yield "forwarding", f"fdb del {what} dev {device} self"
         # If the VM came here and has sent a frame, this entry has already moved to the VM's own port.
@@ -250,7 +250,7 @@ def _with(key: Entry, value: str) -> Iterator[tuple[str, str]]:
         case "ip", device, ip:
             yield "neighbours", f"neigh replace {ip} lladdr {value} dev {device} nud permanent"
         case "flood", device, host:
-            yield "forwarding", f"fdb append {_EVERYBODY} dev {device} dst {host} self"
+            yield "forwarding", f"fdb append {_ALL_HOSTS_MAC} dev {device} dst {host} self"
         case "mac", device, mac:
             yield "forwarding", f"fdb replace {mac} dev {device} dst {value} self master static"
         case _:
@@ -258,10 +258,10 @@ def _with(key: Entry, value: str) -> Iterator[tuple[str, str]]:
 
 
 class LinuxLinks:
-    """One host's links. `deliver(to, message)` is called in the loop's thread.
+    """Manages one host's virtual networks. `deliver(to, message)` is called in the loop's thread.
 
-    Guests cannot connect to `ports`, where the hosts of the LUC listen, at any address. `cover` gets the
-    addresses of hosts before frames go to them, and sees to their encryption.
+    Guests cannot connect to the cluster's service `ports` at any address. `cover` sets up encryption to the
+    given host addresses before frames are sent to them.
     """
 
     def __init__(
@@ -279,8 +279,8 @@ class LinuxLinks:
         self._udp_flows = UdpFlows()
         self._have: Entries | None = None
         self._rules: tuple[str, ...] = ()
-        self._newcomers = Newcomers(self._arrange_now)
-        self._dhcp, self._dhcp6 = DhcpServer(), DhcpServer(dhcp6.listening, dhcp6.heed)
+        self._batcher = UpdateBatcher(self._arrange_now)
+        self._dhcp, self._dhcp6 = DhcpServer(), DhcpServer(dhcp6.listening, dhcp6.handle)
         self._meter = TrafficMeter(lambda report: deliver(NEAR, report))
         self._watch: TableWatch | None = None
         self._hosts: frozenset[str] = frozenset()
@@ -294,7 +294,7 @@ class LinuxLinks:
     def receive(self, message: Message, sender: str) -> None:
         if isinstance(message, Arrange):
             self._asked = message, sender
-            if self._newcomers.can_wait(message):
+            if self._batcher.can_wait(message):
                 self._asked = message, ""
                 self._deliver(sender, Arranged(message.call_id))
             else:
@@ -324,7 +324,7 @@ class LinuxLinks:
             self._arrange_now()
 
     async def restrict(self, denied: UplinkFilter) -> None:
-        """Set what uplinks do not reach. Returns when the networks arranged so far have the rules."""
+        """Set the destinations denied to uplinks. Returns once the existing networks have the rules."""
         async with self._turn:
             if denied != self._denied and self._tables:
                 await self._protect(self._tables(denied))
@@ -332,12 +332,12 @@ class LinuxLinks:
 
     def _arrange_now(self) -> None:
         if self._asked:
-            self._newcomers.begin(self._asked[0])
+            self._batcher.begin(self._asked[0])
             self._begin(self._answer(*self._asked))
 
     async def close(self) -> None:
         """Stop; networks stay as they are."""
-        self._newcomers.close()
+        self._batcher.close()
         self._dhcp.close()
         self._dhcp6.close()
         if self._watch:
@@ -372,11 +372,11 @@ class LinuxLinks:
             said = error.message
         else:
             said = ""
-            self._newcomers.done(request)
+            self._batcher.done(request)
         if sender:
             self._deliver(sender, Arranged(request.call_id, said))
-        elif said:  # it had its answer before; the next change tries again
-            log.warning("new VMs of other hosts are not entered: %s", said)
+        elif said:  # the request was already answered; the next change retries
+            log.warning("forwarding entries for new remote VMs could not be added: %s", said)
 
     async def _check(self, request: Check, sender: str) -> None:
         place = host_device(request.network), request.address, request.port
@@ -496,7 +496,7 @@ async def _observe() -> Entries:
     for entry in await read("bridge", "fdb", "show"):
         device, mac = entry["ifname"], entry["mac"]
         if _OURS.match(device) and "dst" in entry:
-            flood = mac == _EVERYBODY
+            flood = mac == _ALL_HOSTS_MAC
             key = ("flood", device, entry["dst"]) if flood else ("mac", device, mac)
             found[key] = "" if flood else entry["dst"]
     for entry in await read("ip", "neigh", "show", "nud", "permanent"):

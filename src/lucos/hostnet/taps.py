@@ -14,7 +14,7 @@ LAN_TAP = "lucw"
 
 
 def ve_tap(mac: str) -> str:
-    """The device of the link with that `Interface.mac`."""
+    """The tap device of the NIC with this `Interface.mac`."""
     return VE_TAP + mac[3:].replace(":", "")
 
 
@@ -24,7 +24,7 @@ def ve_taps(network: int) -> str:
 
 
 def lan_tap(mac: str) -> str:
-    """The device of the card on a LAN with that MAC address."""
+    """The tap device of the LAN NIC with this MAC address."""
     return LAN_TAP + mac[3:].replace(":", "")
 
 

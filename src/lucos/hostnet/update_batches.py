@@ -1,6 +1,7 @@
-"""Gathers the new VMs of other hosts, so that a host does not rewrite its rules for each VM of a fleet.
+"""Batches updates that add remote VMs, so that a host does not rewrite its rules for each new VM.
 
-Frames reach a VM without an entry as long as its host is known: they go to all hosts of the network.
+A VM without a forwarding entry is reachable if its host is known: frames are flooded to all hosts of the
+network.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ from lucos.actors.links import Arrange, Segment
 GATHER_S = 2.0
 
 
-class Newcomers:
-    """Calls `arrange` for the requests that waited, at most GATHER_S after the last one that was done."""
+class UpdateBatcher:
+    """Calls `arrange` for deferred requests, at most `GATHER_S` after the last completed request."""
 
     def __init__(self, arrange: Callable[[], None]) -> None:
         self._arrange = arrange

@@ -55,9 +55,9 @@ async def answers(device: str, address: str, port: int, path: str = "") -> bool:
 
 
 async def takes_udp(device: str, address: str, port: int) -> bool:
-    """Whether the VM answers an empty packet to the port, or else a ping without having refused that packet.
+    """UDP health check: the VM answers an empty packet, or does not reject it and answers a ping.
 
-    Many servers say nothing to a packet that they do not understand, and so does a guest that hangs.
+    The ping is needed because many servers ignore unknown packets, and a hung guest is silent too.
     """
     loop = asyncio.get_running_loop()
     try:

@@ -1,15 +1,16 @@
-"""The WireGuard device of a host, and the routes that lead VXLAN into it.
+"""The WireGuard device of a host, and the routes that send VXLAN traffic through it.
 
-Packets in the tunnel have the hosts' usual addresses, so the networks of VEs know nothing of it. A rule sends
-VXLAN to a routing table of ours. There each encrypted host has a route into the device, and behind it one
-that refuses, for when the device is gone. nftables drops what would still pass in plain text, both ways.
+Tunnelled packets keep the hosts' usual addresses, so the tunnel is transparent to VE networks. A policy rule
+sends VXLAN to a dedicated routing table. There each encrypted peer has a route into the device, and a
+fallback `unreachable` route in case the device disappears. nftables drops any remaining plaintext VXLAN in
+both directions.
 
-Guests whose MTU is too large for the tunnel must not notice it, as they may ignore ICMP. So VXLAN sees a
-route with the MTU of the link. nftables then marks long packets, which reroutes them to be fragmented before
-they are encrypted. Linux does not fragment VXLAN over IPv6: there it fragments the encrypted packets.
+Guests may ignore ICMP, so a guest MTU that is too large for the tunnel must still work. VXLAN therefore sees
+a route with the MTU of the link. nftables marks oversized packets, which reroutes them to be fragmented
+before encryption. Linux does not fragment VXLAN over IPv6: there it fragments the encrypted packets.
 
-A host behind NAT sends into the device what comes from its address, and its connections to the ports of other
-hosts. Only those to its relay's agent stay outside, as they bring the keys.
+A host behind NAT tunnels all traffic from its cluster address, and its connections to the service ports of
+other hosts. Only connections to its relay's agent bypass the tunnel, because they deliver the keys.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ INSTALL = "apt install wireguard-tools wireguard-go"
 _VXLAN_ROUTES, _TUNNEL_ROUTES, _NAT_ROUTES = _TABLES = 7410, 7411, 7412
 _PRIORITIES = range(7409, 7416)
 _LONG_MARK = 0x4C5543
-# Any reverse path filter drops all that comes in at a device without an address.
+# Any reverse path filter drops all packets that arrive on a device without an address.
 _OWN_ADDRESS = "169.254.74.10/32"
 # systemd-networkd deletes the routes and rules of other programs, except those of the kernel.
 _KEPT = "protocol kernel"
@@ -64,21 +65,22 @@ _RULES = """table inet {table} {{
 
 
 def device_index() -> int:
-    """0 without the device. A device that was made again has another index."""
+    """The interface index of the WireGuard device, or 0 if absent. A recreated device has a new index."""
     with suppress(OSError):
         return socket.if_nametoindex(DEVICE)
     return 0
 
 
 def userspace_program() -> str | None:
-    """wireguard-go, which some releases of Debian call wireguard."""
+    """The path of wireguard-go, which some Debian releases install as wireguard."""
     return which("wireguard-go") or which("wireguard")
 
 
 class WireGuard:
-    """Of the host at `address`, whose link has `link_mtu`. Keys pass through the private `file`.
+    """Configures WireGuard on the host at `address`, whose link has `link_mtu`.
 
-    Both methods compare with the kernel, change only what differs, and raise classes of lucos.common.errors.
+    Keys reach `wg` through the private `file`. `guard` and `connect` read the kernel's state, change only
+    what differs, and raise `LucError`s.
     """
 
     def __init__(self, address: str, port: int, link_mtu: int, file: Path) -> None:
@@ -87,7 +89,7 @@ class WireGuard:
         self._mtu = link_mtu - WIREGUARD_BYTES
 
     async def guard(self, plan: Plan) -> None:
-        """Let no VXLAN pass in plain text to or from the plan's hosts. This needs no WireGuard."""
+        """Block plaintext VXLAN to and from the plan's hosts. This works without WireGuard."""
         addresses = self._reachable(plan.encrypted)
         have = await self._routes(_VXLAN_ROUTES)
         lines = [f"route flush table {_VXLAN_ROUTES} {to}" for to in sorted(have.keys() - set(addresses))]
@@ -100,7 +102,7 @@ class WireGuard:
         await _must("nft", "-f", "-", given=_NO_RULES + self._table(addresses))
 
     async def connect(self, plan: Plan, private_key: bytes) -> None:
-        """Have the device with the plan's peers, and lead VXLAN into it. Without a plan, remove it."""
+        """Set up the device with the plan's peers, and route VXLAN into it. An empty plan removes it."""
         if plan == Plan():
             await self._ip([f"link del {DEVICE}"] if device_index() else [])
             return
@@ -151,7 +153,7 @@ class WireGuard:
         return rules if plan != Plan() else {}
 
     def _reachable(self, addresses: Sequence[str]) -> list[str]:
-        """Those of this host's family, as the kernel spells them. VXLAN reaches no others."""
+        """The addresses in this host's IP family, in canonical form. VXLAN cannot reach the others."""
         same = (address for address in addresses if (":" in address) == (":" in self._address))
         return [str(ip_network(address).network_address) for address in same]
 
@@ -213,7 +215,7 @@ def _ranges(peer: Peer) -> Iterator[str]:
 
 
 def _is_set(peer: Peer, row: Sequence[str] | None) -> bool:
-    """Whether a line of `wg show dump` is the peer. WireGuard follows one that calls from elsewhere."""
+    """Whether a row of `wg show dump` matches the peer. Without a keepalive, its endpoint may roam."""
     if row is None or (peer.keepalive_s and peer.endpoint and row[2] != at_port(*peer.endpoint)):
         return False
     return (row[1], {*row[3].split(",")}) == (_text(peer.preshared_key), {*_ranges(peer)})
@@ -227,7 +229,9 @@ def _section(peer: Peer) -> str:
 
 
 async def _make_device() -> None:
-    """The kernel's WireGuard, else wireguard-go, which outlives the agent and ends with its device."""
+    """Create the device in the kernel, or else with wireguard-go. wireguard-go outlives the agent, and exits
+    when its device is deleted.
+    """
     if not which("wg"):
         raise EnvironmentMissing("the program wg is absent", hint=INSTALL)
     if device_index() or not (await run("ip", "link", "add", DEVICE, "type", "wireguard"))[1]:
@@ -250,7 +254,7 @@ async def _must(program: str, *arguments: str, given: str = "") -> str:
 
 
 def hold_address(address: str) -> None:
-    """Give a host behind NAT its address. It is not the device's, so that it outlives that."""
+    """Add the cluster address of a host behind NAT to loopback, so that it outlives the WireGuard device."""
     subprocess.run(["ip", "address", "replace", address, "dev", "lo"], check=False)
 
 

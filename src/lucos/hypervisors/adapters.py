@@ -49,13 +49,13 @@ class Driver(Protocol):
         """`deliver(to, message)` takes answers and events, in the thread of the agent's loop."""
 
     def checks(self, settings: HypervisorSettings) -> Mapping[str, Check]:
-        """The checks of `luc doctor`, by name. The one called `start` runs only on a member of a LUC."""
+        """The checks of `luc doctor`, by name. The check `start` runs only on a cluster member."""
 
     def require(self, settings: HypervisorSettings) -> None:
-        """Raise `EnvironmentMissing` if `luc init` and `luc join` must not go on."""
+        """Raise `EnvironmentMissing` if the host lacks a prerequisite of `luc init` and `luc join`."""
 
     def running(self, settings: HypervisorSettings) -> dict[str, str]:
-        """The LUC's VMs that run here, each with the command that ends it."""
+        """The cluster's VMs that run on this host, each with the shell command that kills it."""
 
 
 def chosen_driver(driver: str, program: str) -> tuple[str, str]:
@@ -99,14 +99,17 @@ def open_hypervisor(settings: HypervisorSettings, deliver: Deliver) -> Hyperviso
 
 
 def check_platform(driver: str, platform: Platform) -> None:
-    """Raise `EnvironmentMissing` if schedulers would take a started hypervisor for libvirt."""
+    """Raise `EnvironmentMissing` if schedulers would mistake another driver's platform for libvirt."""
     if driver != LIBVIRT_DRIVER and not (platform.driver and platform.machine):
         said = f"the hypervisor driver {driver} leaves platform.driver or platform.machine empty"
         raise EnvironmentMissing(said, hint="docs/reference/hypervisors.md describes them")
 
 
 def _take_over(settings: HypervisorSettings) -> None:
-    """A driver does not see the VMs of another. They would count as lost, and start a second time."""
+    """Record a change of driver, or refuse it while the previous driver has VMs.
+
+    A driver does not see another driver's VMs. They would count as lost and be started a second time.
+    """
     file = settings.state_dir / "driver"
     former = file.read_text() if file.exists() else LIBVIRT_DRIVER
     if former == settings.driver:
@@ -114,7 +117,7 @@ def _take_over(settings: HypervisorSettings) -> None:
     if any(settings.ledger_dir.glob("*")) or any(settings.saved_dir.glob("*.sav*")):
         raise Refused(
             f"{settings.node} has VMs of the driver {former}, which {settings.driver} cannot take over",
-            hint=f'write driver = "{former}" under [hypervisor] again, and stop or move its VMs first',
+            hint=f'set driver = "{former}" under [hypervisor] again, and stop or migrate its VMs first',
         )
     file.parent.mkdir(parents=True, exist_ok=True)
     write_durably(file, settings.driver.encode())

@@ -20,23 +20,23 @@ _METRIC_STEP = 100
 
 def seed_files(spec: VmSpec) -> dict[str, str]:
     """The seed files of a VM, or {} without cloud-init. We write JSON, which is also YAML."""
-    told, link = spec.cloud_init, spec.interface
-    if told is None:
+    settings, link = spec.cloud_init, spec.interface
+    if settings is None:
         return {}
     # The id is stable, so cloud-init does not set the VM up again at each start.
     meta = {"instance-id": spec.id, "local-hostname": host_name(spec.id.partition(".")[2])}
-    config: dict[str, Any] = {"user": told.user} if told.user else {}
-    if told.user == "root":  # else cloud-init lets the keys print only that another account is to be used
+    config: dict[str, Any] = {"user": settings.user} if settings.user else {}
+    if settings.user == "root":  # otherwise a root login only prints a request to use another account
         config["disable_root"] = False
-    if told.host_seed:
-        key = host_key(told.host_seed, spec.id)
+    if settings.host_seed:
+        key = host_key(settings.host_seed, spec.id)
         config["ssh_keys"] = {"ed25519_private": key.private, "ed25519_public": key.public}
     if link:
         config["manage_etc_hosts"] = False
     parts = [{"type": "text/cloud-config", "content": f"#cloud-config\n{_json(config)}"}]
     files = {
-        "meta-data": _json({**meta, "public-keys": told.ssh_keys}),
-        "user-data": told.user_data or "#cloud-config\n{}\n",
+        "meta-data": _json({**meta, "public-keys": settings.ssh_keys}),
+        "user-data": settings.user_data or "#cloud-config\n{}\n",
     }
     if link:
         parts.append({"type": "text/cloud-boothook", "content": _hosts_script(link)})
@@ -62,7 +62,10 @@ def _ethernets(spec: VmSpec) -> dict[str, Any]:
 
 
 def _on_lan(link: LanLink, metric: int) -> dict[str, Any]:
-    """A `metric` of 0 leaves the guest's default, which is at most one step."""
+    """The network configuration of a LAN NIC.
+
+    A `metric` of 0 keeps the guest's default, which is at most `_METRIC_STEP`.
+    """
     found: dict[str, Any] = {"match": {"macaddress": link.mac}}
     if not link.address:
         return {**found, "dhcp4": True} | ({"dhcp4-overrides": {"route-metric": metric}} if metric else {})

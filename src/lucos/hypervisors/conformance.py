@@ -1,4 +1,4 @@
-"""What every hypervisor promises, as scenarios. `luc driver test` runs them on real guests."""
+"""The conformance scenarios for all hypervisor drivers. `luc driver test` runs them on real guests."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ from lucos.model.vm.volume import Token
 
 BOARD = "11111111-2222-3333-4444-555555555555"
 VM = "ve.a"
-CREEPING_MIBPS = 1.0  # a migration at this rate is not over while a scenario looks at it
+SLOW_MIBPS = 1.0  # slow enough for a scenario to observe the running migration
 
 
 class HypervisorDriver(Protocol):
@@ -70,17 +70,17 @@ class HypervisorDriver(Protocol):
     def tell(self, host: str, message: Message) -> None: ...
 
     async def answer(self, host: str, call_id: int) -> Message:
-        """The answer to a call told before, when it comes."""
+        """Wait for the answer to a request that was sent with `tell`."""
 
     async def until(self, condition: Callable[[], bool], what: str) -> None:
-        """Let time pass until `condition` holds; fails in the end."""
+        """Let time pass until `condition` holds. Fails on timeout."""
 
     def address(self, host: str) -> str:
-        """Where migrations reach `host`; for any other name an address that nobody answers at."""
+        """The migration address of `host`, or an unreachable address for an unknown host."""
 
 
 class Client:
-    """The port's calls in short, each with a `call_id` of its own."""
+    """Shorthands for the requests of the Hypervisor port. Each request gets a new `call_id`."""
 
     def __init__(self, driver: HypervisorDriver) -> None:
         self.driver = driver
@@ -139,7 +139,7 @@ class Client:
         return await self.end(self._last_id)
 
     async def until_paused(self) -> None:
-        """Pause it as soon as nobody holds it any more: no word comes of that."""
+        """Retry pausing the VM until its hold is released. No event reports the release."""
         while not (await self.perform(Pause(VM, "h1"))).ok:
             await asyncio.sleep(0.01)
 
@@ -175,7 +175,7 @@ class Client:
         return {disk.disk: disk for disk in listed.disks}
 
     async def clear(self) -> None:
-        """End all VMs, delete all disks, and forget the changes."""
+        """Kill all VMs, delete all disks, and clear the recorded changes."""
         for host, changes in self.driver.changes.items():
             for vm, sample in (await self.sample(host)).items():
                 await self.done(Kill(vm, host), host)
@@ -191,7 +191,7 @@ class Client:
         return found
 
     async def heard(self, changes: list[str], host: str = "h1") -> None:
-        """Exactly these changes of the VM, in this order."""
+        """Assert that the VM reports exactly these changes, in this order."""
 
         def names() -> list[str]:
             return [change.change for change in self.driver.changes[host] if change.vm == VM]
@@ -224,12 +224,12 @@ async def a_whole_life(driver: HypervisorDriver) -> None:
 
 
 async def a_vm_that_wakes_is_here_all_the_time(driver: HypervisorDriver) -> None:
-    """Not on its way in, as one that migrates: who saw it so would take it for absent."""
+    """A resuming VM is never reported as incoming, which callers would treat as absent."""
     client = Client(driver)
     await client.boot()
     await client.done(Suspend(VM, "h1"))
     waking = client.start(Resume(VM, "h1"))
-    for _ in range(100):  # some of them while its memory is read
+    for _ in range(100):  # some samples are taken while its memory is loaded
         assert not (await client.sample())[VM].incoming
     await client.end(waking)
 
@@ -297,7 +297,7 @@ async def _stays_at_its_source(client: Client) -> None:
 
 
 async def _start_slow_migration(client: Client, **options: Any) -> int:
-    call_id = client.start(Migrate(VM, "h1", "h2"), bandwidth_mibps=CREEPING_MIBPS, **options)
+    call_id = client.start(Migrate(VM, "h1", "h2"), bandwidth_mibps=SLOW_MIBPS, **options)
     incoming = client.driver.changes["h2"]
     await client.driver.until(lambda: bool(incoming), "the destination to receive it")
     return call_id
@@ -351,7 +351,7 @@ async def a_vm_stands_still_for_its_checkpoint(driver: HypervisorDriver) -> None
     assert (await client.checkpoint()).ok
     assert (await client.checkpoint(hold=5)).kind == "Refused"
     assert (await client.hold(5)).ok
-    assert (await client.checkpoint(hold=5)).kind == "Refused"  # ready, but it runs
+    assert (await client.checkpoint(hold=5)).kind == "Refused"  # prepared, but not paused
     assert (await client.hold(5, still=True)).ok
     assert (await client.ping()).ok
     for refused in (
@@ -365,7 +365,7 @@ async def a_vm_stands_still_for_its_checkpoint(driver: HypervisorDriver) -> None
     assert (await client.checkpoint(hold=5)).ok
     await client.done(Pause(VM, "h1"))
     await client.heard(["started", "paused"])
-    # One that did not run is kept, and stays as it is.
+    # A paused VM can be checkpointed, and stays paused.
     assert (await client.hold(6, still=True)).ok
     assert (await client.checkpoint(hold=6)).ok
     assert (await client.sample())[VM].state is VmState.PAUSED
@@ -392,7 +392,7 @@ async def a_vm_that_is_held_goes_on(driver: HypervisorDriver) -> None:
     driver.tell("h1", LetGo(VM, 7))
     await client.until_paused()
     await client.done(Unpause(VM, "h1"))
-    # Nobody lets it go, and nobody does anything else.
+    # A hold that is never released expires.
     assert (await client.hold(8, for_s=0.5, still=True)).ok
     await client.until_paused()
     assert (await client.checkpoint(hold=8)).kind == "Refused"
@@ -407,7 +407,7 @@ async def an_unreachable_destination_is_reported(driver: HypervisorDriver) -> No
 
 
 def _volume() -> tuple[VmSpec, list[str]]:
-    """A VM of which no store has heard, and the names of its disks in order."""
+    """A VM that is new to the store, and its disk names for successive epochs."""
     seed = uuid4().hex[:12]
     return VmSpec(f"ve.v{seed}", "ve", "mini"), [Token(seed, epoch).name(0) for epoch in range(1, 5)]
 

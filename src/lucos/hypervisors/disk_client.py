@@ -40,7 +40,7 @@ def lasting(disk: str, spec: VmSpec) -> dict[str, tuple[str, str]]:
 
 
 def labels_of(disk: str, spec: VmSpec) -> dict[str, Label]:
-    """Like `names_of`, as the disk service keeps it."""
+    """Like `names_of`, but maps each disk to the `Label` that the disk service stores."""
     return {name: Label(*whose, name == disk and spec.fresh) for name, whose in names_of(disk, spec).items()}
 
 
@@ -56,9 +56,9 @@ class Disks:
         self._folder = folder
         self._port = port
         self.promised: dict[str, VmSpec] = {}
-        """The disks that VMs are about to get, of which libvirt may not know yet."""
+        """The disks that are reserved for VMs. libvirt may not know them yet."""
         self.locate: Callable[[str], str] = lambda _: ""
-        """The address of a host for the data of disks; "" if it is unknown. Blocks."""
+        """Resolves a host name to its address for disk traffic, or "" if unknown. Blocks."""
 
     def describe(self, image: str) -> dict[str, str]:
         """An image's metadata. Raises `UnknownObject`, which lists the existing images."""
@@ -82,7 +82,7 @@ class Disks:
         return about
 
     def replicate(self, disk: str, spec: VmSpec) -> None:
-        """Begin or end the replication of all disks of the VM with that domain, as `spec` says."""
+        """Start or stop replicating the VM's disks, according to `spec`. `disk` is the domain's UUID."""
         on = spec.durability == REPLICATED
         for name, (vm, image) in lasting(disk, spec).items():
             self._ask(protocol.Replicate(name, vm, image, on, spec.other_site, group=spec.id))
@@ -93,7 +93,10 @@ class Disks:
 
     @contextmanager
     def promise(self, spec: VmSpec, volumes: Volumes, names: Iterable[str] = ()) -> Iterator[Volumes]:
-        """How a VM gets these volumes, or all of its own. Meanwhile their disks count as that VM's."""
+        """Reserve disks for the VM during the block, and yield the attachment of each volume.
+
+        `names` selects the volumes. The default is all volumes of the VM.
+        """
         wanted = [*names] or [spec.id, *(data.kept for data in spec.disks)]
         chosen = {name: volumes.get(name) or Attachment(str(uuid4())) for name in wanted}
         self.promised |= {how.disk: spec for how in chosen.values()}
@@ -118,7 +121,7 @@ class Disks:
         cdroms, attached = tuple(map(self.cd, spec.cdroms)), ""
         data: list[DataDisk] = []
         try:
-            # Each is kept at once, for the cleanup.
+            # `extend` records each disk as it is attached, so that the cleanup sees it.
             data.extend(self.plug(each, volumes[each.kept], spec) for each in spec.disks)
             boot = protocol.Attach(
                 disk, image, spec.id, seed, fresh=spec.fresh, size_bytes=spec.disk_gib << 30
@@ -163,7 +166,7 @@ class Disks:
         self._ask(protocol.Resize(disk=disk, size_bytes=size_bytes))
 
     def end(self, disk: str, vm: str = "", image: str = "") -> None:
-        """Report that the disk's VM, booted from `image`, has ended. The disk stays unless it is fresh."""
+        """Report that the disk's VM, booted from `image`, has stopped. The disk is kept unless `fresh`."""
         self._ask(protocol.End(disk=disk, vm=vm, image=image))
 
     def local(self, labels: Mapping[str, Label]) -> tuple[tuple[LocalDisk, ...], bool, int]:
@@ -171,7 +174,7 @@ class Disks:
         return self._ask(protocol.ListDisks(labels))
 
     def store(self, disk: str, image: str, unsaved_bytes: int = 0) -> int:
-        """Upload a disk that is over; see `keeping.StoreDisk`. Returns its version, 0 if superseded."""
+        """Upload a detached disk; see `StoreDisk`. Returns its version, or 0 if it was superseded."""
         return self._ask(protocol.Store(disk=disk, image=image, unsaved_bytes=unsaved_bytes))
 
     def shut(self, disk: str) -> None:
@@ -181,7 +184,7 @@ class Disks:
         self._ask(protocol.Drop(disk=disk, left=left))
 
     def look_up(self, names: Collection[str]) -> tuple[dict[str, StoredImage], bool]:
-        """What the store has of these volumes, and whether it is nearly full."""
+        """The stored images of these volumes, and whether the store is nearly full."""
         return self._ask(protocol.LookUp([*names]))
 
     def change(self, task: ImageTask) -> tuple[int, tuple[str, ...]]:
@@ -189,13 +192,13 @@ class Disks:
         return self._ask(protocol.Change(task))
 
     def step(self, names: Collection[str]) -> Step | None:
-        """How far the transfer of these disks, or of the memory of this VM, is. None if there is none.
+        """The transfer progress of the named disks or VM memory, or None if no transfer is running.
 
-        Transfers take turns, so one that has not begun makes progress as long as others do.
+        Transfers are queued, so a waiting transfer counts as making progress while others do.
         """
         try:
             found = self._ask(protocol.Transfers())
-        except LucError:  # it restarts, or runs an older release
+        except LucError:  # the disk service is restarting, or runs an older release
             return None
         for name, done_bytes, total_bytes in (found[name] for name in names if name in found):
             return Step(name, done_bytes / 2**20, total_bytes / 2**20)
@@ -244,16 +247,16 @@ class Disks:
         return self._ask(protocol.Revert(image))
 
     def elsewhere_bytes(self, disk: str, spec: VmSpec) -> int | None:
-        """How much of a VM's disks has yet to come from its former host; None once they are whole."""
+        """The bytes of a VM's disks still to fetch from its previous host, or None once complete."""
         try:
             return self._ask(protocol.ElsewhereBytes([*names_of(disk, spec)]))
-        except control.Unsupported:  # VMs must move all the same
+        except control.Unsupported:  # an older disk service must not block migration
             return None
 
     def precopy(self, name: str, address: str, rate_bytes_s: float) -> int | None:
-        """Begin or go on to copy one disk to the host that its VM will move to. `keep` ends that.
+        """Start or continue copying one disk to the migration target. `keep` cancels the copy.
 
-        Returns the bytes left, or None once the VM may move. A rate of 0 is no limit.
+        Returns the bytes left, or None once the VM may migrate. A rate of 0 means no limit.
         """
         there = f"{address}:{self._port}"
         try:
@@ -273,12 +276,12 @@ class Disks:
         there = f"{address}:{self._port}"
         for name in (*(data.life for data in spec.disks), disk):
             meeting = Path(way.memory).name if way and name == disk else ""
-            with suppress(LucError):  # the target drops a disk by itself when it hears no more of it
+            with suppress(LucError):  # the target drops an abandoned copy by itself
                 self._ask(protocol.Keep(disk=name, address=there, meeting=meeting))
 
     @contextmanager
     def leaving(self, disk: str, spec: VmSpec) -> Iterator[None]:
-        """In a migration the disks count as the VM's until they are `gone`, and never look abandoned."""
+        """Reserve the VM's disks during a migration, so that they never look orphaned before `gone`."""
         names = names_of(disk, spec)
         self.promised |= dict.fromkeys(names, spec)
         try:
@@ -288,9 +291,9 @@ class Disks:
                 self.promised.pop(name, None)
 
     def gone(self, disk: str, spec: VmSpec) -> None:
-        """The VM has moved to another host."""
+        """Tell the disk service that the VM has migrated to another host."""
         for name in names_of(disk, spec):
-            with suppress(LucError):  # that host says so, too, when it takes the disk over
+            with suppress(LucError):  # the target also reports this when it takes over the disk
                 self._ask(protocol.Gone(name))
 
     def take(self, disk: str) -> None:
@@ -303,7 +306,7 @@ class Disks:
         self.unsaved([disk])
 
     def withdraw(self, disk: str, address: str) -> None:
-        """Return when the host at `address` has the disk, or cannot take it any more."""
+        """Cancel a handover. Returns once the host at `address` owns the disk or can no longer take it."""
         self._ask(protocol.Keep(disk=disk, address=f"{address}:{self._port}"))
 
     def has_left(self, disk: str) -> bool:
@@ -323,7 +326,7 @@ class Disks:
             log.warning("the disk %s of a VM that has %s: %s", disk, change, error)
 
     def unplug(self, disk: DataDisk) -> None:
-        """End a detached data disk."""
+        """Tell the disk service that a data disk was detached."""
         self._follow(disk.life, "stopped", disk.kept, disk.kept)
 
     def save(self, disk: str, vm: str, image: str) -> None:
@@ -335,7 +338,7 @@ class Disks:
         return self._ask(protocol.Unsaved(disks))
 
     def tend(self, machines: Iterable[tuple[str, VmSpec]]) -> None:
-        """Take over the disks of these VMs, which run here; that ends their writes on their former hosts."""
+        """Take over the disks of these local VMs. Their previous hosts can then no longer write them."""
         for disk, spec in machines:
             self.follow(disk, "arrived", spec)
 
@@ -355,14 +358,14 @@ class Disks:
 
 
 def _as_durable_as(spec: VmSpec, request: protocol.Attach) -> protocol.Attach:
-    """With a replica if the VM asks for one and the disk outlasts it."""
+    """The request with replication enabled, if the VM asks for it and the disk is persistent."""
     if spec.durability != REPLICATED or request.fresh:
         return request
     return msgspec.structs.replace(request, replicated=True, other_site=spec.other_site, group=spec.id)
 
 
 def _again(request: protocol.Attach, how: Attachment) -> protocol.Attach:
-    """For a volume that goes on as it was."""
+    """The request, changed to reattach an existing volume with its current content."""
     return msgspec.structs.replace(
         request, again=True, former=how.former, force=how.force, least=how.least, source=how.source
     )

@@ -75,7 +75,7 @@ class HypervisorSettings(msgspec.Struct, frozen=True):
 
     @property
     def boot_file(self) -> Path:
-        """A file that does not survive a reboot."""
+        """The file with the host's boot id. It does not survive a reboot."""
         return self.guard.with_name("boot")
 
     @property
@@ -85,7 +85,7 @@ class HypervisorSettings(msgspec.Struct, frozen=True):
 
     @property
     def arrivals_socket(self) -> Path:
-        """Where a driver other than libvirt hears from the host that a VM leaves."""
+        """The socket on which a driver other than libvirt accepts incoming migrations."""
         return self.guard.with_name("arrivals.sock")
 
     @property

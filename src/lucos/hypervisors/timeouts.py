@@ -11,17 +11,20 @@ from lucos.model.migration_cost import COPIES_MAX, SLOWEST_MIBPS
 
 STALLED_S = 30.0
 """A migration that sends nothing for this long has failed."""
-BEGINNING_S = 120.0
+SETUP_TIMEOUT_S = 120.0
 """The limit before the first memory is sent. It is longer, as QEMU has to start at the destination."""
 ROUNDS_MIN = 3
-HOPE_S = 10.0
-"""After `ROUNDS_MIN` rounds a guest switches to post-copy, unless the end is within `HOPE_S`."""
+NEARLY_DONE_S = 10.0
+"""After `ROUNDS_MIN` rounds a guest switches to post-copy, unless the end is within `NEARLY_DONE_S`."""
 STANDSTILL_S = 300.0
-"""Any other action has stalled when nothing has moved for this long. Guests wait as long for their disks."""
+"""Any other action has stalled after this long without progress. Guests wait equally long for disk I/O."""
 
 
-def blind_s(memory_mib: float) -> float:
-    """A step that nothing counts also gets the time that the slowest disk needs for the guest's memory."""
+def unmetered_timeout_s(memory_mib: float) -> float:
+    """The timeout of a step without a progress counter.
+
+    It adds the time that the slowest drive needs for the guest's memory.
+    """
     return STANDSTILL_S + memory_mib / SLOWEST_MIBPS
 
 
@@ -31,7 +34,7 @@ def report_pause_s(elapsed_s: float) -> float:
 
 
 class Step(msgspec.Struct, frozen=True):
-    """What an action does now, in words. `done_mib` is None if nothing counts it; `total_mib` may be 0."""
+    """The current step of an action. `done_mib` is None without a progress counter; `total_mib` may be 0."""
 
     name: str
     done_mib: float | None = None
@@ -39,15 +42,15 @@ class Step(msgspec.Struct, frozen=True):
 
     @property
     def counted(self) -> bool:
-        """After the last byte, nothing shows how far the disk is with writing it all."""
+        """Whether progress is measurable. It is not during the final flush, after the last byte."""
         return self.done_mib is not None and not 0 < self.total_mib <= self.done_mib
 
 
-class Headway:
-    """Follows the steps of one action on a VM that has `memory_mib`."""
+class StallDetector:
+    """Detects a stall in one action on a VM that has `memory_mib`."""
 
     def __init__(self, now_s: float, memory_mib: float) -> None:
-        self._blind_s = blind_s(memory_mib)
+        self._unmetered_timeout_s = unmetered_timeout_s(memory_mib)
         self._last = self._first = Step("")
         self._moved_s = self._first_s = now_s
 
@@ -57,7 +60,7 @@ class Headway:
             self._first, self._first_s = step, now_s
         if step != self._last:
             self._last, self._moved_s = step, now_s
-        text, limit_s = step.name, STANDSTILL_S if step.counted else self._blind_s
+        text, limit_s = step.name, STANDSTILL_S if step.counted else self._unmetered_timeout_s
         if step.counted and step.total_mib and step.done_mib is not None:
             size = (
                 f"{step.total_mib / 1024:.1f} GiB" if step.total_mib >= 1024 else f"{step.total_mib:.0f} MiB"
@@ -80,7 +83,7 @@ def shutting_down(left_s: float, then: str) -> Step:
 
 
 def power_cut(after_s: float | None) -> str:
-    """The note on a VM that has not shut down in its time. None: somebody would not wait."""
+    """The note for a forced power-off after `after_s`. None means that `luc kill` cut the wait short."""
     why = "luc kill did not wait for it" if after_s is None else f"it had not shut down after {after_s:g} s"
     return f"its power was cut: {why}"
 
@@ -119,11 +122,11 @@ class MigrationProgress(msgspec.Struct, frozen=True):
     @property
     def wants_post_copy(self) -> bool:
         """Whether sending all of the memory first takes too long."""
-        return self.rounds >= ROUNDS_MIN and (self.left_s is None or self.left_s > HOPE_S)
+        return self.rounds >= ROUNDS_MIN and (self.left_s is None or self.left_s > NEARLY_DONE_S)
 
 
 class Pace:
-    """Checks one migration about once a second. `limit_s` is its time limit (0: none while it moves)."""
+    """Checks one migration for stalls about once a second. `limit_s` is its overall timeout (0: none)."""
 
     def __init__(self, now_s: float, limit_s: float = 0.0) -> None:
         self._until_s = now_s + limit_s if limit_s else inf
@@ -138,7 +141,7 @@ class Pace:
         last, self._last = self._last, progress
         if progress is not None and (last is None or _amounts(progress) != _amounts(last)):
             self._moved_s = now_s
-        silent_s = STALLED_S if progress else BEGINNING_S
+        silent_s = STALLED_S if progress else SETUP_TIMEOUT_S
         if now_s - self._moved_s > silent_s:
             raise OperationFailed(f"no memory got through for {silent_s:g} s")
         if progress and progress.sent_mib > COPIES_MAX * progress.memory_total_mib:

@@ -1,8 +1,8 @@
-"""The watchdog of a host: freezes its leased VMs when the host's lease may be over, whatever the agent does.
+"""Self-fencing: freezes a host's leased VMs when its lease may have expired, even if the agent hangs.
 
-It runs as a separate program, `python watchdog.py GUARD LOCK [RECORDS]`, and needs only Python, signals, and
-the records of the guests' processes: libvirt's, or those of the driver `command` in the folder RECORDS. The
-agent writes to the file GUARD which VMs may run, and until when (seconds since boot, including system
+The watchdog is a separate program, `python watchdog.py GUARD LOCK [RECORDS]`. It needs only Python, signals,
+and the records of the guests' processes: libvirt's, or those of the driver `command` in the folder RECORDS.
+The agent writes to the file GUARD which VMs may run, and until when (seconds since boot, including system
 suspend). The watchdog holds LOCK while it runs. It never touches VMs without a lease.
 """
 
@@ -37,13 +37,13 @@ def is_frozen(pid: int, proc: Path = Path("/proc")) -> bool:
         return False
 
 
-def birth_of(pid: int) -> str:
-    """When a process began, which tells it from later ones with its number; "" if it has ended."""
+def start_time_of(pid: int) -> str:
+    """The start time of a process, which detects PID reuse; "" if the process has exited."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].decode().split()
     except OSError:
         return ""
-    # The first thread is a zombie while the others still end.
+    # The main thread is a zombie while other threads are still exiting.
     return "" if fields[0] == "Z" and fields[17] == "1" else fields[19]
 
 
@@ -103,7 +103,7 @@ class Watchdog:
 
 
 class RecordsWatchdog(Watchdog):
-    """For the driver `command`, which keeps NAME.json in `records`."""
+    """The watchdog for the driver `command`, which keeps NAME.json in `records`."""
 
     def __init__(self, guard: Path, records: Path) -> None:
         super().__init__(guard)
@@ -117,7 +117,7 @@ class RecordsWatchdog(Watchdog):
                 continue  # the VM is ending right now
             if record["spec"]["leased"] and record["started"]:
                 pid = record["started"]["pid"]
-                if birth_of(pid) == record["birth"]:
+                if start_time_of(pid) == record["birth"]:
                     yield file.stem, pid
 
 

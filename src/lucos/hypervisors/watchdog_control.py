@@ -32,7 +32,7 @@ def curb(guard: Path, until_s: float) -> None:
     _write(guard, min(allowed_s, until_s + _offset_s()), vms)
 
 
-def heed(guard: Path, word: Guard | Curb, records: Path | None = None) -> None:
+def apply_guard(guard: Path, word: Guard | Curb, records: Path | None = None) -> None:
     """Apply a `Guard` or `Curb` message to the guard file."""
     if isinstance(word, Guard):
         allow(guard, word.until_s, word.vms, records)

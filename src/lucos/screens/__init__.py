@@ -1,1 +1,1 @@
-"""The screens of VMs: VNC's protocol, pictures, and the text in them."""
+"""Graphical consoles of VMs: the VNC protocol, screenshots, and text recognition."""

@@ -1,4 +1,4 @@
-"""A picture of a screen: as a PNG file, and as the text that it shows."""
+"""Screenshots of a graphical console, as PNG files or as recognised text."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _LIT = b"0" * 128 + b"1" * 128
 
 
 class Picture(NamedTuple):
-    """Each pixel has four bytes: red, green, blue and an unused one."""
+    """A screenshot. Each pixel has four bytes: red, green, blue and padding."""
 
     width: int
     height: int
@@ -39,7 +39,7 @@ class Picture(NamedTuple):
         return b"\x89PNG\r\n\x1a\n" + b"".join(framed)
 
     def text(self) -> str:
-        """Light letters in the VGA font. All else reads as a space. A full row goes on in the next one."""
+        """Recognise light text in the VGA font. Other cells become spaces. A full row joins the next row."""
         bits, columns = bytearray(self.pixels[1::4].translate(_LIT)), self.width // 8
         if self.width == _TEXT_MODE_WIDTH:
             del bits[8::9]  # its letters are nine pixels wide

@@ -1,7 +1,7 @@
-"""Keeps a viewer connected while the VM moves.
+"""Keeps a VNC client connected during live migration.
 
-QEMU's VNC connection ends with each migration. So the relay passes on whole messages only, and repeats the
-viewer's settings to the next QEMU.
+QEMU's VNC connection closes with each migration. So the relay forwards only complete messages, and replays
+the client's settings to the next QEMU.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _ZLIB_HEADER_BYTES = 2
 
 
 class Relay:
-    """`connect` opens the screen where the VM runs now, or raises a `LucError`."""
+    """A VNC proxy. `connect` opens the console on the VM's current host, or raises a `LucError`."""
 
     def __init__(self, viewer: socket.socket, connect: Callable[[], Screen]) -> None:
         self._viewer = Line(viewer)
@@ -32,7 +32,7 @@ class Relay:
         self._compressed_by: Screen | None = None
 
     def run(self, title: str) -> None:
-        """Return when the viewer has left."""
+        """Relay messages until the VNC client disconnects."""
         try:
             with suppress(OSError):
                 self._greet(title.encode())
@@ -61,7 +61,7 @@ class Relay:
         )
 
     def _from_viewer(self) -> None:
-        """A write to a screen that has ended may fail: the next read notices the end."""
+        """Forward one client message. Write errors are ignored: the next read detects the disconnect."""
         viewer = self._viewer
         (kind,) = viewer.read(1)
         if kind == rfb.SET_PIXEL_FORMAT:

@@ -26,7 +26,7 @@ Rectangle = tuple[int, int, int, int, int, bytes]
 
 
 class Line:
-    """A socket that is read in whole parts. Raises `OSError` when it ends."""
+    """A socket with exact-length reads. Raises `OSError` when the connection closes."""
 
     def __init__(self, connection: socket.socket, pending: bytes = b"") -> None:
         self.socket = connection
@@ -46,7 +46,7 @@ class Line:
 
 
 class Screen(Line):
-    """An open connection, which leaves other viewers connected."""
+    """A shared VNC session: other clients stay connected."""
 
     def __init__(self, connection: socket.socket, pending: bytes = b"") -> None:
         super().__init__(connection, pending)
@@ -96,7 +96,7 @@ class Screen(Line):
         return x, y, width, height, encoding, data
 
     def picture(self) -> Picture:
-        """What the screen shows now."""
+        """Take a screenshot."""
         self.set_pixel_format(_RGBX)
         self.set_encodings([RAW, DESKTOP_SIZE])
         for _ in range(_MESSAGES_MAX):

@@ -35,7 +35,7 @@ __all__ = [
 
 
 def secrets_of(directory: Path, node: str) -> Secrets:
-    """The certificates of `node` under the authority in `directory`, made when absent."""
+    """The certificates of `node`, signed by the CA in `directory`. They are created if absent."""
     if not (directory / "ca.pem").exists():
         create_authority(directory)
     if not (directory / f"{node}.pem").exists():

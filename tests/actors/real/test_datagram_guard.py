@@ -1,4 +1,4 @@
-"""Who holds the LUC's key and no certificate: no orders, no repetitions, nothing old; and older releases."""
+"""The gossip key alone permits no commands, replays or stale datagrams. Older releases still interoperate."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from lucos.actors.message import Stamp, decode_datagram
 from lucos.actors.ports import HYPERVISOR, Perform
 from lucos.actors.real.datagrams import PAYLOAD_BYTES_MAX, Keyring
 from lucos.actors.real.stamps import (
+    CLOCK_SKEW_MAX_S,
     OLD,
     REPEATED,
-    STRANGER_S,
     UNSTAMPED,
     UNSTAMPED_S,
     WINDOW,
@@ -46,7 +46,7 @@ def all_below(kind: type[Message]) -> set[type[Message]]:
 
 
 def test_only_news_of_who_is_there_may_come_by_datagram() -> None:
-    """A type on this list reaches any host from whoever holds the key: add none that makes a host act."""
+    """Anyone with the gossip key can send these types to any host: add none that makes a host act."""
     ours = {kind.__name__ for kind in all_below(Datagram) if kind.__module__.startswith("lucos.")}
     assert ours == MAY_COME
     frame = encode_frame("b/hypervisor", "a/host", Perform(1, Kill("shop.web1", "b")))
@@ -117,7 +117,7 @@ def test_a_host_whose_clock_was_set_back_is_heard_again_and_its_past_is_not(tmp_
     assert heard.objection("a", Stamp(second, 1, int(NOW_S - 1e6)), 1.0, NOW_S) == ""
     assert heard.objection("a", Stamp(first, 901, int(NOW_S)), 2.0, NOW_S) == OLD
     # Another host has not heard it before, and has only the clock to go by.
-    assert Heard().objection("a", Stamp(first, 901, int(NOW_S)), 0.0, NOW_S + STRANGER_S + 1.0) == OLD
+    assert Heard().objection("a", Stamp(first, 901, int(NOW_S)), 0.0, NOW_S + CLOCK_SKEW_MAX_S + 1.0) == OLD
 
 
 def test_hosts_are_upgraded_one_after_the_other_and_back() -> None:

@@ -309,7 +309,7 @@ def test_a_lease_that_an_earlier_release_took_counts_until_etcd_ends_it(etcd: Et
 
 
 def certificates(folder: Path) -> Certificates:
-    """Those of a host of a new LUC, at the address of member 0."""
+    """The credentials of a host of a new cluster, at the address of member 0."""
     create_authority(folder)
     certificate, key = issue_certificate(folder, "h1", [address(0)])
     return Certificates(

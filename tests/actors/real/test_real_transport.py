@@ -75,7 +75,7 @@ def test_a_peer_of_another_authority_is_rejected_and_the_reason_logged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, capfd: pytest.CaptureFixture[str]
 ) -> None:
     own, other = secrets_of(tmp_path / "pki", "a"), secrets_of(tmp_path / "other", "b")
-    # It trusts our authority, so that only our side can refuse it.
+    # It trusts our CA, so that only our side can refuse it.
     rogue = replace(other, ca=own.ca)
 
     async def main() -> None:
@@ -249,7 +249,7 @@ async def serve(kind: str, argument: str, tunnel: Tunnel) -> None:
 
 
 def test_a_peer_that_is_not_known_is_looked_for(tmp_path: Path) -> None:
-    """In a large LUC hosts send messages to others that their view does not hold."""
+    """In a large cluster, hosts send messages to hosts outside their membership view."""
 
     async def main() -> None:
         async with Pair(tmp_path) as pair:

@@ -1,4 +1,4 @@
-"""How old a lease in etcd is: never older than it is, whatever the members answer."""
+"""The age of a lease in etcd is never overestimated, whatever the members answer."""
 
 from __future__ import annotations
 

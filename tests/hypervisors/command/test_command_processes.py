@@ -1,4 +1,4 @@
-"""The driver `command` with a script whose guests only sleep. The disk service and the peer are played."""
+"""The driver `command` with a script whose guests only sleep. The disk service and the peer are fakes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from lucos.hypervisors.command.program import Program
 from lucos.hypervisors.command.protocol import Described
 from lucos.hypervisors.command.saved_memory import Head
 from lucos.hypervisors.settings import HypervisorSettings
-from lucos.hypervisors.watchdog import RecordsWatchdog, birth_of, is_frozen
+from lucos.hypervisors.watchdog import RecordsWatchdog, is_frozen, start_time_of
 from lucos.lab.processes import PATIENCE_S
 from lucos.model import Boot, DataDisk, Hardware, Kill, Migrate, Pause, Suspend, Unpause, VmSpec, VmState
 
@@ -120,7 +120,7 @@ def test_the_watchdog_freezes_a_vm_without_a_lease_and_no_stranger_with_its_numb
     with pytest.raises(Refused, match="no lease"):
         machines.next_state(Suspend(VM, "h1"))
     machines.kill(VM)
-    assert not birth_of(process.pid)
+    assert not start_time_of(process.pid)
 
 
 def move(host: Host, machines: Processes) -> None:
@@ -150,7 +150,7 @@ def test_when_the_last_answer_of_a_move_is_lost_the_disk_decides(host: Host, tak
     (process,) = machines.unsettled()
     with pytest.raises(Unreachable):
         machines.settle(process)
-    with pytest.raises(Refused, match="whether it has taken over"):
+    with pytest.raises(Refused, match="confirm or deny the takeover"):
         machines.next_state(Unpause(VM, "h1"))
     assert (host.calls(), machines.state(VM)) == (["send"], VmState.PAUSED)
     host.disks.withdraw.side_effect = lambda *_: setattr(host.disks.has_left, "return_value", taken)
@@ -181,7 +181,7 @@ def test_a_vm_that_comes_runs_only_when_it_is_told_to_and_has_its_disk(
         line.sendall(encode_line({"head": head, "meeting": "m"}) + words)
         line.shutdown(socket.SHUT_WR)
         assert (host.change(), host.change(), host.calls()) == ("incoming", change, calls)
-    with pytest.raises(Refused, match="is of other, not of sleeper"):
+    with pytest.raises(Refused, match="was saved by other, not by sleeper"):
         machines.admit(replace(head, hypervisor="other"), Path("m"))
 
 

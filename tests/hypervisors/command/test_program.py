@@ -1,4 +1,4 @@
-"""Programs as people write them: each fault gets a message that names it."""
+"""Common mistakes in driver programs each get a specific error message."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from lucos.common.errors import EnvironmentMissing, LucError, OperationFailed
 from lucos.hypervisors.command import driver
 from lucos.hypervisors.command.program import Program
 from lucos.hypervisors.command.protocol import Nothing
-from lucos.hypervisors.watchdog import birth_of
+from lucos.hypervisors.watchdog import start_time_of
 
 
 def saved(folder: Path, text: str, mode: int = 0o700, first: str = "#!/bin/sh\n") -> str:
@@ -65,7 +65,7 @@ def test_a_program_that_hangs_is_ended(tmp_path: Path) -> None:
 
     with pytest.raises(OperationFailed, match="enough"):
         program.call("pause", {}, Nothing, attend=until_it_runs)
-    assert not birth_of(int(pid.read_text()))
+    assert not start_time_of(int(pid.read_text()))
     with pytest.raises(OperationFailed, match="mine pause did not end within"):
         program.call("pause", {}, Nothing, 0.1)
 

@@ -1,4 +1,4 @@
-"""A VM that is paused for its disk: one event at each end, and the true cause in between."""
+"""A VM paused by a disk error reports one failure event, one recovery event, and the true cause."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from lucos.model import DataDisk, VmSpec, VmState
 SPEC = VmSpec("shop.db", "shop", "mini", disks=(DataDisk("data", 1, life="life"),))
 FAILED = VmSample(SPEC, VmState.PAUSED, cause=ErrorKind.DISK_FAILED)
 RUNNING, PAUSED = VmSample(SPEC, VmState.RUNNING), VmSample(SPEC, VmState.PAUSED)
-FULL = "the drive of h1 is full (make room there: df -h /guests)"
+FULL = "the drive of h1 is full (free some space there: df -h /guests)"
 
 
 def health(*disks: ExportHealth | None) -> Health:

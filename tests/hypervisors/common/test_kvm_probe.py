@@ -61,16 +61,16 @@ def test_accel_is_what_was_configured_or_found(tmp_path: Path, monkeypatch: pyte
     failed = found()
     assert failed.accel == "tcg"
     assert "Permission denied" in failed.reason
-    works = found()  # what failed may be put right
+    works = found()  # a failure is not cached
     assert works.accel == "kvm"
-    assert found() == works  # and what works is not tried again
+    assert found() == works  # a success is cached
     cache.write_bytes(msgspec.json.encode(msgspec.structs.replace(works, key="another kernel")))
     outcomes.append("crashed")
     assert found().accel == "tcg"
 
 
 def test_the_test_guest_has_all_groups_of_its_user(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On Debian only the first one of libvirt-qemu may use the device, and libvirt gives QEMU another."""
+    """On Debian only libvirt-qemu's primary group may use /dev/kvm, and libvirt gives QEMU another group."""
     user = pwd.struct_passwd(("libvirt-qemu", "x", 64055, 995, "", "/var/lib/libvirt", "/usr/sbin/nologin"))
     monkeypatch.setattr(pwd, "getpwuid", {64055: user}.__getitem__)
     monkeypatch.setattr(os, "getgrouplist", lambda _name, first: [first])

@@ -1,4 +1,4 @@
-"""What is on record of the VMs that run, across reboots, power cuts and restarts of the agent."""
+"""The ledger of running VMs, across reboots, power cuts and agent restarts."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_a_file_that_cannot_be_read_harms_nobody(machine: Machine) -> None:
 
 
 def test_threads_may_note_the_same_vm_at_once(machine: Machine) -> None:
-    """One has just started it, another writes its rules down."""
+    """One thread has just started the VM, while another records its rules."""
     ledger = machine.agent()
     specs = [msgspec.structs.replace(WEB, memory_mib=100 + n) for n in range(200)]
     with ThreadPoolExecutor(4) as threads:

@@ -1,4 +1,4 @@
-"""Shutdowns and reboots, with a guest that is played, and in virtual time."""
+"""Shutdowns and reboots of a fake guest, in virtual time."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ VM = "shop.db"
 
 
 class Guest:
-    """It misses its button until `deaf_s`. After a press it is off within a minute."""
+    """A guest that ignores its power button until `deaf_s`. After a press it is off within a minute."""
 
     def __init__(self, deaf_s: float = 0.0, trouble: str = "", *, heard: bool = True) -> None:
         self.deaf_s, self.heard, self.off = deaf_s, heard, False

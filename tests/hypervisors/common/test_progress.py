@@ -1,4 +1,4 @@
-"""The watch over long actions, with a libvirt that is played, and in virtual time."""
+"""Stall detection for long actions, with a fake libvirt in virtual time."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from lucos.actors.ports import Perform
 from lucos.common.errors import OperationFailed, Refused, Unreachable
 from lucos.hypervisors.common.migration import Migrations
-from lucos.hypervisors.common.progress import Gauges
-from lucos.hypervisors.timeouts import STANDSTILL_S, Headway, MigrationProgress, Step
+from lucos.hypervisors.common.progress import ProgressMonitor
+from lucos.hypervisors.timeouts import STANDSTILL_S, MigrationProgress, StallDetector, Step
 from lucos.model import DataDisk, Migrate, VmSpec
 from support.virtual_time import in_virtual_time
 
@@ -53,7 +53,7 @@ async def suspend(stalls_s: float, told: list[str], *, aborts: bool = True) -> t
         return what(SimpleNamespace(progress=progress, abort=abort, uuid=str, spec_of=lambda _: VM))
 
     unused: Any = None
-    gauges = Gauges(call, unused, unused, unused)
+    gauges = ProgressMonitor(call, unused, unused, unused)
     stall = await gauges.attend(save, VM.id, "suspend", 0, told.append)
     return stall.message if stall else "", save.done()
 
@@ -79,16 +79,18 @@ def test_a_guest_stays_large_when_libvirtd_is_slow_to_say_so() -> None:
     async def story() -> OperationFailed | None:
         unused: Any = None
         save = asyncio.create_task(asyncio.sleep(2 * STANDSTILL_S))
-        return await Gauges(call, unused, unused, unused).attend(save, VM.id, "suspend", 0, [].append)
+        return await ProgressMonitor(call, unused, unused, unused).attend(
+            save, VM.id, "suspend", 0, [].append
+        )
 
     assert in_virtual_time(story())[0] is None
 
 
 @pytest.mark.parametrize("step", [Step("starting"), Step("saving its memory", 8.0, 8.0)])
 def test_the_time_for_what_nothing_counts_grows_with_the_guest(step: Step) -> None:
-    small, large = Headway(0.0, 1024), Headway(0.0, MEMORY_MIB)
-    for headway in (small, large):
-        headway.look(0.0, step)
+    small, large = StallDetector(0.0, 1024), StallDetector(0.0, MEMORY_MIB)
+    for detector in (small, large):
+        detector.look(0.0, step)
     assert large.look(3600.0, step) == step.name
     with pytest.raises(OperationFailed, match="no progress for 402 s"):
         small.look(3600.0, step)
@@ -107,7 +109,7 @@ async def move_again(stalls_s: float, told: list[str]) -> tuple[str, int]:
     unused: Any = MagicMock()
     migrations = Migrations(unused, call, unused, unused, disks)
     move = asyncio.create_task(migrations.run(VM.id, Perform(1, Migrate(VM.id, "h2", "h3"))))
-    await Gauges(call, disks, unused, migrations).attend(move, VM.id, "migrate", 0, told.append)
+    await ProgressMonitor(call, disks, unused, migrations).attend(move, VM.id, "migrate", 0, told.append)
     return str(move.exception()), disks.leave.call_count
 
 
@@ -140,7 +142,7 @@ async def move_large(trouble: Callable[[float], float], told: list[str]) -> tupl
     migrations = Migrations(unused, call, unused, unused, disks)
     order = Perform(1, Migrate(VM.id, "h2", "h3"), None, "there", 100.0, 60.0)
     move = asyncio.create_task(migrations.run(VM.id, order))
-    await Gauges(call, disks, unused, migrations).attend(move, VM.id, "migrate", 0, told.append)
+    await ProgressMonitor(call, disks, unused, migrations).attend(move, VM.id, "migrate", 0, told.append)
     return str(move.exception()), disks
 
 

@@ -1,4 +1,4 @@
-"""The libvirt adapter's answers about disks, over a disk service and a libvirt that are played."""
+"""The libvirt adapter's replies about disks, with a fake disk service and a fake libvirt."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from lucos.model import VmSpec
 
 
 class Host:
-    """It has no VM, and its uploads stand still until `go` is set."""
+    """A fake without VMs, whose uploads block until `go` is set."""
 
     def __init__(self) -> None:
         self.go, self.news = Event(), asyncio.Event()

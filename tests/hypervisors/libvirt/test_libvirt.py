@@ -1,4 +1,4 @@
-"""LibvirtHypervisor on real libvirtds and real guests: the port's scenarios, and what only reality has."""
+"""LibvirtHypervisor with real libvirtds and guests: the conformance scenarios and libvirt-specific cases."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from lucos.actors.ports import AbortMigration, DomainChanged, Subscribe
 from lucos.common.errors import EnvironmentMissing, ErrorKind, Unreachable
 from lucos.hypervisors import HypervisorSettings, LibvirtHypervisor
 from lucos.hypervisors.common.guest.channels import ask_guest
-from lucos.hypervisors.conformance import BOARD, CREEPING_MIBPS, SCENARIOS, VM, Client, Scenario
+from lucos.hypervisors.conformance import BOARD, SCENARIOS, SLOW_MIBPS, VM, Client, Scenario
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.stores import FileStore
@@ -91,7 +91,7 @@ class LibvirtDriver:
         """Memory is on its way: before that, hosts may still be connecting, which takes minutes to fail."""
         async with asyncio.timeout(_DEADLINE_S):
             while (await self.adapters[host].migration_progress(VM)) is None:
-                await asyncio.sleep(0.02)  # nobody announces it
+                await asyncio.sleep(0.02)  # no event reports this
 
     async def answer(self, host: str, call_id: int) -> Message:
         await self.until(lambda: (host, call_id) in self._answers, f"answer {call_id} of {host}")
@@ -262,7 +262,7 @@ def test_a_guest_stays_at_its_source_with_its_disk_or_not_at_all(play: Play) -> 
         client = Client(driver)
         await client.boot()
         await driver.guest_up()
-        call_id = client.start(Migrate(VM, "h1", "h2"), bandwidth_mibps=CREEPING_MIBPS)
+        call_id = client.start(Migrate(VM, "h1", "h2"), bandwidth_mibps=SLOW_MIBPS)
         await driver.until(lambda: bool(driver.changes["h2"]), "the destination to receive it")
         await driver.adapters["h2"].close()
         await driver.start("h2")
@@ -274,7 +274,7 @@ def test_a_guest_stays_at_its_source_with_its_disk_or_not_at_all(play: Play) -> 
 
         # As when the destination has resumed the guest, and its answer is lost.
         driver.changes["h2"].clear()
-        call_id = client.start(Migrate(VM, "h1", "h2"), bandwidth_mibps=CREEPING_MIBPS)
+        call_id = client.start(Migrate(VM, "h1", "h2"), bandwidth_mibps=SLOW_MIBPS)
         await driver.until(lambda: bool(driver.changes["h2"]), "the destination to receive it")
         await asyncio.to_thread(driver.adapters["h2"].disks.take, *await client.disks("h1"))
         driver.tell("h1", AbortMigration(VM))
@@ -294,7 +294,7 @@ def test_a_guest_keeps_running_when_either_drive_turns_read_only_in_mid_copy(pla
         for broken in ("h2", "h1"):
             host, folder = driver.hosts[broken], str(driver.hosts[broken].disks_dir)
             driver.changes["h2"].clear()
-            call_id = client.start(Migrate(VM, "h1", "h2"), bandwidth_mibps=CREEPING_MIBPS)
+            call_id = client.start(Migrate(VM, "h1", "h2"), bandwidth_mibps=SLOW_MIBPS)
             await driver.until(lambda: bool(driver.changes["h2"]), "the destination to receive it")
             await driver.copying("h1")
             subprocess.run([*host._enter, "mount", "--bind", "-o", "ro", folder, folder], check=True)
@@ -347,7 +347,7 @@ def test_a_destination_cut_off_in_mid_copy(play: Play) -> None:
         client, h1 = Client(driver), driver.hosts["h1"]
         await client.boot("tick")
         await driver.guest_up()
-        call_id = client.start(Migrate(VM, "h1", "h2"), bandwidth_mibps=CREEPING_MIBPS)
+        call_id = client.start(Migrate(VM, "h1", "h2"), bandwidth_mibps=SLOW_MIBPS)
         await driver.until(lambda: bool(driver.changes["h2"]), "the destination to receive it")
         await driver.copying("h1")
         h1.run("ip", "link", "set", "eth0", "down")
@@ -413,7 +413,7 @@ def test_a_data_disk_comes_moves_and_goes_with_what_was_written(play: Play) -> N
         await say("h1", "echo written >/dev/vdb; sync; echo $((40 + 2)) done", "42 done")
         await client.done(Suspend(VM, "h1"))
         await client.done(Resume(VM, "h1"))
-        async with asyncio.timeout(_DEADLINE_S):  # until the store has it, of which nobody tells
+        async with asyncio.timeout(_DEADLINE_S):  # poll for the upload, which no event reports
             while (await driver.adapters["h1"].savings.unsaved(VM))[0]:
                 await asyncio.sleep(0.2)
         await client.done(Migrate(VM, "h1", "h2"))

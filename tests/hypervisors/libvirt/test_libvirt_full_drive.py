@@ -44,7 +44,7 @@ def test_a_guest_waits_for_room_and_its_host_says_so_once(
     monkeypatch.setattr(pauses, "CALM_S", 2.0)
     driver, ballast = LibvirtDriver([host], tmp_path), host.disks_dir / "ballast"
     client = Client(driver)
-    full = f"paused for its disk: the drive of h1 is full (make room there: df -h {host.disks_dir})"
+    full = f"paused for its disk: the drive of h1 is full (free some space there: df -h {host.disks_dir})"
 
     def heard(change: str) -> list[str]:
         return [each.detail for each in driver.changes["h1"] if each.change == change]

@@ -28,7 +28,7 @@ _MACHINE = (
 
 
 async def machine_of(client: Client) -> bytes:
-    """Asks until the guest's agent answers, of which nobody tells."""
+    """Retry until the guest agent answers. No event reports that."""
     for _ in range(600):
         client.driver.tell("h1", RunCommand(1_000, VM, _MACHINE, 0, 60.0))
         if ran := (await client.end(1_000)).ran:

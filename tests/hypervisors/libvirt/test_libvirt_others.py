@@ -1,4 +1,4 @@
-"""VMs that a libvirtd had before us: counted, left alone, adopted as they run, given back as they were."""
+"""Existing libvirt VMs are counted, left alone, adopted while running, and returned unchanged."""
 
 from __future__ import annotations
 

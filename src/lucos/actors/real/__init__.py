@@ -1,4 +1,4 @@
-"""The real world: actors on asyncio, gRPC and sealed UDP between nodes, SQLite or etcd as the registry."""
+"""The real world: actors on asyncio, gRPC and sealed UDP between hosts, SQLite or etcd as the registry."""
 
 import os
 

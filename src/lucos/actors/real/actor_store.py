@@ -11,14 +11,14 @@ from lucos.common.atomic_files import write_durably
 
 
 class ActorStore:
-    """The last saved state of each actor of a node, in `directory`.
+    """The last saved state of each actor of a host, in `directory`.
 
-    While that drive is full or read-only, states go to `spare`, which is in memory (/run). There they outlive
-    the agent, but not the host. An agent that ended instead would take its VMs' leases with it.
+    While that drive is full or read-only, states go to `spare`, which is in memory (/run). There they survive
+    an agent restart, but not a reboot. If the agent exited instead, its VMs would lose their leases.
     """
 
     def __init__(self, directory: Path, spare: Path | None = None) -> None:
-        if spare and not directory.exists():  # the host has left its LUC since
+        if spare and not directory.exists():  # the host has left its cluster since
             shutil.rmtree(spare, ignore_errors=True)
         directory.mkdir(parents=True, exist_ok=True)
         self._directory = directory
@@ -46,7 +46,7 @@ class ActorStore:
             self._spared[name] = self._spare / name
 
     def catch_up(self) -> None:
-        """Bring spared states to the drive, if it takes them by now."""
+        """Move the states in `spare` to the drive, if it is writable again."""
         for name, path in [*self._spared.items()]:
             with suppress(OSError):
                 self._write(name, path.read_bytes())

@@ -122,7 +122,7 @@ def _nonce(number: bytes) -> bytes:
 class SealedDatagrams(asyncio.DatagramProtocol):
     """The UDP end of `node`. `resolve(node)` gives a peer's `(ip, port)`.
 
-    An address `@IP:PORT/actor` reaches whoever listens there, so a node can find its first peers without
+    An address `@IP:PORT/actor` reaches whoever listens there, so a host can find its first peers without
     their names. `dropped` counts unsent and refused datagrams by reason. The file `session` makes peers
     accept this host's datagrams as new even after its clock was set back. `on_plain(content, (ip, port))`
     gets what anybody has sent by `send_plain`.

@@ -1,4 +1,4 @@
-"""Limits and counters of the transport to other nodes."""
+"""Limits and counters of the transport to other hosts."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ _Call = grpc.aio.StreamStreamCall[bytes, bytes]
 
 @dataclass(frozen=True)
 class Secrets:
-    """PEM texts: the authority's certificate, and this node's certificate and key; raises `InputError`."""
+    """The CA certificate, and this host's certificate and key, as PEM. Raises `InputError` if invalid."""
 
     ca: bytes
     certificate: bytes
@@ -54,9 +54,9 @@ class Secrets:
 
 @dataclass(frozen=True)
 class Dialler:
-    """Opens channels to peers; `resolve(node)` gives `ip:port`, None for an unknown node.
+    """Opens channels to peers; `resolve(node)` gives `ip:port`, None for an unknown host.
 
-    `find(node)` looks an unknown node up.
+    `find(node)` looks an unknown host up.
     """
 
     secrets: Secrets
@@ -65,7 +65,7 @@ class Dialler:
     find: Callable[[str], Awaitable[None]] | None = None
 
     async def reach(self, node: str) -> grpc.aio.Channel | None:
-        """As `dial`, for a node that may have to be found first."""
+        """As `dial`, for a host that may have to be found first."""
         if self.find and self.resolve(node) is None:
             await self.find(node)
         return self.dial(node)
@@ -108,7 +108,7 @@ def common_options(limits: TransportLimits) -> Options:
 class Link:
     """Sends frames to `peer` in order. `on_end(link)` is called when the link has closed.
 
-    `on_objection(why)` is called when the peer denies this node access.
+    `on_objection(why)` is called when the peer denies this host access.
 
     A frame waits at most `message_age_max_s` for a connection. A frame that was handed to a stream is never
     sent again, so none arrives twice.

@@ -30,7 +30,7 @@ class PolicyPort:
         self._trying: asyncio.Future[Verdict] | None = None
 
     def start(self, complain: Callable[[str, str], None]) -> None:
-        """Say now if this host cannot run the policy: it may be elected to decide at any time."""
+        """Test the policy at start-up and report a failure: this host may have to run it at any time."""
 
         def tried(done: asyncio.Future[Verdict]) -> None:
             if not done.cancelled() and (error := done.result().error):

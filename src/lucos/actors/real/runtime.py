@@ -29,7 +29,7 @@ Tap = Callable[[str, str, Message], None]
 
 
 class Carrier(Protocol):
-    """What takes messages to other nodes: `GrpcTransport`, `SealedDatagrams`."""
+    """A transport for messages to other hosts: `GrpcTransport` or `SealedDatagrams`."""
 
     def send(self, to: str, sender: str, message: Message) -> None:
         """Take `message` from address `sender` to address `to`, or drop and count it; never raises."""
@@ -95,9 +95,9 @@ class _Timer:
 
 @dataclass(eq=False)
 class _Cell:
-    """A named receiver on the node: an actor (it has a factory), a port, or the caller of an `ask`.
+    """A named receiver on the host: an actor (it has a factory), a port, or the caller of an `ask`.
 
-    A `private` cell receives from this node only. A cell is in `_ready` exactly while it has mail.
+    A `private` cell receives from this host only. A cell is in `_ready` exactly while it has mail.
     """
 
     name: str
@@ -114,7 +114,7 @@ class _Cell:
 class RealRuntime:
     """Hosts the actors of `node`. Make it inside a running loop and use it from that loop's thread only.
 
-    Messages to this node go through bounded mailboxes served in turn, one message at a time, so a send is
+    Messages to this host go through bounded mailboxes served in turn, one message at a time, so a send is
     never a call. Others go to `datagrams` or to `transport`, whose arrivals come back through `arrive`.
     `on_event` gets every event of the actors; `on_fatal(actor, error)` a failure that reached the top.
     """
@@ -151,7 +151,7 @@ class RealRuntime:
     # --- actors and ports -----------------------------------------------------------------------
 
     def spawn(self, name: str, factory: ActorFactory, *, parent: str | None = None) -> None:
-        """Start an actor; what its factory raises reaches the caller."""
+        """Start an actor. Exceptions of its factory propagate to the caller."""
         above = self._cells[parent] if parent is not None else None
         cell = self._add(_Cell(name, factory, above))
         if above is not None:
@@ -165,12 +165,12 @@ class RealRuntime:
     def register_port(self, name: str, handler: Handler, *, private: bool = False) -> None:
         """Let `handler(message, sender)` receive what is sent to `name`; it answers through `deliver`.
 
-        What other nodes send to a `private` port is dropped.
+        What other hosts send to a `private` port is dropped.
         """
         self._add(_Cell(name, private=private)).handle = handler
 
     def tap(self, watch: Tap) -> None:
-        """Call `watch(name, sender, message)` before each delivery on this node."""
+        """Call `watch(name, sender, message)` before each delivery on this host."""
         self._taps.append(watch)
 
     def close(self) -> None:
@@ -186,7 +186,7 @@ class RealRuntime:
     # --- messages -------------------------------------------------------------------------------
 
     def arrive(self, to: str, sender: str, message: Message) -> None:
-        """A message came from another node for the address `to` of this one."""
+        """Deliver a message from another host to the local address `to`."""
         name = actor_of(to)
         cell = self._cells.get(name)
         if cell is not None and cell.private:
@@ -197,7 +197,7 @@ class RealRuntime:
             self._post(name, message, sender)
 
     def deliver(self, to: str, message: Message, sender: str) -> None:
-        """Send as the port `sender`, to an address or to an actor of this node."""
+        """Send as the port `sender`, to an address or to an actor of this host."""
         self.route(to, address(self.node, sender), message)
 
     async def ask(self, to: str, question: Callable[[int], Message], timeout_s: float) -> Message:
@@ -307,7 +307,7 @@ class RealRuntime:
     def _failed(self, cell: _Cell, error: Exception, *, foreign: bool = False) -> None:
         """Apply the supervisor's decision, and pass the failure to the parent if it escalates.
 
-        A failure on a `foreign` message, one from another node, never escalates, however often it recurs.
+        A failure on a `foreign` message, one from another host, never escalates, however often it recurs.
         """
         decision = self._decide(cell, error, foreign=foreign)
         while decision is Decision.RESTART:

@@ -28,7 +28,7 @@ _REPLY = msgspec.msgpack.Decoder(Reply)
 
 
 class _Waiting(msgspec.Struct):
-    """A problem and when its asker gives up, on the loop's clock."""
+    """A queued problem and its deadline on the loop's clock."""
 
     request: Solve
     sender: str

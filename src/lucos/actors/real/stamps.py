@@ -11,13 +11,13 @@ from lucos.common.atomic_files import write_durably
 
 WINDOW = 1024
 """How many datagrams of a sender may overtake another one."""
-STRANGER_S = 24 * 3600
+CLOCK_SKEW_MAX_S = 24 * 3600
 """The greatest clock difference to a new sender. It is large, as hosts start with clocks hours off."""
 UNSTAMPED_S = 5.0
 """Refuse a host's unstamped datagrams this long after its last stamp. Later it may run an older release."""
 SENDERS_MAX = 16_384
 CLOCKS_MAX, CLOCK_S = 64, 60.0
-"""The clocks of so many senders are known, each for so long."""
+"""Clock offsets are kept for at most `CLOCKS_MAX` senders, each for `CLOCK_S`."""
 
 REPEATED = "repeated"
 OLD = "old"
@@ -31,7 +31,7 @@ def begin_session(record: Path | None, time_s: float) -> int:
         return session
     with suppress(FileNotFoundError, ValueError):
         session = max(session, int(record.read_bytes()) + 1)
-    with suppress(OSError):  # on a full or read-only drive the clock alone must do
+    with suppress(OSError):  # on a full or read-only drive, rely on the clock alone
         write_durably(record, b"%d" % session)
     return session
 
@@ -52,7 +52,7 @@ class Heard:
         self._clocks: dict[str, tuple[float, float]] = {}
 
     def ahead_s(self, now_s: float) -> dict[str, float]:
-        """By recent sender, how far this host's clock is ahead of its clock, to a second."""
+        """How far this host's clock is ahead of each recent sender's clock, accurate to a second."""
         return {sender: by_s for sender, (by_s, at_s) in self._clocks.items() if now_s - at_s < CLOCK_S}
 
     def _compare(self, sender: str, by_s: float, now_s: float) -> None:
@@ -70,7 +70,7 @@ class Heard:
         if stamp is None:
             return UNSTAMPED if newest is not None and now_s - newest.at_s < UNSTAMPED_S else ""
         if newest is None:
-            if abs(stamp.time_s - time_s) > STRANGER_S:
+            if abs(stamp.time_s - time_s) > CLOCK_SKEW_MAX_S:
                 self._compare(sender, time_s - stamp.time_s, now_s)
                 return OLD
             newest = _Newest(stamp.session, stamp.number, 0, now_s)

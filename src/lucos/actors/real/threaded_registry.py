@@ -24,7 +24,7 @@ class Connection(Protocol):
     """One connection to the records, used from one thread."""
 
     def answer(self, request: Request, until_s: float) -> RegistryReply:
-        """Carry out `request` by `until_s` of the monotonic clock; whatever goes wrong is in the reply."""
+        """Execute `request` by `until_s` of the monotonic clock. Errors are returned in the reply."""
 
     def close(self) -> None: ...
 
@@ -61,7 +61,7 @@ class ThreadedRegistry:
             self._deliver(sender, done.result())
 
     async def close(self) -> None:
-        """Finish what is waiting and close the connections."""
+        """Finish the queued requests and close the connections."""
         loop = asyncio.get_running_loop()
         await asyncio.gather(*(loop.run_in_executor(t, c.close) for c, t in self._workers))
         for _, thread in self._workers:

@@ -1,6 +1,6 @@
-"""Messages between nodes over gRPC with mutual TLS: one ordered stream per peer, opened on demand.
+"""Messages between hosts over gRPC with mutual TLS: one ordered stream per peer, opened on demand.
 
-Each node is a server for what comes in and a client for what goes out. Messages must come from the name in
+Each host is a server for what comes in and a client for what goes out. Messages must come from the name in
 the peer's certificate (its DNS names, else its common name). Delivery is at most once: what was handed to a
 stream that then broke is not sent again.
 """
@@ -48,7 +48,7 @@ class GrpcTransport:
 
     `statistics[peer]` counts what was sent, received and dropped. `on_tunnel(kind, argument, tunnel)` serves
     the byte streams that peers open with `tunnel`. `objection(certificate)` gets a peer's PEM and returns why
-    it is denied access, or "". `on_objection(why)` is called when a peer denies this node access.
+    it is denied access, or "". `on_objection(why)` is called when a peer denies this host access.
     `on_exchange(peer, question)` answers a peer's `exchange`.
     """
 
@@ -89,7 +89,7 @@ class GrpcTransport:
             TUNNEL: grpc.stream_stream_rpc_method_handler(self._serve_tunnel),
             EXCHANGE: grpc.unary_unary_rpc_method_handler(self._serve_exchange),
         }
-        # The peers' pings are never too many: without this the server would hang up on quiet connections.
+        # Allow unlimited keepalive pings. Otherwise the server would close idle connections.
         pings = ("grpc.http2.max_ping_strikes", 0)
         options = [*common_options(self._limits), ("grpc.so_reuseport", 0), pings]
         server = grpc.aio.server(options=options)
@@ -111,14 +111,16 @@ class GrpcTransport:
         return bound
 
     def renew(self, secrets: Secrets) -> None:
-        """Use these for new connections, in both directions. Open connections go on."""
+        """Use new TLS credentials for new connections in both directions. Open connections are kept."""
         self._secrets = secrets
         self._dialler = replace(self._dialler, secrets=secrets)
         for link in self._links.values():
             link.dialler = self._dialler
 
     def _renewed_configuration(self) -> grpc.ServerCertificateConfiguration | None:
-        """A thread of gRPC calls this before each handshake. None keeps what it has."""
+        """The server's new TLS configuration, or None if unchanged. gRPC calls this from its own thread
+        before each handshake.
+        """
         served, self._served = self._served, (secrets := self._secrets)
         return None if secrets == served else _server_configuration(secrets)
 
@@ -150,7 +152,7 @@ class GrpcTransport:
         return await open_tunnel(self._dialler, node, kind, argument)
 
     async def exchange(self, node: str, where: str, question: bytes) -> bytes:
-        """Ask `node` at `ip:port`. It answers on the same connection, so it need not reach this node.
+        """Ask `node` at `ip:port`. It answers on the same connection, so it need not reach this host.
 
         Raises `Unreachable`.
         """
@@ -175,16 +177,16 @@ class GrpcTransport:
             del self._links[link.peer]
 
     async def _serve_frames(self, frames: AsyncIterator[bytes], context: _Context) -> None:
-        await self._turn_away(context)
+        await self._check_access(context)
         names = _names_of(context)
-        # What is left of an older stream must not come between the messages of this one.
+        # Remaining frames of an older stream must not interleave with this stream.
         this_stream = self._streams[names] = object()
         await context.send_initial_metadata(())
         reviewed_s = time.monotonic()
         try:
             async for frame in frames:
                 if time.monotonic() > reviewed_s + REVIEW_S:
-                    await self._turn_away(context)
+                    await self._check_access(context)
                     reviewed_s = time.monotonic()
                 if self._streams.get(names) is not this_stream:
                     return
@@ -223,17 +225,17 @@ class GrpcTransport:
         dropped[reason] += 1
 
     async def _serve_tunnel(self, _: AsyncIterator[bytes], context: _Context) -> None:
-        await self._turn_away(context)
+        await self._check_access(context)
         await serve_tunnel(context, self._on_tunnel)
 
     async def _serve_exchange(self, question: bytes, context: _Context) -> bytes:
-        await self._turn_away(context)
+        await self._check_access(context)
         try:
             return await self._on_exchange(_names_of(context)[0], question)
         except LucError as error:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, error.message)
 
-    async def _turn_away(self, context: _Context) -> None:
+    async def _check_access(self, context: _Context) -> None:
         """Abort the call if the peer's certificate is denied access."""
         if why := self._objection(next(iter(context.auth_context()["x509_pem_cert"]))):
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, why)

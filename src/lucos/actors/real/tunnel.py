@@ -1,4 +1,4 @@
-"""Byte streams between nodes, for what is not a message: the serial line of a guest on another host."""
+"""Raw byte streams between hosts, such as the serial console of a guest on another host."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _error = msgspec.msgpack.Decoder(tuple[str, str, str])
 
 
 class Tunnel:
-    """One end of a byte stream between two nodes."""
+    """One end of a byte stream between two hosts."""
 
     def __init__(self, stream: Any, close: Callable[[], Awaitable[None]] | None = None) -> None:
         self._stream = stream

@@ -1,7 +1,8 @@
-"""The simulated network: latency between sites, loss of datagrams, cuts that need not be symmetric.
+"""The simulated network: latency between sites, datagram loss, and possibly asymmetric partitions.
 
-Streams are ordered per pair and at most once, as the real transport's: what meets a cut is dropped, or, as
-with a TCP stream that recovers, held and delivered after the heal if that comes within `hold_s`.
+As in the real transport, streams are ordered per pair of hosts and deliver at most once. A message that hits
+a partition is either dropped or held, like a TCP stream that recovers. A held message is delivered if the
+partition heals within `hold_s`.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class Network:
         return (a, b) in self._cuts
 
     def link(self, a: str, b: str) -> Link:
-        """What lies between two nodes."""
+        """The latency and jitter between two hosts."""
         ends = (self._sites.get(a, ""), self._sites.get(b, ""))
         link = self._links.get(ends)
         if link is None:

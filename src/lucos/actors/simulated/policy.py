@@ -13,19 +13,19 @@ from lucos.policies.settings import OwnPolicySettings
 from lucos.policies.state import State
 from lucos.policies.verdict import Verdict
 
-# Only hosts that decide have a process. There are several while the network is cut.
+# Only hosts that run the policy have a process. There are several during a network partition.
 PROCESSES_MAX = 4
 
 
 class SimulatedPolicies:
-    """The processes of a whole LUC. `failure` is the first error of the policy."""
+    """The policy processes of a simulated cluster. `failure` is the policy's first error."""
 
     def __init__(self, name: str, settings: OwnPolicySettings, seed: int) -> None:
         self.name = name
         self.failure = ""
         self._settings = settings
         self._seed = seed
-        self._runners: dict[str, PolicyRunner] = {}  # the one asked last is last
+        self._runners: dict[str, PolicyRunner] = {}  # least recently used first
 
     def ask(self, node: str, state: State, time_s: float) -> Verdict:
         runner = self._runners.pop(node, None)
@@ -41,7 +41,7 @@ class SimulatedPolicies:
     def check(self) -> None:
         """Raises `OperationFailed` if the policy has failed: figures would then be those of the fallback."""
         if self.failure:
-            raise OperationFailed(self.failure, hint=f"mend {self.name}, and run again")
+            raise OperationFailed(self.failure, hint=f"fix {self.name}, and run again")
 
     def forget(self, node: str) -> None:
         if runner := self._runners.pop(node, None):
@@ -53,7 +53,7 @@ class SimulatedPolicies:
 
 
 class SimulatedPolicy(Actor):
-    """The port of one node. As on a host, the policy's instance does not outlive the agent."""
+    """The port of one host. As on a host, the policy's instance does not outlive the agent."""
 
     def __init__(self, world: World, policies: SimulatedPolicies) -> None:
         super().__init__(world)

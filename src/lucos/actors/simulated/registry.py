@@ -1,4 +1,4 @@
-"""The simulated registry: one linearizable store for all nodes, and the adapter of one node to it."""
+"""The simulated registry: one linearizable store for all hosts, and the adapter of one host to it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _REQUESTS = (RegistryLease, RegistryGet, RegistryPut, RegistryDelete)
 class SimulatedRegistryStore:
     """Records by key; a request takes effect in one instant, half of `delay_s` after it was made.
 
-    Fault injection: `unavailable` fails the requests of all nodes, `cut_off` those of the nodes it names.
+    Fault injection: `unavailable` fails the requests of all hosts, `cut_off` those of the hosts it names.
     `on_write` hooks get the key of each record that was put or deleted.
     """
 
@@ -77,7 +77,7 @@ class SimulatedRegistryStore:
         return RegistryReply(request.call_id, allowed, (after,) if after else ())
 
     def recover(self, values: dict[str, bytes]) -> None:
-        """Begin anew with these values and no leases, as after `luc recover`."""
+        """Reset the registry to these values without leases, as after `luc recover`."""
         keys = sorted({*self.records, *values})
         self.records = {key: Record(key, value, 1) for key, value in values.items()}
         self._keys.clear()
@@ -115,7 +115,7 @@ class SimulatedRegistryHop(Reminder, frozen=True):
 
 
 class SimulatedRegistry(Actor):
-    """The Registry port (`actors.ports`) of one simulated node."""
+    """The Registry port (`actors.ports`) of one simulated host."""
 
     def __init__(self, world: World, store: SimulatedRegistryStore) -> None:
         super().__init__(world)

@@ -1,9 +1,9 @@
 """The simulated world: a heap of events, virtual time, one seed. The same seed repeats a run bit for bit.
 
-A `Simulation` holds nodes; a node holds actors, what they made durable (it survives crashes of the agent),
-and whether its agent is up or stalled. `observers` see every delivery, `listeners` every emitted event;
-`after_each` callbacks run after each simulated event, which is where laws are checked. Nothing is done for
-what is idle: the cost of a run is that of its messages and timers.
+A `Simulation` holds hosts. A host holds its actors, their durable state (which survives agent crashes), and
+whether its agent is up or stalled. `observers` see every delivery, and `listeners` every emitted event.
+`after_each` callbacks run after each simulated event, to check invariants. Idle hosts cost nothing: the cost
+of a run is that of its messages and timers.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class SimulatedWorld:
 
     @property
     def random(self) -> WorldRandom:
-        # Made when it is first used: with ten thousand nodes most streams never are.
+        # Made when it is first used: with ten thousand hosts most streams never are.
         if self._random is None:
             self._random = Random(f"{self._simulation.seed}/{self.node}/{self.name}/{self._birth}")
         return self._random
@@ -214,7 +214,7 @@ class SimulatedNode:
 
 
 class Simulation:
-    """With `keep_events`, the actors' events are kept in `events`. Messages between nodes are counted. With
+    """With `keep_events`, the actors' events are kept in `events`. Messages between hosts are counted. With
     `count_bytes`, so are the bytes of the frames that the real transport would send for them.
     """
 
@@ -261,7 +261,7 @@ class Simulation:
         node: SimulatedNode | None = None,
         arguments: tuple[Any, ...] = (),
     ) -> Scheduled:
-        """Run `callback` after `delay_s`; with `node`, not while that node is stalled."""
+        """Run `callback` after `delay_s`; with `node`, not while that host is stalled."""
         entry = Scheduled(callback, node, arguments)
         at_s = self.now_s + delay_s
         if at_s > self.now_s:

@@ -33,9 +33,9 @@ class SimulatedThought(Reminder, frozen=True):
 
 
 class SimulatedSolver(Actor):
-    """The Solver port (`actors.ports`) of one simulated node. Budgets must be of work, not of time.
+    """The Solver port (`actors.ports`) of one simulated host. Budgets must limit work, not time.
 
-    `calls` and `charged_s` tell what was asked of it so far.
+    `calls` counts the requests so far, and `charged_s` sums their virtual solving time.
     """
 
     def __init__(self, world: World, cost: SolverCost | None = None) -> None:

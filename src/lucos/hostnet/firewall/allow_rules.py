@@ -66,7 +66,7 @@ _LAN_TABLE = """table bridge luc_lan_allow {{
 
 
 def lan_access_rules(guests: Iterable[LanGuest]) -> str:
-    """The nftables table for network cards on LANs."""
+    """The nftables table for NICs on LANs."""
     ruled = {lan_tap(guest.mac): guest.allow for guest in guests if guest.allow is not None}
     if not ruled:
         return NO_LAN_RULES

@@ -43,7 +43,7 @@ _VE = """table bridge luc_ve {{
   }}
 }}
 """
-# MAC addresses and IPv6 addresses of a network's VMs differ in their last two bytes, unless VMs bring theirs.
+# The MAC and IPv6 addresses of a network's VMs differ only in the last two bytes, except for custom MACs.
 _NETWORK = """  chain net{number} {{
     ether saddr {{ {taken_macs} }} iifname . ether saddr != {{ {macs} }} drop
     arp saddr ip {{ {taken} }} iifname . arp saddr ip != {{ {ips} }} drop
@@ -98,7 +98,7 @@ table bridge luc_lan {{
 
 
 def tap_rules(segments: Iterable[Segment], lan_guests: Iterable[LanGuest]) -> str:
-    """The tables, as `nft -f` takes them."""
+    """The anti-spoofing tables, as input for `nft -f`."""
     guarded = [segment for segment in segments if segment.own]
     text = _NO_VE
     if guarded:

@@ -1,4 +1,4 @@
-"""Switches IP forwarding on for guests, and finds the devices that must go on forwarding nothing else."""
+"""Enables IP forwarding for guests, and finds the interfaces that must still not forward other traffic."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ class Forwarding:
         self._last = NOTHING
 
     async def closed(self, *, ipv4: bool, ipv6: bool) -> Closed:
-        """The devices that must not forward for others while this host forwards these versions for guests.
+        """The interfaces that must drop non-guest traffic once forwarding is on for these IP versions.
 
-        A host that forwarded before keeps doing so. A new agent reads from nftables what the last one closed.
+        A host that forwarded before keeps doing so. A restarted agent reads the previous list from nftables.
         """
         for name, wanted in (("closed", ipv4), ("closed6", ipv6)):
             if not _is_on(name):
@@ -60,11 +60,11 @@ def _is_on(name: str) -> bool:
 
 
 def _forward_ipv6() -> None:
-    """Forward IPv6, and stay a host on each link.
+    """Enable IPv6 forwarding without making any interface a router.
 
-    `all/forwarding` alone decides whether packets are forwarded. But it also makes each device a router,
-    which drops the routes that it has from advertisements and takes no more, unless its `accept_ra` is 2.
-    Source: Documentation/networking/ip-sysctl.rst, and addrconf_fixup_forwarding in net/ipv6/addrconf.c.
+    `all/forwarding` alone decides whether packets are forwarded. But it also makes each interface a router,
+    which drops its advertised routes and accepts no new ones, unless its `accept_ra` is 2. Source:
+    Documentation/networking/ip-sysctl.rst, and addrconf_fixup_forwarding in net/ipv6/addrconf.c.
     """
     devices = [folder for folder in IPV6.iterdir() if folder.name != "all"]
     before: dict[Path, str] = {}

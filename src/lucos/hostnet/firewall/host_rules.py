@@ -98,7 +98,7 @@ class Closed(NamedTuple):
 
 
 class UplinkFilter(NamedTuple):
-    """What uplinks do not reach: disjoint IPv4 `networks`, and the `addresses` of hosts on all their NICs."""
+    """Destinations denied to uplinks: disjoint IPv4 `networks`, and the `addresses` of all host NICs."""
 
     networks: tuple[str, ...] = (LINK_LOCAL,)
     addresses: tuple[str, ...] = ()
@@ -120,7 +120,7 @@ def rules_for(
 ) -> str:
     """Build the table. `gateways` maps each bridge to its address/prefix, or to "" without an uplink.
 
-    DNS queries to a gateway go to `resolver` ("" for none). The `hosts` of the LUC listen at `ports`.
+    DNS queries to a gateway go to `resolver` ("" for none). The cluster's `hosts` listen at `ports`.
     `passing` lists the published ports.
     """
     if not gateways and closed == NOTHING:

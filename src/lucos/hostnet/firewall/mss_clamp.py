@@ -33,7 +33,7 @@ _TABLE = """table bridge luc_mss {{
 
 
 def mss_rules(segments: Iterable[Segment]) -> str:
-    """The table, as `nft -f` takes it."""
+    """The MSS clamping table, as input for `nft -f`."""
     clamps = [
         f'"{ve_taps(segment.network)}" ether type {family} '
         f"tcp option maxseg size set {segment.mtu - headers_bytes}\n"

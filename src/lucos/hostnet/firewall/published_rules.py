@@ -43,9 +43,11 @@ def published_rules(
     near: Sequence[str],
     addresses: Sequence[str],
 ) -> str:
-    """`links` has the gateway of each bridge with an uplink, `near` the IPv4 addresses of the agents.
+    """The DNAT rules for the published ports in `passing`.
 
-    `addresses` also has the hosts' other addresses. Those may repeat at other sites, so they admit no caller.
+    `links` has the gateway of each bridge with an uplink, and `near` the agents' IPv4 addresses. `addresses`
+    adds the hosts' other addresses. Those may repeat at other sites, so they are not trusted as source
+    addresses.
     """
     chains = {p: f"port{p.port}_{p.protocol}_{p.address or _family(p)}" for p in passing}
     keys = {p: f"{p.address or _family(p)} . {p.protocol} . {p.port} : jump {chains[p]}" for p in passing}

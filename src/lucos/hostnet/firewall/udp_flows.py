@@ -1,8 +1,8 @@
-"""Makes the kernel forget UDP flows that lead to the wrong place.
+"""Deletes stale UDP conntrack entries of published ports.
 
-NAT decides at a flow's first packet, and UDP has no end. So a client that keeps sending would stay with a VM
-that is gone for ever, or with the host itself if it began before the port was published. Once its flow is
-forgotten, the rules decide again. Source: include/uapi/linux/netfilter/nfnetlink_conntrack.h.
+NAT decides at a flow's first packet, and UDP flows never close. So a client that keeps sending would stay
+bound to a VM that no longer exists, or to the host itself if it started before the port was published. Once
+its entry is deleted, the rules apply again. Source: include/uapi/linux/netfilter/nfnetlink_conntrack.h.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class UdpFlows:
         self._task: asyncio.Task[None] | None = None
 
     def follow(self, request: Arrange) -> None:
-        """Call this when the rules for the request are loaded."""
+        """Schedule the removal of stale flows. Call this after the request's rules are loaded."""
         before, later = self._ways, asyncio.get_running_loop().call_later
         self._ways = {
             Way(port.port, (ip_address(address).packed, at))

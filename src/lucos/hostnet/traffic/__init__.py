@@ -1,1 +1,1 @@
-"""What a host measures of the connections that it carries for VMs."""
+"""Measures the VM traffic that passes through a host."""

@@ -26,11 +26,11 @@ from lucos.networks.traffic import FLOWS_MAX, REPORT_S, Flow, TrafficReport
 log = logging.getLogger("lucos.links")
 
 CONNECTIONS_MAX = 2048
-"""Of each IP version in one report. The packets of further connections are summed by port."""
+"""Maximum connections per IP version in one report. Packets of further connections are summed by port."""
 
 _NO_TABLE = "table inet luc_traffic\ndelete table inet luc_traffic\n"
 _SETS = ("peers_ip", "peers_ip6", "further", "servers", "further_servers")
-# A rule ends at an `update` for which the set has no room, and the next rule counts the packet.
+# An `update` of a full set ends its rule, and the next rule counts the packet.
 _FAMILY = """  set peers_{ip} {{
     type ifname . inet_service . {address} . inet_service; flags dynamic; size {size};
   }}
@@ -90,7 +90,7 @@ TRAFFIC_RULES = _NO_TABLE + _TABLE.format(
 
 
 class Count(NamedTuple):
-    """The packets of one connection. Without a `peer`, those of all that the kernel had no room for."""
+    """The packet count of one connection. Without a `peer`, the sum for all that overflowed the set."""
 
     network: int
     port: int

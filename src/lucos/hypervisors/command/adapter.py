@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 
 
 async def choose_accel(settings: HypervisorSettings) -> kvm_probe.Verdict:
-    """Only QEMU can try whether KVM works. Without it, the device has to do."""
+    """Choose KVM or TCG. The probe needs QEMU; without QEMU, the existence of /dev/kvm decides."""
     if settings.accel == "auto" and kvm_probe.KVM_DEVICE.exists() and not shutil.which(kvm_probe.QEMU):
         return kvm_probe.Verdict("kvm", f"{kvm_probe.KVM_DEVICE} exists")
     return await kvm_probe.decide(settings.accel, settings.state_dir / "accel.json", QemuUser(0, 0))
@@ -48,20 +48,22 @@ def user_of(described: Described) -> QemuUser:
     try:
         entry = pwd.getpwnam(described.user)
     except KeyError:
-        said = f"the hypervisor {described.name} runs guests as {described.user}, who is no user here"
+        said = (
+            f"the hypervisor {described.name} runs guests as {described.user}, but this host has no such user"
+        )
         raise EnvironmentMissing(said, hint=f"useradd --system {described.user}") from None
     return QemuUser(entry.pw_uid, entry.pw_gid)
 
 
 class CommandHypervisor(Adapter[Processes]):
-    """One host's program. `deliver(to, message)` is called in the loop's thread."""
+    """Runs one host's VMs through a driver program. `deliver` is called in the event loop's thread."""
 
     def __init__(self, config: HypervisorSettings, deliver: Deliver) -> None:
         super().__init__(config, deliver)
         self._records = config.records
         self._described = Described(VERSION, "unknown")
         self._arrivals: Arrivals | None = None
-        self._reports: dict[str, asyncio.Task[None]] = {}  # the latest of each VM
+        self._reports: dict[str, asyncio.Task[None]] = {}  # the latest report task of each VM
 
     async def _open(self) -> None:
         config, program = self._config, Program(self._config.program)
@@ -129,7 +131,7 @@ class CommandHypervisor(Adapter[Processes]):
                 pass
 
     def _about(self, spec: VmSpec, image: str) -> dict[str, str]:
-        """What its image says of a VM's hardware. The boot itself reports an image that cannot be had."""
+        """The hardware metadata of the VM's image. A missing image is reported later, by the boot."""
         for name in filter(None, (spec.id, spec.image) if image in (LEFT, LAST) else (image or spec.image,)):
             with suppress(LucError):
                 return self.disks.describe(name)
@@ -148,7 +150,7 @@ class CommandHypervisor(Adapter[Processes]):
             line.connect(str(place))
         except OSError as error:
             line.close()
-            raise Unreachable(f"the screen of {vm} cannot be opened: {error}") from None
+            raise Unreachable(f"the graphical console of {vm} cannot be opened: {error}") from None
         return line
 
     async def _device(self, vm: str, what: str, pick: Callable[[Started], str]) -> Path:
@@ -181,14 +183,17 @@ class CommandHypervisor(Adapter[Processes]):
         self._reports[vm] = self._spawn(report())
 
     async def _keep_settling(self, machines: Processes) -> None:
-        """Each VM by itself, as one may wait for a host that is down."""
+        """Keep recovering interrupted actions.
+
+        Each VM gets a task, as one may wait for a host that is down.
+        """
         under_way: set[Process] = set()
 
         async def settle(process: Process) -> None:
             try:
                 await self._power.in_thread(partial(machines.settle, process))
             except LucError as error:
-                log.debug("%s has yet to be settled: %s", process.vm, error)
+                log.debug("recovery of %s is still pending: %s", process.vm, error)
             finally:
                 under_way.discard(process)
 
@@ -200,7 +205,7 @@ class CommandHypervisor(Adapter[Processes]):
 
 
 def _processor() -> str:
-    """The maker, and a mark that is the same on hosts whose guests see the same `host` model."""
+    """The CPU vendor and a hash of the CPU flags. Hosts with equal values offer the same `host` model."""
     facts = dict(re.findall(r"^(vendor_id|flags)\s*: (.*)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE))
     mark = blake2b(facts.get("flags", "").encode(), digest_size=4).hexdigest()
     return f"{_MAKERS.get(facts.get('vendor_id', ''), 'Intel')} {mark}"

@@ -1,4 +1,4 @@
-"""Turns a VM's spec into the board that the program builds, and says what the program cannot build."""
+"""Converts a VM spec to the virtual hardware for the driver program, and rejects unsupported hardware."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _LIBVIRT_ONLY = ("firmware", "tpm", "network_boot")
 
 
 def check_buildable(spec: VmSpec, hardware: Hardware, program: Described) -> None:
-    """Raise `Refused` for a VM that the program cannot run. `hardware` is settled."""
+    """Raise `Refused` for a VM that the program cannot run. `hardware` has its defaults filled in."""
     offered = features_in(program)
     if lacking := [each for each in features_of(replace(spec, hardware=hardware)) if each not in offered]:
         hint = "change its VE file, or run it on a host with libvirt"

@@ -18,7 +18,7 @@ from lucos.hypervisors.command.protocol import Checked
 from lucos.hypervisors.common.kvm_checks import check_kvm
 from lucos.hypervisors.common.kvm_probe import QEMU
 from lucos.hypervisors.settings import HypervisorSettings
-from lucos.hypervisors.watchdog import birth_of
+from lucos.hypervisors.watchdog import start_time_of
 
 _CHECK_S = 25.0
 
@@ -27,7 +27,7 @@ open_hypervisor = CommandHypervisor
 
 def checks(settings: HypervisorSettings) -> Mapping[str, Check]:
     found = {"hypervisor": partial(_check_program, settings)}
-    if shutil.which(QEMU):  # it runs the test
+    if shutil.which(QEMU):  # the KVM probe needs QEMU
         found["kvm"] = partial(check_kvm, settings.accel, settings.state_dir, as_root=True)
     return found
 
@@ -40,7 +40,7 @@ def require(settings: HypervisorSettings) -> None:
 
 def running(settings: HypervisorSettings) -> dict[str, str]:
     found = ((record, record.started.pid) for record in read_records(settings) if record.started)
-    return {record.spec.id: f"kill -9 {pid}" for record, pid in found if birth_of(pid) == record.birth}
+    return {record.spec.id: f"kill -9 {pid}" for record, pid in found if start_time_of(pid) == record.birth}
 
 
 def _check_program(settings: HypervisorSettings) -> list[Finding]:

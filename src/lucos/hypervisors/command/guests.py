@@ -23,7 +23,7 @@ _LINE_BYTES_MAX = 8 * 1024 * 1024
 
 
 class _Line:
-    """The connection to one guest's agent. After a miss it is dropped, and the next begins with a sync."""
+    """The connection to one guest agent. It is closed after a failure, and reopened with `guest-sync`."""
 
     def __init__(self) -> None:
         self.turn = asyncio.Lock()
@@ -75,7 +75,7 @@ class SocketGuests(Guests):
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     def forget(self, vm: str) -> None:
-        """The VM's process has ended."""
+        """Close the guest agent connection of a VM whose process has exited."""
         if line := self._lines.pop(vm, None):
             line.close()
 
@@ -94,7 +94,7 @@ class SocketGuests(Guests):
         except TimeoutError:
             raise NoAnswer(f"{vm}: its guest's agent does not answer", timed_out=asked) from None
         except (OSError, EOFError, asyncio.LimitOverrunError) as error:
-            await self._running(vm)  # it may have moved
+            await self._running(vm)  # the VM may have migrated
             raise NoAnswer(f"{vm}: its guest's agent does not answer: {error}") from None
         if "return" not in answer:
             raise Rejected(vm, str(answer["error"].get("desc", "")))

@@ -1,8 +1,8 @@
-"""Live migrations between two hosts with the driver `command`. Calls block.
+"""Live migration between two hosts with the driver `command`. Calls block.
 
-The drivers speak through the tunnel of their disk services, and the programs send the memory through it.
-The source says `Go` when its guest stands still and all memory is sent. The destination takes the disk over,
-and only then runs the guest. So when an answer is lost, the disk says where the VM belongs.
+The control connection and the memory stream both use the tunnel between the hosts' disk services. The source
+sends `go` when its guest is paused and all memory is sent. The destination takes ownership of the disk before
+it resumes the guest. So if a reply is lost, disk ownership decides which host runs the VM.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from lucos.disks.migration.tunnel import MEETING, Way
 from lucos.hypervisors.command.process import Phase, Process
 from lucos.hypervisors.command.saved_memory import Head
 from lucos.hypervisors.disk_client import Disks
-from lucos.hypervisors.timeouts import BEGINNING_S, blind_s
+from lucos.hypervisors.timeouts import SETUP_TIMEOUT_S, unmetered_timeout_s
 from lucos.images.stores.requests import DISK_NAME
 from lucos.model.ready import ready
 
 _GO, _WAIT = b"go", b"wait"
 _WAIT_S = 2.0
-"""Between two signs of life of the source. The destination gives up after `BEGINNING_S` without one."""
+"""The source's keepalive interval. The destination gives up after `SETUP_TIMEOUT_S` without a keepalive."""
 
 
 @ready
@@ -44,9 +44,9 @@ class _Answer(msgspec.Struct, frozen=True):
 
 
 def hand_over(process: Process, head: Head, way: Way, address: str, cap_mibps: float, disks: Disks) -> float:
-    """Move a VM and return its downtime in ms. On failure its phase says what is left to settle."""
+    """Migrate a VM and return its downtime in ms. After a failure, its phase shows what to recover."""
     with socket.socket(socket.AF_UNIX) as line:
-        reader, limit_s = LineReader(line), blind_s(process.record.board.memory_mib)
+        reader, limit_s = LineReader(line), unmetered_timeout_s(process.record.board.memory_mib)
         due_s = 0.0
 
         def ask(question: bytes, *, abortable: bool) -> Failure | None:
@@ -69,8 +69,11 @@ def hand_over(process: Process, head: Head, way: Way, address: str, cap_mibps: f
             if failure := ask(encode_line(_Offer(head, Path(way.memory).name)), abortable=True):
                 raise failure.error()
         except (OSError, EOFError, ValueError, msgspec.MsgspecError):
-            hint = "it needs the same driver, and a disk service that has started since it got that"
-            raise OperationFailed("the hypervisor there did not take the VM", hint=hint) from None
+            hint = (
+                "the destination needs the same driver, and its disk service must be restarted after a "
+                "driver change"
+            )
+            raise OperationFailed("the destination's hypervisor did not accept the VM", hint=hint) from None
         process.note(phase=Phase.SENDING)
         try:
             downtime_ms = process.send(way.memory, cap_mibps, attend)
@@ -86,15 +89,15 @@ def hand_over(process: Process, head: Head, way: Way, address: str, cap_mibps: f
             failure = None
         if failure:
             if disks.has_left(process.record.disk):
-                process.end("crashed", f"it ended as it moved: {failure.message}")
-            else:  # the process there has ended
+                process.end("crashed", f"it stopped during live migration: {failure.message}")
+            else:  # the destination's process has exited
                 process.note(phase=Phase.SENDING)
             raise OperationFailed(failure.message, hint=failure.hint)
     return downtime_ms + 1000.0 * (time.monotonic() - stopped_s)
 
 
 def has_left(process: Process, disks: Disks) -> bool:
-    """Whether a VM that was handed over belongs to the other host. Raises while nobody can say."""
+    """Whether the destination owns the VM after a handover. Raises while the outcome is unknown."""
     record = process.record
     if disks.has_left(record.disk):
         return True
@@ -106,7 +109,10 @@ def has_left(process: Process, disks: Disks) -> bool:
 
 
 class Arrivals:
-    """Listens at `place`. `admit(head, socket)` starts a process that waits for memory; `take` runs it."""
+    """Accepts incoming migrations on the socket `place`.
+
+    `admit(head, socket)` starts a process that waits for the memory. `take` resumes its guest.
+    """
 
     def __init__(
         self, place: Path, admit: Callable[[Head, Path], Process], take: Callable[[Process], None]
@@ -132,9 +138,9 @@ class Arrivals:
                 ).start()
 
     def _serve(self, line: socket.socket) -> None:
-        # The tunnel tries each way once without a word.
+        # The tunnel probes each socket once with an empty connection.
         with line, suppress(OSError, EOFError, ValueError, msgspec.MsgspecError):
-            line.settimeout(BEGINNING_S)
+            line.settimeout(SETUP_TIMEOUT_S)
             reader = LineReader(line)
             offer = msgspec.json.decode(reader.read(), type=_Offer)
             try:
@@ -159,7 +165,7 @@ class Arrivals:
                 why = error.message
                 if process.record.phase is Phase.INCOMING:
                     process.end("migration-failed", why)
-                if process.gone.is_set():  # else it may yet run here
+                if process.gone.is_set():  # otherwise the VM may still resume here
                     line.sendall(encode_line(_Answer(Failure.of(error))))
             finally:
                 if process.record.phase is Phase.INCOMING:

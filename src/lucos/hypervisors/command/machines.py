@@ -34,7 +34,7 @@ from lucos.model import AnyAction, Kill, VmSpec, VmState
 _PROGRESS_S = 4.0
 _ARRIVING = (Phase.INCOMING, Phase.TAKING)
 _ENDS = ("", *ENDS)
-_IN_DOUBT = "it waits until the host that it moved to says whether it has taken over"
+_IN_DOUBT = "it waits for its migration destination to confirm or deny the takeover"
 
 Tell = Callable[[str, VmSpec, str, str], None]
 """Takes a VM's disk and spec, and `change` and `detail` of `DomainChanged`. Any thread calls it."""
@@ -47,7 +47,7 @@ def read_records(settings: HypervisorSettings) -> list[Record]:
     for file in settings.records.glob("*.json"):
         try:
             found.append(msgspec.json.decode(file.read_bytes(), type=Record))
-        except FileNotFoundError:  # it has just ended
+        except FileNotFoundError:  # the VM has just stopped
             continue
         except msgspec.MsgspecError as error:
             hint = "end that VM's process, then delete the file"
@@ -56,7 +56,7 @@ def read_records(settings: HypervisorSettings) -> list[Record]:
 
 
 class Processes(Machines):
-    """`moved` takes a VM that has left, and its downtime in ms."""
+    """The VM processes of one host. `moved(vm, downtime_ms)` is called after an outgoing migration."""
 
     def __init__(
         self,
@@ -90,7 +90,7 @@ class Processes(Machines):
             process.end()
         else:
             self._processes[process.vm] = process
-            self._retries.add(process)  # the last agent may have ended in the middle of a call
+            self._retries.add(process)  # the previous agent may have died during a call
 
     def _find_saved(self) -> None:
         folder = self._settings.saved_dir
@@ -106,7 +106,7 @@ class Processes(Machines):
             if vm not in self._processes:
                 file.rename(self._saved(vm))
                 self.sleeping[vm], self._saved_disks[vm] = record.spec, record.disk
-            elif self._processes[vm].record.disk == record.disk:  # it runs on, so this memory is old
+            elif self._processes[vm].record.disk == record.disk:  # the VM still runs: the file is stale
                 file.unlink()
 
     def release(self) -> None:
@@ -190,7 +190,7 @@ class Processes(Machines):
         return Reading(tuple(samples.values()), (), float(kernel_mib("Hugetlb")))
 
     def unsettled(self) -> list[Process]:
-        """Those for `settle`."""
+        """The processes that need `settle`, after an interrupted action or a disk error."""
         found = (each for each in [*self._processes.values()] if not each.attended)
         return [each for each in found if each in self._retries or each.record.phase is not Phase.HERE]
 
@@ -217,7 +217,7 @@ class Processes(Machines):
     # --- Actions ------------------------------------------------------------------------------------
 
     def _start(self, record: Record, memory_from: Path | str = "") -> Process:
-        """A new process, whose guest stands still. The caller ends `attended`."""
+        """Start a process with its guest paused. The caller must clear `attended`."""
         process = Process(record, self._settings.records, self._program, self._changed)
         process.attended = True
         with self._lock:
@@ -296,7 +296,7 @@ class Processes(Machines):
 
     @contextmanager
     def _sending(self, vm: str) -> Iterator[Process]:
-        """Afterwards a VM that is still here goes on, now or by `settle`."""
+        """Wrap a memory transfer. A VM that stays here is restored afterwards, at once or by `settle`."""
         process = self.find(vm)
         with process.turn:
             process.attended = True
@@ -360,7 +360,10 @@ class Processes(Machines):
         return process
 
     def take(self, process: Process) -> None:
-        """Run a VM that has come, if its disk can still be had. `settle` repeats what leaves it alive."""
+        """Acquire the disk of an incoming VM and resume the VM.
+
+        If a failure leaves the process alive, `settle` retries.
+        """
         try:
             self._disks.acquire(process.record.disk)
         except LucError as error:

@@ -6,7 +6,7 @@ It needs only Python's own library, and keeps nothing but what QEMU makes in the
 QMP is described at https://www.qemu.org/docs/master/interop/qemu-qmp-ref.html
 """
 
-# A guest that moves stands still while `resume` starts, so only what that needs is imported here.
+# The start-up time of `resume` adds to migration downtime, so import only what `resume` needs here.
 from __future__ import annotations
 
 import json
@@ -29,7 +29,7 @@ MIB = 2**20
 
 
 class Failure(Exception):
-    """Takes the error, and what to do about it."""
+    """A failed operation. The arguments are the error message and an optional hint."""
 
 
 class Monitor:
@@ -102,7 +102,7 @@ def user() -> str:
 
 
 def check(_request: Json) -> Json:
-    """`luc init` stops at an error; `luc doctor` shows all."""
+    """Check the host's prerequisites. `luc init` stops at an error; `luc doctor` shows all findings."""
     try:
         user()
         found = version()
@@ -175,7 +175,7 @@ def options(request: Json) -> Iterator[tuple[str, ...]]:
     yield "-smp", str(vm["cpus"]), "-m", str(vm["memory_mib"])
     yield "-uuid", vm["uuid"], "-smbios", f"type=1,serial={text(vm['serial'])}"
     yield "-rtc", "base=localtime" if hardware["clock"] == "local" else "base=utc"
-    # The guest stands still until `resume`. When it is off or has panicked, QEMU stays for `watch` to tell.
+    # The guest is paused until `resume`. QEMU outlives a power-off or panic, so that `watch` can report it.
     yield "-S", "-action", "shutdown=pause,panic=pause", "-nodefaults", "-no-user-config"
     yield "-daemonize", "-pidfile", f"{request['folder']}/pid", "-sandbox", "on"
     yield ("-run-with", f"user={user()}") if found >= (9, 1) else ("-runas", user())
@@ -274,7 +274,7 @@ def activity(request: Json) -> Json:
 
 
 def clean(request: Json) -> None:
-    """Taps go with QEMU. So only a QEMU is left of which `start` could not tell."""
+    """Kill a QEMU whose PID `start` failed to report. Tap devices disappear with QEMU."""
     try:
         with open(f"{request['folder']}/pid") as file:
             os.lockf(file.fileno(), os.F_TEST, 0)
@@ -290,7 +290,7 @@ def clean(request: Json) -> None:
 
 def send(request: Json) -> Json:
     qemu = Monitor(request, "sending")
-    if qemu.ask("query-status")["status"] == "postmigrate":  # QEMU sends no memory twice without this
+    if qemu.ask("query-status")["status"] == "postmigrate":  # QEMU cannot migrate again from this state
         qemu.ask("cont")
         qemu.ask("stop")
     qemu.ask("migrate-set-parameters", {"max-bandwidth": int(request["bandwidth_mibps"] * MIB) or 2**40})

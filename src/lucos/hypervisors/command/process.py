@@ -22,37 +22,42 @@ from msgspec.structs import replace
 from lucos.actors.ports import PANIC, SWITCHED_OFF
 from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.hypervisors.command import protocol
-from lucos.hypervisors.command.program import LOOK_S, OUTPUT_BYTES_MAX, Program, opened, readable
+from lucos.hypervisors.command.program import OUTPUT_BYTES_MAX, POLL_S, Program, opened, readable
 from lucos.hypervisors.command.protocol import Board, Nothing, Started
-from lucos.hypervisors.timeouts import blind_s
-from lucos.hypervisors.watchdog import birth_of, is_frozen
+from lucos.hypervisors.timeouts import unmetered_timeout_s
+from lucos.hypervisors.watchdog import is_frozen, start_time_of
 from lucos.model import VmSpec
 from lucos.model.ready import ready
 
-_AGAIN_S = 2.0
+_RETRY_S = 2.0
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 
 class Phase(StrEnum):
-    """Each is written before its step begins, so the next agent knows what to finish or undo."""
+    """A VM's current step. It is recorded first, so that the next agent knows what to finish or undo."""
 
     STARTING = "starting"
     INCOMING = "incoming"
     TAKING = "taking"
-    """All its memory has come. It runs here once this host has its disk."""
+    """All memory has arrived. The VM resumes once this host owns its disk."""
     HERE = "here"
     SENDING = "sending"
     HANDING = "handing"
-    """The other host was told to run it. It runs here again only once that host cannot get its disk."""
+    """The destination was told to run the VM.
+
+    It resumes here only once the destination cannot get its disk.
+    """
 
 
 @ready
 class Record(msgspec.Struct, frozen=True):
-    """`paused`: it is meant to be. `unthawed`: see `Guests.note_frozen`. `destination`: where it is handed.
+    """The persistent state of a VM process.
 
-    The watchdog reads `spec.leased`, `started.pid`, and `birth`, which tells the process from later ones.
+    `paused` is the desired state. For `unthawed`, see `Guests.note_frozen`. `destination` is the address of
+    the migration target. The watchdog reads `spec.leased`, `started.pid`, and `birth`, which detects PID
+    reuse.
     """
 
     disk: str
@@ -67,7 +72,10 @@ class Record(msgspec.Struct, frozen=True):
 
 
 class Process:
-    """`records` is the folder of all records. `tell(process, change, why)` is as in `DomainChanged`."""
+    """One VM process, with its record in the folder `records`.
+
+    `tell(process, change, why)` reports state changes, with the values of `DomainChanged`.
+    """
 
     def __init__(
         self, record: Record, records: Path, program: Program, tell: Callable[[Process, str, str], None]
@@ -76,7 +84,7 @@ class Process:
         self.file, self.folder = records / f"{self.vm}.json", records / record.disk
         self._program, self._tell = program, tell
         self.turn = RLock()
-        """Held for each change of the record, with the call that it announces."""
+        """Held across a record update and the program call that the update announces."""
         self.aborted = Event()
         self.gone = Event()
         self.open_ports: set[str] = set()
@@ -92,14 +100,14 @@ class Process:
 
     @property
     def is_alive(self) -> bool:
-        return bool(self.pid) and birth_of(self.pid) == self.record.birth
+        return bool(self.pid) and start_time_of(self.pid) == self.record.birth
 
     @property
     def is_frozen(self) -> bool:
         return is_frozen(self.pid)
 
     def note(self, **fields: Any) -> None:
-        """Change the record. Raises if it is no longer ours to write, so that the step does not begin."""
+        """Update the record. Raises if the VM or the agent is stopping, so that the step does not start."""
         with self._news:
             self.record = replace(self.record, **fields)
             self._check_ours()
@@ -123,14 +131,14 @@ class Process:
         attend: Callable[[], None] = lambda: None,
         **more: object,
     ) -> T:
-        """Without `limit_s`, the program has the time that the guest's size may need."""
+        """Call an operation of the program. The default timeout grows with the guest's memory."""
 
         def look() -> None:
             if operation != "clean":
                 self._check_ours()
             attend()
 
-        limit_s = limit_s or blind_s(self.record.board.memory_mib)
+        limit_s = limit_s or unmetered_timeout_s(self.record.board.memory_mib)
         return self._program.call(operation, self._request() | more, answer, limit_s, look)
 
     def do(self, operation: str) -> None:
@@ -144,12 +152,12 @@ class Process:
         self.call(operation, Nothing, attend=check)
 
     def start(self, **request: Any) -> None:
-        """Make the process, with its guest standing still: the watchdog must know it before it runs."""
+        """Start the process with its guest paused: the watchdog must know the PID before the guest runs."""
         self.note()
         self.folder.mkdir(exist_ok=True)
         self.folder.chmod(0o711)
         started = self.call("start", Started, vm=self.record.board, **request)
-        if not (birth := birth_of(started.pid)) or started.pid == os.getpid():
+        if not (birth := start_time_of(started.pid)) or started.pid == os.getpid():
             raise OperationFailed(
                 f"{self._program.path} start named {started.pid}, which is no guest's process"
             )
@@ -162,7 +170,7 @@ class Process:
         self.wait_for("watching")
 
     def wait_for(self, event: str) -> None:
-        limit_s = blind_s(self.record.board.memory_mib)
+        limit_s = unmetered_timeout_s(self.record.board.memory_mib)
         with self._news:
             self._news.wait_for(lambda: {event, "failed"} & self._heard or self._ending, limit_s)
             if self._ending:
@@ -174,7 +182,7 @@ class Process:
                 raise OperationFailed(said, hint="the agent's log may say why")
 
     def end(self, change: str = "", why: str = "") -> None:
-        """Kill the process, and return when it is gone. The first caller says which change that is."""
+        """Kill the process and wait for its exit. Only the first caller's `change` is reported."""
         with self._news:
             first, self._ending = not self._ending, True
             self._news.notify_all()
@@ -185,7 +193,7 @@ class Process:
             self._kill()
             self.call("clean", Nothing)
         except LucError as error:
-            log.warning("after the end of %s: %s", self.vm, error)
+            log.warning("cleanup after %s failed: %s", self.vm, error)
         finally:
             shutil.rmtree(self.folder, ignore_errors=True)
             self.file.unlink(missing_ok=True)
@@ -193,7 +201,7 @@ class Process:
             self.gone.set()
 
     def release(self) -> None:
-        """The agent stops. The guest goes on, and its record belongs to the next agent."""
+        """Detach at agent shutdown. The guest keeps running, and the next agent takes over its record."""
         self._released = True
 
     def watch(self) -> None:
@@ -218,14 +226,14 @@ class Process:
                 except LucError as error:
                     log.warning("%s is not watched: %s", self.vm, error)
                 with self._news:
-                    # Only a start gives up: a guest that runs gets another watch.
+                    # A failed `watch` fails only a starting VM. For a running guest it is restarted.
                     if (
                         self.record.phase in (Phase.STARTING, Phase.INCOMING)
                         and "watching" not in self._heard
                     ):
                         self._heard.add("failed")
                         self._news.notify_all()
-                readable([ended], _AGAIN_S)
+                readable([ended], _RETRY_S)
         if not self._released:
             phase = self.record.phase
             arrives = phase in (Phase.INCOMING, Phase.TAKING)
@@ -236,7 +244,7 @@ class Process:
             assert watch.stdout is not None
             lines, pending = watch.stdout.fileno(), b""
             while not self._released:
-                found = readable([lines, ended], 4 * LOOK_S)
+                found = readable([lines, ended], 4 * POLL_S)
                 if lines in found:
                     if not (data := os.read(lines, 65536)) or len(pending) > OUTPUT_BYTES_MAX:
                         return
@@ -271,9 +279,9 @@ class Process:
     # --- Memory -------------------------------------------------------------------------------------
 
     def send(self, socket: str, bandwidth_mibps: float, attend: Callable[[], None] = lambda: None) -> float:
-        """Send all memory, after which the guest stands still. Returns for how many ms it has by then.
+        """Send all memory and leave the guest paused. Returns the downtime so far, in ms.
 
-        It has no time limit: the adapter aborts what makes no progress. `settle` undoes it.
+        There is no timeout: the adapter aborts a stalled transfer. `settle` restores the guest's state.
         """
 
         def look() -> None:
@@ -287,7 +295,7 @@ class Process:
         return self.call("send", protocol.Sent, inf, look, **more).downtime_ms
 
     def settle(self) -> None:
-        """End a `send`, and have the guest run or stand still as its record says."""
+        """Abort any `send`, then resume or pause the guest according to its record."""
         with self.turn:
             if self.record.phase is Phase.SENDING:
                 self.do("abort")

@@ -20,7 +20,7 @@ from lucos.hypervisors.command.protocol import VERSION, Described, Failed
 from lucos.hypervisors.timeouts import STANDSTILL_S
 
 OUTPUT_BYTES_MAX = 1024 * 1024
-LOOK_S = 0.25
+POLL_S = 0.25
 
 T = TypeVar("T")
 
@@ -65,12 +65,15 @@ class Program:
         limit_s: float = STANDSTILL_S,
         attend: Callable[[], None] = lambda: None,
     ) -> T:
-        """Raises `OperationFailed`. `attend` is called every `LOOK_S`, and ends the program if it raises."""
+        """Run one operation and decode its answer, or raise `OperationFailed`.
+
+        `attend` is called every `POLL_S`. If it raises, the program is killed.
+        """
         until_s = time.monotonic() + limit_s
         # Files, not pipes: a guest's process may keep them open.
         with _file() as out, _file() as err, self.running(operation, request, out, err) as process:
             with opened(os.pidfd_open(process.pid)) as ended:
-                while not readable([ended], LOOK_S):
+                while not readable([ended], POLL_S):
                     if time.monotonic() > until_s:
                         raise OperationFailed(f"{self.path} {operation} did not end within {limit_s:.0f} s")
                     if max(_size(out), _size(err)) > OUTPUT_BYTES_MAX:
@@ -94,7 +97,10 @@ class Program:
     def running(
         self, operation: str, request: Mapping[str, object], out: IO[bytes] | int, err: IO[bytes] | None
     ) -> Iterator[subprocess.Popen[bytes]]:
-        """The program's process. It ends with the block, and with this thread: no agent inherits one."""
+        """Start the program.
+
+        It is killed when the block or this thread exits, so it never outlives the agent.
+        """
         with _file() as given:
             given.write(msgspec.json.encode(request) + b"\n")
             given.seek(0)
@@ -122,7 +128,7 @@ class Program:
 
 
 def readable(fds: list[int], timeout_s: float | None) -> set[int]:
-    """Those that can be read or have ended. Unlike `select`, it takes any number as a descriptor."""
+    """The descriptors that are readable or at EOF. Unlike `select`, this accepts high descriptor numbers."""
     poll = select.poll()
     for fd in fds:
         poll.register(fd, select.POLLIN)

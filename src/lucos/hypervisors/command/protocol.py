@@ -20,7 +20,7 @@ class Described(msgspec.Struct, frozen=True):
     """The answer to `describe`.
 
     `protocol`: the version of this contract: 1.
-    `name`: VMs move only between hosts whose programs have the same name.
+    `name`: VMs migrate only between hosts whose programs have the same name.
     `version`: the hypervisor's version, for `luc info`.
     `user`: the account whose processes may open the disks.
     `abilities`: `memory` if it has `send`, `progress` and `abort`; `reset` if it has `reset`.
@@ -67,15 +67,15 @@ class Card(msgspec.Struct, frozen=True):
 class Board(msgspec.Struct, frozen=True):
     """The `vm` of `start`. It stays the same from a guest's boot to its end, but for the names of exports.
 
-    `cpus`: how many CPUs.
-    `memory_mib`: how much memory.
+    `cpus`: the number of vCPUs.
+    `memory_mib`: the memory size.
     `cpu_model`: one of `cpu_models`, `host`, or empty for any.
     `machine_type`: the `machine_type` of this host or an older one.
     `hardware`: a value for each key of `hardware` above.
-    `uuid`: the mainboard's UUID.
+    `uuid`: the SMBIOS UUID.
     `serial`: the system's serial number in SMBIOS. The mini guest reads its settings there.
-    `disks`: `export`, `serial` and `read_only` of each. The first one boots.
-    `cards`: `mac`, `tap`, `bridge` and `mtu` (0: as it comes) of each. One without a `tap` has no cable.
+    `disks`: `export`, `serial` and `read_only` of each disk. The first is the boot disk.
+    `cards`: `mac`, `tap`, `bridge` and `mtu` (0: default) of each NIC. A NIC without a `tap` is unplugged.
     """
 
     cpus: int
@@ -121,7 +121,7 @@ class Sent(msgspec.Struct, frozen=True):
 
 @ready
 class Progress(msgspec.Struct, frozen=True):
-    """All 0 while no memory is on its way."""
+    """The progress of a memory transfer. All fields are 0 while none is running."""
 
     total_mib: float = 0.0
     remaining_mib: float = 0.0

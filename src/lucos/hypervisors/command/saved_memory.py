@@ -23,13 +23,13 @@ from lucos.model import VmSpec
 from lucos.model.ready import ready
 
 DRAFT = ".draft"
-_SPARE_BYTES = 8192  # for other names of disks
+_SPARE_BYTES = 8192  # padding, so that disk names can be rewritten in place
 _PIECE_BYTES = 4 * 1024 * 1024
 
 
 @ready
 class Head(msgspec.Struct, frozen=True):
-    """A VM apart from its process. `hypervisor` is the name of the program that its memory comes from."""
+    """A VM's record without process details. `hypervisor` names the program that wrote the memory."""
 
     hypervisor: str
     record: Record
@@ -41,7 +41,9 @@ class Head(msgspec.Struct, frozen=True):
     def fresh(self, hypervisor: str, phase: Phase = Phase.STARTING) -> Record:
         """The record for a new process. Raises `Refused` if another hypervisor has written the memory."""
         if hypervisor != self.hypervisor:
-            raise Refused(f"the memory of {self.record.spec.id} is of {self.hypervisor}, not of {hypervisor}")
+            raise Refused(
+                f"the memory of {self.record.spec.id} was saved by {self.hypervisor}, not by {hypervisor}"
+            )
         return replace(Head.of(hypervisor, self.record).record, phase=phase)
 
 
@@ -87,10 +89,10 @@ def write(process: Process, head: Head, path: Path, user: QemuUser) -> None:
                 raise
             finally:
                 door.shutdown(socket.SHUT_RDWR)
-                # A full drive is the better reason why the program failed.
+                # A full drive is the root cause of the program's failure, so that error takes precedence.
                 size_bytes = keeping.result()
             if not size_bytes or process.aborted.is_set():
-                raise OperationFailed(f"the memory of {process.vm} has not all come")
+                raise OperationFailed(f"the memory of {process.vm} was not received completely")
             file.flush()
             os.fdatasync(file.fileno())
         rename_durably(draft, path)
@@ -119,7 +121,7 @@ def _keep(door: socket.socket, file: IO[bytes], process: Process) -> int:
 
 
 def feed(path: Path, place: Path, tell: Callable[[int, int], None]) -> None:
-    """Send the saved memory to the socket at `place`. `tell` gets the bytes that are sent, and all."""
+    """Send the saved memory to the socket at `place`. `tell(sent_bytes, total_bytes)` reports progress."""
     with path.open("rb") as file, socket.socket(socket.AF_UNIX) as line:
         offset, size_bytes = len(file.readline()), path.stat().st_size
         try:

@@ -1,1 +1,1 @@
-"""What all drivers of real guests share: the promises about disks, leases and long actions."""
+"""Code shared by all drivers of real guests. It upholds the guarantees for disks, leases and long actions."""

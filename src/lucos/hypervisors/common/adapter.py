@@ -76,14 +76,14 @@ from lucos.hypervisors.common.machines import Machines, Reading
 from lucos.hypervisors.common.migration import Migrations
 from lucos.hypervisors.common.pauses import DiskPauses, ask_health
 from lucos.hypervisors.common.power import PowerControl
-from lucos.hypervisors.common.progress import Gauges
+from lucos.hypervisors.common.progress import ProgressMonitor
 from lucos.hypervisors.common.spec_changes import SpecChanges
 from lucos.hypervisors.common.volumes import Storage
 from lucos.hypervisors.common.writeback import Writeback
 from lucos.hypervisors.disk_client import Disks
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.timeouts import MigrationProgress
-from lucos.hypervisors.watchdog_control import heed
+from lucos.hypervisors.watchdog_control import apply_guard
 from lucos.model import (
     Boot,
     Kill,
@@ -104,7 +104,7 @@ _TASKS_MAX = 256
 _ACTION_THREADS = 8
 _AFTER_CHECKPOINT = ("checkpoint", "migrate", "suspend")
 """The actions that are refused until a checkpoint is in the store. Others wait only for its hold."""
-_LOGS_S, _LOOKS_PER_PRUNING = 10.0, 6
+_LOGS_S, _POLLS_PER_PRUNING = 10.0, 6
 
 T = TypeVar("T")
 M = TypeVar("M", bound=Machines)
@@ -148,7 +148,7 @@ class Adapter(ABC, Generic[M]):
         self.unsaved = self.savings.unsaved
         self._pauses = DiskPauses(config.node, config.disks_dir)
         self._power = PowerControl(self._call, self._ask, self.disks, self._trouble)
-        self._gauges = Gauges(self._call, self.disks, self._power, self._migrations)
+        self._monitor = ProgressMonitor(self._call, self.disks, self._power, self._migrations)
         self._commands = Commands(self._agents, self._lacks_agent)
         self._spec_changes = SpecChanges(self._call, self._ask, self.disks)
         self._storage = Storage(self._call, self.disks, deliver)
@@ -166,7 +166,7 @@ class Adapter(ABC, Generic[M]):
 
     @abstractmethod
     async def _release(self) -> None:
-        """Give up what `_open` took, also after a part of it. Guests keep running."""
+        """Release the resources of `_open`, even if it failed partway. Guests keep running."""
 
     @abstractmethod
     def _reach_guests(self) -> Guests: ...
@@ -198,7 +198,7 @@ class Adapter(ABC, Generic[M]):
         raise Refused(f"{spec.id}: the hypervisor of {self._config.node} cannot clone VMs", hint=hint)
 
     def _trouble(self, _vm: str) -> str:
-        """Why the guest does not come up; "" if nothing says so."""
+        """Why the guest fails to boot, or "" if there is no symptom."""
         return ""
 
     def _lacks_agent(self, _vm: str) -> bool:
@@ -206,7 +206,7 @@ class Adapter(ABC, Generic[M]):
         return False
 
     def _marked(self, reading: Reading) -> Reading:
-        """The reading with the `trouble` of guests."""
+        """The reading, with each guest's `trouble` filled in."""
         return reading
 
     # --- Start and stop -----------------------------------------------------------------------------
@@ -231,14 +231,14 @@ class Adapter(ABC, Generic[M]):
         self._spawn(self._bound_logs())
 
     async def _take_arrived_disks(self) -> None:
-        """Take over the disks of VMs that arrived while nobody heard the hypervisor's events."""
+        """Take over the disks of VMs that migrated here while the agent received no hypervisor events."""
         await self._call("disks", lambda d: self.disks.tend(d.arrived()))
 
     async def _bound_logs(self) -> None:
         folder = self._config.console_dir
         for number in count(1):
             await self._in(self._actions, lambda: shorten_logs(folder))
-            if number % _LOOKS_PER_PRUNING == 0:
+            if number % _POLLS_PER_PRUNING == 0:
                 with suppress(LucError):
                     here = {spec.id for _, spec in await self._call("logs", lambda d: d.machines())}
                     await self._in(self._actions, partial(prune_logs, folder, here))
@@ -257,7 +257,7 @@ class Adapter(ABC, Generic[M]):
         await self._release()
         for part in (self._migrations, self.savings, self._power, self._agents):
             part.close()
-        self._gauges.close()
+        self._monitor.close()
         for pool in (self._actions, self._savers, self._quick, self._event_thread):
             pool.shutdown(wait=False, cancel_futures=True)
 
@@ -275,7 +275,7 @@ class Adapter(ABC, Generic[M]):
             case Ping():
                 self._spawn(self._ping(message, sender))
             case Guard(call_id=call_id) | Curb(call_id=call_id):
-                heed(self._config.guard, message, self._records)
+                apply_guard(self._config.guard, message, self._records)
                 if call_id:
                     self._deliver(sender, Performed(call_id, True))
             case Perform():
@@ -362,9 +362,9 @@ class Adapter(ABC, Generic[M]):
         async def run() -> None:
             working = asyncio.create_task(work())
             try:
-                if stall := await self._gauges.attend(working, vm, what, memory_mib, tell):
+                if stall := await self._monitor.attend(working, vm, what, memory_mib, tell):
                     reply(stall, _Done(unsure=not working.done()))
-                    # What could not be aborted keeps the VM busy.
+                    # An action that could not be aborted keeps the VM busy.
                     await asyncio.gather(working, return_exceptions=True)
                 else:
                     reply(None, working.result() or _Done())
@@ -444,7 +444,7 @@ class Adapter(ABC, Generic[M]):
 
     async def _cut_power(self, vm: str) -> None:
         if self._busy.get(vm) != "shutdown":
-            raise Refused(f"{vm} does not shut down")
+            raise Refused(f"{vm} is not shutting down")
         self._power.cut(vm)
 
     async def _boot(self, request: Perform) -> None:
@@ -526,10 +526,13 @@ class Adapter(ABC, Generic[M]):
         )
 
     async def _report(self, machines: M, uuid: str, spec: VmSpec, change: str, why: str) -> None:
-        """Tell the disk service, the ledger, who waits and the subscribers; see `DomainChanged`."""
+        """Report a `DomainChanged` to the disk service, the ledger, waiting actions and subscribers."""
         if change == "stopped" and uuid in self._migrations.dispossessed:
             self._migrations.dispossessed.discard(uuid)
-            change, why = "crashed", "it ended here, as the destination of its migration has its disks"
+            change, why = (
+                "crashed",
+                "it was stopped here, because its migration destination has taken over its disks",
+            )
         if not spec.adopted and change in ("stopped", "crashed", "arrived"):
             await self._power.in_thread(partial(self.disks.follow, uuid, change, spec))
         if change in ("stopped", "crashed"):  # or its hold would delay the restart

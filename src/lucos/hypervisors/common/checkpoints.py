@@ -21,7 +21,7 @@ from lucos.actors.ports import Checkpoint, Hold
 from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.common.guest.agent import Guests
 from lucos.hypervisors.common.guest.fsfreeze import Freezes
-from lucos.hypervisors.common.litter import Litter
+from lucos.hypervisors.common.litter import PendingDeletions
 from lucos.hypervisors.common.machines import Call, Machines
 from lucos.hypervisors.disk_client import Disks, names_of
 from lucos.model import Pause, Unpause, VmState
@@ -79,7 +79,7 @@ class Checkpoints:
         # These threads only wait. The disk service uploads even while a call is still queued here.
         self._uploads = ThreadPoolExecutor(4, "checkpoint-upload")
         self._held: dict[str, _Held] = {}
-        self._litter = Litter()
+        self._deletions = PendingDeletions()
         self._concealed: set[str] = set()
         self._ends: set[asyncio.Task[object]] = set()
 
@@ -103,9 +103,9 @@ class Checkpoints:
     def start(self) -> None:
         """Resume the VMs that a previous agent left paused, and delete its memory copies."""
         for mark in self._folder.glob(f"*{MARK}"):
-            self._spawn(self._go_on(mark.name.removesuffix(MARK)))
+            self._spawn(self._resume(mark.name.removesuffix(MARK)))
         for copy in self._folder.glob(f"*{COPY}"):
-            self._litter.delete(copy)
+            self._deletions.delete(copy)
 
     async def close(self) -> None:
         for vm, held in list(self._held.items()):
@@ -114,7 +114,7 @@ class Checkpoints:
             task.cancel()
         await asyncio.gather(*self._ends, return_exceptions=True)
         self.freezes.close()
-        self._litter.close()
+        self._deletions.close()
         self._steps.shutdown(wait=False, cancel_futures=True)
         self._uploads.shutdown(wait=False, cancel_futures=True)
 
@@ -167,7 +167,7 @@ class Checkpoints:
             held.timer.cancel()
             held.ending = True
             async with held.turn:
-                lapse = await self._go_on(vm)
+                lapse = await self._resume(vm)
             held.unfrozen = held.unfrozen or lapse
             if self._held.get(vm) is held:
                 del self._held[vm]
@@ -183,7 +183,7 @@ class Checkpoints:
         disks = await self._call(vm, lambda d: _disks_of(d, vm, request.disk), self._quick)
         if not request.hold:
             await self._hold(Hold(0, vm, number, inf))
-            if len(disks) > 1:  # all at one instant
+            if len(disks) > 1:  # snapshot all disks at the same instant
                 await self._hold(Hold(0, vm, number, inf, still=True))
         held = self._held.get(vm)
         if held is None or held.number != number or held.ending or not (held.still or number == _ALONE):
@@ -192,8 +192,8 @@ class Checkpoints:
         copy = self._folder / f"{vm}{COPY}"
         try:
             try:
-                self._litter.reuse(copy)
-                if not held.prepared:  # or the versions would be those of no image
+                self._deletions.reuse(copy)
+                if not held.prepared:  # otherwise the versions would belong to no image
                     await self._call(vm, lambda d: self._prepare(d, vm), self._steps)
                 memory = await self._call(vm, lambda d: _memory(d, vm, request.memory, copy), self._steps)
                 await self._call(vm, lambda _: self._mark_disks(disks, request.note), self._steps)
@@ -202,7 +202,7 @@ class Checkpoints:
             kept = await self._call(vm, lambda _: self._finish(vm, disks, memory), self._uploads)
             return Kept(*kept, held.unfrozen and f"not frozen: {held.unfrozen}")
         finally:
-            self._litter.delete(copy)
+            self._deletions.delete(copy)
 
     def _mark_disks(self, disks: dict[str, str], note: str) -> None:
         for disk in disks:
@@ -230,7 +230,7 @@ class Checkpoints:
         async with held.turn:
             if held.ending:
                 raise Refused(f"{vm} was released before its guest was frozen", hint="try again")
-            self._litter.reuse(self._mark(vm)).write_text(_FROZEN)
+            self._deletions.reuse(self._mark(vm)).write_text(_FROZEN)
             return await self.freezes.freeze(vm, lambda: not held.ending)
 
     async def _stop(self, vm: str, held: _Held) -> None:
@@ -238,7 +238,7 @@ class Checkpoints:
             if machines.state(vm) is not VmState.RUNNING:
                 return False
             machines.next_state(Pause(vm, ""))
-            self._litter.reuse(self._mark(vm)).touch()
+            self._deletions.reuse(self._mark(vm)).touch()
             machines.pause(vm)
             return True
 
@@ -249,19 +249,19 @@ class Checkpoints:
         if not held.stopped:
             self._concealed.discard(vm)
 
-    async def _go_on(self, vm: str) -> str:
+    async def _resume(self, vm: str) -> str:
         """Resume and thaw a VM that has a marker file, as soon as possible. Return as `Freezes.thaw`."""
 
-        def go_on(machines: Machines) -> None:
+        def resume(machines: Machines) -> None:
             if machines.state(vm) is VmState.PAUSED:
                 machines.next_state(Unpause(vm, ""))
                 machines.unpause(vm)
 
         mark, lapse = self._mark(vm), ""
-        while mark.exists() and mark not in self._litter:
+        while mark.exists() and mark not in self._deletions:
             frozen = mark.read_text() == _FROZEN
             try:
-                await self._call(vm, go_on, self._quick)
+                await self._call(vm, resume, self._quick)
                 if frozen:
                     lapse = await self.freezes.thaw(vm)
                 break
@@ -273,7 +273,7 @@ class Checkpoints:
                 with suppress(LucError):
                     await self._call(vm, lambda d: d.abort(vm), self._quick)
             await asyncio.sleep(_RETRY_S)
-        self._litter.delete(mark)
+        self._deletions.delete(mark)
         return lapse
 
     def _expire(self, vm: str, number: int) -> None:

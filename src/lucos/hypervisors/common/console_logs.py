@@ -14,7 +14,7 @@ from pathlib import Path
 
 LOG_BYTES_MAX = 2 << 20
 FORMER_BYTES_MAX, FORMER_FILES_MAX = 64 << 20, 1000
-"""Of all VMs that are no longer on this host. The oldest files go first."""
+"""Total limits for the logs of VMs that have left this host. The oldest files are deleted first."""
 _FILE = re.compile(r"(.+)\.(?:log(?:\.\d+)?|png)")
 
 
@@ -36,7 +36,7 @@ def _shorten(path: Path) -> None:
 
 
 def prune_logs(folder: Path, here: Container[str]) -> None:
-    """Delete the oldest logs and pictures of VMs that are not `here`, beyond the bounds."""
+    """Delete the oldest logs and screenshots of VMs that are not `here`, until the limits are met."""
     former = []
     for path in folder.glob("*"):
         with suppress(OSError):

@@ -31,7 +31,7 @@ class Ledger:
     def __init__(self, folder: Path, boot: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self._folder = folder
-        self._life = _life(boot)
+        self._boot_id = _boot_id(boot)
         self._written: dict[str, VmSpec] = {}
         # Two threads may record the same VM: the one that started it, and the one that stores its rules.
         self._lock = RLock()
@@ -48,7 +48,7 @@ class Ledger:
             life, _, about = path.read_bytes().partition(b"\n")
             with suppress(InputError):
                 left = Left(path.name, from_json(about, VmSpec))
-                if life != self._life.encode() and not path.suffix and left.spec.id not in names:
+                if life != self._boot_id.encode() and not path.suffix and left.spec.id not in names:
                     found[left.spec.id] = left
         kept = {left.disk for left in found.values()}
         for path in files:
@@ -61,7 +61,7 @@ class Ledger:
         """Record that the VM runs with this spec."""
         with self._lock:
             if self._written.get(disk) != spec:
-                write_durably(self._folder / disk, self._life.encode() + b"\n" + to_json(spec))
+                write_durably(self._folder / disk, self._boot_id.encode() + b"\n" + to_json(spec))
                 self._written[disk] = spec
 
     def drop(self, disk: str) -> None:
@@ -77,7 +77,7 @@ class Ledger:
                 self.drop(left.disk)
 
 
-def _life(boot: Path) -> str:
+def _boot_id(boot: Path) -> str:
     """Read the boot id from the file. The first caller after a boot creates it."""
     boot.parent.mkdir(parents=True, exist_ok=True)
     draft = boot.with_name(f"{boot.name}.{os.getpid()}")

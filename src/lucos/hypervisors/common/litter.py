@@ -1,4 +1,4 @@
-"""Deletes files that have done their job, also on a drive that takes no writes for a while."""
+"""Deletes temporary files, and retries while their drive is read-only."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from pathlib import Path
 RETRY_S = 1.0
 
 
-class Litter:
-    """Has the files that are yet to be deleted. Only `reuse` may be called from other threads."""
+class PendingDeletions:
+    """The files pending deletion. Only `reuse` may be called from other threads."""
 
     def __init__(self) -> None:
         self._files: set[Path] = set()
@@ -23,13 +23,13 @@ class Litter:
         return file in self._files
 
     def delete(self, file: Path) -> None:
-        """Now, or as soon as its drive lets it. It never raises."""
+        """Delete the file now, or as soon as its drive is writable. Never raises."""
         with self._lock:
             self._files.add(file)
         self._sweep()
 
     def reuse(self, file: Path) -> Path:
-        """Call it before you write the file again. Raises `OSError` if the old one still cannot go."""
+        """Finish a pending deletion before the file is written again. Raises `OSError` if that fails."""
         with self._lock:
             if file in self._files:
                 self._unlink(file)

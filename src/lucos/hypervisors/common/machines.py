@@ -1,4 +1,4 @@
-"""The VMs of one host, as a driver shows them to the shared parts. Calls block, and run in worker threads."""
+"""The interface between a driver's VMs and the shared adapter. Calls block, and run in worker threads."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from lucos.hypervisors.timeouts import MigrationProgress
 from lucos.model import AnyAction, BootNode, Kill, ShutdownNode, VmSpec, VmState, after_vm_event
 
 SAVING, FETCHED = ".saving", ".partial"
-"""Suffixes of a file of memory while a suspend writes it, and of one that came from the store."""
+"""Suffixes of a memory file that a suspend is writing, and of one that was fetched from the store."""
 ENDS = ("stopped", "crashed", "left", "suspended", "migration-failed")
 """The changes after which a VM has no process on this host."""
 _FROM_BOOT = ("cpu_model", "machine", "hardware", "lan", "cards", "cpu_max", "memory_max_mib", "uuid")
@@ -49,10 +49,10 @@ class Machine(NamedTuple):
 
 
 class Machines(ABC):
-    """Keeps the VMs that sleep, and those that a power cut stopped. A driver adds those that have a process.
+    """Tracks suspended VMs and VMs that a power cut stopped. A driver adds the VMs that have a process.
 
-    A method for one VM raises `UnknownObject` when this host does not have it. A driver's constructor finds
-    the VMs that an earlier agent left, fills `sleeping` and `_saved_disks`, and ends with `_take_stock`.
+    A method for one VM raises `UnknownObject` if the VM is not on this host. A driver's constructor finds the
+    VMs that a previous agent left, fills `sleeping` and `_saved_disks`, and calls `_take_stock` last.
     """
 
     def __init__(self, settings: HypervisorSettings) -> None:
@@ -71,7 +71,7 @@ class Machines(ABC):
 
     @abstractmethod
     def _lookup(self, vm: str) -> tuple[str, VmSpec]:
-        """The same for one VM."""
+        """The disk and the spec of one VM that has a process."""
 
     @abstractmethod
     def _exists(self, vm: str) -> bool:
@@ -79,11 +79,11 @@ class Machines(ABC):
 
     @abstractmethod
     def _state(self, vm: str) -> tuple[VmState | None, bool]:
-        """Its state, None while it starts or ends; and whether its memory is still coming in."""
+        """The VM's state (None while it starts or stops), and whether its memory is still being received."""
 
     @abstractmethod
     def is_frozen(self, vm: str) -> bool:
-        """Whether the watchdog has stopped its process, which then answers no call."""
+        """Whether the watchdog has fenced the VM with SIGSTOP. Its process then answers no calls."""
 
     @abstractmethod
     def sample(self, leaving: set[str], stopped: set[str]) -> Reading:
@@ -111,11 +111,11 @@ class Machines(ABC):
 
     @abstractmethod
     def _write_spec(self, vm: str, spec: VmSpec) -> None:
-        """Keep another spec with the VM, and in the ledger."""
+        """Store a new spec with the VM and in the ledger."""
 
     @abstractmethod
     def _save(self, vm: str, path: Path) -> None:
-        """Write its memory to a file, and end its process. On failure the VM stays as it was."""
+        """Write the VM's memory to a file and stop its process. On failure the VM is unchanged."""
 
     @abstractmethod
     def copy_memory(self, vm: str, path: Path) -> None:
@@ -123,15 +123,15 @@ class Machines(ABC):
 
     @abstractmethod
     def _renew(self, memory: Path, disk: str, spec: VmSpec) -> None:
-        """Give the VM in such a file that boot disk, and the data disks of `spec`."""
+        """Rewrite a saved memory file to use the boot disk `disk` and the data disks of `spec`."""
 
     @abstractmethod
     def restore(self, memory: Path) -> None:
-        """Run the VM in such a file, even if it was paused."""
+        """Resume a VM from a saved memory file, even if it was saved while paused."""
 
     @abstractmethod
     def loading(self, vm: str) -> tuple[int, int] | None:
-        """How many bytes `restore` has read, and of how many; None if that is not known."""
+        """The bytes that `restore` has read and the total bytes, or None if unknown."""
 
     @abstractmethod
     def migrate(self, vm: str, way: Way, bandwidth_mibps: float, request: Perform) -> None:
@@ -139,11 +139,11 @@ class Machines(ABC):
 
     @abstractmethod
     def progress(self, vm: str) -> MigrationProgress | None:
-        """How far its memory is on the way to another host or a file; None if it is not on one."""
+        """The progress of the VM's memory transfer to another host or a file, or None if none is running."""
 
     @abstractmethod
     def abort(self, vm: str) -> None:
-        """Make the call fail that sends its memory."""
+        """Abort the VM's memory transfer. The call that started the transfer fails."""
 
     def start_post_copy(self, vm: str) -> None:
         raise Refused(f"{vm}: this hypervisor has no post-copy")
@@ -170,13 +170,13 @@ class Machines(ABC):
         return self.sleeping.get(vm) or self._lookup(vm)[1]
 
     def set_spec(self, vm: str, spec: VmSpec) -> None:
-        """Replace a VM's spec, but for what was chosen at its boot."""
+        """Replace a VM's spec, except for the fields that were fixed at boot."""
         known = self.spec_of(vm)
         kept = {field: getattr(known, field) for field in _FROM_BOOT}
         self._write_spec(vm, replace(spec, **kept, leases=spec.leases or known.leases))
 
     def amend(self, vm: str, **fields: object) -> VmSpec:
-        """Change these fields in the VM's spec, and return that."""
+        """Change these fields in the VM's spec, and return the new spec."""
         self.set_spec(vm, replace(self.spec_of(vm), **fields))
         return self.spec_of(vm)
 
@@ -194,13 +194,16 @@ class Machines(ABC):
         return found + [(self.uuid(vm), spec) for vm, spec in list(self.sleeping.items()) if asleep]
 
     def arrived(self) -> list[tuple[str, VmSpec]]:
-        """Those that have run here. One whose memory still comes in runs on its source, and writes there."""
+        """The VMs that run on this host.
+
+        Incoming VMs are excluded: they still run and write on their source.
+        """
         return [found for found in self._awake() if self._has_arrived(found[1].id)]
 
     def _has_arrived(self, vm: str) -> bool:
         try:
             state, incoming = self._state(vm)
-        except UnknownObject:  # it has just ended
+        except UnknownObject:  # the VM has just stopped
             return False
         return state is not None and not incoming
 
@@ -224,7 +227,7 @@ class Machines(ABC):
         return found or VmState.KILLED
 
     def check_runs(self, vm: str, hint: str) -> None:
-        """Raise `Refused` with `hint` if the VM is in another state."""
+        """Raise `Refused` with `hint` unless the VM is running."""
         if (state := self.state(vm)) is not VmState.RUNNING:
             raise Refused(f"{vm} is {state}", hint=hint)
 
@@ -295,7 +298,7 @@ class Machines(ABC):
             return
         try:
             os.utime(self._saved(vm))
-        except OSError as error:  # memory that outlasts the resume could be resumed again, on a changed disk
+        except OSError as error:  # an undeletable memory file could be resumed again, on a changed disk
             why = f"{vm} cannot be resumed from {error.filename}: {error.strerror}"
             raise OperationFailed(why, hint="luc doctor says what is wrong with this host") from None
         self._saving[vm] = self.sleeping[vm]
@@ -354,7 +357,7 @@ class Machines(ABC):
 
 
 class Caller(Protocol[M_co]):
-    """Runs a blocking call on the machines in a thread of `pool` (that of actions when None)."""
+    """Runs a blocking call on `Machines` in a thread of `pool`, by default the action pool."""
 
     async def __call__(
         self, vm: str, call: Callable[[M_co], T], pool: ThreadPoolExecutor | None = None

@@ -1,4 +1,4 @@
-"""Outgoing live migrations. After each, the VM runs where its disks are, or nowhere."""
+"""Outgoing live migrations. Afterwards the VM runs only on the host that owns its disks, if at all."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from lucos.hypervisors.timeouts import MigrationProgress, Pace, Step
 from lucos.model import VmSpec
 
 _MOVES_MAX = 64
-_LOOK_S = 1.0
+_POLL_S = 1.0
 _ABORT_TRIES = 30  # a second apart
 _STATISTICS_S = 2.0  # wait for the driver to report the downtime after the end
 
@@ -47,9 +47,10 @@ class Migrations:
         self._aborts: dict[str, asyncio.Future[None]] = {}
         self._cancelled: set[str] = set()
         self.dispossessed: set[str] = set()
-        """The boot disks of VMs that are being ended here, as their destination has taken a disk over."""
+        """The boot disks of VMs that are being killed here, because their destination has taken over a disk.
+        """
         self.waiting: dict[str, Step] = {}
-        """The VMs whose disks are copied before they leave, and how far that is."""
+        """The progress of the disk copy that precedes each VM's migration."""
 
     async def run(self, vm: str, request: Perform) -> float:
         """Migrate `vm` and return its downtime in ms. An error says where the VM is now."""
@@ -68,7 +69,7 @@ class Migrations:
         except LucError as error:
             await self._ask(partial(self._disks.keep, disk, address, spec))
             raise type(error)(f"migration of {vm} to {address}: {error.message}", hint=error.hint) from None
-        # It begins only now: the copy of large disks may have taken hours.
+        # Start the timeout only now: copying large disks may have taken hours.
         pace = Pace(_now_s(), min(request.timeout_s, self._config.migration_timeout_s or request.timeout_s))
         downtime = self._downtimes[vm] = asyncio.get_running_loop().create_future()
         copying = asyncio.ensure_future(
@@ -95,7 +96,7 @@ class Migrations:
         return False
 
     async def _dispossess(self, vm: str, disk: str, address: str) -> None:
-        """End the guest here, which could never write again, and raise. Returns if it has ended already.
+        """Kill the local guest, which has lost its disks, and raise. Returns if it has already stopped.
 
         libvirt resumes a guest at its source when the destination's last answer is lost.
         """
@@ -106,7 +107,10 @@ class Migrations:
             self.dispossessed.discard(disk)
             return
         raise OperationFailed(
-            f"migration of {vm} to {address}: that host took its disks over, and did not confirm the move",
+            (
+                f"migration of {vm} to {address}: that host took its disks over, and did not confirm the "
+                "migration"
+            ),
             hint=f"luc ps shows whether it runs there; if not, luc start {vm} boots it from its disks",
         )
 
@@ -119,14 +123,14 @@ class Migrations:
         names = [*names_of(disk, spec)]
 
         def precopy(count: int) -> int | None:
-            # Also those that are in step: a copy that nobody asks about ends.
+            # Also poll the disks that are in sync: a copy that is not polled expires.
             found = (self._disks.precopy(name, address, cap_mibps * 2**20) for name in names[:count])
             left = [each for each in found if each is not None]
             return sum(left) if left else None
 
         abort = self._aborts[vm] = asyncio.get_running_loop().create_future()
         try:
-            # Only a whole disk can be handed on.
+            # Only a completely fetched disk can be migrated again.
             fetch = partial(self._disks.elsewhere_bytes, disk, spec)
             await self._await_copy(vm, "fetching its disk from its former host", fetch, abort)
             for count in range(1, len(names) + 1):  # in turn, so that each has all of the bandwidth
@@ -139,8 +143,8 @@ class Migrations:
     async def _await_copy(
         self, vm: str, what: str, bytes_left: Callable[[], int | None], abort: asyncio.Future[None]
     ) -> None:
-        """Poll until `bytes_left` is None. `progress.Gauges` aborts a copy that stands still."""
-        total_bytes, pause_s = 0, _LOOK_S / 16
+        """Poll until `bytes_left` is None. `progress.ProgressMonitor` aborts a copy that stands still."""
+        total_bytes, pause_s = 0, _POLL_S / 16
         while not abort.done():
             try:
                 left_bytes = await self._ask(bytes_left)
@@ -153,11 +157,11 @@ class Migrations:
                 if vm not in self.waiting:
                     raise
             await asyncio.wait({abort}, timeout=pause_s)
-            pause_s = min(2 * pause_s, _LOOK_S)
+            pause_s = min(2 * pause_s, _POLL_S)
         raise OperationFailed("aborted before it began; it is still here")
 
     async def inherit(self, vm: str) -> None:
-        """Watch a migration that a previous agent began, and abort it if it makes no progress."""
+        """Watch a migration that a previous agent started, and abort it if it makes no progress."""
         pace, why, tries = Pace(_now_s(), self._config.migration_timeout_s), "", _ABORT_TRIES
         with suppress(LucError):  # the VM has left, or libvirtd is down
             while tries and (progress := await self.progress(vm)) is not None:
@@ -166,19 +170,19 @@ class Migrations:
                 except OperationFailed as error:
                     why, tries = error.message, tries - 1
                     await self.abort(vm)
-                await asyncio.sleep(_LOOK_S)  # poll: libvirt sends no event for a job that failed
+                await asyncio.sleep(_POLL_S)  # poll: libvirt sends no event for a job that failed
             if why:
                 text = f"begun before the agent restarted: {why}; it is still here"
                 self._publish(DomainChanged(vm, "migration-failed", text))
 
     async def cancel(self, vm: str) -> None:
-        """As `abort`, because somebody asked for it: no host is at fault."""
+        """Abort a migration on request, so that the failure is not blamed on a host."""
         if vm in self._downtimes:
             self._cancelled.add(vm)
         await self.abort(vm)
 
     async def abort(self, vm: str) -> None:
-        """End the migration of `vm` if one runs here."""
+        """Abort the outgoing migration of `vm`, if there is one."""
         if (abort := self._aborts.get(vm)) and not abort.done():
             abort.set_result(None)
         with suppress(LucError):  # nothing to abort: it has ended, or has not begun
@@ -188,7 +192,7 @@ class Migrations:
         self._movers.shutdown(wait=False, cancel_futures=True)
 
     def completed(self, vm: str, downtime_ms: float) -> None:
-        """Take the downtime of a migration that succeeded."""
+        """Record the downtime of a successful migration."""
         downtime = self._downtimes.get(vm)
         if downtime is not None and not downtime.done():
             downtime.set_result(downtime_ms)
@@ -199,7 +203,7 @@ class Migrations:
 
     async def _attend(self, vm: str, copying: asyncio.Future[None], pace: Pace, *, post_copy: bool) -> None:
         """Watch the migration until it ends. If it makes no progress, abort and raise `OperationFailed`."""
-        while not (await asyncio.wait({copying}, timeout=_LOOK_S))[0]:
+        while not (await asyncio.wait({copying}, timeout=_POLL_S))[0]:
             progress = None
             with suppress(LucError):  # libvirtd is restarting
                 progress = await self.progress(vm)

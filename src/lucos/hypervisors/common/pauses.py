@@ -1,7 +1,7 @@
-"""Explains why VMs are paused for their disks, and tells when that begins and ends.
+"""Diagnoses VMs that are paused by disk I/O errors, and reports each failure and recovery.
 
-QEMU pauses a guest when a request to its disk fails. The driver resumes it, and QEMU repeats the
-request. That may wait for half a minute before it fails again, so a running VM has not always recovered.
+QEMU pauses a guest when a disk request fails. The driver resumes the guest, and QEMU retries the request. The
+retry may wait for half a minute before it fails again, so a running VM has not always recovered.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from lucos.model import VmSpec, VmState
 ANSWER_S = 3.0
 """How long a sample waits for the disk service."""
 CALM_S = 5.0
-"""A VM has recovered when it has run this long without an error, and no request is as old."""
+"""A VM has recovered after running this long without an error, if no request has been pending this long."""
 CALM_UNSEEN_S = 60.0
-"""The same where the disk service cannot say whether a request still waits."""
+"""Replaces `CALM_S` when the disk service cannot report pending requests."""
 
 Health = Mapping[str, Iterable[ExportHealth | None]] | LucError
-"""For each VM the health of its disks, None for one that is not served; or why the service did not say."""
+"""The health of each VM's disks (None for a disk that is not served), or the error of the health query."""
 
 
 def ask_health(folder: Path, machines: Iterable[tuple[str, VmSpec]]) -> Health:
@@ -49,7 +49,7 @@ class _Pause:
 
 
 class DiskPauses:
-    """The VMs of host `node` that are paused for their disks, which lie in `folder`. Does no I/O."""
+    """Tracks the VMs of host `node` that disk errors have paused. `folder` holds the disks. Does no I/O."""
 
     def __init__(self, node: str, folder: Path) -> None:
         self._node, self._folder = node, folder
@@ -60,7 +60,7 @@ class DiskPauses:
         return bool(self._pauses) or any(sample.cause is ErrorKind.DISK_FAILED for sample in samples)
 
     def update(self, samples: Iterable[VmSample], health: Health, time_s: float) -> list[DomainChanged]:
-        """Take in a reading that began at `time_s`, and return what began or ended."""
+        """Process a reading that started at `time_s`, and return the new failures and recoveries."""
         if time_s < self._time_s:  # a later reading has overtaken it
             return []
         self._time_s, changes = time_s, []
@@ -95,7 +95,7 @@ class DiskPauses:
         return f"journalctl -u luc-disks on {self._node}"
 
     def _cause(self, vm: str, health: Health) -> str:
-        """The cause with the next command; "" if the service knows none."""
+        """The cause of the disk error with a suggested command, or "" if the disk service knows none."""
         service = f"the disk service of {self._node}"
         if isinstance(health, Unreachable):
             return f"{service} does not answer (systemctl restart luc-disks on {self._node})"
@@ -112,7 +112,7 @@ class DiskPauses:
         if fault.message:
             return f"{fault.message} ({fault.hint or self._log})"
         if fault.errno in (errno.ENOSPC, errno.EDQUOT):
-            return f"the drive of {node} is full (make room there: df -h {self._folder})"
+            return f"the drive of {node} is full (free some space there: df -h {self._folder})"
         return f"the drive of {node} fails: {os.strerror(fault.errno)} (dmesg and {self._log})"
 
 

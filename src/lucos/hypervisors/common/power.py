@@ -27,9 +27,10 @@ PRESS_S = 10.0
 
 @dataclass
 class _Wait:
-    """The wait for a guest to shut down, and what happens `then`, at `until_s`.
+    """A wait for a guest to shut down. `then` describes what happens at the deadline `until_s`.
 
-    Only the wait for a `reboot` ends at a reset. An update may restart a guest that was asked to switch off.
+    A reset completes only the wait for a `reboot`: an OS update may restart a guest that was asked to power
+    off.
     """
 
     until_s: float
@@ -40,10 +41,10 @@ class _Wait:
 
 
 class PowerControl:
-    """Ends and reboots the VMs of one host.
+    """Stops and reboots the VMs of one host.
 
-    `ask` sends a command to a guest. `trouble` says why a guest seems stuck. Its user may have repaired it
-    since, so that shortens no wait.
+    `ask` sends a command to a guest. `trouble` says why a guest seems stuck. That diagnosis shortens no
+    timeout, because the user may have repaired the guest since.
     """
 
     def __init__(
@@ -62,7 +63,7 @@ class PowerControl:
         self._resetting: set[str] = set()
 
     def is_second_reset(self, vm: str) -> bool:
-        """Call it for each reset. SeaBIOS resets the machine once more, which is not another reboot."""
+        """Whether this is the extra reset that SeaBIOS makes during a reboot. Call this for every reset."""
         wait = self._waiting.get(vm)
         if vm in self._resetting and not (wait and wait.reboot and not wait.over.is_set()):
             return True
@@ -76,7 +77,7 @@ class PowerControl:
             wait.over.set()
 
     def step(self, vm: str) -> Step | None:
-        """How far the end or the reboot of the VM is."""
+        """The progress of the VM's shutdown or reboot."""
         if wait := self._waiting.get(vm):
             step = shutting_down(wait.until_s - _now_s(), wait.then)
             if trouble := self._trouble(vm):
@@ -86,9 +87,9 @@ class PowerControl:
         return None
 
     def cut(self, vm: str) -> None:
-        """End the wait for a VM that shuts down, which cuts its power."""
+        """Stop waiting for a graceful shutdown, so that the VM is powered off at once."""
         if (wait := self._waiting.get(vm)) is None:
-            raise Refused(f"{vm} does not shut down")
+            raise Refused(f"{vm} is not shutting down")
         wait.cut = True
         wait.over.set()
 
@@ -97,7 +98,7 @@ class PowerControl:
         return await asyncio.get_running_loop().run_in_executor(self._threads, wait)
 
     async def run(self, action: Shutdown | Kill, timeout_s: float) -> str:
-        """End a VM and its disks. Returns a note if not all went as asked."""
+        """Stop a VM and detach its disks. Returns a note if a graceful shutdown had to be forced."""
         vm, note = action.vm, ""
         spec = await self._call(vm, lambda d: d.spec_of(vm))
         disk = "" if spec.adopted else await self._call(vm, lambda d: d.uuid(vm))
@@ -112,7 +113,7 @@ class PowerControl:
         """Reboot the guest, and return at its reset. Without `hard`, the guest shuts down first."""
 
         def press(machines: Machines) -> None:
-            machines.check_runs(vm, "only a running guest can boot again")
+            machines.check_runs(vm, "only a running guest can be rebooted")
             machines.reboot(vm, hard=hard)
 
         timeout_s = (await self._call(vm, lambda d: d.spec_of(vm))).shutdown_timeout_s
@@ -154,8 +155,11 @@ class PowerControl:
         once: bool = False,
         poweroff: bool = False,
     ) -> bool:
-        """Press a button, and return whether the wait was over in time. `poweroff` asks the guest instead."""
-        wait = self._waiting.setdefault(vm, wait)  # a reset joins the reboot that it ends
+        """Call `press`, and return whether the wait finished before its deadline.
+
+        With `poweroff`, first try that command on the guest's port.
+        """
+        wait = self._waiting.setdefault(vm, wait)  # a reset shares the wait of a pending reboot
         try:
             if not (poweroff and await self._accepts_poweroff(vm)):
                 await self._call(vm, press)
@@ -163,7 +167,7 @@ class PowerControl:
                 with suppress(TimeoutError):
                     return await asyncio.wait_for(wait.over.wait(), min(left_s, PRESS_S))
                 if not once and left_s > PRESS_S:
-                    # An earlier press may do. `UnknownObject` passes: the event of its end may be lost.
+                    # An earlier press may suffice. `UnknownObject` propagates, as the stop event may be lost.
                     with suppress(OperationFailed, Refused, Unreachable):
                         await self._call(vm, press)
             return wait.over.is_set()

@@ -13,13 +13,13 @@ from lucos.hypervisors.common.machines import Call
 from lucos.hypervisors.common.migration import Migrations
 from lucos.hypervisors.common.power import PowerControl
 from lucos.hypervisors.disk_client import Disks, names_of
-from lucos.hypervisors.timeouts import Headway, Step, report_pause_s
+from lucos.hypervisors.timeouts import StallDetector, Step, report_pause_s
 
 _THREADS = 4
 _READING_S = 4.0
 ABORT_S = 20.0
 _MIB = 2**20
-# These leave the guest as it was.
+# Aborting these actions leaves the guest unchanged.
 _ABORTABLE = ("suspend", "checkpoint")
 _NAMES = {
     "suspend": "saving its memory",
@@ -33,8 +33,8 @@ _NAMES = {
 }
 
 
-class Gauges:
-    """The gauges of one host. `what` names an action, as in the adapter's list of busy VMs."""
+class ProgressMonitor:
+    """Monitors the progress of one host's actions. `what` names an action, as in `Adapter._busy`."""
 
     def __init__(
         self,
@@ -70,7 +70,7 @@ class Gauges:
                 if what == "migrate":
                     await self._migrations.abort(vm)
                 elif what in _ABORTABLE:
-                    with suppress(LucError):  # no memory is on its way
+                    with suppress(LucError):  # no memory transfer is running
                         await self._call(vm, lambda d: d.abort(vm), self._threads)
                 await asyncio.wait({work})
         return None if work.done() and work.exception() is None else stall
@@ -82,20 +82,23 @@ class Gauges:
         began_s, names = now_s(), [vm]
         await asyncio.sleep(report_pause_s(0.0))
         plain = step = Step(_NAMES.get(what, "under way"))
-        headway, known = Headway(began_s, memory_mib), False
+        detector, known = StallDetector(began_s, memory_mib), False
         while True:
-            with suppress(LucError, TimeoutError):  # the last reading stands
+            with suppress(LucError, TimeoutError):  # keep the previous reading
                 async with asyncio.timeout(_READING_S):
                     if not known:
                         with suppress(UnknownObject):  # it is not here yet
                             uuid, spec = await self._call(
                                 vm, lambda d: (d.uuid(vm), d.spec_of(vm)), self._threads
                             )
-                            headway, names = Headway(began_s, spec.memory_mib), [vm, *names_of(uuid, spec)]
+                            detector, names = (
+                                StallDetector(began_s, spec.memory_mib),
+                                [vm, *names_of(uuid, spec)],
+                            )
                         known = True
                     step = await self._read(vm, what, names) or plain
             try:
-                tell(headway.look(now_s(), step))
+                tell(detector.look(now_s(), step))
             except OperationFailed as stall:
                 return stall
             await asyncio.sleep(report_pause_s(now_s() - began_s))

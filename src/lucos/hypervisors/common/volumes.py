@@ -37,7 +37,7 @@ from lucos.hypervisors.disk_client import Disks, labels_of, names_of
 from lucos.hypervisors.timeouts import report_pause_s
 
 _CALLS_MAX = 8
-"""Of each kind, at the disk service at once."""
+"""Maximum concurrent calls to the disk service, per request type."""
 
 log = logging.getLogger(__name__)
 
@@ -62,7 +62,7 @@ class Storage:
         self._spawn(self._attend(request, sender))
 
     async def close(self) -> None:
-        """The disk service goes on with what it has begun."""
+        """Cancel the pending requests. The disk service continues the work that it has started."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -133,7 +133,10 @@ class Storage:
         return DisksListed(call_id, tuple(map(joined, found)), full, room_bytes=room_bytes)
 
     async def _holders(self) -> dict[str, Machine]:
-        """By disk. In this order, as a promise ends when the driver knows of the disk."""
+        """The VM that uses each disk.
+
+        Reservations are read first, because a reservation ends once the driver knows the disk.
+        """
         promised = {disk: Machine("", spec) for disk, spec in [*self._disks.promised.items()]}
         machines = await self._call("disks", lambda d: d.holders(), self._thread)
         return promised | {name: each for each in machines for name in names_of(each.disk, each.spec)}
@@ -171,7 +174,7 @@ class Storage:
 
 
 async def _in_thread(call: Callable[[], T]) -> T:
-    """Unlike a pool's thread, this one does not keep the agent from ending."""
+    """Run a blocking call in a daemon thread. Unlike a pool thread, it does not delay the agent's exit."""
     future: Future[T] = Future()
 
     def run() -> None:

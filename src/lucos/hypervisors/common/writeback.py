@@ -31,7 +31,7 @@ class Writeback:
         self._threads = ThreadPoolExecutor(_AT_ONCE, "saving")
         self._due_s: dict[str, float] = {}
         self._shares: dict[str, int] | None = None
-        self._sited: set[str] = set()  # the machines of which the service knows `other_site`
+        self._sited: set[str] = set()  # VMs whose `other_site` was sent to the disk service
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
@@ -73,7 +73,7 @@ class Writeback:
                 self._shares = shares
 
     def _site(self, here: list[tuple[str, VmSpec]]) -> None:
-        """A disk that came from an older service does not know that its replica belongs on another site."""
+        """Send `other_site` to the disk service: a disk that migrated from an older release lacks it."""
         wanted = {uuid: spec for uuid, spec in here if spec.other_site}
         self._sited &= wanted.keys()
         for uuid in wanted.keys() - self._sited:

@@ -121,7 +121,7 @@ class LibvirtHypervisor(Adapter[Domains]):
                 delay_s = min(2 * delay_s, _RECONNECT_MAX_S)
             else:
                 self._publish(DomainChanged("", "connection-restored"))
-                with suppress(LucError):  # it is lost again
+                with suppress(LucError):  # the connection was lost again
                     await self._take_arrived_disks()
                 return
 

@@ -10,7 +10,7 @@ _PROFILE = "abstractions/libvirt-qemu"
 _OURS = f"{_PROFILE}.d"
 
 
-def guests_may_enter(place: Path = _PLACE) -> bool:
+def has_guest_rules(place: Path = _PLACE) -> bool:
     """Whether libvirt's AppArmor profile for guests, if there is one, has our rules."""
     profile, added = place / _PROFILE, place / "local" / _PROFILE
     if not profile.exists():

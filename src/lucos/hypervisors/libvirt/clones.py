@@ -38,7 +38,7 @@ _OWN = (
 )
 # Without RNDRESEEDCRNG Linux uses a seed up to a minute later. Debian's cloud kernel has no vmgenid driver.
 # Error 61 comes from a generator that is not ready yet, and so uses the seed at once.
-_CHANCE = """\
+_RESEED = """\
 set -e
 echo {seed} >/dev/urandom
 if [ -x /bin/luc-reseed ]; then luc-reseed
@@ -136,7 +136,7 @@ def clone_xml(saved: str, spec: VmSpec, uuid: str, console_log: Path) -> str:
 def clone_script(template: VmSpec, spec: VmSpec) -> str:
     seed = spec.cloud_init.host_seed if spec.cloud_init else ""
     return (
-        _CHANCE.format(seed=secrets.token_hex(32), boot=uuid4())
+        _RESEED.format(seed=secrets.token_hex(32), boot=uuid4())
         + f"date -s @{time.time():.0f} >/dev/null || :\n"  # the clock stood still since the checkpoint
         + identity_script(spec, seed and host_key(seed, spec.id).private, uuid4().hex)
         + (_card(template.interface, spec.interface) if template.interface and spec.interface else "")

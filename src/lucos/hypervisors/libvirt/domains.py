@@ -42,7 +42,7 @@ from lucos.model import (
     VmState,
 )
 
-# Pause reasons of a failed disk: 5, or 0 (unknown) if it fails again at once. Not a user (1) or a move (2).
+# Pause reasons of a failed disk: 5, or 0 (unknown) if it fails again at once. 1 is a user, 2 a migration.
 _PAUSED_BY_DISK = (0, 5)
 
 
@@ -211,7 +211,7 @@ class Domains(Machines):
             super()._boot_again(left, accel)
 
     def loading(self, vm: str) -> tuple[int, int] | None:
-        """libvirt has no statistics of a restore. But QEMU grows by what it reads from the file."""
+        """Estimate restore progress from QEMU's resident size, as libvirt has no statistics for restores."""
         here, saved = self._settings.seen_from_here, self._saved(vm)
         with suppress(OSError, ValueError):  # QEMU has not started
             pid = int(here(f"{LIBVIRT}/{vm}.pid").read_text())
@@ -388,11 +388,11 @@ class Domains(Machines):
         return str(self._raw.saveImageGetXMLDesc(str(path)))
 
     def _catch_up(self, vm: str) -> None:
-        """Finish a suspend or resume that an earlier agent began. libvirtd went on with it alone."""
+        """Record a suspend or resume that libvirtd completed after the previous agent exited."""
         saving = self._saved(vm).with_suffix(SAVING)
         if vm in self._saving or vm in self._cold or not (vm in self.sleeping or saving.exists()):
             return
-        with suppress(self._lv.libvirtError, InputError):  # the file is not whole, or the domain has ended
+        with suppress(self._lv.libvirtError, InputError):  # incomplete file, or the domain has stopped
             domain = next((d for d in self._raw.listAllDomains() if d.name() == vm and d.isActive()), None)
             if (
                 domain is None

@@ -18,17 +18,17 @@ from lucos.common.errors import EnvironmentMissing
 from lucos.hypervisors.common.kvm_checks import check_kvm
 from lucos.hypervisors.common.kvm_probe import QEMU
 from lucos.hypervisors.libvirt.adapter import LibvirtHypervisor
-from lucos.hypervisors.libvirt.apparmor import guests_may_enter
+from lucos.hypervisors.libvirt.apparmor import has_guest_rules
 from lucos.hypervisors.libvirt.connection import LIBVIRT_MIN, dotted, libvirt
 from lucos.hypervisors.libvirt.xml.domain import METADATA_URI
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.images.uefi import FIRMWARE_FILES
 
-# Earlier ones corrupt the memory of guests that write while they migrate.
+# Earlier versions corrupt the memory of guests that write during a live migration.
 QEMU_MIN = 8
 PACKAGES = "qemu-system-x86 qemu-utils qemu-block-extra libvirt-daemon-system"
 _MIRROR = re.compile(r"^(?:deb|URIs:)\s+(?:\[.*?\]\s+)?(\S+/debian)/?(?:\s|$)", re.MULTILINE)
-# libvirt keeps a log for each name, so all trials have one name.
+# libvirt keeps a log per domain name, so all test domains share one name.
 _NAME = "luc-doctor"
 _DOMAIN = """<domain type='qemu'>
   <name>{name}</name><uuid>{uuid}</uuid><memory unit='MiB'>16</memory>
@@ -62,7 +62,7 @@ def running(settings: HypervisorSettings) -> dict[str, str]:
     names = []
     with closing(module.open(settings.uri)) as connection:
         for domain in connection.listAllDomains(module.VIR_CONNECT_LIST_DOMAINS_ACTIVE):
-            with suppress(module.libvirtError):  # not a VM of the LUC
+            with suppress(module.libvirtError):  # not a VM of the cluster
                 domain.metadata(module.VIR_DOMAIN_METADATA_ELEMENT, METADATA_URI)
                 names.append(str(domain.name()))
     return {name: f"virsh destroy {name}" for name in names}
@@ -124,14 +124,14 @@ def backports(sources: str) -> str:
 
 def check_domain(uri: str) -> list[Finding]:
     """Have libvirt start an empty machine, paused. That needs virtlogd, control groups and AppArmor."""
-    if not guests_may_enter():
+    if not has_guest_rules():
         fix = "apt install --reinstall the package of LUC OS; without the package: luc init"
         return [error("AppArmor's profile for guests does not let them open their disks", fix)]
     module = libvirt()
     try:
         connection = module.open(uri)
     except module.libvirtError:
-        return []  # another check says so
+        return []  # `check_libvirt` reports this
     xml = _DOMAIN.format(name=_NAME, uuid=uuid4())
     with closing(connection):
         try:
@@ -139,7 +139,7 @@ def check_domain(uri: str) -> list[Finding]:
             connection.createXML(xml, flags).destroy()
         except module.libvirtError as failure:
             if "already" in str(failure) and _NAME in str(failure):
-                return [ok("another luc doctor tries it now")]
+                return [ok("another luc doctor is running this check")]
             said = " ".join(str(failure).split())
             return [error(f"libvirt cannot start a VM: {said}", "journalctl -u libvirtd -u virtlogd")]
     return [ok("libvirt starts a VM")]

@@ -33,7 +33,7 @@ from lucos.hypervisors.libvirt.xml.domain import (
 from lucos.hypervisors.libvirt.xml.hardware import IO_THREAD
 from lucos.model import DataDisk, VmSpec
 
-_LETS_GO_S, _LOOK_S = 12.0, 0.2
+_UNPLUG_TIMEOUT_S, _POLL_S = 12.0, 0.2
 # Debian leaves new CPUs and memory offline, and its kernel needs a moment to find them.
 _SWITCH_ON = """cd /sys/devices/system && for pause in 0 1 4 10; do
     sleep $pause; for switch in cpu/cpu*/online memory/memory*/online; do echo 1 >$switch; done
@@ -87,7 +87,7 @@ class Hotplug(SpecChanges):
         if spec.cdroms != known.cdroms:
             known = await self._call(vm, partial(self._change_cds, spec))
         if not known.adopted and (spec.cpu > known.cpu or spec.memory_mib > known.memory_mib):
-            await self._check_runs(vm, "a VM grows")
+            await self._check_runs(vm, "CPUs and memory can be added")
             known = await self._call(vm, partial(_enlarge, spec))
             with suppress(LucError):  # the guest has no agent, or is no Linux
                 await self._commands.run(RunCommand(0, vm, _SWITCH_ON, 0, 0.0))
@@ -96,7 +96,7 @@ class Hotplug(SpecChanges):
             await self._grow(vm, disk, FIRST_DISK, spec.disk_gib)
         known = await self._replicate(known, spec)
         if disks.keys() != wanted:
-            await self._check_runs(vm, "its disks change")
+            await self._check_runs(vm, "disks can be attached or detached")
 
         async def note() -> None:
             await self._call(vm, lambda d: d.amend(vm, disks=tuple(disks.values())))
@@ -133,7 +133,7 @@ class Hotplug(SpecChanges):
         return domains.spec_of(vm)
 
     async def _check_runs(self, vm: str, what: str) -> None:
-        await self._call(vm, lambda d: d.running(vm, f"{what} while it runs, or when it starts"))
+        await self._call(vm, lambda d: d.running(vm, f"{what} only while the VM runs, or when it starts"))
 
     async def _devices(self, vm: str) -> dict[str, ElementTree.Element]:
         return data_devices(await self._call(vm, lambda d: d.xml(vm)))
@@ -161,8 +161,8 @@ class Hotplug(SpecChanges):
         return here
 
     async def _unplug(self, vm: str, disk: DataDisk) -> None:
-        """Detach a data disk, wait until the guest releases it, and end it."""
-        until_s = time.monotonic() + _LETS_GO_S
+        """Detach a data disk, wait until the guest releases it, and notify the disk service."""
+        until_s = time.monotonic() + _UNPLUG_TIMEOUT_S
         if (device := (await self._devices(vm)).get(disk.seen_as)) is not None:
             xml = ElementTree.tostring(device, "unicode")
             live = libvirt().VIR_DOMAIN_AFFECT_LIVE
@@ -171,11 +171,11 @@ class Hotplug(SpecChanges):
             if time.monotonic() > until_s:
                 hint = f"unmount it in the guest, or luc stop {vm}"
                 raise Refused(f"the guest of {vm} does not release the disk {disk.name}", hint=hint)
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
         await self._call(vm, lambda _: self._disks.unplug(disk))
 
     async def _grow(self, vm: str, disk: str, device: str, size_gib: int) -> None:
-        await self._check_runs(vm, "a disk grows")
+        await self._check_runs(vm, "a disk can be enlarged")
         size_bytes = size_gib << 30
         await self._call(vm, lambda _: self._disks.resize(disk, size_bytes))
         # QEMU reads the size when it reconnects to the disk service, which it does at its next request.

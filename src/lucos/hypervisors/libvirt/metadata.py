@@ -59,9 +59,9 @@ class Specs:
         return None if spec and spec.adopted and domain.ID() < 0 else spec
 
     def _with_board(self, domain: Any, spec: VmSpec) -> VmSpec:
-        """The spec with the mainboard UUID that the guest sees, which earlier releases did not name.
+        """The spec with the SMBIOS UUID that the guest sees, which earlier releases did not record.
 
-        Some releases of libvirt give no XML while a domain's memory comes in, so this waits for a later call.
+        Some libvirt versions return no XML for an incoming domain. The UUID is then read by a later call.
         """
         uuid = domain.UUIDString()
         with suppress(self._lv.libvirtError):

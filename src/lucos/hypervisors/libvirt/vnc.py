@@ -1,4 +1,4 @@
-"""Opens a domain's VNC screen. QEMU has no listening port: libvirt hands it one end of a socket pair."""
+"""Opens a domain's graphical console. QEMU has no VNC port: libvirt hands it one end of a socket pair."""
 
 from __future__ import annotations
 

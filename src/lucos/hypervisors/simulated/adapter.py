@@ -82,7 +82,7 @@ class _Waiting(msgspec.Struct):
     due: bool = False
 
 
-class _Told(msgspec.Struct):
+class _LastReading(msgspec.Struct):
     """The version of a sender's last reading, and the VMs that it knows (a dict, for its order)."""
 
     version: int
@@ -90,7 +90,7 @@ class _Told(msgspec.Struct):
 
 
 class SimulatedHypervisor(Actor):
-    """The Hypervisor port (`actors.ports`) of one simulated node."""
+    """The Hypervisor port (`actors.ports`) of one simulated host."""
 
     def __init__(self, world: World, fleet: SimulatedFleet) -> None:
         super().__init__(world)
@@ -98,7 +98,7 @@ class SimulatedHypervisor(Actor):
         self._subscribers: list[str] = []
         self._waiting: dict[str, _Waiting] = {}
         # What each sender had last: the version of that reading, and the VMs known from it.
-        self._told: dict[str, _Told] = {}
+        self._last_readings: dict[str, _LastReading] = {}
         self._holds: dict[str, tuple[Hold, Timer]] = {}
         self._host = fleet.attach(world.node, self._changed)
         self._node = fleet.simulation.nodes[world.node]
@@ -116,7 +116,7 @@ class SimulatedHypervisor(Actor):
                 waiting = self._waiting.get(asker)
                 if waiting is not None and waiting.call_id == call_id:
                     waiting.due, waiting.since_s = False, self.world.now_s()
-                    if self._told[asker].version != self._host.version:
+                    if self._last_readings[asker].version != self._host.version:
                         self._node.deliver(actor_of(asker), self._address, self._changes(asker, call_id))
                     self._host.watcher = self._look
             case Guard(until_s=until_s, vms=vms, call_id=call_id):
@@ -166,7 +166,7 @@ class SimulatedHypervisor(Actor):
                 self._checkpoint(message, sender)
             case Subscribe():
                 # A subscriber has just started or restarted, so it knows no earlier reading.
-                self._told.pop(sender, None)
+                self._last_readings.pop(sender, None)
                 self._waiting.pop(sender, None)
                 self._host.calm_pct = None
                 if sender not in self._subscribers:
@@ -290,12 +290,12 @@ class SimulatedHypervisor(Actor):
         call_id, vms = request.call_id, self._fleet.sample(self.world.node)
         if not request.period_s:
             vms = tuple(msgspec.structs.replace(vm, wanted_pct=-1.0) for vm in vms)
-        self._told[asker] = _Told(self._host.version, {vm.spec.id: None for vm in vms})
+        self._last_readings[asker] = _LastReading(self._host.version, {vm.spec.id: None for vm in vms})
         self.world.send(asker, Sampled(call_id, self.world.now_s(), vms, others=self._host.others))
 
     def _changes(self, asker: str, call_id: int) -> Sampled:
         """A partial reading: the VMs that changed since the asker's last reading."""
-        told, present = self._told[asker], self._host.domains
+        told, present = self._last_readings[asker], self._host.domains
         vms = self._fleet.sample(self.world.node, told.version)
         told.version = self._host.version
         for sample in vms:
@@ -307,7 +307,7 @@ class SimulatedHypervisor(Actor):
         return Sampled(call_id, now_s, vms, partial=True, gone=gone, others=others)
 
     def _sample(self, request: Sample, sender: str) -> None:
-        if request.period_s <= 0.0 or sender not in self._told:
+        if request.period_s <= 0.0 or sender not in self._last_readings:
             self._tell(sender, request)
         if request.period_s > 0.0:
             self._waiting[sender] = _Waiting(request.call_id, self.world.now_s(), request.period_s)
@@ -322,13 +322,13 @@ class SimulatedHypervisor(Actor):
         if host.calm_pct is None or source == self._address:
             return
         waiting = self._waiting.get(asker)
-        if waiting is not None and self._told[asker].version != host.version:
+        if waiting is not None and self._last_readings[asker].version != host.version:
             self._node.deliver(actor_of(asker), self._address, self._changes(asker, waiting.call_id))
 
     def _look(self) -> None:
-        """Schedule a reading for each asker that is behind, at its next period. Watch on for the others."""
+        """Schedule a reading for each requester with stale data. Keep watching the host for the others."""
         for asker, waiting in self._waiting.items():
-            if waiting.due or self._told[asker].version == self._host.version:
+            if waiting.due or self._last_readings[asker].version == self._host.version:
                 continue
             waiting.due = True
             waited = (self.world.now_s() - waiting.since_s) / waiting.period_s

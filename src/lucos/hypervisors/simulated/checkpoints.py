@@ -1,4 +1,4 @@
-"""Checkpoints in the simulated fleet: the VMs held for one, and their way to the store."""
+"""Checkpoints in the simulated fleet: holds on VMs, and uploads to the store."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class _Hold(msgspec.Struct):
 
 
 class Checkpoints:
-    """`memories` are by `NAME@NUMBER`."""
+    """Takes simulated checkpoints. `memories` maps `NAME@NUMBER` to the saved memory."""
 
     def __init__(
         self, guests: Guests, store: Store, disks: Disks, upload_s: float, long: LongActions

@@ -1,6 +1,6 @@
-"""The disks on the hosts of the simulated fleet: what the disk services do, by the rules of `actors.keeping`.
+"""Simulates the disk services of the fleet's hosts, by the rules of `actors.keeping`.
 
-A VM that was `place`d has none, and costs nothing here.
+A VM that was added with `SimulatedFleet.place` has no simulated disks, and costs nothing here.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from lucos.model.vm.durability import HOST, REPLICATED, every_s
 from lucos.model.vm.volume import OF_ASIDE, is_later, may_commit
 
 STEP_S = 5.0
-"""A long copy reports, and notices a fault, so often."""
+"""The interval at which a long copy reports progress and detects faults."""
 SIZE_BYTES = 1 << 30
 
 
 class Superseded(Refused):
-    """The store names another writer."""
+    """A disk may not commit, because the store records another disk as the volume's writer."""
 
 
 class _Rebuild(msgspec.Struct, eq=False):
@@ -43,9 +43,9 @@ class _Rebuild(msgspec.Struct, eq=False):
 class HostDisk(msgspec.Struct, eq=False):
     """A disk on `host`, with the fields of `LocalDisk`. `saved` is the data that it last had in the store.
 
-    After a move, the part that was not saved is on the `source` until `lacking_mib` have come. `lacking` are
-    those writes. `turn` grows when its uploads are aborted. `rebuild` is the copy for its next `replica`.
-    An `arriving` disk that is `precopied` is whole at the switch.
+    After a migration, the unsaved writes (`lacking`) stay on `source` until `lacking_mib` have been fetched.
+    `turn` is incremented to abort its uploads. `rebuild` is the copy that will become its next `replica`. An
+    `arriving` disk that is `precopied` is complete at switchover.
     """
 
     host: Host
@@ -79,7 +79,7 @@ class HostDisk(msgspec.Struct, eq=False):
 
     @property
     def local_mib(self) -> int:
-        """Guests read nothing, and what the store has takes no room."""
+        """The local space in use. Only unsaved writes count, as simulated guests read nothing."""
         return max(self.unsaved_mib - round(self.lacking_mib if self.source else 0.0), 0)
 
     @property
@@ -87,8 +87,8 @@ class HostDisk(msgspec.Struct, eq=False):
         return self.durability == REPLICATED and not self.fresh
 
 
-class _Beginning(msgspec.Struct, frozen=True):
-    """A disk that nothing keeps from beginning. It goes on as `former`, if there is one."""
+class _AttachPlan(msgspec.Struct, frozen=True):
+    """A validated plan to attach a disk. It continues the disk `former`, if that is set."""
 
     name: str
     volume: str
@@ -97,10 +97,11 @@ class _Beginning(msgspec.Struct, frozen=True):
 
 
 class Disks:
-    """`on` has each host's disks by name. Drives are nearly `full` on those hosts.
+    """The simulated disks of all hosts. `on` maps each host to its disks by name.
 
-    `drive_mib` has the sizes of drives. Other hosts do not report their room. Hosts that are `leaving` take
-    no replica. In a `late_share` of the moves the disks follow the switch, as after a broken link.
+    `full` names the hosts whose drives are nearly full. `drive_mib` has drive sizes; hosts without an entry
+    report no free space figure. Hosts in `leaving` accept no replica. In a fraction `late_share` of
+    migrations, the disks are copied after the switchover, as after a link failure.
     """
 
     def __init__(self, guests: Guests, store: Store, settings: FleetSettings) -> None:
@@ -114,9 +115,9 @@ class Disks:
         self.leaving: set[str] = set()
         self.late_share = 0.0
         self._random = Random(0)
-        self._copies: dict[tuple[Host, str], Version] = {}  # of images, for when the store is away
+        self._copies: dict[tuple[Host, str], Version] = {}  # cached images, for store outages
         self._replicated: dict[HostDisk, None] = {}
-        self._fetching: dict[HostDisk, None] = {}  # those whose copy waits for its source
+        self._fetching: dict[HostDisk, None] = {}  # disks whose fetch waits for an unreachable source
         self._timed: set[HostDisk] = set()
         self._numbers, self._writes = count(1), count(1)
         guests.ended = self._end_vm
@@ -148,7 +149,7 @@ class Disks:
         self.leaving.discard(host.name)
 
     def look(self) -> None:
-        """Go on with copies and replace replicas, after hosts or their links have failed or returned."""
+        """Resume copies and replace replicas after a host or link has failed or recovered."""
         for disk in list(self._fetching):
             del self._fetching[disk]
             self._fetch(disk)
@@ -158,7 +159,7 @@ class Disks:
             else:
                 del self._replicated[disk]
 
-    # --- Beginnings and ends --------------------------------------------------------------------------
+    # --- Attach and detach ----------------------------------------------------------------------------
 
     def begin(self, domain: Domain, spec: VmSpec, image: str, volumes: Mapping[str, Attachment]) -> None:
         """Put a VM on its host, with the disks of `spec`. Raises a `LucError`, and then changes nothing."""
@@ -190,16 +191,19 @@ class Disks:
 
     def _plan_data(
         self, host: Host, spec: VmSpec, disk: DataDisk, volumes: Mapping[str, Attachment]
-    ) -> _Beginning:
+    ) -> _AttachPlan:
         return self._plan(host, spec, disk.kept, disk.life if "@" in disk.life else LEFT, disk.image, volumes)
 
-    def _attach(self, host: Host, spec: VmSpec, disk: DataDisk, plan: _Beginning) -> DataDisk:
+    def _attach(self, host: Host, spec: VmSpec, disk: DataDisk, plan: _AttachPlan) -> DataDisk:
         return replace(disk, life=self._begin(host, spec, plan).name)
 
     def _plan(
         self, host: Host, spec: VmSpec, volume: str, source: str, bare: str, volumes: Mapping[str, Attachment]
-    ) -> _Beginning:
-        """How a volume begins as `source`. It is the image `bare` if that is empty, or it has no image."""
+    ) -> _AttachPlan:
+        """Plan how to attach a volume from `source`.
+
+        The base image `bare` is used if `source` is empty or the volume has no stored image.
+        """
         store, here = self._store, self.on.get(host, {})
         how = volumes.get(volume) or self._attachment(host, volume)
         if how.disk in here:
@@ -210,7 +214,7 @@ class Disks:
             raise Refused(f"{volume} began again elsewhere")
         if source not in (LEFT, LAST) or (spec.fresh and volume == spec.id):
             named = source not in ("", LEFT, LAST)
-            return _Beginning(how.disk, volume, self._read(host, source if named else bare, named=named))
+            return _AttachPlan(how.disk, volume, self._read(host, source if named else bare, named=named))
         if how.former:
             holder = self._guests.hosts[how.source] if how.source else host
             former = self.on.get(holder, {}).get(how.former)
@@ -220,33 +224,33 @@ class Disks:
                 raise Refused(f"{holder.name} has no ended disk {how.former} of {volume}")
             if source_disk := self._missed(former):
                 raise Unreachable(f"a part of {volume} is on {source_disk.host.name}, out of reach")
-            return _Beginning(how.disk, volume, former.data, former)
+            return _AttachPlan(how.disk, volume, former.data, former)
         if not store.answers(host):
             latest = self._copies.get((host, volume))
             if latest is None or latest.number < how.least or not (how.least or how.force):
-                raise Unreachable(f"{host.name} has no copy of image {volume}, and the store is away")
+                raise Unreachable(f"{host.name} has no copy of image {volume}, and the store is unreachable")
         elif store.is_open(volume) and not how.force:
             raise Refused(f"a host has newer writes to {volume} than the store", hint="try again in a moment")
         else:
             latest = store.find(volume)
             if latest is None and how.least and not how.force:
                 raise Refused(f"the store has lost the image of {volume}")
-        return _Beginning(how.disk, volume, copy(latest.data) if latest else self._read(host, bare))
+        return _AttachPlan(how.disk, volume, copy(latest.data) if latest else self._read(host, bare))
 
     def _attachment(self, host: Host, volume: str) -> Attachment:
-        """For a volume of which the request says nothing."""
+        """The default attachment of a volume that the request does not mention."""
         last = self.on.get(host, {}).get(self._store.writer(volume))
         former = last.name if last and last.ended and not last.left else ""
         return Attachment(f"disk-{next(self._numbers)}", former)
 
     def _read(self, host: Host, image: str, *, named: bool = False) -> Disk:
-        """The data of an image. Every host has those that no guest has written, whatever their names."""
+        """The data of an image. Any name that no guest has written is a base image on every host."""
         if self._store.find(image) is None and not (named and "@" in image):
             return Disk(image)
         self._store.require(host)
         return replace(self._store.get(image).data, image=image)
 
-    def _begin(self, host: Host, spec: VmSpec, plan: _Beginning) -> HostDisk:
+    def _begin(self, host: Host, spec: VmSpec, plan: _AttachPlan) -> HostDisk:
         store, here, volume = self._store, self.on.setdefault(host, {}), plan.volume
         if disk := plan.former:
             del self.on[disk.host][disk.name]
@@ -269,7 +273,7 @@ class Disks:
         return disk
 
     def _describe(self, disk: HostDisk, spec: VmSpec) -> None:
-        """Keep a disk as its VM's spec asks."""
+        """Apply the lease and durability settings of the VM's spec to a disk."""
         disk.leased, disk.durability, disk.other_site = spec.leased, spec.durability, spec.other_site
         self._store.changes += 1
         if disk.replicated:
@@ -314,7 +318,7 @@ class Disks:
 
     def _described(self, disk: HostDisk) -> LocalDisk:
         domain = disk.host.domains.get(disk.vm)
-        replica = disk.replica if self._is_in_step(disk) else None
+        replica = disk.replica if self._is_in_sync(disk) else None
         return LocalDisk(
             disk.name,
             disk.volume,
@@ -360,7 +364,7 @@ class Disks:
     def save(
         self, host: Host, name: str, image: str, tell: Tell, done: Callable[[int, LucError | None], None]
     ) -> None:
-        """Do a `StoreDisk`. `done` gets the version. Raises a `LucError` if it cannot begin."""
+        """Handle a `StoreDisk`. `done` gets the version. Raises a `LucError` if the upload cannot start."""
         disk, store = self._find(host, name), self._store
         if not (disk.ended or disk.left):
             raise Refused(f"the disk {name} on {host.name} has not ended")
@@ -395,7 +399,7 @@ class Disks:
             raise Superseded(f"{disk.volume} began again elsewhere: this is what it was before")
 
     def upload(self, disks: Sequence[HostDisk], tell: Tell, then: Then) -> None:
-        """Take the time to bring disks of one host to the store. They must become whole for that."""
+        """Simulate the upload of one host's disks to the store. Incomplete disks are awaited."""
         if not disks:
             then(None)
             return
@@ -426,7 +430,7 @@ class Disks:
     def commit(
         self, disk: HostDisk, data: Disk, instant: Instant | None = None, *, passing: bool = False
     ) -> Version:
-        """Make `data`, which the disk has or had, the latest version of its image. It has passed `check`."""
+        """Make `data`, a state of the disk, the latest version of its image. Call `check` first."""
         store, volume = self._store, disk.volume
         version = store.add(volume, data, instant) if instant else store.commit(volume, data, passing=passing)
         if store.writer(volume) != disk.name:
@@ -464,23 +468,23 @@ class Disks:
 
     # --- Replicas -------------------------------------------------------------------------------------
 
-    def _is_in_step(self, disk: HostDisk) -> bool:
+    def _is_in_sync(self, disk: HostDisk) -> bool:
         replica = disk.replica
         return replica is not None and replica.in_step and self._store.replicas.get(disk.volume) is replica
 
     def _replica_takes_writes(self, disk: HostDisk) -> bool:
-        """Whether a flush is done without a change of the store's record."""
+        """Whether a flush can complete without marking the replica as out of sync in the store."""
         if disk.replica is None or not disk.replica.in_step:
             return True
         return (
-            disk.replicated and self._is_in_step(disk) and self._store.connects(disk.host, disk.replica.host)
+            disk.replicated and self._is_in_sync(disk) and self._store.connects(disk.host, disk.replica.host)
         )
 
     def _may_record(self, disk: HostDisk) -> bool:
         return disk.host.up and self._store.answers(disk.host) and self._may_commit(disk)
 
     def _fall_behind(self, disk: HostDisk) -> bool:
-        """Have the store's record say that the replica is behind, if that can be done."""
+        """Mark the replica as out of sync in the store. Returns False if that cannot be recorded."""
         if not self._may_record(disk):
             return False
         if disk.replica and disk.replica.in_step:
@@ -490,7 +494,7 @@ class Disks:
 
     def _risk(self, disk: HostDisk) -> str:
         replica = disk.replica
-        if replica and self._is_in_step(disk) and self._store.connects(disk.host, replica.host):
+        if replica and self._is_in_sync(disk) and self._store.connects(disk.host, replica.host):
             near = disk.other_site and replica.host.site == disk.host.site
             return "no host of another site answers" if near else ""
         if disk.rebuild:
@@ -499,7 +503,7 @@ class Disks:
         return f"{replica.host.name} does not answer" if replica else "no other host answers"
 
     def _protect(self, disk: HostDisk) -> None:
-        """Begin the copy for a replica, unless the best host for it has one in step."""
+        """Start rebuilding the replica, unless a suitable host already has one in sync."""
         store, former = self._store, disk.replica
         others = (host for host in self._guests.hosts.values() if host is not disk.host)
         hosts = [host for host in others if host.name not in self.leaving and store.connects(disk.host, host)]
@@ -537,7 +541,7 @@ class Disks:
         disk = HostDisk(replica.host, name, volume, copy(replica.data), saved, ended=True)
         self.on.setdefault(replica.host, {})[name] = disk
 
-    # --- Moves ----------------------------------------------------------------------------------------
+    # --- Live migration -------------------------------------------------------------------------------
 
     def check_move(self, leaving: Domain, destination: Host) -> None:
         """Raise a `LucError` unless the VM's disks can go to that host now."""
@@ -552,7 +556,10 @@ class Disks:
                 self._store.require(destination)
 
     def announce(self, leaving: Domain, destination: Host) -> float:
-        """Returns for how long the disks are copied before the memory is."""
+        """Create the VM's incoming disks on the destination.
+
+        Returns the seconds that their pre-copy takes.
+        """
         disks, rate_mibps, total_mib = self.of(leaving), self._settings.disk_copy_mibps, 0
         late = bool(disks and self.late_share) and self._random.random() < self.late_share
         for disk in disks:
@@ -570,7 +577,7 @@ class Disks:
         return total_mib / rate_mibps if rate_mibps else 0.0
 
     def take_over(self, leaving: Domain, arriving: Domain) -> None:
-        """At the switch. From then on the source only serves what the destination lacks."""
+        """Transfer disk ownership at switchover. The source then serves only the data not yet copied."""
         for old in self.of(leaving):
             announced = self.on[arriving.host].get(old.name)
             if announced:
@@ -579,7 +586,7 @@ class Disks:
             self._describe(new, arriving.spec)
 
     def _has_replica(self, disk: HostDisk, host: Host) -> bool:
-        return disk.replica is not None and disk.replica.host is host and self._is_in_step(disk)
+        return disk.replica is not None and disk.replica.host is host and self._is_in_sync(disk)
 
     def _hand_over(self, old: HostDisk, host: Host, *, whole: bool) -> HostDisk:
         new = self.on[host][old.name] = replace(old, host=host, source=old, progress="", rebuild=None)
@@ -596,14 +603,14 @@ class Disks:
         return new
 
     def _missed(self, disk: HostDisk) -> HostDisk | None:
-        """The former copy that keeps a disk from becoming whole now."""
+        """The unreachable or deleted source copy that keeps a disk from completing, if any."""
         source = disk.source
         if source is None or source.dropped or not self._store.connects(disk.host, source.host):
             return source
         return self._missed(source)
 
     def _fetch(self, disk: HostDisk, fetched_mib: float = 0.0) -> None:
-        """Copy what a disk lacks while its source can be read. Then release that."""
+        """Fetch a disk's missing data while its source is reachable, then delete the source copy."""
         source, rate_mibps = disk.source, self._settings.disk_copy_mibps
         if source is None or disk.dropped:
             return

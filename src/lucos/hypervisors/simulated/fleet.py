@@ -47,7 +47,7 @@ from lucos.model.vm.workload import parse_workload
 
 
 class SimulatedFleet:
-    """Hosts and VMs shared by all nodes of `simulation`. Fault injection: `crash_host`, `crash_vm`."""
+    """Hosts and VMs shared by all agents of `simulation`. Fault injection: `crash_host`, `crash_vm`."""
 
     def __init__(self, simulation: Simulation, settings: FleetSettings | None = None) -> None:
         self.simulation = simulation
@@ -65,7 +65,7 @@ class SimulatedFleet:
             self._guests, self.store, self.disks, self.settings.checkpoint_s, self.long
         )
 
-    # --- For scenarios and laws ---------------------------------------------------------------------
+    # --- For scenarios and invariants ---------------------------------------------------------------
 
     def add_host(
         self,
@@ -102,7 +102,7 @@ class SimulatedFleet:
 
     @property
     def broken(self) -> list[str]:
-        """Each time that a VM began to run while it ran elsewhere."""
+        """One entry for each split brain: a VM that started while it was running on another host."""
         return self._guests.broken
 
     @property
@@ -112,7 +112,7 @@ class SimulatedFleet:
 
     @property
     def on_run(self) -> list[Callable[[Domain], None]]:
-        """Called after each VM has begun or ceased to run."""
+        """Hooks that are called whenever a VM starts or stops running."""
         return self._guests.on_run
 
     @property
@@ -149,7 +149,7 @@ class SimulatedFleet:
         self._start(domain)
 
     def occupy(self, host: str, *others: VmSample) -> None:
-        """Set the unmanaged VMs that `host` runs besides those of the LUC. Each uses its `wanted_pct`."""
+        """Set the unmanaged VMs that `host` runs besides the cluster's. Each uses its `wanted_pct`."""
         self._hosts[host].occupy(others, self.simulation.now_s)
 
     def set_program(self, vm: str, program: Program) -> None:
@@ -189,11 +189,11 @@ class SimulatedFleet:
         return found
 
     def demands(self) -> dict[str, float]:
-        """What each running VM wants, in percent of a core."""
+        """The CPU demand of each running VM, in percent of a core."""
         return {d.spec.id: d.demand_pct for d in self._guests.in_state(VmState.RUNNING)}
 
     def migrations(self) -> list[tuple[str, str, str]]:
-        """The moves under way: (vm, source, destination)."""
+        """The running migrations: (vm, source, destination)."""
         return self._migrations.ends()
 
     def energy_j(self, host: str) -> float:
@@ -202,7 +202,7 @@ class SimulatedFleet:
         return meter.energy_j(self.simulation.now_s) if meter else 0.0
 
     def set_demand(self, vm: str, cpu_pct: float) -> None:
-        """What the guest wants from now on, in percent of a core, at most its virtual CPUs."""
+        """Set the guest's CPU demand, in percent of a core. It is capped at the guest's vCPUs."""
         for domain in self._guests.lives(vm):
             self._guests.want(domain, cpu_pct)
 
@@ -229,13 +229,13 @@ class SimulatedFleet:
             self.simulation.nodes[name].start()
 
     def crash_vm(self, vm: str) -> None:
-        """The guest dies where it runs."""
+        """Crash the guest on whichever host runs it."""
         for domain in list(self._guests.lives(vm)):
             if domain.state is VmState.RUNNING:
                 self._guests.remove(domain, "crashed", "the guest died")
 
     def fail_disk(self, vm: str, cause: str) -> None:
-        """Pause the running guest for its disk, until `repair_disk`."""
+        """Pause the running guest with a disk I/O error, until `repair_disk`."""
         for domain in self._guests.lives(vm):
             if domain.state is VmState.RUNNING:
                 domain.trouble = DISK_TROUBLE + cause
@@ -284,7 +284,7 @@ class SimulatedFleet:
         """Reboot the guest. Raises `UnknownObject` or `Refused` when no such guest runs."""
         domain = self._hosts[host].idle_domain(vm)
         if domain.state is not VmState.RUNNING:
-            raise Refused(f"{vm} is {domain.state}", hint="only a running guest can boot again")
+            raise Refused(f"{vm} is {domain.state}", hint="only a running guest can be rebooted")
         self._hung.discard(domain)
         self._guests.begin(domain)
         domain.host.notify(domain, "rebooted")
@@ -311,7 +311,7 @@ class SimulatedFleet:
         return domain.state is VmState.RUNNING or domain.busy == HELD
 
     def guard(self, host: str, until_s: float, vms: Sequence[str]) -> None:
-        """See `ports.Guard`. It holds also when the agent is gone."""
+        """Simulate the watchdog; see `ports.Guard`. Self-fencing also works while the agent is down."""
         self._guests.guard(self._hosts[host], until_s, vms)
 
     def abort_migration(self, host: str, vm: str) -> None:
@@ -322,7 +322,7 @@ class SimulatedFleet:
     def cut_power(self, host: str, vm: str) -> None:
         domain = self._hosts[host].domain(vm)
         if domain.busy != "shutdown":
-            raise Refused(f"{vm} does not shut down")
+            raise Refused(f"{vm} is not shutting down")
         self.long.cut.add(domain)
 
     def perform(
@@ -367,7 +367,7 @@ class SimulatedFleet:
             if request.clones and request.spec:
                 domain.spec = request.spec
             self.disks.begin(domain, request.spec or domain.spec, request.image, request.volumes)
-        elif isinstance(action, Kill):  # whatever else is under way
+        elif isinstance(action, Kill):  # a kill interrupts any other action
             domain = host.domain(vm)
         else:
             domain = host.idle_domain(vm, uploaded=isinstance(action, Suspend))
@@ -440,7 +440,7 @@ class SimulatedFleet:
         self.occupy(host, *self._hosts[host].others, sample)
 
     def _start(self, domain: Domain) -> None:
-        """The guest runs, and begins its program if it has one."""
+        """Start the guest, and its program if it has one."""
         self._guests.begin(domain)
         self._guests.enter(domain, VmState.RUNNING)
         domain.host.notify(domain, "started")

@@ -44,7 +44,7 @@ def program_of(workload: str) -> Program | None:
 
 
 class Run:
-    """How far a guest is in its program. It belongs to the guest, and moves with it."""
+    """A guest's progress in its program. The progress migrates with the guest."""
 
     __slots__ = ("_per_s", "_rest", "_since_s", "left_s", "phase", "timer")
 
@@ -55,7 +55,7 @@ class Run:
         self.next()
 
     def next(self) -> bool:
-        """Go on to the next phase; False when there is none."""
+        """Advance to the next phase. Returns False if there is none."""
         self.cancel()
         if not self._rest:
             return False

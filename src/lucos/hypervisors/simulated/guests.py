@@ -1,4 +1,4 @@
-"""All VMs of a simulated fleet, whatever host they are on: what runs, what it wants, what it is given.
+"""All VMs of a simulated fleet: their states, CPU demand and CPU share.
 
 Every change takes a few operations, however many hosts and VMs there are.
 """
@@ -32,11 +32,11 @@ class Guests:
         self.programs: dict[str, Program] = {}
         self.ended: Callable[[Domain], None] = lambda _domain: None
         self._freezes: dict[Host, Timer] = {}
-        self._lives: dict[str, tuple[Domain, ...]] = {}
+        self._domains: dict[str, tuple[Domain, ...]] = {}
 
     def lives(self, vm: str) -> Sequence[Domain]:
         """The VM's domains on all hosts."""
-        return self._lives.get(vm, ())
+        return self._domains.get(vm, ())
 
     def in_state(self, state: VmState) -> Iterator[Domain]:
         """All VMs in `state`, by host."""
@@ -47,7 +47,7 @@ class Guests:
     def admit(self, domain: Domain) -> None:
         """Put a VM that does not run yet on its host; raises as `Host.admit`."""
         domain.host.admit(domain)
-        self._lives[domain.spec.id] = (*self.lives(domain.spec.id), domain)
+        self._domains[domain.spec.id] = (*self.lives(domain.spec.id), domain)
 
     def enter(self, domain: Domain, state: VmState) -> None:
         """Set a VM's state, and record if it now runs twice. A VM that may not run is frozen instead."""
@@ -61,8 +61,8 @@ class Guests:
             return
         runs, vm = state is RUNNING, domain.spec.id
         domain.host.add_demand(domain.demand_pct if runs else -domain.demand_pct, now_s)
-        if runs and len(self._lives[vm]) > 1:
-            places = [d.host.name for d in self._lives[vm] if d.state is RUNNING]
+        if runs and len(self._domains[vm]) > 1:
+            places = [d.host.name for d in self._domains[vm] if d.state is RUNNING]
             if len(places) > 1:
                 self.broken.append(f"{now_s:.3f} s: {vm} runs on {', '.join(places)}")
         if domain.run is not None:
@@ -106,9 +106,9 @@ class Guests:
         vm, host = domain.spec.id, domain.host
         self.enter(domain, VmState.KILLED)
         del host.domains[vm]
-        self._lives[vm] = tuple(other for other in self._lives[vm] if other is not domain)
-        if not self._lives[vm]:
-            del self._lives[vm]
+        self._domains[vm] = tuple(other for other in self._domains[vm] if other is not domain)
+        if not self._domains[vm]:
+            del self._domains[vm]
         if domain.run is not None:
             domain.run.cancel()
         if not stays:
@@ -135,7 +135,7 @@ class Guests:
                 left.image, left.disk, left.cold = domain.image, domain.disk, True
             self.remove(domain, stays=True)
             host.domains[left.spec.id] = left
-            self._lives[left.spec.id] = (*self.lives(left.spec.id), left)
+            self._domains[left.spec.id] = (*self.lives(left.spec.id), left)
         self._loaded(host)
 
     # --- CPU demand -----------------------------------------------------------------------------------

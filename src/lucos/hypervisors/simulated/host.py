@@ -27,7 +27,7 @@ RUNNING, _READY = VmState.RUNNING, VmState.READY
 
 
 class FleetSettings(msgspec.Struct, frozen=True):
-    """How long things take. `link_mibps` is what a host's network carries each way, shared by migrations.
+    """Simulated durations and rates. `link_mibps` is a host's bandwidth each way, shared by migrations.
 
     A migration stops the VM when the remainder fits in `downtime_max_s`, and fails after `rounds_max` rounds
     or when its ends have not reached each other for `keepalive_s`; `switch_s` is what stopping and resuming
@@ -77,7 +77,7 @@ class FleetSettings(msgspec.Struct, frozen=True):
 
 
 class Disk(msgspec.Struct):
-    """The data of a disk that began as `image`: so many MiB were `written`, and these `writes` flushed."""
+    """The content of a disk: its base `image`, the MiB `written`, and the ids of the flushed `writes`."""
 
     image: str
     written: int = 0

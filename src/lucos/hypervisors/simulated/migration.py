@@ -122,7 +122,7 @@ class Migrations:
             guests.on_load.append(self._share_cpu)
 
     def ends(self) -> list[tuple[str, str, str]]:
-        """The moves under way: (vm, source, destination)."""
+        """The running migrations: (vm, source, destination)."""
         return [(m.leaving.spec.id, m.source.name, m.destination.name) for m in self._under_way.values()]
 
     def set_backbone(self, site: str, mibps: float) -> None:
@@ -139,7 +139,7 @@ class Migrations:
     # --- Beginning and end ----------------------------------------------------------------------------
 
     def start(self, host: Host, request: Perform, action: Migrate, finish: Finish, tell: Tell) -> None:
-        """Begin a migration. Raises a `LucError` if that is not possible."""
+        """Start a migration. Raises a `LucError` if that is not possible."""
         leaving, vm = host.idle_domain(action.vm, uploaded=True), action.vm
         after_vm_event(leaving.state, "migrate")
         where = request.destination_address or action.destination
@@ -164,7 +164,7 @@ class Migrations:
         self._copy_disks(m, disks_s, tell)
 
     def _copy_disks(self, m: _Migration, left_s: float, tell: Tell) -> None:
-        """The memory follows, and only its time is limited."""
+        """Simulate the disk pre-copy, then start the memory transfer. The timeout covers only the memory."""
         if self._under_way.get(m.leaving) is not m:
             return
         if left_s > 0.0:
@@ -264,7 +264,7 @@ class Migrations:
         else:
             self._check(m)
 
-    # --- Cuts -----------------------------------------------------------------------------------------
+    # --- Network partitions ---------------------------------------------------------------------------
 
     def look(self) -> None:
         """Recheck all migrations after a host crashed or returned, or the network was cut or healed."""

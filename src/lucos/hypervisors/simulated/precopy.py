@@ -1,4 +1,4 @@
-"""Pre-copy live migration in rounds (SimGrid's model, used by the seeds' simulations). Has no clock."""
+"""Pre-copy live migration in rounds, after SimGrid's model. Has no clock."""
 
 from __future__ import annotations
 

@@ -7,14 +7,18 @@ from collections.abc import Callable
 from lucos.actors.simulated import Simulation
 from lucos.common.errors import LucError, OperationFailed
 from lucos.hypervisors.simulated.host import Domain, FleetSettings
-from lucos.hypervisors.timeouts import Headway, Step, power_cut, report_pause_s, shutting_down
+from lucos.hypervisors.timeouts import StallDetector, Step, power_cut, report_pause_s, shutting_down
 
 Tell = Callable[[str], None]
 Then = Callable[[LucError | None], None]
 
 
 class LongActions:
-    """No memory of the VMs in `stalled` moves. `shutdowns_s` and `flushes_s` have the slow guests."""
+    """Simulates slow actions.
+
+    Memory transfers of the VMs in `stalled` make no progress. `shutdowns_s` and `flushes_s` map slow guests
+    to their delays.
+    """
 
     def __init__(self, simulation: Simulation, settings: FleetSettings) -> None:
         self._simulation = simulation
@@ -30,13 +34,13 @@ class LongActions:
         self.cut: set[Domain] = set()
 
     def transfer(self, domain: Domain, ways: tuple[str, ...], tell: Tell, then: Then) -> None:
-        """Move the VM's memory in each of these ways in turn. Those without a rate take no time."""
+        """Run the memory transfer phases `ways` in sequence. A phase without a rate takes no time."""
         ways = tuple(way for way in ways if self._rates_mibps[way])
         if not ways:
             then(None)
             return
         simulation, began_s, total_mib = self._simulation, self._simulation.now_s, domain.used_mib
-        headway = Headway(began_s, total_mib)
+        detector = StallDetector(began_s, total_mib)
 
         def go_on(done_mib: float) -> None:
             if done_mib >= total_mib or _has_ended(domain):
@@ -47,7 +51,7 @@ class LongActions:
                 then(OperationFailed(f"aborted while {ways[0]} its memory"))
                 return
             try:
-                tell(headway.look(simulation.now_s, Step(f"{ways[0]} its memory", done_mib, total_mib)))
+                tell(detector.look(simulation.now_s, Step(f"{ways[0]} its memory", done_mib, total_mib)))
             except OperationFailed as stall:
                 then(stall)
                 return
@@ -67,7 +71,7 @@ class LongActions:
         self._simulation.schedule(pause_s, lambda: self.flush(vm, tell, then, elapsed_s + pause_s))
 
     def shut_down(self, domain: Domain, timeout_s: float, tell: Tell, then: Callable[[str], None]) -> None:
-        """Wait for a guest. `then` gets the note of `Performed`."""
+        """Wait for a guest to shut down. `then` gets the note of `Performed`."""
         simulation, began_s = self._simulation, self._simulation.now_s
 
         def go_on() -> None:

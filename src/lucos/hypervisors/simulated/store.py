@@ -22,8 +22,9 @@ class Instant(msgspec.Struct, frozen=True):
 
 
 class Version(msgspec.Struct):
-    """Checkpoints have an `instant`. Nobody knows the number of a `passing` one, so the next takes it.
+    """One version of an image. Checkpoints have an `instant`.
 
+    A `passing` version is transient: its number was never reported, so the next version reuses it.
     `changed_s` is the time of the last version that changed the data.
     """
 
@@ -35,14 +36,21 @@ class Version(msgspec.Struct):
 
 
 class Image(msgspec.Struct):
-    """`latest` outlasts its entry in `versions`, which has those that can be named."""
+    """An image.
+
+    `versions` has those that can be referenced by number; `latest` may outlive its entry there.
+    """
 
     latest: Version
     versions: dict[int, Version]
 
 
 class Writer(msgspec.Struct, frozen=True):
-    """The disk that began last. It is `open` until the image has all of it. `promoted`: on that host."""
+    """The most recently attached disk of a volume.
+
+    It is `open` until all its writes are in the image. `promoted` names the host whose replica became this
+    disk.
+    """
 
     disk: str
     open: bool
@@ -50,9 +58,9 @@ class Writer(msgspec.Struct, frozen=True):
 
 
 class Replica(msgspec.Struct, eq=False):
-    """What `host` keeps of a replicated disk. While it is `in_step`, `data` is that disk's own.
+    """The replica of a disk on `host`. While in sync (`in_step`), it shares `data` with the disk.
 
-    One that is behind is not `consistent` while it gets what differs.
+    An out-of-sync replica is not `consistent` during its resync.
     """
 
     host: Host
@@ -62,10 +70,11 @@ class Replica(msgspec.Struct, eq=False):
 
 
 class Store:
-    """It outlives all hosts. It does not answer those in `away` or `cut_off`.
+    """The simulated image store. It never crashes, but hosts in `away` or `cut_off` cannot reach it.
 
-    `memories` are by `NAME@NUMBER`. `published` has the names of images for users. `changes` counts the
-    changes of the store and of the hosts' disks. `pinned` are the removed hosts whose disks keep their bases.
+    `memories` are keyed by `NAME@NUMBER`. `published` has the names of user-visible images. `changes` counts
+    the changes of the store and of the hosts' disks. `pinned` names removed hosts whose disks' base versions
+    are retained.
     """
 
     def __init__(self, simulation: Simulation) -> None:
@@ -115,7 +124,7 @@ class Store:
         return name in self.writers and self.writers[name].open
 
     def add(self, name: str, data: Disk, instant: Instant | None = None, *, passing: bool = False) -> Version:
-        """A new version, and the image if need be."""
+        """Add a version, and create the image if needed."""
         before = self.find(name)
         number = before.number + (not before.passing) if before else 1
         changed_s = before.changed_s if before and before.data.same(data) else self._simulation.now_s
@@ -147,7 +156,7 @@ class Store:
         self.changes += 1
 
     def forget_host(self, node: str) -> None:
-        """Give up the replicas on a host that is gone for good."""
+        """Drop the replicas on a host that was permanently removed."""
         self.pinned.add(node)
         self.drop_replicas(node)
 
@@ -175,7 +184,7 @@ class Store:
             case Verb.COPY:
                 self._copy(host, task)
             case Verb.REMOVE if not task.image.endswith(OF_ASIDE):
-                raise Refused(f"{task.image} is not the image of a volume that is set aside")
+                raise Refused(f"{task.image} is not the image of a volume that is in the trash")
             case Verb.REMOVE:
                 self.remove(task.image)
             case Verb.SNAPSHOT:
@@ -210,7 +219,7 @@ class Store:
                 self._commit_replica(host, task.source)
             self._rename(task.source, task.image)
         elif not self._commit_replica(host, name) and self.is_open(name):
-            raise Refused(f"{name} has no replica in step that answers")
+            raise Refused(f"{name} has no replica in sync that answers")
         self.replicas.pop(name, None)
         self.writers[name] = Writer(task.fence, open=False)
 
@@ -220,7 +229,7 @@ class Store:
             return (writer.promoted,) if writer.disk == task.fence else ()
         replica = self.replicas.get(name)
         if replica is None or not (replica.in_step or (task.source == BEHIND and replica.consistent)):
-            raise Refused(f"{name} has no replica in step")
+            raise Refused(f"{name} has no replica in sync")
         if not self.connects(host, replica.host):
             raise Unreachable(f"{replica.host.name} has the replica of {name}, and does not answer")
         del self.replicas[name]

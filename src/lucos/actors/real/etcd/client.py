@@ -86,7 +86,10 @@ class EtcdClient:
     def _ask_in_turn(
         self, path: str, content: bytes, until_s: float, again: bool, late: list[HTTPConnection]
     ) -> bytes:
-        """`late` gets the connections whose answer is overdue. With a slow drive, it still comes first."""
+        """Try the members in turn.
+
+        `late` collects the connections that timed out. With a slow drive, their reply may still arrive first.
+        """
         endpoints = tuple(self._endpoints)
         # Each member gets its share of the time, so that one that hangs does not use it all.
         share_s = (until_s - time.monotonic()) / len(endpoints)

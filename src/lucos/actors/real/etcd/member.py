@@ -1,6 +1,6 @@
-"""How a member of an etcd cluster is started: one description for labs, tests and a LUC's own registry.
+"""The start-up options of an etcd member, shared by labs, tests and a cluster's own registry.
 
-A member takes its options as arguments or, the same ones, from its environment.
+A member takes the same options as arguments or from its environment.
 Source: https://etcd.io/docs/v3.4/op-guide/configuration/
 """
 
@@ -34,8 +34,8 @@ def member_options(
     """The options of member `name`, which answers clients at the URL `client`.
 
     `peers` maps all members' names, including this one, to their peer URLs. `data` is the member's folder.
-    With `certificates` (the files of the authority, this host's certificate and its key), all connections use
-    mutual TLS. `revoked` is a certificate revocation list (see `revoking`).
+    With `certificates` (the files of the CA certificate, this host's certificate and its key), all
+    connections use mutual TLS. `revoked` is a certificate revocation list (see `revoking`).
     """
     options = {
         "name": name,
@@ -64,7 +64,7 @@ def member_options(
                 f"{side}cert-file": certificate,
                 f"{side}key-file": key,
             }
-        # A host may connect from an address that its certificate lacks. The authority's signature suffices.
+        # A host may connect from an address that its certificate lacks. The CA's signature suffices.
         options["experimental-peer-skip-client-san-verification"] = "true"
     return options | (revoking(revoked) if revoked else {})
 

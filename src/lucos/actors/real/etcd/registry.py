@@ -66,7 +66,7 @@ HEAR_S = 1.25
 # An etcd lease is reused for REUSE_S, and expires SPARE_S later than needed.
 REUSE_S, SPARE_S = 60.0, 10.0
 # Earlier releases renewed their leases more often than this, so only older keys need a check.
-DOUBT_S = 3.0
+LEGACY_RENEWAL_S = 3.0
 # etcd allows 128 operations in a transaction.
 ENDED_AT_ONCE = 100
 LASTS = b"\0lasts"
@@ -74,7 +74,7 @@ RECORD, HOLDER, EPOCH = _SPACES = ("luc/record/", "luc/holder/", "luc/epoch/")
 RECEIPT = "luc/receipt/"
 
 
-# Of one request; etcd's own limit is 1.5 MiB.
+# The largest value in one request. etcd's own limit is 1.5 MiB.
 VALUE_BYTES_MAX = 1_500_000
 _PACKED = b"\0zlib\0"
 
@@ -195,7 +195,7 @@ def _key(space: str, key: str) -> bytes:
 
 
 def _read(key: str, revision: int = 0) -> list[Json]:
-    """The reads of a record's keys, by default as they are. The holder's range includes its `LASTS` key."""
+    """The reads of a record's keys at `revision` (0: latest). The holder's range includes its `LASTS` key."""
     reads: list[Json] = [
         {"request_range": {"key": _key(space, key), "revision": revision}} for space in _SPACES
     ]
@@ -222,7 +222,7 @@ def _unless(otherwise: Json) -> list[Json]:
 
 
 def _with_receipt(txn: Json, name: str, grant: _Grant) -> Json:
-    """A transaction that runs `txn` unless the receipt exists, and else reads that."""
+    """Wrap `txn` so that it runs at most once. If the receipt exists, the wrapper only reads the receipt."""
 
     def noting_refusal(part: Json) -> Json:
         if nested := part["failure"][0].get("request_txn"):
@@ -263,7 +263,7 @@ class EtcdRecords:
         self._revisions = revisions or Revisions()
         self._grant: _Grant | None = None
         self._grant_until_s = 0.0
-        self._hanging: set[str] = set()  # records whose holder keys are attached to `_grant`
+        self._attached: set[str] = set()  # records whose holder keys are attached to `_grant`
 
     def answer(self, request: Request, until_s: float) -> RegistryReply:
         try:
@@ -310,7 +310,7 @@ class EtcdRecords:
         return _outcome(self._send(txn, until_s))
 
     def _send(self, txn: Json, until_s: float) -> _Txn:
-        """`txn` may run several times."""
+        """Send a transaction with retries. It may run several times."""
         latest = self._revisions.latest
         done = self._client.ask("/v3/kv/txn", txn, _Txn, until_s, again=True)
         self._revisions.heard(done.header.cluster_id, done.header.revision, time.monotonic(), latest)
@@ -336,7 +336,7 @@ class EtcdRecords:
                 continue
             lasts_s = lasts.get((held.key + LASTS, held.mod_revision))
             if lasts_s is None:
-                lasts_s = self._granted_s(held.lease, until_s) if age_s > DOUBT_S else math.inf
+                lasts_s = self._granted_s(held.lease, until_s) if age_s > LEGACY_RENEWAL_S else math.inf
             if age_s > lasts_s:
                 over.append(held)
         for first in range(0, len(over), ENDED_AT_ONCE):
@@ -366,12 +366,12 @@ class EtcdRecords:
         while True:
             grant = self._granted(request.ttl_s, until_s)
             try:
-                if request.key in self._hanging:
+                if request.key in self._attached:
                     # A renewal is idempotent, so it needs no receipt.
                     ok, read = self._carry_out(_renewing(request, grant), until_s)
                     if ok:
                         return ok, _records(read)
-                    self._hanging.discard(request.key)
+                    self._attached.discard(request.key)
                 ok, read = self._once(request.key, _leasing(request, grant), grant, until_s)
             except EtcdFailed as error:
                 self._grant = None  # it may have expired while this host was suspended
@@ -380,7 +380,7 @@ class EtcdRecords:
                 raise
             records = _records(read)
             if ok:
-                self._hanging.add(request.key)
+                self._attached.add(request.key)
             if ok or not records:
                 return ok, records
             if records[0].holder == request.holder:
@@ -393,7 +393,7 @@ class EtcdRecords:
         """An etcd lease that lasts longer than `ttl_s` from now."""
         now_s = time.monotonic()
         if self._grant is None or now_s + ttl_s > self._grant_until_s:
-            self._hanging.clear()
+            self._attached.clear()
             ttl = {"TTL": math.ceil(ttl_s + REUSE_S + SPARE_S)}
             # A retry is harmless: an etcd lease without keys has no effect.
             self._grant = self._client.ask("/v3/lease/grant", ttl, _Grant, until_s, again=True)

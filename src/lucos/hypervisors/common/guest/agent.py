@@ -10,7 +10,7 @@ from lucos.common.errors import OperationFailed
 
 ANSWER_S = 10
 SYNC_S = 3
-"""After a miss libvirt first sends `guest-sync`, and waits this long for it at least."""
+"""Minimum time that libvirt waits for the `guest-sync` that it sends after an unanswered request."""
 
 
 class NoAgent(OperationFailed):
@@ -37,7 +37,7 @@ class Rejected(OperationFailed):
 
 
 class Guests(ABC):
-    """A driver's ways into the guests of one host."""
+    """A driver's communication channels to the guests of one host."""
 
     @abstractmethod
     async def ask(
@@ -63,7 +63,7 @@ class Guests(ABC):
 
     @abstractmethod
     async def note_frozen(self, vm: str, frozen: bool) -> None:
-        """Keep with the VM, also when it moves, whether its file systems have yet to be thawed."""
+        """Record whether the guest's file systems still need a thaw. The flag migrates with the VM."""
 
     @abstractmethod
     async def is_noted(self, vm: str) -> bool: ...

@@ -67,7 +67,7 @@ class Commands:
             if request.pid:
                 return await self._wait(request.vm, request.pid, until_s)
             pid = await self._begin(request)
-            with suppress(UnknownObject, Refused):  # It has moved or paused: the line must not run again.
+            with suppress(UnknownObject, Refused):  # the VM migrated or paused: do not rerun the command
                 return await self._wait(request.vm, pid, until_s)
             return Ran(pid)
         finally:
@@ -90,7 +90,7 @@ class Commands:
                 return Ran(pid)
 
     async def _begin(self, request: RunCommand) -> int:
-        """Try sh first: most guests have it, and are spared the question what they run."""
+        """Start the command and return its PID. Trying sh first saves an OS query for most guests."""
         if request.shell == "powershell":
             return await self._begin_powershell(request.vm, request.line)
         try:

@@ -1,7 +1,7 @@
 """Freezes and thaws the file systems of guests, for checkpoints.
 
-A guest that cannot be thawed at once gets a note, which outlasts this agent and goes with the VM when it
-moves. Its host keeps trying until the note is gone.
+A guest that cannot be thawed at once is flagged. The flag survives agent restarts and migrates with the VM.
+The VM's host retries the thaw until the flag is cleared.
 """
 
 from __future__ import annotations
@@ -76,12 +76,12 @@ class Freezes:
         return f"{_SILENT}; it is thawed as soon as it does"
 
     async def restored(self, vm: str) -> None:
-        """Thaw a guest that goes on from a checkpoint, whose memory was saved during the freeze."""
+        """Thaw a guest that was restored from a checkpoint, whose memory was saved during the freeze."""
         if await self._agents.has_agent(vm):
             await self.thaw(vm)
 
     def found(self, vm: str) -> None:
-        """Go on trying to thaw the VM, if it has the note."""
+        """Keep retrying the thaw if the VM is flagged as frozen."""
         if earlier := self._retries.get(vm):
             earlier.cancel()
         self._retries[vm] = asyncio.create_task(self._retry(vm))

@@ -1,4 +1,4 @@
-"""What a guest is told about itself, and what of its spec a hypervisor keeps."""
+"""The settings that are passed to a guest, and the part of its spec that the hypervisor stores."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from lucos.hypervisors.common.guest.channels import ask_guest
 
 
 async def ping(request: Ping, agents: Guests) -> Pinged:
-    """Raises a `LucError` if something other than the guest may be why no answer came."""
+    """Ping a guest. Raises a `LucError` if a missing answer may not be the guest's fault."""
     vm, answer = request.vm, partial(Pinged, request.call_id)
     port = await agents.open_port(vm)
     if not port:
@@ -32,6 +32,6 @@ async def ping(request: Ping, agents: Guests) -> Pinged:
     except Unreachable:
         if port != MINI_PORT:
             raise
-    # The mini guest's workload goes on when it hangs.
+    # The mini guest's workload continues during a hang, so its I/O proves nothing.
     io_count, run_delay_s = await agents.activity(vm, with_io=port == AGENT_PORT)
     return answer(False, port=port, io_count=io_count, run_delay_s=run_delay_s)

@@ -1,1 +1,1 @@
-"""What goes on inside guests: their agents, commands and boots."""
+"""Guest agent access and boot diagnosis for libvirt domains."""

@@ -122,7 +122,7 @@ class Watch:
         return "HLT=0" not in registers and (late or runs_no_system(registers))
 
     def _lasting(self, domain: Any, printed: str, shown: str, *, asks_network: bool) -> Symptom | None:
-        """The symptom of a guest that has made no progress since the last look."""
+        """The symptom of a guest that has made no progress since the previous poll."""
         found = symptoms(printed, shown)
         if asks_network:  # the firmware says so when it has tried all devices
             found = [each for each in found if not each.words.startswith(ASKS_NETWORK)]
@@ -208,7 +208,7 @@ class Boots:
         return reading._replace(vms=tuple(map(mark, reading.vms)))
 
     def trouble(self, vm: str) -> str:
-        """Why the guest does not come up; "" if nothing says so."""
+        """Why the guest fails to boot, or "" if there is no symptom."""
         return self._watches[vm][0].trouble if vm in self._watches else ""
 
     def lacks_agent(self, vm: str) -> bool:

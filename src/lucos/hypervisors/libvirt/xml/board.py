@@ -1,7 +1,7 @@
-"""The mainboard UUID in a domain's XML.
+"""The SMBIOS UUID in a domain's XML.
 
-A guest would see the domain's UUID, which names the disk and changes at each start. The libvirt of Debian
-has no element for another one, so QEMU gets it as an argument.
+By default a guest sees the domain's UUID, which names the disk and changes at each start. Debian's libvirt
+has no element for a separate UUID, so QEMU gets it as an argument.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def board_of(xml: str) -> str:
 
 
 def with_board(xml: str, uuid: str) -> str:
-    """The domain with this mainboard UUID. With "", its guest sees the domain's own."""
+    """The domain XML with this SMBIOS UUID. With "", the guest sees the domain's UUID."""
     domain = ElementTree.fromstring(xml)
     domain[:] = [part for part in domain if part.tag != _ARGUMENTS]
     if uuid:

@@ -51,7 +51,7 @@ _DISK_RETURNS_S = 300
 
 FIRST_DISK = "vda"
 _FURTHER = [f"vd{letter}" for letter in ascii_lowercase if letter not in "abef"]
-"""The letter is the place on the bus: b is for the disk that cloud-init reads, e and f are for CDs."""
+"""Device names of data disks. The letter is the bus position: b is for cloud-init, e and f are for CDs."""
 _CD_DRIVES = ("sde", "sdf")
 
 # How often guests report their memory.
@@ -105,7 +105,7 @@ _CDROM = """\
       <driver name='qemu' type='raw'/>{source}<target dev='{device}' bus='sata'/><readonly/>{boot}
     </disk>
 """
-# The boot ROM of a card would slow every boot.
+# The boot ROM of a NIC would slow every boot.
 _NO_ROM = "<rom enabled='no'/>"
 _INTERFACE = """\
     <interface type='bridge'>
@@ -171,7 +171,7 @@ def data_disk_xml(disk: DataDisk, device: str, disks_socket: Path, bus: str | No
 
 
 def cdrom_xml(spec: VmSpec, drive: int, image: str, disks_socket: Path) -> str:
-    """Drive 0 or 1. The firmware boots from the first when the disk has no system."""
+    """The XML of CD drive 0 or 1. The firmware boots from drive 0 if the disk is not bootable."""
     return _CDROM.format(
         kind="network" if image else "file",
         source=_source_xml(CD_EXPORT + image, disks_socket) if image else "",
@@ -181,7 +181,7 @@ def cdrom_xml(spec: VmSpec, drive: int, image: str, disks_socket: Path) -> str:
 
 
 def _boot_xml(spec: VmSpec, device: str) -> str:
-    """The place of a drive, or of the card with that MAC address, in the boot order; "" if it has none."""
+    """The boot order element of a drive, or of the NIC with that MAC address; "" if it is no boot device."""
     drives, cards = [FIRST_DISK, _CD_DRIVES[0]], [link.mac for link in spec.links if link.lan]
     order = {"first": cards + drives, "last": drives + cards}.get(spec.hardware.network_boot or "", drives)
     return f"<boot order='{order.index(device) + 1}'/>" if device in order else ""

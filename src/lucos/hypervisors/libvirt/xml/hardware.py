@@ -14,7 +14,7 @@ _QUEUES_MAX = 8
 IO_THREAD = 1
 """The id of the thread that serves a VM's disks, so that they do not wait for QEMU's main loop."""
 
-# Of those that QEMU recommends (docs/system/i386/hyperv.rst), the ones that ask nothing of the processor.
+# The Hyper-V enlightenments that QEMU recommends (docs/system/i386/hyperv.rst) and that need no CPU feature.
 # evmcs is Intel's, avic needs APIC virtualization, and reenlightenment ties a VM to its TSC frequency.
 _ENLIGHTENMENTS = (
     "relaxed",
@@ -51,7 +51,7 @@ def loader_xml(hardware: Hardware, uuid: str) -> str:
 
 
 def topology_xml(hardware: Hardware, cpus: int) -> str:
-    """`cpus` includes those that may be added later."""
+    """The CPU topology element. `cpus` includes the vCPUs that may be hot-plugged later."""
     sockets, threads = hardware.sockets or 1, hardware.threads or 1
     return f"<topology sockets='{sockets}' cores='{cpus // (sockets * threads)}' threads='{threads}'/>"
 
@@ -72,7 +72,7 @@ def clock_xml(hardware: Hardware, *, kvm: bool) -> str:
 
 
 def queues_xml(hardware: Hardware, cpus: int) -> str:
-    """A virtio card has a pair of queues for each CPU. Each pair takes a thread of the host."""
+    """The multiqueue element of a virtio NIC: one queue pair per vCPU. Each pair takes a host thread."""
     several = hardware.card_model == "virtio" and cpus > 1
     return f"<driver queues='{min(cpus, _QUEUES_MAX)}'/>" if several else ""
 
@@ -81,9 +81,9 @@ def controllers_xml(hardware: Hardware, disks_and_cards: int) -> Iterator[str]:
     if hardware.machine == "q35":
         yield "<controller type='pci' model='pcie-root'/>"
         yield "<controller type='pci' model='pcie-root-port'/>" * (_PORTS + disks_and_cards)
-    # That of pc is part of its chipset, so it takes no PCI slot from a disk.
+    # The USB controller of the pc machine is part of its chipset, so it takes no PCI slot from a disk.
     yield f"<controller type='usb' model='{'qemu-xhci' if hardware.machine == 'q35' else 'piix3-uhci'}'/>"
-    # With a tablet, the pointer of a desktop follows that of the viewer.
+    # A tablet keeps the guest's mouse pointer in sync with the VNC client's.
     yield "<input type='tablet' bus='usb'/>"
     if hardware.disk_bus == "scsi":
         yield f"<controller type='scsi' model='virtio-scsi'><driver iothread='{IO_THREAD}'/></controller>"

@@ -44,10 +44,10 @@ def redescribe(path: Path, xml: str) -> None:
 
 
 def renew(path: Path, uuid: str, spec: VmSpec) -> None:
-    """Give the VM in a file a new UUID and the data disks of `spec`.
+    """Give the VM in a saved memory file a new UUID and the data disks of `spec`.
 
-    An earlier instance of the VM may still exist on another host, and their disks need different names.
-    The guest keeps the mainboard that it knows.
+    An earlier instance of the VM may still exist on another host, and their disks need different names. The
+    guest keeps its SMBIOS UUID.
     """
     xml = description(path)
     was, lives = spec_of_domain(xml) or spec, {disk.name: disk.life for disk in spec.disks}
