@@ -1,4 +1,4 @@
-"""A new LUC with two owners for each test."""
+"""A new cluster with two owners for each test."""
 
 from __future__ import annotations
 

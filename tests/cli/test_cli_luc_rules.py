@@ -28,7 +28,7 @@ SEEDS_HOSTS = [*(f"wn{n}" for n in range(1, 12)), "sn1"]
 
 
 class Office:
-    """Somebody at the first host of a LUC."""
+    """Somebody at the first host of a cluster."""
 
     def __init__(self, luc: Callable[..., Any], folder: Path) -> None:
         self._luc, self._folder = luc, folder

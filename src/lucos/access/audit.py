@@ -1,7 +1,7 @@
-"""A host's audit trail: files of JSON lines in its state folder. Functions block, and raise `OSError`.
+"""A host's audit log: files of JSON lines in its state folder. Functions block, and raise `OSError`.
 
-A request has a line from before it began, and another one with its result. Refusals and logins have
-files of their own, so that nobody pushes the record of changes out by them.
+A request gets one line before it starts, and another with its result. Refusals and logins have separate
+files, so that a flood of them cannot rotate out the record of changes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The last read of something in the registry, which bridges the election of a new leader there."""
+"""Caches a registry read, to keep serving during a leader election."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class Cache(Generic[T]):
-    """All who wait share one read. `last` is what the last good one gave."""
+    """Concurrent callers share one read. `last` is the result of the last successful read."""
 
     def __init__(self, read: Callable[[], Awaitable[T]]) -> None:
         self.last: T | None = None
@@ -27,7 +27,7 @@ class Cache(Generic[T]):
         self._began_s = self._read_s = self._changed_s = -math.inf
 
     async def fresh(self, age_max_s: float = 0.0) -> T:
-        """As it was at most so long ago. Raises `Unreachable`."""
+        """Return a value that is at most `age_max_s` old. Raises `Unreachable`."""
         oldest_s = time.monotonic() - age_max_s
         while self._read_s < oldest_s:
             if self._reading is None or self._reading.done():
@@ -47,7 +47,7 @@ class Cache(Generic[T]):
         return None
 
     def recent(self, age_max_s: float) -> T | None:
-        """None also if it has changed since, or if a later read has failed."""
+        """The cached value. None if it is too old, has changed since, or if a later read has failed."""
         oldest_s = max(self._changed_s, time.monotonic() - age_max_s)
         return None if self._error or self._read_s < oldest_s else self.last
 

@@ -1,7 +1,7 @@
-"""The agent's socket for its HTTPS server. Each connection begins with a token, which the agent checks.
+"""The agent's socket for its HTTPS server. Each connection starts with a token, which the agent checks.
 
-It is not the local socket: so remote clients cannot use that one up, and a server never reaches an agent
-of an earlier release, which would take everybody for root.
+It is separate from the local socket, so remote clients cannot exhaust the local connections. Also, a server
+never reaches an agent of an earlier release, which would treat every client as root.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ PERMISSIONS: dict[str, frozenset[Permission]] = {
     Role.GOVERN: frozenset(Permission),
 }
 OPEN_MAX = 64
-"""Connections of one token, or of all sessions of one user."""
+"""Maximum number of connections of one token, or of all sessions of one user."""
 BRIDGED_S = 45.0
-"""While the registry is slow to answer, a token that was valid so long ago may look."""
+"""While the registry is slow, a token that was valid within this time keeps viewer access."""
 RECHECK_S = 5.0
-_NEW_TOKEN = "whoever governs this LUC makes another: luc token create"
+_NEW_TOKEN = "an admin can create another: luc token create"
 
 
 class Gate(Api):
@@ -61,25 +61,29 @@ class Gate(Api):
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> AsyncIterator[Caller]:
         try:
-            said = msgspec.json.decode(await asyncio.wait_for(reader.readline(), 10.0), type=Credentials)
+            credentials = msgspec.json.decode(
+                await asyncio.wait_for(reader.readline(), 10.0), type=Credentials
+            )
         except (ValueError, TimeoutError):
             raise InputError("the connection did not begin with a token") from None
         try:
-            known, confirmed = await self._records_for(said)
-            caller = _caller(known, said)
+            known, confirmed = await self._records_for(credentials)
+            caller = _caller(known, credentials)
         except Unauthenticated as error:
-            await note_refusal(self._agent, Caller("", address=said.address), "", "", error)
+            await note_refusal(self._agent, Caller("", address=credentials.address), "", "", error)
             raise
         holder = (
-            f"the user {caller.name}" if digest(said.token) in known.sessions else f"the token {caller.token}"
+            f"the user {caller.name}"
+            if digest(credentials.token) in known.sessions
+            else f"the token {caller.token}"
         )
         if self._held[holder] >= OPEN_MAX:
             why = f"{holder} already has {OPEN_MAX} connections to {self._agent.node}"
             raise Busy(why, hint="close some, or ask another host")
         self._held[holder] += 1
         if not confirmed:
-            self._unconfirmed[asyncio.current_task()] = said
-        watching = asyncio.create_task(self._end_when_void(said, known, writer))
+            self._unconfirmed[asyncio.current_task()] = credentials
+        watching = asyncio.create_task(self._close_when_revoked(credentials, known, writer))
         try:
             writer.write(encode_line({"ok": True, "result": None}))
             yield caller
@@ -91,19 +95,24 @@ class Gate(Api):
     @asynccontextmanager
     async def watched(self, context: Context, request: Request[object]) -> AsyncIterator[Context]:
         entry = TABLE[type(request)]
-        if entry.needs is not Permission.LOOK and (said := self._unconfirmed.get(asyncio.current_task())):
-            context = dataclasses.replace(context, caller=_caller(await self.known.fresh(), said))
+        if entry.needs is not Permission.LOOK and (
+            credentials := self._unconfirmed.get(asyncio.current_task())
+        ):
+            context = dataclasses.replace(context, caller=_caller(await self.known.fresh(), credentials))
         async with audited(context, request, entry.reads) as audited_context:
             yield audited_context
 
-    async def _records_for(self, said: Credentials) -> tuple[Records, bool]:
-        """And whether they are those of now. Earlier ones may admit a token, and never refuse one."""
+    async def _records_for(self, credentials: Credentials) -> tuple[Records, bool]:
+        """Return the access records, and whether they are fresh.
+
+        Cached records can admit, but never refuse.
+        """
         began_s = time.monotonic()
         if records := await self.known.unless_slow():
             return records, True
         if records := self.known.recent(BRIDGED_S):
             with suppress(Unauthenticated):
-                _caller(records, said)
+                _caller(records, credentials)
                 return records, False
         return await self.known.fresh(time.monotonic() - began_s), True
 
@@ -114,11 +123,16 @@ class Gate(Api):
             why = f"{self._agent.node} cannot check tokens: {error.message}"
             raise Unreachable(why, hint="ask another host; luc doctor on a host says more") from None
 
-    async def _end_when_void(self, said: Credentials, known: Records, writer: asyncio.StreamWriter) -> None:
-        """Without the registry, the connection lasts until its token expires."""
+    async def _close_when_revoked(
+        self, credentials: Credentials, known: Records, writer: asyncio.StreamWriter
+    ) -> None:
+        """Disconnect when the token becomes invalid or its rights change.
+
+        Without the registry, the connection lasts until the token expires.
+        """
         with suppress(Unauthenticated):
-            caller = _caller(known, said)
-            while _caller(known, said) == caller:
+            caller = _caller(known, credentials)
+            while _caller(known, credentials) == caller:
                 await asyncio.sleep(RECHECK_S / 2)
                 with suppress(Unreachable):
                     known = await self.known.fresh(RECHECK_S / 2)
@@ -126,20 +140,20 @@ class Gate(Api):
             writer.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
 
 
-def _caller(records: Records, said: Credentials) -> Caller:
+def _caller(records: Records, credentials: Credentials) -> Caller:
     if records.settings is None:
-        raise Unauthenticated("the HTTPS API of this LUC is disabled", hint="luc web enable, on a host")
-    if session := records.sessions.get(key := digest(said.token)):
+        raise Unauthenticated("the HTTPS API of this cluster is disabled", hint="luc web enable, on a host")
+    if session := records.sessions.get(key := digest(credentials.token)):
         if session.expires_s <= time.time() or not records.access.honours(session):
             raise Unauthenticated("this session has ended", hint="log in again")
         permissions = PERMISSIONS.get(records.access.users[session.user].role, frozenset())
-        return Caller(session.user, None, permissions, session_name(key), said.address)
+        return Caller(session.user, None, permissions, session_name(key), credentials.address)
     if (token := records.access.tokens.get(key)) is None:
         raise Unauthenticated(
-            "this token is not one of this LUC, or was withdrawn", hint=f"log in again, or {_NEW_TOKEN}"
+            "this token is not one of this cluster, or was revoked", hint=f"log in again, or {_NEW_TOKEN}"
         )
     if token.expires_s <= time.time():
         raise Unauthenticated(f"the token {token.name} has expired", hint=_NEW_TOKEN)
     permissions = PERMISSIONS.get(records.access.in_force(token).role, frozenset())
-    # No user of a host or of the LUC has a colon in the name.
-    return Caller(token.user or f"token:{token.name}", None, permissions, token.name, said.address)
+    # No user of a host or of the cluster has a colon in the name.
+    return Caller(token.user or f"token:{token.name}", None, permissions, token.name, credentials.address)

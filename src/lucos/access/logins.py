@@ -43,7 +43,7 @@ class Logins(Api):
         await self._addresses.close()
 
     async def addresses(self) -> dict[str, str]:
-        """Without the registry, the last known ones."""
+        """The hosts' addresses; the last known ones if the registry is unreachable."""
         with suppress(Unreachable):
             read = self._addresses.unless_slow if self._addresses.last else self._addresses.fresh
             await read(ADDRESSES_AGE_S)
@@ -81,7 +81,7 @@ class Logins(Api):
             case api.OidcProved():
                 return await self._by_oidc(question)
             case api.LoginFailed(address, op, name):
-                # What is no user's name may be a password in the wrong field.
+                # Do not log an unknown user name: it may be a password in the wrong field.
                 name = name if self._known.last and name in self._known.last.access.users else ""
                 await note_refusal(self._agent, Caller("", address=address), op, name, Unauthenticated(""))
             case api.EndSession(credentials):
@@ -105,7 +105,7 @@ class Logins(Api):
                 return await self._open_session(access, proved.user, secret)
             except LucError as error:
                 if proved.new_hash:
-                    error.hint = "the new password holds all the same: log in with it"
+                    error.hint = "the new password was set nevertheless: log in with it"
                 raise
 
     async def _by_oidc(self, proved: api.OidcProved) -> api.Session:
@@ -122,7 +122,7 @@ class Logins(Api):
                 await records.amend_access(self._agent, change)
                 claim, groups = proved.settings.groups_claim, listed(proved.groups, 5)[:300] or "none"
                 why = f"no group of {name} has a role here; the claim {claim} has {groups}"
-                raise Forbidden(why, hint="ask whoever governs this LUC; luc web oidc show lists the groups")
+                raise Forbidden(why, hint="ask an admin; luc web oidc show lists the groups")
         except LucError as error:
             await note_refusal(self._agent, Caller("", address=proved.address), "oidclogin", name, error)
             raise

@@ -8,7 +8,7 @@ WEB = "web"
 
 
 class AskWeb(Message, frozen=True):
-    """Have a host follow the settings on record now, and tell its `WebHost`."""
+    """Ask a host to apply the stored web settings now, and to return its `WebHost`."""
 
     call_id: int
 
@@ -21,7 +21,7 @@ class AskAudit(Message, frozen=True):
 
 
 class AccessChanged(Message, frozen=True):
-    """Users, tokens or sessions have changed. The host that has done it `spreads` the news."""
+    """Users, tokens or sessions have changed. With `spreads`, the receiver notifies other hosts."""
 
     spreads: bool = False
 

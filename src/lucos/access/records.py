@@ -1,7 +1,7 @@
-"""The registry's records of the HTTPS API.
+"""The registry records of the HTTPS API.
 
-Users and tokens are one record, so a user goes together with the tokens. Sessions are another, which no
-backup has.
+Users and tokens share a record, so a user and the user's tokens are removed atomically. Sessions have a
+separate record, which is not backed up.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ T = TypeVar("T")
 
 
 class User(msgspec.Struct, frozen=True):
-    """`identity`: of one who comes from a provider. A new `stamp` ends all sessions, in the same write."""
+    """`identity` is set for OIDC users. Changing `stamp` atomically invalidates all the user's sessions."""
 
     role: str
     password_hash: str = ""
@@ -51,7 +51,7 @@ class SessionRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 Sessions = dict[str, SessionRecord]
-"""By the `digest` of their secrets."""
+"""Sessions, keyed by the `digest` of their secrets."""
 
 
 class _SessionTable(msgspec.Struct, frozen=True):
@@ -67,7 +67,7 @@ class Access(msgspec.Struct, frozen=True):
 
     def with_user(self, name: str, user: User) -> Access:
         if name not in self.users and len(self.users) >= USERS_MAX:
-            raise Refused(f"a LUC has at most {USERS_MAX} users", hint="luc user rm removes one")
+            raise Refused(f"a cluster has at most {USERS_MAX} users", hint="luc user rm removes one")
         return msgspec.structs.replace(self, users=self.users | {name: user})
 
     def honours(self, session: SessionRecord) -> bool:
@@ -77,7 +77,7 @@ class Access(msgspec.Struct, frozen=True):
     def in_force(self, token: TokenRow) -> TokenRow:
         """The token with the lesser of its own role and its user's.
 
-        Neither of look and operate is the lesser: one sees all owners, and the other makes changes.
+        `look` and `operate` are not ordered: viewers see all owners' objects, and operators make changes.
         """
         role = self.users.get(token.user, User("")).role if token.user else Role.GOVERN
         if role in (Role.GOVERN, token.role):

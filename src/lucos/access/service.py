@@ -1,4 +1,4 @@
-"""Runs this host's HTTPS server, a child process, while the registry says so."""
+"""Runs this host's HTTPS server as a child process, while it is enabled in the registry."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ from lucos.compat.older_hosts import older_hosts
 if TYPE_CHECKING:
     from lucos.access.logins import Logins
 
-LOOK_S = 30.0
-"""Between two reads of the settings. The host that changes them tells all that it reaches at once."""
+POLL_S = 30.0
+"""Poll interval for the settings. A host that changes them also notifies all reachable hosts at once."""
 RETRY_S = 2.0
 START_S = 90.0
 STOP_S = 3.0
@@ -48,7 +48,7 @@ def offers() -> list[Offer]:
 
 
 class WebService:
-    """Port `web`."""
+    """Supervises the HTTPS server, and handles the messages to the actor port `web`."""
 
     def __init__(self, agent: AgentComponents) -> None:
         self._agent = agent
@@ -70,7 +70,7 @@ class WebService:
         return self._settings is not None
 
     def start(self) -> None:
-        self._spawn(self._keep())
+        self._spawn(self._supervise())
 
     async def close(self) -> None:
         for task in self._tasks:
@@ -95,10 +95,10 @@ class WebService:
             self._spawn(self._answer(message, sender))
         elif isinstance(message, AccessChanged) and self._gate:
             self._gate.known.note_change()
-            self._spawn(self._stand_by(spreads=message.spreads))
+            self._spawn(self._warm_caches(spreads=message.spreads))
 
-    async def _stand_by(self, *, spreads: bool = False) -> None:
-        """Read now what a page needs when it comes here: its host may take the registry's leader along."""
+    async def _warm_caches(self, *, spreads: bool = False) -> None:
+        """Warm the caches for a web UI that fails over to here: the failed host may be the etcd leader."""
         gate, logins, agent = self._gate, self._logins, self._agent
         if gate and logins:
             with suppress(Unreachable):
@@ -121,10 +121,10 @@ class WebService:
             else:
                 request = msgspec.json.decode(message.request, type=Audit)
                 found = await asyncio.to_thread(audit.read, Path(self._agent.config.agent.state_dir), request)
-            told = WebTold(message.call_id, msgspec.json.encode(found))
+            reply = WebTold(message.call_id, msgspec.json.encode(found))
         except (LucError, OSError, msgspec.MsgspecError) as error:
-            told = WebTold(message.call_id, b"", str(error))
-        self._agent.runtime.deliver(sender, told, WEB)
+            reply = WebTold(message.call_id, b"", str(error))
+        self._agent.runtime.deliver(sender, reply, WEB)
 
     def _state(self) -> WebHost:
         if self._settings is None or not self._serves():
@@ -139,7 +139,7 @@ class WebService:
     def _serves(self) -> bool:
         return self._server is not None and self._server.returncode is None
 
-    async def _keep(self) -> None:
+    async def _supervise(self) -> None:
         pause_s = RETRY_S
         while True:
             self._ended.clear()
@@ -147,16 +147,16 @@ class WebService:
             try:
                 await self._follow()
                 if self._is_spare:
-                    self._spawn(self._stand_by())
-                pause_s = LOOK_S
+                    self._spawn(self._warm_caches())
+                pause_s = POLL_S
             except Unreachable:  # as at the start of a host
-                pause_s = min(2 * pause_s, LOOK_S)
+                pause_s = min(2 * pause_s, POLL_S)
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._ended.wait(), pause_s)
                 await asyncio.sleep(RETRY_S)
 
     async def _follow(self) -> None:
-        """Raises `Unreachable` without the registry, and then changes nothing."""
+        """Apply the stored settings. Without the registry, raises `Unreachable` and changes nothing."""
         async with self._changing:
             settings = (await read_records(self._agent, SETTINGS)).settings
             if settings == self._settings and (settings is None or self._serves()):
@@ -201,8 +201,8 @@ class WebService:
             logins = Logins(self._agent, task.socket, settings, gate.known)
             await logins.start()
             self._logins = logins
-            self._spawn(self._stand_by())
-            # It ends when its standard input does, so also when the agent is killed.
+            self._spawn(self._warm_caches())
+            # The server exits at EOF on its stdin, so it also exits when the agent is killed.
             server = self._server = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-P", "-m", "lucos.web"),
                 stdin=asyncio.subprocess.PIPE,

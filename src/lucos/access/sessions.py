@@ -17,25 +17,25 @@ SESSIONS_OF_ONE_MAX = 10
 
 
 def with_session(sessions: Sessions, access: Access, key: str, new: SessionRecord, now_s: float) -> Sessions:
-    """A login ends no session of another user: `access` may be older than such a one."""
+    """Add a session. Other users' sessions are never evicted, because they may be newer than `access`."""
     kept = {each: session for each, session in sessions.items() if session.expires_s > now_s}
     own = [each for each, session in kept.items() if session.user == new.user]
     own.sort(key=lambda each: (access.honours(kept[each]), kept[each].expires_s))
     while own and (len(own) >= SESSIONS_OF_ONE_MAX or len(kept) >= SESSIONS_MAX):
         del kept[own.pop(0)]
     if len(kept) >= SESSIONS_MAX:
-        raise Busy(f"this LUC already has {SESSIONS_MAX} sessions", hint="try later, or use a token")
+        raise Busy(f"this cluster already has {SESSIONS_MAX} sessions", hint="try later, or use a token")
     return kept | {key: new}
 
 
 def with_oidc_user(access: Access, proved: OidcProved, stamp: str) -> tuple[Access, str]:
-    """With the role that the user's groups give now, and the user's name. Who has no role is not added.
+    """Add or update an OIDC user with the role of the current groups. Also returns the user's name.
 
-    VEs belong to a name, and people may choose theirs at the provider. So a part of the name comes from the
-    subject, which they cannot choose.
+    A user without a role is not added. VEs belong to a user name, which people may choose at the provider. So
+    part of the name comes from the OIDC subject, which they cannot choose.
     """
     if access.oidc is None or access.oidc.settings != proved.settings:
-        raise Unauthenticated("the LUC's provider has changed meanwhile", hint="log in again")
+        raise Unauthenticated("the cluster's provider has changed meanwhile", hint="log in again")
     identity = digest(f"{proved.settings.issuer} {proved.subject}")
     roles = {proved.settings.roles.get(group) for group in proved.groups}
     role = next((each for each in (Role.GOVERN, Role.OPERATE, Role.LOOK) if each in roles), NO_ROLE)
@@ -47,5 +47,5 @@ def with_oidc_user(access: Access, proved: OidcProved, stamp: str) -> tuple[Acce
     words = re.findall("[a-z0-9]+", proved.name.partition("@")[0].lower())
     name = f"{'.'.join(words)[:23] or 'user'}-{identity[:8]}"
     if name in access.users:
-        raise Refused(f"another user is called {name}", hint="ask whoever governs this LUC")
+        raise Refused(f"another user is called {name}", hint="ask an admin")
     return access if role == NO_ROLE else access.with_user(name, User(role, "", identity, stamp)), name

@@ -1,4 +1,4 @@
-"""Under which addresses browsers know the hosts."""
+"""The URLs and origins at which browsers reach the hosts."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from lucos.api.web import DOMAIN_PATTERN, WebHost, WebSettings
 from lucos.model.host_port import at_port, is_address
 
 SPARES_MAX = 64
-"""From so many hosts a page may go on: each is in a header, and hears of each login."""
+"""Maximum number of failover hosts for the web UI. Each is in the CSP header, and is told of each login."""
 
 
 async def read_addresses(agent: AgentContext) -> dict[str, str]:
-    """By host: this one, then the others by name. Raises `Unreachable`."""
+    """Addresses by host: this host first, then the others by name. Raises `Unreachable`."""
     known = {node: at for node, at in sorted((await agent.roster.addresses()).items()) if is_address(at)}
     return own_address(agent) | known
 
@@ -33,7 +33,7 @@ def hosts_of(settings: WebSettings, addresses: Mapping[str, str]) -> list[WebHos
 
 
 def origins_of(settings: WebSettings, addresses: Mapping[str, str]) -> Iterator[str]:
-    """As browsers write them."""
+    """The cluster's origins, in the form of a browser's Origin header."""
     named = (f"{node}.{settings.domain}" for node in addresses if settings.domain)
     for name in (*settings.names, *named, *addresses.values(), *addresses):
         yield f"https://{at_port(name.lower(), settings.port)}".removesuffix(":443")

@@ -1,4 +1,4 @@
-"""Alerts and their receivers, as requests and answers have them."""
+"""API types for alerts and their receivers."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class AlertKind(StrEnum):
 
 
 class Mail(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """How mail is sent. `port` 0 is the usual one for `tls`. Without a `sender`, the first of `to` is it."""
+    """SMTP settings. `port` 0 means the standard port for `tls`. `sender` defaults to the first of `to`."""
 
     to: tuple[str, ...]
     server: str
@@ -61,12 +61,12 @@ class ReceiverRow(msgspec.Struct, frozen=True):
 
 @ready
 class AlertRow(msgspec.Struct, frozen=True):
-    """Something that is wrong, or was.
+    """A current or resolved alert.
 
-    `id`: the same from its beginning to its end.
+    `id`: stable for the lifetime of the alert.
     `state`: `pending` (it has not lasted long enough), `firing` or `over`.
     `subject`: the host, VM, backup or receiver.
-    `fix`: what to type.
+    `fix`: the command to run.
     `since_s`: Unix time.
     `over_s`: Unix time; 0 until it is over.
     """

@@ -25,15 +25,15 @@ class VmRow(msgspec.Struct, frozen=True, tag="vm"):
     `id`: full name, such as `shop.web1`.
     `state`: `ready`, `running`, `stuck`, `paused`, `sleeping` (suspended) or `killed`.
     `cpu`: virtual CPUs.
-    `cpu_demand_pct`: what the VM wants, in percent of a core.
-    `cpu_used_pct`: what it gets.
-    `migrating_to`: the host it is moving to.
+    `cpu_demand_pct`: CPU demand, in percent of a core.
+    `cpu_used_pct`: actual CPU use.
+    `migrating_to`: the destination of its live migration.
     `address`: its IPv4 address in the network of its VE.
     `trouble`: why a `stuck` guest does not come up, or why a VM is `paused` for its disk.
     `no_heartbeat`: why a VM with `heartbeat_s` has no heartbeat.
     `doing`: the action under way, such as `shutdown`, `reboot` or `suspend`.
     `at_risk`: why a replicated or stopped VM may lose data with one host, or lacks its second site.
-    `owner`: that of its VE, as are the `tags`.
+    `owner`: the owner of its VE. The `tags` are the VE's, too.
     `backup`: why the backup of its VE is old or has failed, or that a restore still needs its target.
     """
 
@@ -63,13 +63,13 @@ class NodeRow(msgspec.Struct, frozen=True, tag="node"):
     """A host.
 
     `status`: `alive`, `suspect`, `dead` or `left`.
-    `cpu_capacity_pct`: what VMs of the LUC may use now, in percent of a core.
-    `cpu_demand_pct`: what they want.
-    `memory_capacity_mib`: what they may use now.
+    `cpu_capacity_pct`: CPU available to the cluster's VMs, in percent of a core.
+    `cpu_demand_pct`: the CPU demand of these VMs.
+    `memory_capacity_mib`: memory available to these VMs.
     `violation`: what is wrong: an overload, a broken rule, a drain that is not done.
     `partition`: the partition that the host belongs to.
-    `cpu_others_pct`: used by VMs that are not of the LUC.
-    `memory_others_mib`: the same, and huge pages.
+    `cpu_others_pct`: CPU used by VMs that the cluster does not manage.
+    `memory_others_mib`: memory used by unmanaged VMs and by huge pages.
     `conditions`: what is wrong with the host itself, such as a drive that is nearly full.
     """
 
@@ -94,7 +94,7 @@ class NodeRow(msgspec.Struct, frozen=True, tag="node"):
 class VeRow(msgspec.Struct, frozen=True, tag="ve"):
     """A virtual environment.
 
-    `disk_mib`: what the disks of VMs that are stopped take in the image store.
+    `disk_mib`: the space that the disks of its stopped VMs use in the image store.
     `owner`: the user who started it first; empty if an earlier release wrote its record.
     """
 
@@ -129,17 +129,17 @@ class CheckpointRow(msgspec.Struct, frozen=True):
 class DiskRow(msgspec.Struct, frozen=True):
     """A data disk, or the disk of a VM.
 
-    `size_gib`: at least; 0 for as much as the `image` that it began as.
-    `vm`: who has it, on `node` if that runs.
-    `room_mib`: what it takes in the image store.
+    `size_gib`: the minimum size; 0 for the size of its source `image`.
+    `vm`: the VM that it is attached to. `node` is that VM's host, if it runs.
+    `room_mib`: the space that it uses in the image store.
     `size_mib`: its size as a guest sees it.
-    `id`: of its volume; a data disk has none until a VM has had it.
+    `id`: its volume's id; a data disk has none until it is first attached.
     `kind`: `data` or `vm`.
-    `state`: of its volume.
-    `hosts`: those that may have data of it that the store lacks, `unsaved_mib` of it.
+    `state`: its volume's state.
+    `hosts`: the hosts that may have data (`unsaved_mib`) that is not in the store yet.
     `safety`: where its newest data is, in words.
-    `why`: why it is set aside.
-    `expires_s`: in how many seconds it is then deleted; null if no time runs.
+    `why`: why it is in the trash.
+    `expires_s`: seconds until it is deleted from the trash; null if it does not expire.
     `kept_for`: the checkpoint that needs it, and so keeps it from being deleted.
     `owner`: the user who made the data disk.
     """
@@ -166,11 +166,11 @@ class DiskRow(msgspec.Struct, frozen=True):
 
 @ready
 class Info(msgspec.Struct, frozen=True):
-    """Everything known of one object.
+    """The details of one object.
 
-    `kind`: `vm`, `ve`, `vjob`, `node` or `disk`. It says which of the optional fields are there. `file` is
-    the text of the VE file. Who may only look gets neither that nor the `cloud_init` of `spec`.
-    `revision` is that of a VE, for `apply`. So are `files` and `rules_for_all`, as in a `VeFile`.
+    `kind`: `vm`, `ve`, `vjob`, `node` or `disk`. It determines which optional fields are set. `file` is the
+    text of the VE file. Viewers get neither that nor the `cloud_init` of `spec`.
+    `revision` is a VE's revision, for `apply`. `files` and `rules_for_all` are as in a `VeFile`.
     """
 
     kind: str
@@ -220,7 +220,7 @@ class Invitation(msgspec.Struct, frozen=True):
 
 
 class Holdup(msgspec.Struct, frozen=True):
-    """A host that holds a change of keys up: `why`, and the `fix`."""
+    """A host that blocks a key rotation: `why`, and the `fix`."""
 
     node: str
     why: str
@@ -229,14 +229,14 @@ class Holdup(msgspec.Struct, frozen=True):
 
 @ready
 class KeyState(msgspec.Struct, frozen=True):
-    """How the keys stand. Times are Unix times.
+    """The status of the cluster's keys. Times are Unix times.
 
-    `certificate_until_s`: the end of the asked host's certificate.
-    `authority_until_s`: the end of the authority.
-    `membership_since_s`: when the key of membership last began to change; 0 if unknown.
-    `changing`: the step of the change that is under way; empty for none.
+    `certificate_until_s`: when the asked host's certificate expires.
+    `authority_until_s`: when the CA expires.
+    `membership_since_s`: when the last rotation of the gossip key started; 0 if unknown.
+    `changing`: the current step of a key rotation; empty for none.
     `waiting`: how many hosts have not done that step.
-    `holdups`: those of the first 20 that cannot.
+    `holdups`: the hosts, among the first 20 of these, that are blocked.
     `fingerprint`: of the CA, for `luc login`. During a CA rotation, of the new CA.
     `affects_clients`: HTTPS clients depend on the CA, which `luc node remove` rotates.
     """
@@ -267,7 +267,7 @@ class DrainReport(msgspec.Struct, frozen=True):
 
 
 WARNING = EventKind.WARNING
-"""The kind of event that warns of an incomplete answer, by the name that programs know."""
+"""The public alias of the event kind that warns of an incomplete result."""
 
 
 class OperationState(StrEnum):
@@ -287,9 +287,9 @@ class OperationRow(msgspec.Struct, frozen=True):
     `node`: the host that was asked, and runs it.
     `started_s`: Unix time.
     `state`: `running`, `done`, `failed`, `cancelled` or `unknown`.
-    `ended_s`: Unix time; 0 if its host has told no end.
+    `ended_s`: Unix time; 0 if its host has not reported completion.
     `progress`: its latest event, while it runs.
-    `note`: why it was to end early, although the hosts had its order.
+    `note`: why an early stop was requested after the hosts had received the order.
     `error`: why it is not `done`: `kind`, `message` and `hint`.
     `has_result`: whether `result` is there. Lists leave it out.
     """
@@ -317,7 +317,7 @@ class Status(StrEnum):
 
 @ready
 class Finding(msgspec.Struct, frozen=True):
-    """One line of `luc doctor`. `fix` is the command that mends it, or a short sentence when none does."""
+    """One line of `luc doctor`. `fix` is the command that repairs the fault, or else brief advice."""
 
     node: str
     check: str
@@ -336,8 +336,8 @@ class ImageRow(msgspec.Struct, frozen=True):
     `serving`: where `luc image serve` serves it on the asked host.
     `owner`: the user who imported or cloned it.
     `image_tags`: the tags that select the image.
-    `own_bytes`: with `room`, what would be free without it.
-    `shared_bytes`: with `room`, what it shares with others.
+    `own_bytes`: with `room`, the space that only this image uses.
+    `shared_bytes`: with `room`, the space that it shares with other images.
     """
 
     name: str
@@ -369,7 +369,7 @@ class ImageDetails(msgspec.Struct, frozen=True):
     """One version of an image. Fields that `ImageRow` has mean the same.
 
     `data_bytes`: its size without the holes.
-    `modified_bytes`: what was written to the disk that the asked host serves, and is in no version.
+    `modified_bytes`: uncommitted writes to the disk that the asked host serves.
     """
 
     name: str
@@ -446,7 +446,7 @@ class ImageDiff(msgspec.Struct, frozen=True):
 
 @ready
 class ImageCollection(msgspec.Struct, frozen=True):
-    """What a collection has deleted.
+    """The result of a garbage collection.
 
     `writers`: hosts that are writing an image, so some data was kept.
     `nameless_pins`: whether disks of an earlier release keep data.
@@ -459,10 +459,10 @@ class ImageCollection(msgspec.Struct, frozen=True):
 
 
 class DamageRow(msgspec.Struct, frozen=True):
-    """An object that a store has wrong.
+    """An object that is damaged or missing in a store.
 
     `provider`: that store; empty if the object is nowhere.
-    `lost`: whether no store has it right.
+    `lost`: whether no store has an intact copy.
     `images`: the versions that need it.
     """
 
@@ -475,7 +475,7 @@ class DamageRow(msgspec.Struct, frozen=True):
 
 @ready
 class ImageVerification(msgspec.Struct, frozen=True):
-    """How much was read, and what is wrong with it.
+    """The result of verifying the image store.
 
     `damages`: the first 10,000.
     `more_damages`: how many others there are.

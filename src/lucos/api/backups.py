@@ -8,21 +8,21 @@ from lucos.model import Outcome
 from lucos.model.ve.backup import Schedule
 
 OF_LUC = "+luc"
-"""The name of the backups of a LUC itself. No VE can have it."""
+"""The reserved name of cluster backups. It is not a valid VE name."""
 
 
 class BackupRow(msgspec.Struct, frozen=True):
     """A backup.
 
-    `name`: its VE, or `+luc` for a backup of the LUC itself. Empty if its manifest is damaged.
-    `time_s`: Unix time of the instant that it has.
-    `luc`: the id of the LUC that made it. `foreign`: that is another one than the asked LUC.
+    `name`: its VE, or `+luc` for a backup of the cluster itself. Empty if its manifest is damaged.
+    `time_s`: Unix time of the state that it captures.
+    `luc`: the id of the cluster that made it. `foreign`: that is not the asked cluster.
     `disks`: the size in bytes of each: VMs by their ids, data disks as `NAME+disk`, images as `image:NAME`.
     `data_bytes`: how much of them is not empty. `sent_bytes`: what the target did not have before.
     `damaged`: the last verification has found damage.
-    `kept`: in the plan of a prune, why it stays; empty if it goes.
+    `kept`: in the plan of a prune, the reasons to retain it; empty if it is to be deleted.
     `number`: higher than that of each earlier backup of its name, whatever the clocks said.
-    `boards`: marks of its VMs' mainboards. A new VE of an old name has others.
+    `boards`: fingerprints of its VMs' SMBIOS UUIDs. They differ for a new VE that reuses a name.
     `earlier`: a later VE of its name has backups, too.
     `host`: the host that made it. Empty for backups of earlier releases.
     """
@@ -45,10 +45,10 @@ class BackupRow(msgspec.Struct, frozen=True):
 
 
 class TargetRow(msgspec.Struct, frozen=True):
-    """A place for backups. It has no secret.
+    """A backup target, without its secrets.
 
     `address`: a folder, or `s3://BUCKET/PREFIX`.
-    `append_only`: the LUC deletes nothing there by itself.
+    `append_only`: the cluster deletes nothing there by itself.
     `scrub_days`: the length of a scrub cycle; 0 if the target is not scrubbed.
     `runner`: the host that makes the scheduled backups now.
     """
@@ -71,7 +71,7 @@ class TargetAccess(msgspec.Struct, frozen=True):
 class ScheduleRow(msgspec.Struct, frozen=True):
     """A schedule, for one VE and one target. Without a `ve`, no VE has its `tag`.
 
-    `tag`: by which the VE has the schedule; empty if its file has it.
+    `tag`: the tag that selects the VE; empty if the schedule is in the VE file.
     `last_s`, `due_s`: Unix times of the newest backup and of the next; 0 for none.
     `trouble`: why the backup is old, or has failed.
     """

@@ -28,7 +28,7 @@ CONFIGURATION = Path("/etc/luc/agent.toml")
 # The sockets of lucos.lab's agents. Importing that module would more than double the time of `luc ps`.
 LAB_SOCKETS = (Path("/run/luc-lab"), "*/*/luc/agent.sock")
 ANSWER_TIMEOUT_S = 10.0
-# The VM's host may first have to enter its network.
+# The VM's host may first have to join the VM's network.
 CONNECT_TIMEOUT_S = 30.0
 START_S = 10.0
 _OLDER_AGENT = "the agent is of an earlier release: upgrade this host, or systemctl restart luc-agent"
@@ -113,7 +113,7 @@ class Client:
     def hang_up(self) -> None:
         """Abort the latest call. A thread that waits for it gets `Unreachable`."""
         if self._latest is not None:
-            with suppress(OSError):  # it has ended
+            with suppress(OSError):  # already closed
                 self._latest.socket.shutdown(socket.SHUT_RDWR)
 
     def console(self, vm: str) -> tuple[socket.socket, bytes]:
@@ -202,7 +202,7 @@ class _Connection:
 
     def _hint(self, otherwise: str) -> str:
         name = self.operation_id
-        return f"luc operation show {name}, on any host, shows how it stands" if name else otherwise
+        return f"luc operation show {name}, on any host, shows its status" if name else otherwise
 
     @contextmanager
     def _explained(self, op: str) -> Iterator[None]:
@@ -254,7 +254,7 @@ def _connect(path: str) -> socket.socket:
 
 
 def find_login() -> str:
-    """The address of `luc login`, if commands go there; else "". Root on a host stays with that host."""
+    """The URL of the saved login if commands should use it, else "". Root on a host uses the local agent."""
     if chosen := os.environ.get("LUC_SOCKET"):
         return chosen if chosen.startswith(SCHEME) else ""
     if os.environ.get("LUC_LAB") or os.access(CONFIGURATION, os.R_OK) or os.access(DEFAULT_SOCKET, os.W_OK):
@@ -305,8 +305,10 @@ def find_socket() -> str:
         return _starting_agent()
     raise Unreachable(
         "no agent runs here",
-        hint="luc init begins a LUC on this host, luc join takes it into one, and luc lab up starts a lab; "
-        "luc login reaches a LUC elsewhere, and --socket names another agent's socket",
+        hint=(
+            "luc init creates a cluster on this host, luc join joins one, and luc lab up starts a lab; "
+            "luc login reaches a remote cluster, and --socket names another agent's socket"
+        ),
     )
 
 
@@ -328,7 +330,7 @@ def _starting_agent() -> str:
 
 
 def _is_started() -> bool:
-    """Also while the host boots, and the agent's start waits for other services."""
+    """Whether luc-agent is active, or has a start job that waits for other services during boot."""
     jobs = ["systemctl", "list-jobs", "--no-legend", "luc-agent.service"]
     try:
         if b"start" in subprocess.run(jobs, capture_output=True, check=False).stdout:

@@ -1,8 +1,8 @@
 """Disks travel over the socket as raw data without their holes.
 
-A disk is any number of pieces and an end. A piece is a line `{"offset": N, "size_bytes": N}` and then so many
-bytes. Pieces come in order and do not overlap; the rest of the disk is zeros. The end is a line
-`{"ok": true}`. A disk without it is not whole, and the agent keeps nothing of it.
+A disk is any number of pieces and an end. A piece is a line `{"offset": N, "size_bytes": N}` and then that
+many bytes. Pieces come in order and do not overlap; the rest of the disk is zeros. The end is a line
+`{"ok": true}`. A disk without it is incomplete, and the agent keeps nothing of it.
 
 After the answer to `exportimage` the agent sends one disk. After the answer to `importimage` the client sends
 each disk, and then gets a second answer, a `list[ImageVersion]`. If the agent fails on the way, its last line
@@ -27,7 +27,7 @@ from lucos.common.jsonlines import Failure, LineReader, LineTooLong, encode_line
 from lucos.model.ready import ready
 
 Pieces = Iterable[tuple[int, bytes | memoryview]]
-"""(offset, data) of all that is not a hole, in order."""
+"""(offset, data) of each data extent, by ascending offset."""
 
 _SEND_BUFFER_BYTES = 4 * 1024 * 1024
 
@@ -63,7 +63,7 @@ class DiskStream:
         self.send_line({"ok": True})
 
     def receive_line(self) -> _Line:
-        """Raises the error that the line tells of."""
+        """Read one header line. If the line reports an error, raise that error."""
         try:
             line = msgspec.json.decode(self._lines.read(), type=_Line)
         except (EOFError, OSError):
@@ -104,7 +104,7 @@ class _Ended(Unreachable):
 
 
 class IncomingDisk:
-    """The next disk of a stream. It can be read once: each of its `extents` as it comes, from its start."""
+    """The next disk of a stream. It can be read only once, sequentially, as `extents` yields its ranges."""
 
     def __init__(self, stream: DiskStream, size_bytes: int, *, salvage: bool = False) -> None:
         self.size_bytes = size_bytes
@@ -114,7 +114,7 @@ class IncomingDisk:
         self._at = 0
 
     def extents(self) -> Iterator[tuple[int, int]]:
-        """(offset, size) in bytes of its pieces. It ends without an error only if the disk is whole."""
+        """Yield (offset, size) in bytes for each piece. Raises if the disk is incomplete."""
         while not (line := self._stream.receive_line()).ok:
             if line.unreadable and self._salvage:
                 self.unreadable.append(line.unreadable)
@@ -128,7 +128,7 @@ class IncomingDisk:
             assert self._at == end, "an extent was not read"
 
     def read_into(self, offset: int, buffer: memoryview) -> None:
-        assert offset == self._at, "a stream is read in order"
+        assert offset == self._at, "a stream is read sequentially"
         self._stream.fill(buffer)
         self._at += len(buffer)
 

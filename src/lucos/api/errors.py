@@ -24,12 +24,12 @@ class UnknownOperation(InputError):
 
 
 class Removed(Refused):
-    """This host was removed from its LUC."""
+    """This host was removed from its cluster."""
 
 
 @ready
 class Ending(msgspec.Struct, frozen=True):
-    """`error` is the name of the error's class: `Removed` for a host that may not come back."""
+    """Why an agent exited. `error` is the exception's class name: `Removed` for a removed host."""
 
     error: str
     message: str

@@ -1,4 +1,4 @@
-"""What `luc login` keeps in a file of the user: a host's address, a token, and whom to trust."""
+"""The user's saved login: a host's address, a token, and the CA to trust."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SCHEME = "https://"
 
 @ready
 class SavedLogin(msgspec.Struct, frozen=True):
-    """`authority`: PEM text; empty for the system's authorities. `of_luc`: it is the LUC's own."""
+    """`authority`: the CA as PEM text; empty for the system's CAs. `of_luc`: it is the cluster CA."""
 
     url: str
     token: str

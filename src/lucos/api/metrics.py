@@ -1,4 +1,4 @@
-"""What Prometheus asks for besides metrics."""
+"""Types for Prometheus service discovery."""
 
 from __future__ import annotations
 

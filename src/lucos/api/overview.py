@@ -1,4 +1,4 @@
-"""What the page shows of a LUC. Each answer has a bounded size, however large the LUC is."""
+"""Cluster summaries for the web UI. Each result has a bounded size, however large the cluster is."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ WINDOW_MAX = 500
 
 
 class Totals(msgspec.Struct):
-    """The sums of a site, or of the LUC. Loads are those of the hosts that answer.
+    """Totals of a site or of the cluster. Loads cover only the hosts that answer.
 
-    `hosts_down`: those that do not answer.
-    `hosts_troubled`: those that answer, and have a violation or a condition.
+    `hosts_down`: the number of unreachable hosts.
+    `hosts_troubled`: the number of reachable hosts with a violation or a condition.
     """
 
     name: str = ""
@@ -30,7 +30,7 @@ class Totals(msgspec.Struct):
 
 
 class VmMark(msgspec.Struct, frozen=True):
-    """A VM in the picture of its host."""
+    """A VM on its host's tile in the overview."""
 
     id: str
     state: str
@@ -50,11 +50,11 @@ class Concern(msgspec.Struct, frozen=True):
 
 
 class MoveRow(msgspec.Struct, frozen=True):
-    """A migration, or the restart of a lost VM.
+    """A live migration, or the failover of a lost VM.
 
     `state`: `moving`, `done`, `failed`, or `restart`, which names no hosts.
     `began_s`: Unix time, as is `ended_s`, which is 0 while it moves.
-    `detail`: how far it is, or how it has ended.
+    `detail`: its progress or result.
     """
 
     vm: str
@@ -69,7 +69,7 @@ class MoveRow(msgspec.Struct, frozen=True):
 
 @ready
 class LucOverview(msgspec.Struct, frozen=True):
-    """A LUC at a glance.
+    """A cluster at a glance.
 
     `time_s`: Unix time on the asked host, `node`.
     `age_s`: how long ago the survey began.
@@ -78,7 +78,7 @@ class LucOverview(msgspec.Struct, frozen=True):
     `tags`: how many VMs have each of the 50 commonest tags.
     `sites`: at most 24 of `sites_total`.
     `hosts`: by site and name. Of more than 48 it has 24, and prefers those in trouble.
-    `vms`: at most 24 of each of these hosts. In a LUC of more than 48, only those that move or have trouble.
+    `vms`: at most 24 for each of these hosts. With more than 48 hosts, only migrating or troubled VMs.
     `concerns`: at most 20 of `concerns_total`, the worst first.
     `moves`: at most 20: those under way, then the latest.
     """

@@ -26,7 +26,7 @@ def hashed(password: str) -> str:
 
 
 def matches(password: str, password_hash: str) -> bool:
-    """Without a hash it is as much work, so its time does not tell who is a user."""
+    """Verify a password. An empty hash takes as long, so timing does not reveal which users exist."""
     try:
         return _HASHER.verify(password_hash or _OF_NOBODY, _normal(password))
     except (VerificationError, InvalidHashError):

@@ -5,7 +5,7 @@ lines `{"item": ...}` and one last line `{"ok": true, "result": ...}` or
 `{"ok": false, "error": {"kind", "message", "hint"}}`. After the `ok` of `console` the socket carries the raw
 serial line both ways, after that of `connect` a TCP connection to a VM, after that of `screen` VNC,
 and after those of `importimage` and `exportimage` disks.
-Any agent answers for the whole LUC. `lucos.api.requests` has the operations; many send events as items
+Any agent answers for the whole cluster. `lucos.api.requests` has the operations; many send events as items
 while they work, and `ps` and `nodes` send warnings.
 """
 
@@ -27,9 +27,9 @@ REQUEST_BYTES_MAX = 4 * 1024 * 1024
 
 @ready
 class Envelope(msgspec.Struct, frozen=True):
-    """`key`: a request with a key that was seen starts nothing. `tell_id`: send the operation's id.
+    """`key`: an idempotency key; a repeated key starts nothing. `tell_id`: send the operation's id.
 
-    `detach`: an operation with an id goes on when its client goes away. Earlier releases ignore all three.
+    `detach`: an operation with an id continues if its client disconnects. Earlier releases ignore all three.
     """
 
     op: str

@@ -9,11 +9,11 @@ from lucos.model.ready import ready
 
 @ready
 class HostRelease(msgspec.Struct, frozen=True):
-    """How far a host is in an upgrade. An agent of 0.2.0 tells only `version` and `pid`.
+    """A host's upgrade status. An agent of 0.2.0 reports only `version` and `pid`.
 
     `version`: of its agent; empty if that does not answer.
     `installs`: whether its agent can install a package.
-    `obstacle`: why it does not do that on this host.
+    `obstacle`: why the agent cannot install packages on this host.
     `installed`: the version of its package; empty while that is half installed.
     `doing`: `install` or `reboot`.
     `failure`: why its last installation failed, or the check that it fails after its reboot.

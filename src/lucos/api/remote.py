@@ -42,7 +42,7 @@ class _LoginAnswer(msgspec.Struct):
 
 
 def url_of(typed: str) -> str:
-    """`https://HOST:PORT` of what a user has typed."""
+    """Normalise a user's input to `https://HOST:PORT`."""
     with suppress(ValueError):
         parts = urlsplit(typed.strip() if "://" in typed else SCHEME + typed.strip())
         if parts.scheme == "https" and parts.hostname and "@" not in parts.netloc and parts.path in ("", "/"):
@@ -51,9 +51,9 @@ def url_of(typed: str) -> str:
 
 
 def log_in(url: str, token: str, authority: str = "", fingerprint: str = "") -> SavedLogin:
-    """A login that the host accepts. The token goes only to a server that has proved who it is.
+    """Return a login that the host accepts. The token is sent only after the server is authenticated.
 
-    Without an `authority`, that is the LUC's own if the token names it, or else one of the system.
+    Without an `authority`, trust the cluster CA whose fingerprint is in the token, or else the system's CAs.
     """
     if not (found := _TOKEN.fullmatch(token)):
         raise InputError("this is not a token", hint=f"copy all of it, from {TOKEN_PREFIX} on")
@@ -78,7 +78,7 @@ def with_fingerprint(login: SavedLogin, fingerprint: str) -> SavedLogin:
 
 
 def open_session(trusted: SavedLogin, form: PasswordLogin) -> SavedLogin:
-    """The password goes only to a server that has proved who it is."""
+    """Log in with a password, which is sent only after the server is authenticated."""
     answer = _post(trusted, "/auth/login", form)
     if answer.result is None:
         raise (answer.error or Failure()).error()
@@ -92,7 +92,7 @@ def end_session(login: SavedLogin) -> None:
 
 
 def check_server(login: SavedLogin) -> None:
-    """Raises `Unreachable` unless the server proves who it is."""
+    """Raises `Unreachable` unless the server has a trusted certificate."""
     with _server(login) as server:
         server.connect()
 
@@ -124,7 +124,7 @@ def open_remote(login: SavedLogin) -> socket.socket:
 
 
 async def _serve(login: SavedLogin, opened: Future[socket.socket]) -> None:
-    """By asyncio: the client for threads does not receive while it waits to send, and so can deadlock."""
+    """Relay a WebSocket with asyncio. The threaded client can deadlock: a blocked send stops receives."""
     try:
         remote = await _connect(login)
     except Exception as error:
@@ -163,7 +163,7 @@ async def _connect(login: SavedLogin) -> ClientConnection:
             compression=None,
             proxy=None,
             open_timeout=OPEN_S,
-            ping_interval=None,  # its answer would wait behind the bytes of a disk
+            ping_interval=None,  # pongs would queue behind disk data
         )
     except ssl.SSLCertVerificationError as error:
         raise _untrusted(login.url, error) from None
@@ -171,7 +171,7 @@ async def _connect(login: SavedLogin) -> ClientConnection:
         raise _refusal(login.url, error) from None
     except (OSError, WebSocketException) as error:
         raise _silent(login.url, error) from None
-    with suppress(OSError, AttributeError):  # it has ended, or this system has no such option
+    with suppress(OSError, AttributeError):  # already closed, or this system has no such option
         line = remote.transport.get_extra_info("socket")
         line.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in (("TCP_KEEPINTVL", 10), ("TCP_KEEPCNT", 3), ("TCP_KEEPIDLE", 30)):
@@ -183,14 +183,14 @@ def _context(login: SavedLogin) -> ssl.SSLContext:
     try:
         context = ssl.create_default_context(cadata=login.authority or None)
     except (ssl.SSLError, TypeError):
-        raise InputError("the authority is not a certificate as PEM text") from None
-    # The LUC's authority certifies only its hosts, and does not know the names that a laptop has for them.
+        raise InputError("the CA is not a certificate as PEM text") from None
+    # The cluster CA certifies only cluster hosts, and does not know the names that clients use for them.
     context.check_hostname = not login.of_luc
     return context
 
 
 def _authority_of(url: str, mark: str) -> str:
-    """The one of the server's authorities that has this mark, or "". The server is not trusted yet."""
+    """Fetch the CA with the fingerprint `mark` from a server that is not trusted yet; "" if it has none."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     try:
@@ -226,4 +226,4 @@ def _untrusted(url: str, error: ssl.SSLCertVerificationError) -> Untrusted:
 def _silent(url: str, error: Exception) -> Unreachable:
     why = getattr(error, "strerror", "") or str(error) or "it is silent"
     hint = "luc login takes the address of another host; luc web status, on a host, lists them"
-    return Unreachable(f"no LUC answers at {url}: {why}", hint=hint)
+    return Unreachable(f"no cluster answers at {url}: {why}", hint=hint)

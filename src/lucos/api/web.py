@@ -43,7 +43,7 @@ class Role(StrEnum):
 
 
 def authority_mark(certificate_der: bytes) -> str:
-    """The part of a token by which `luc login` knows the LUC's authority."""
+    """The CA's fingerprint. Tokens embed it, so that `luc login` can recognise the cluster CA."""
     return sha256(certificate_der).hexdigest()[:32]
 
 
@@ -82,7 +82,7 @@ class WebHost(msgspec.Struct, frozen=True):
 
 @ready
 class WebState(msgspec.Struct, frozen=True):
-    """How the HTTPS API stands.
+    """The status of the HTTPS API.
 
     `settings`: null while it is disabled.
     `hosts`: the asked host is the first.
@@ -135,7 +135,7 @@ class NewToken(msgspec.Struct, frozen=True):
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """Who asks.
+    """The caller's identity.
 
     `token`: the name of the token, or `session:ID`; empty on the socket.
     """

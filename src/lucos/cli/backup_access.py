@@ -1,4 +1,7 @@
-"""How `luc` gets at a target by itself. Keys and secrets are never arguments, which all users can see."""
+"""Direct access to a backup target, without an agent.
+
+Keys and secrets are never command-line arguments, which all users can see.
+"""
 
 from __future__ import annotations
 
@@ -23,17 +26,17 @@ _OPTIONS = {
 
 KeyFile = Annotated[
     Path | None,
-    typer.Option(help=f"A file with the target's key. Else {KEY_VARIABLE} has it, or you type it."),
+    typer.Option(help=f"A file with the target's key. Default: {KEY_VARIABLE}, or a prompt."),
 ]
 
 
 def is_address(target: str) -> bool:
-    """Else it is the name of a target of the LUC."""
+    """Whether `target` is a path or URL, rather than the name of a configured target."""
     return any(mark in target for mark in "/\\:.")
 
 
 def full_address(address: str) -> str:
-    """The address for an agent, which has neither this working directory nor these variables."""
+    """Make a target address self-contained: the agent lacks our working directory and AWS variables."""
     if address.startswith("s3:"):
         for option, variables in _OPTIONS.items():
             value = next(filter(None, (os.environ.get(name, "").strip() for name in variables)), "")

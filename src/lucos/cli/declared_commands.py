@@ -27,7 +27,7 @@ def declared(*group: str) -> dict[str, type[Request[Any]]]:
 
 
 def make_command(name: str, kind: type[Request[Any]]) -> Any:
-    """Its help is the request's docstring, where a line "`field`: meaning" explains a field."""
+    """Build a request's command. The help is its docstring, where "`field`: meaning" explains a field."""
     assert kind.command is not None
     text = inspect.cleandoc(kind.__doc__ or "")
     meanings = {field: first.upper() + rest for field, first, rest in _MEANING.findall(text)}

@@ -221,7 +221,7 @@ def copy_from(
 
 
 def _receive(guests: _Guests, sizes: dict[str, int], folder: Path, progress: Progress) -> None:
-    """Fetch the archives from all guests in step, each into a file named after its VM."""
+    """Fetch the archives from all guests in lockstep, each into a file named after its VM."""
     at = 0
     while vms := [vm for vm, size in sizes.items() if size > at and vm not in guests.failed]:
         piece_bytes = guests.piece_bytes

@@ -15,7 +15,7 @@ _MEANT = {
     ),
     "luc console VM talks to the guest": "attach",
     "luc reboot VM has its guest boot again": "restart",
-    "luc forward PORT VM:PORT leads there": "port-forward tunnel proxy",
+    "luc forward PORT VM:PORT forwards a port": "port-forward tunnel proxy",
     "luc stop shuts VMs down, luc kill cuts their power": "shutdown shut halt poweroff down destroy",
     "luc rm deletes VMs with their disks": "delete remove undefine",
     "luc apply FILE updates a VE to match its file": "update edit set change scale",

@@ -1,7 +1,7 @@
-"""Sends requests on images to this host's agent, or carries them out in this process.
+"""Sends image requests to this host's agent, or executes them in this process.
 
-Root on a host of a LUC has the images of that LUC. Other users, and whoever sets `LUC_STATE`, have their own.
-After `luc login` they are those of that LUC.
+Root on a cluster host uses the cluster's image store. Other users, and anyone who sets `LUC_STATE`, use a
+private store. After `luc login`, requests go to the remote cluster.
 """
 
 from __future__ import annotations
@@ -41,7 +41,11 @@ T = TypeVar("T")
 
 
 class ImageClient:
-    """Works in this process without a LUC, and if the agent is away, too old, or may not reach the store."""
+    """Sends image requests to the agent.
+
+    Executes them in this process outside a cluster, or if the agent is unreachable, too old, or may lack
+    access to the store.
+    """
 
     def __init__(self) -> None:
         self._held = ExitStack()
@@ -49,7 +53,7 @@ class ImageClient:
         self._in_luc = os.path.exists(CONFIG) and not os.environ.get("LUC_STATE") and not self._remote
         if self._in_luc and not os.access(CONFIG, os.R_OK):
             self._in_luc = False
-            say("these are images of your own; the LUC's need root: sudo luc image ...")
+            say("these are images of your own; the cluster's need root: sudo luc image ...")
 
     def __enter__(self) -> Self:
         return self
@@ -78,7 +82,7 @@ class ImageClient:
             operations.check_import(request)
             return operations.import_disks(request, disks, progress)
 
-        # The check has told of a VM's disk already, and now the caller shows progress.
+        # The check has already shown the warnings about a VM's disk, and the caller shows progress.
         with self._told(quiet=bool(disks)) as tell:
             return self._either(lambda agent: import_image(agent, request, map(pieces, disks), tell), here)
 
@@ -95,7 +99,7 @@ class ImageClient:
             yield found
 
     def library(self, reference: str) -> Library:
-        """The store itself, for a disk on this machine."""
+        """Open the image store directly, to serve a disk on this machine."""
         with self._told() as tell:
             self._here(tell).bring_up_to_date(reference)
         return self._operations.images
@@ -107,7 +111,10 @@ class ImageClient:
         return (admin.state_dir(CONFIG) if self._in_luc else default_state_dir()) / DOWNLOADS
 
     def _either(self, there: Callable[[Client], T], here: Callable[[], T]) -> T:
-        """A request that an agent may have begun is never repeated here."""
+        """Run `there` on an agent, or else `here` locally.
+
+        A request that an agent may have started is never repeated locally.
+        """
         if self._remote:
             return there(Client(self._remote))
         if self._agent:
@@ -117,7 +124,7 @@ class ImageClient:
 
     @contextmanager
     def _told(self, doing: str = "", *, quiet: bool = False) -> Iterator[OnEvent]:
-        """Show events and warnings. In a LUC a request may wait for a VM's disk to be stored."""
+        """Show events and warnings. In a cluster, a request may wait for a VM's disk to be stored."""
         with ExitStack() as held:
             shown = not quiet and (doing or self._in_luc or self._remote)
             tell = held.enter_context(working(doing or "waiting for the image store")) if shown else None

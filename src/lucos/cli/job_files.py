@@ -26,7 +26,7 @@ LIVE_BYTES = 64 * 1024
 
 
 def upload(client: Client, file: Path, inputs: Sequence[str]) -> str:
-    """Store the `input` of a VE file as one archive; its name."""
+    """Upload the `input` of a VE file as one archive. Returns the archive's name."""
     with as_typed():
         found = [
             sorted(glob.glob(each.replace("[", "[[]"), root_dir=file.parent)) or [each] for each in inputs
@@ -68,7 +68,7 @@ def upload(client: Client, file: Path, inputs: Sequence[str]) -> str:
 
 
 def _name_in_guest(file: Path, path: str) -> str:
-    """What lies below the VE file's folder keeps its path, and anything else its last name."""
+    """An input's path in the guest: relative if it is below the VE file's folder, otherwise its base name."""
     name = os.path.normpath(path)
     outside = name.partition("/")[0] in ("", "..", "~")
     return os.path.basename(os.path.abspath(file.parent / name)) if outside else name

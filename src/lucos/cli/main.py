@@ -135,7 +135,7 @@ luc solve, check and explain have other codes: their --help lists them.
 
 
 def _declared(*group: str) -> dict[str, Callable[[], Any]]:
-    """What makes each command that a request declares in this group, or at the top."""
+    """A factory for each command that a request declares in this group, or at the top level."""
     from lucos.cli.declared_commands import declared, make_command
 
     return {name: partial(make_command, name, kind) for name, kind in declared(*group).items()}
@@ -208,7 +208,7 @@ def main(arguments: list[str] | None = None) -> None:
         code = get_command(app)(arguments, prog_name="luc", standalone_mode=False)
         sys.stdout.flush()
     except BrokenPipeError:
-        # Whoever read our output went away; the interpreter must not complain when it flushes at exit.
+        # The reader closed the pipe. The interpreter must not complain when it flushes at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = 1
     except KeyboardInterrupt:

@@ -48,7 +48,7 @@ RemovedTags = Annotated[
 ]
 WaitS = Annotated[
     float | None,
-    typer.Option("--timeout", min=1, help="Stop waiting after this many seconds; the hosts go on."),
+    typer.Option("--timeout", min=1, help="Stop waiting after this many seconds; the operation continues."),
 ]
 TimeoutS = Annotated[float, typer.Option("--timeout", min=1, help="Give up after this many seconds.")]
 
@@ -82,9 +82,11 @@ def mib_of(text: str, option: str) -> int:
 
 
 def confirm(question: str, yes: bool) -> None:
-    """Ask, unless `yes`; raises `typer.Abort` at no, and `InputError` when there is nobody to ask."""
+    """Ask for confirmation, unless `yes`. Raises `typer.Abort` on no, and `InputError` without a terminal."""
     if yes:
         return
     if not sys.stdin.isatty():
-        raise InputError(f"there is no terminal to ask: {question}", hint="add --yes to go on without asking")
+        raise InputError(
+            f"there is no terminal to ask: {question}", hint="add --yes to continue without asking"
+        )
     typer.confirm(question, abort=True)

@@ -22,13 +22,13 @@ def pump(
     *,
     half_close: bool,
 ) -> None:
-    """Send `source` to the `line`. Meanwhile `write` what it has `said` and all that follows, until it ends.
+    """Send `source` to the socket `line`, and `write` all received data until the peer closes.
 
-    With `half_close`, the other end learns when the source has ended.
+    `said` is data that was already received. With `half_close`, the peer gets EOF at the end of `source`.
     """
 
     def send() -> None:
-        with suppress(OSError):  # the other end may still have something to say
+        with suppress(OSError):  # the peer may still send data
             for data in source:
                 line.sendall(data)
             if half_close:

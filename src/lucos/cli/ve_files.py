@@ -43,13 +43,13 @@ def packed(path: Path, *, for_all: bool = False) -> Packed:
 
 
 def client_for(file: VeFile | None, socket: str) -> Client:
-    """The agent that checks the file. Where there is none, the file's errors and warnings come first."""
+    """A client for the agent that checks the file. Without an agent, report the file's own errors first."""
     try:
         client = Client(socket)
     except Unreachable:
         _check_without_agent(file)
         raise
-    if not (client.path.startswith(SCHEME) or os.path.exists(client.path)):  # its first call says so
+    if not (client.path.startswith(SCHEME) or os.path.exists(client.path)):  # its first call will fail
         _check_without_agent(file)
     return client
 
@@ -63,14 +63,14 @@ def _check_without_agent(file: VeFile | None) -> None:
     try:
         parse_ve(file.text, file=file.name, reading=reading)
     except InputError as error:
-        if "undefined variable" not in error.message:  # the rules of the LUC may define it
+        if "undefined variable" not in error.message:  # the cluster's rules may define it
             raise
     for warning in reading.warnings:
         say(f"warning: {one_line(warning)}")
 
 
 def read_as_typed(path: Path) -> str:
-    """A VE file may come from anybody, so it names no file that only root may read to a user of sudo."""
+    """Read a file as the user who ran sudo, so that an untrusted VE file cannot include root's files."""
     typing = user_of_sudo()
     if typing is None:
         return read_file(path)
@@ -94,7 +94,7 @@ def as_typed() -> AbstractContextManager[None]:
 
 
 def user_of_sudo() -> pwd.struct_passwd | None:
-    """Who typed `sudo luc`; None for others, and for root's shells, which sudo may have started, too."""
+    """The user who ran `sudo luc`. None otherwise, even in a root shell that sudo started."""
     command = os.environ.get("SUDO_COMMAND", "").partition(" ")[0]
     if os.geteuid() != 0 or os.path.basename(command) != "luc":
         return None

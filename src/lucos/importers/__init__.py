@@ -1,1 +1,1 @@
-"""Whole VMs of other programs: OVA and OVF, VMware's .vmx, libvirt's XML and Proxmox VE's .conf."""
+"""Imports VMs from other hypervisors: OVA and OVF, VMware's .vmx, libvirt's XML and Proxmox VE's .conf."""

@@ -8,7 +8,7 @@ from lucos.importers.machine import CD, DISK, NETWORK, OTHER, Card, Disk, Machin
 
 
 def network_boot(machine: Machine, on_lan: Sequence[bool], changed: list[str], left_out: list[str]) -> str:
-    """The value of `network_boot`, or "". `on_lan` says for each card whether it has a LAN now."""
+    """The value of `network_boot`, or "". `on_lan` says for each NIC whether it has a LAN now."""
     has_system = machine.system_disk is not None
     order = machine.boot or [DISK, *[NETWORK] * (not has_system)]
     kinds = [DISK if isinstance(e, Disk) else NETWORK if isinstance(e, Card) else e for e in order]
@@ -30,8 +30,8 @@ def network_boot(machine: Machine, on_lan: Sequence[bool], changed: list[str], l
     asked = machine.cards if NETWORK in order else asked
     now = [card for card, plugged in zip(machine.cards, on_lan, strict=True) if plugged]
     if not now:
-        changed.append("it boots from the network only when a card is on a LAN (see --lan)")
+        changed.append("it boots from the network only when a NIC is on a LAN (see --lan)")
     elif now != [card for card in asked if card.connected]:
         was, tried = (", ".join(str(machine.cards.index(card) + 1) for card in each) for each in (asked, now))
-        changed.append(f"the cards in its boot order were {was}, and are now {tried}")
+        changed.append(f"the NICs in its boot order were {was}, and are now {tried}")
     return "first" if NETWORK in before else "last"

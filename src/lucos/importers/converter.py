@@ -38,10 +38,10 @@ def convert(
     """
     networks = dict.fromkeys(card.network for card in machine.cards)
     for network in lans.keys() - {"", *networks}:
-        hint = f"its cards are on: {', '.join(networks) or 'nothing'}"
-        raise InputError(f"--lan: the VM has no card on {network!r}", hint=hint)
+        hint = f"its NICs are on: {', '.join(networks) or 'nothing'}"
+        raise InputError(f"--lan: the VM has no NIC on {network!r}", hint=hint)
     for what, has, most in (
-        ("network cards", len(machine.cards), CARDS_MAX),
+        ("NICs", len(machine.cards), CARDS_MAX),
         ("disks", len(machine.disks), DISKS_MAX + 1),
     ):
         if has > most:
@@ -116,7 +116,7 @@ def _gib(disk: Disk) -> int:
 
 
 def _cards(machine: Machine, vm: Rows, lans: Sequence[str | None], changed: list[str]) -> list[Table]:
-    """The tables for the cards, whose LANs are `lans`. The first card is described in `vm`."""
+    """The tables for the NICs, whose LANs are `lans`. The first NIC is described in `vm`."""
     if not machine.cards:
         return []
     model = "virtio" if any("virtio" in card.model for card in machine.cards) else "e1000e"
@@ -127,13 +127,13 @@ def _cards(machine: Machine, vm: Rows, lans: Sequence[str | None], changed: list
     for number, (card, mac, lan) in enumerate(zip(machine.cards, macs, lans, strict=True), 1):
         repeated = bool(mac) and mac in macs[: number - 1]
         rows: Rows = {"mac": mac if is_assignable(mac) and not repeated else None, "lan": lan}
-        was = f"card {number} was on {card.network or 'a network'}"
+        was = f"NIC {number} was on {card.network or 'a network'}"
         if model not in card.model:
-            changed.append(f"card {number} is now {model}, not {card.model or 'the default model'}")
+            changed.append(f"NIC {number} is now {model}, not {card.model or 'the default model'}")
         if not rows["mac"]:
             why = f"{card.mac!r} is reserved or not valid" if card.mac else "the description has none"
-            why = f"card {macs.index(mac) + 1} has the same" if repeated else why
-            changed.append(f"card {number} gets a new MAC address: {why}")
+            why = f"NIC {macs.index(mac) + 1} has the same" if repeated else why
+            changed.append(f"NIC {number} gets a new MAC address: {why}")
         if number == 1 and card.connected:
             vm |= rows
             if not lan:
@@ -164,7 +164,7 @@ def _data_disks(machine: Machine, first: Disk, name: str, changed: list[str]) ->
 
 
 def _disk_name(vm: str, number: int) -> str:
-    """A hash stands for what does not fit, since all VEs share the names of data disks."""
+    """The name of a data disk. A truncated name gets a hash, because all VEs share one namespace."""
     if len(whole := f"{vm}-{number}") <= _DISK_NAME_MAX:
         return whole
     end = f"-{sha256(vm.encode()).hexdigest()[:6]}-{number}"

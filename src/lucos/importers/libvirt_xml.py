@@ -23,7 +23,7 @@ from lucos.importers.machine import (
 )
 from lucos.importers.xml_reading import Reading
 
-# Every VM of LUC OS has its own of these.
+# Devices that LUC OS provides for every VM.
 _BUILT_IN = ("emulator", "controller", "console", "input", "graphics", "video", "memballoon", "rng", "panic")
 _BOOT_DEVICES = {"hd": DISK, "cdrom": CD, "network": NETWORK}
 
@@ -153,14 +153,14 @@ def _add_devices(machine: Machine, xml: Reading, root: Element) -> None:
 
 
 def _by_name(disks: list[Element]) -> list[Element]:
-    """libvirt sorts them by bus in the order of the file, then by name."""
+    """Sort disks as libvirt does: by bus in the order of the file, then by name."""
     targets = {disk: (attribute(t := disk.find("target"), "bus"), attribute(t, "dev")) for disk in disks}
     buses = {bus: index for index, (bus, _) in reversed(list(enumerate(targets.values())))}
     return sorted(disks, key=lambda disk: (buses[targets[disk][0]], len(targets[disk][1]), targets[disk][1]))
 
 
 def _add_disk(machine: Machine, xml: Reading, disk: Element, virtio_controllers: set[str]) -> Disk | str:
-    """Returns what it is in a boot order."""
+    """Add a disk or a CD drive. Returns its boot order entry."""
     source = "".join(xml.at(disk, "source", name) for name in ("file", "dev", "volume", "name", "dir"))
     kind, name = xml.attribute(disk, "device") or "disk", xml.at(disk, "target", "dev")
     if kind == "cdrom" or (kind != "floppy" and source.lower().endswith(".iso")):
@@ -190,7 +190,7 @@ def _add_card(machine: Machine, xml: Reading, device: Element) -> Card:
     kind = xml.attribute(device, "type")
     names = (xml.at(device, "source", name) for name in ("network", "bridge", "dev"))
     card = Card(
-        xml.at(device, "model", "type").lower() or ("a card of the host" if kind == "hostdev" else "rtl8139"),
+        xml.at(device, "model", "type").lower() or ("a NIC of the host" if kind == "hostdev" else "rtl8139"),
         xml.at(device, "mac", "address"),
         ".".join(filter(None, (next(filter(None, names), kind), xml.at(device, "vlan/tag", "id")))),
         xml.at(device, "link", "state") != "down",
@@ -198,6 +198,6 @@ def _add_card(machine: Machine, xml: Reading, device: Element) -> Card:
     machine.cards.append(card)
     for part in device:
         if part.tag in ("filterref", "bandwidth", "portForward") or (part.tag == "vlan" and len(part) > 1):
-            machine.leave_out(f"{part.tag.replace('vlan', 'further VLANs')} of card {len(machine.cards)}")
+            machine.leave_out(f"{part.tag.replace('vlan', 'further VLANs')} of NIC {len(machine.cards)}")
             xml.whole(part)
     return card

@@ -11,7 +11,7 @@ from lucos.common.errors import InputError
 
 MIB = 2**20
 DISK, CD, NETWORK, OTHER = "disk", "cd", "network", "other"
-"""In a boot order: the first disk, a CD drive, all cards, and a device that VMs of LUC OS lack."""
+"""In a boot order: the first disk, a CD drive, all NICs, and a device that VMs of LUC OS lack."""
 _UTC = re.compile(r"(etc/)?(utc|uct|gmt[+-]?0?|greenwich|universal|zulu)", re.IGNORECASE)
 
 
@@ -76,7 +76,7 @@ class Machine:
 
     @property
     def system_disk(self) -> Disk | None:
-        """The first disk with data, from which it boots."""
+        """The boot disk: the first disk with data."""
         return next((disk for disk in self.disks if disk.source), None)
 
     def boot_from(self, order: Iterable[Boot], disks: Sequence[Disk] = ()) -> None:
@@ -96,7 +96,7 @@ class Machine:
             self.disks.sort(key=lambda disk: disk is not first)
 
     def add_cd(self, medium: str) -> str:
-        """Returns what it is in a boot order."""
+        """Record a CD drive. Returns its boot order entry."""
         self.leave_out("CD drive", medium)
         self.cds.append(medium)
         return CD
@@ -125,7 +125,7 @@ class Machine:
             self.changed.append(f"its clock began at {time} at each start, and now has the true time")
 
     def arrange(self, cores: int, threads: int = 1) -> None:
-        """Put its CPUs into sockets of so many cores. Sockets for CPUs that were never added are left out."""
+        """Set the CPU topology from the `cores` per socket. Empty hotplug sockets are dropped."""
         if not cores * threads:
             return
         if self.cpu % (cores * threads) == 0:
@@ -183,5 +183,5 @@ def settings(lines: Iterable[str], form: re.Pattern[str], example: str) -> Itera
 
 
 def in_order(names: Iterable[str]) -> list[str]:
-    """scsi2 comes before scsi10."""
+    """Sort names naturally: scsi2 comes before scsi10."""
     return sorted(names, key=lambda name: re.sub(r"\d+", lambda digits: digits[0].zfill(4), name))

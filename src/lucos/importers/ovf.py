@@ -107,7 +107,7 @@ class _Envelope:
         self._machine.windows = self._machine.local_time = bool(re.search(r"\bwin", guest))
 
     def _add_sections(self) -> None:
-        """Names the parts of the file that describe other machines than this one, or other disks."""
+        """Report the skipped parts of the OVF: other configurations, properties, unattached disks."""
         machine, ovf, xml = self._machine, self._ovf, self._xml
         xml.whole(*sections(ovf.root, "DeploymentOptionSection"))
         if ovf.other_configurations:
@@ -156,7 +156,7 @@ class _Envelope:
         return number(value, f"{what}, the property {reference[1][:60]},")
 
     def _add_item(self, item: Element) -> Boot:
-        """Returns what it is in a boot order."""
+        """Add a hardware item. Returns its boot order entry."""
         machine, xml = self._machine, self._xml
         kind, model = xml.field(item, "ResourceType"), text(item, "ResourceSubType").lower()
         if kind == _CARD:
@@ -210,7 +210,7 @@ class _Envelope:
         bus = xml.attribute(drive.disk, "disk-interface").lower().replace("_", "-") or bus
         xml.known(*(child(item, part) for part in ("HostResource", "Parent", "AddressOnParent")))
         capacity, unit = (xml.attribute(drive.disk, key) for key in ("capacity", "capacityAllocationUnits"))
-        if drive.href:  # whose file says how large it is, and in which format
+        if drive.href:  # size and format come from the disk's file
             disk = Disk(drive.href, bus, paths=(drive.href, unquote(drive.href)))
             for key in ("id", "href", "size"):
                 xml.attribute(drive.file, key)

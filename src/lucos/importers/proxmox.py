@@ -93,7 +93,7 @@ def read_proxmox(text: str) -> Machine:
         machine.leave_out(f"all lines with {key} but the last, as in Proxmox VE")
     if model and not machine.host_cpu:
         machine.leave_out("CPU model", model)
-    if take("cpulimit"):  # its whole text, or 0,5 would count as 5
+    if take("cpulimit"):  # parse the whole text, or 0,5 would count as 5
         machine.limits["cpu_pct"] = ceil(100 * _amount(conf["cpulimit"], "cpulimit"))
     if shares := number(take("cpuunits", default="0"), "cpuunits"):
         machine.limits["cpu_shares"] = min(max(shares, 2), 10_000)
@@ -137,7 +137,7 @@ def read_proxmox(text: str) -> Machine:
 
 
 def _options(value: str) -> dict[str, str]:
-    """Of `local:vm-1-disk-0,size=8G`. The part without a name has the key ""."""
+    """Parse a value such as `local:vm-1-disk-0,size=8G`. The part without a name gets the key ""."""
     pairs = (part.split("=", 1) if "=" in part else ("", part) for part in value.split(",") if part)
     return {key.strip().lower(): text.strip() for key, text in pairs}
 
@@ -149,7 +149,7 @@ def _amount(text: str, what: str) -> Fraction:
 
 
 def _add_limit(machine: Machine, field: str, option: str, devices: dict[str, dict[str, str]]) -> None:
-    """Proxmox VE limits each device, in MiB/s. One limit for all of them must make none slower."""
+    """Merge Proxmox VE's per-device limits (rates in MiB/s) into one VM limit that slows no device down."""
     amounts = {key: _amount(each.pop(option, ""), f"{option} of {key}") for key, each in devices.items()}
     if not (limited := ", ".join(key for key in amounts if amounts[key])):
         return
@@ -163,7 +163,7 @@ def _add_limit(machine: Machine, field: str, option: str, devices: dict[str, dic
 
 
 def _add_drive(machine: Machine, key: str, volume: str, bus: str, options: dict[str, str]) -> Boot:
-    """Returns what it is in a boot order."""
+    """Add a disk or a CD drive. Returns its boot order entry."""
     options.pop("size", "")
     is_cd = options.pop("media", "").lower() == "cdrom" or volume.lower().endswith(".iso")
     if re.search(r"[:/](vm-\d+-)?cloudinit(\.\w+)?$", volume):

@@ -1,4 +1,4 @@
-"""Finds out which kind of description a file is, and where the disks are that it names."""
+"""Detects the format of a VM description, and locates its disks."""
 
 from __future__ import annotations
 
@@ -70,8 +70,8 @@ def _reader(path: Path) -> partial[Machine]:
     beginning, file = _beginning(path), str(path)
     hint = "luc image import reads disks and ISO files"
     if packer := packer_of(beginning):
-        hint = f"it is packed with {packer}: unpack it first; {hint}"
-    elif bytes(8) not in beginning:  # which no text has, in any encoding
+        hint = f"it is compressed with {packer}: unpack it first; {hint}"
+    elif bytes(8) not in beginning:  # no text has eight zero bytes, in any encoding
         data = read_bytes(path, ova.TEXT_BYTES_MAX if path.suffix.lower() == ".ovf" else TEXT_BYTES_MAX)
         text = decoded_as_declared(data, file)
         if text.lstrip().startswith("<"):
@@ -113,7 +113,7 @@ def _option(disk: Disk) -> str:
 
 
 def _find(disk: Disk, description: Path) -> Path:
-    """A copy beside the description comes before a path of the machine where that was written."""
+    """Locate a disk's file. A copy beside the description is preferred to the original absolute path."""
     folder = description.parent
     paths = [PurePosixPath(path.replace("\\", "/")) for path in disk.paths or (disk.source,)]
     names = [file_name(str(path)) for path in paths]

@@ -22,7 +22,7 @@ _BOOT_DEVICES = {"HardDisk": DISK, "DVD": CD, "Network": NETWORK}
 
 
 def add_virtualbox(machine: Machine, xml: Reading, box: Element) -> None:
-    """Its versions have the same elements in different places."""
+    """Read VirtualBox's settings. Their place in the XML depends on the VirtualBox version."""
 
     def at(tag: str, name: str) -> str:
         return xml.at(box, f".//{{*}}{tag}", name)
@@ -57,7 +57,7 @@ def _add_cards(machine: Machine, xml: Reading, hardware: Element) -> None:
             adapters.append(adapter)
         else:
             xml.whole(adapter)
-    adapters.sort(key=lambda adapter: number(xml.attribute(adapter, "slot") or "0", "the slot of a card"))
+    adapters.sort(key=lambda adapter: number(xml.attribute(adapter, "slot") or "0", "the slot of a NIC"))
     machine.cards += [Card("") for _ in adapters[len(machine.cards) :]]
     for card, adapter in zip(machine.cards, adapters, strict=False):
         model = xml.attribute(adapter, "type")

@@ -28,7 +28,7 @@ _LINE = re.compile(r'([^="]++)=\s*+(?:"([^"]*)"|"(?!.*=\s*+")(.*)"|([^"“”\'#
 _DRIVE = re.compile(r"((ide|scsi|sata|nvme)\d+):\d+")
 _BOOT_ORDER = ("ide", "scsi", "sata", "nvme")
 _BOOT_DEVICES = {"hdd": DISK, "hd": DISK, "cdrom": CD, "cd": CD, "net": NETWORK}
-# Parts of every machine, here too.
+# Standard devices, which VMs of LUC OS have too.
 _BUILT_IN = re.compile(r"(ide|scsi|sata|nvme|pcibridge|hpet|vmci)\d+|svga|usb(_xhci)?:\d+")
 
 

@@ -33,22 +33,22 @@ class Reading:
         return self.text(child(element, name))
 
     def known(self, *elements: Element | None) -> None:
-        """Other code reads their text."""
+        """Mark the text of these elements as read, because other code reads it."""
         for element in elements:
             self._note(element, _TEXT)
 
     def has(self, element: Element | None) -> bool:
-        """Whether it is there. That says nothing of its attributes and children."""
+        """Whether the element exists. Its attributes and children are not marked as read."""
         self._note(element, "")
         return element is not None
 
     def whole(self, *elements: Element | None) -> None:
-        """Account for all that they hold: a note names them, or the VM has them as they are."""
+        """Mark these subtrees as read: a note reports them, or the VM has them unchanged."""
         for element in elements:
             self._note(element, _ALL)
 
     def unread(self, label: Callable[[Element], str] = kind_of, captions: Container[str] = ()) -> list[str]:
-        """The paths of what nobody read. Elements and attributes called as `captions` are no settings."""
+        """The paths of all unread settings. Elements and attributes named in `captions` are ignored."""
 
         def below(element: Element, path: tuple[str, ...]) -> Iterator[str]:
             if (read := self._read.get(element)) is None:

@@ -120,7 +120,7 @@ async def create_token(context: Context, request: requests.CreateToken) -> NewTo
                 f"the token {name} exists", hint=f"choose another name, or luc token rm {name}"
             )
         if len(access.tokens) >= TOKENS_MAX:
-            raise Refused(f"a LUC has at most {TOKENS_MAX} tokens", hint="luc token rm withdraws one")
+            raise Refused(f"a cluster has at most {TOKENS_MAX} tokens", hint="luc token rm revokes one")
         token = replace(token, role=request.role or usual)
         return replace(access, tokens=access.tokens | {digest(secret): token})
 
@@ -137,7 +137,7 @@ async def remove_token(context: Context, request: requests.RemoveToken) -> None:
             return replace(access, tokens={key: it for key, it in access.tokens.items() if it is not token})
         names = [token.name for token in access.tokens.values()]
         if name not in names:
-            # It may be a secret, and errors are kept.
+            # The name may be a secret, and errors are logged.
             secret = TOKEN_PREFIX in name
             raise UnknownObject("there is no such token") if secret else unknown("token", name, names)
         return replace(access, tokens={key: it for key, it in access.tokens.items() if it.name != name})
@@ -163,9 +163,7 @@ def _user(access: Access, name: str) -> User:
 
 def _local_user(access: Access, name: str, what: str) -> User:
     if (user := _user(access, name)).identity:
-        raise Refused(
-            f"the {what} of {name} comes from the provider of OpenID Connect", hint="change it there"
-        )
+        raise Refused(f"the {what} of {name} comes from the OpenID Connect provider", hint="change it there")
     return user
 
 

@@ -1,6 +1,6 @@
-"""The operation `readevents`: events after a cursor, with no gap that is not told.
+"""The operation `readevents`: events after a cursor. Every gap is reported.
 
-Each host stamps its events by its own clock, so the cursor has a place for each host that had some lately.
+Each host timestamps events with its own clock, so the cursor has a position for each recently active host.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from lucos.model.events import PROGRESS_KINDS
 
 PAGE_MAX = 1000
 BACKLOG_MAX = 4000
-"""Events of one host. It is less than a host keeps, so a full answer shows that older ones may be lost."""
+"""Events requested per host. Hosts keep more, so a full reply shows that older events may be missed."""
 PLACES_MAX = 50
 SKEW_S = 300.0
-"""A host's clock may be so far behind before its events count as read."""
+"""Tolerated clock lag. The events of a host that lags more count as already read."""
 
 
 class Cursor(msgspec.Struct, frozen=True, array_like=True):
@@ -71,13 +71,13 @@ async def _page(agent: AgentContext, hosts: list[str], cursor: Cursor) -> EventP
     async def ask(host: str) -> tuple[str, tuple[Event, ...] | None]:
         question = partial(QueryEvents, since_s=place(host), limit=BACKLOG_MAX)
         try:
-            told = await agent.runtime.ask(
+            reply = await agent.runtime.ask(
                 address(host, EVENTS), question, EVENTS_S if agent.whole else MANY_EVENTS_S
             )
         except Unreachable:
             return host, None
-        assert isinstance(told, Events)
-        return host, told.events
+        assert isinstance(reply, Events)
+        return host, reply.events
 
     known = {member.node for member in agent.members()}
     with suppress(Unreachable):
@@ -92,7 +92,7 @@ async def _page(agent: AgentContext, hosts: list[str], cursor: Cursor) -> EventP
             missed.add(host)
         # A host also has copies of some events of others.
         events = _oldest([*events, *(e for e in found if e.node == host and e.time_s > place(host))])
-    # A host that has left the LUC took its last events along.
+    # The last events of a host that has left the cluster are lost.
     gone = cursor.places.keys() - silent - {*hosts}
     waiting = sorted(silent, key=place)
     missed |= {*gone, *waiting[PLACES_MAX:]}
@@ -104,7 +104,7 @@ async def _page(agent: AgentContext, hosts: list[str], cursor: Cursor) -> EventP
 
 
 def _oldest(events: list[Event]) -> list[Event]:
-    """A page of them. Events of one instant stay together, as a cursor cannot part them."""
+    """The oldest page of events. Events with equal timestamps stay together: a cursor cannot split them."""
     events.sort(key=lambda event: event.time_s)
     return (
         [e for e in events if e.time_s <= events[PAGE_MAX - 1].time_s] if len(events) > PAGE_MAX else events
@@ -112,7 +112,7 @@ def _oldest(events: list[Event]) -> list[Event]:
 
 
 def _advanced(floor_s: float, places: dict[str, float], events: list[Event]) -> Cursor:
-    """`events` are the oldest that the hosts who answered had left."""
+    """The cursor after `events`, which are the oldest unread events of the hosts that answered."""
     places = places | {event.node: event.time_s for event in events}
     whole_s = events[-1].time_s if len(events) >= PAGE_MAX else float("inf")
     newest = sorted(places.values(), reverse=True)

@@ -1,4 +1,4 @@
-"""Operations on the LUC's provider of OpenID Connect."""
+"""Operations on the cluster's OpenID Connect provider."""
 
 from __future__ import annotations
 

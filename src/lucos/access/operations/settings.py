@@ -1,4 +1,4 @@
-"""Operations that ask all hosts: to serve HTTPS or not, and for their audit trails."""
+"""Operations that involve all hosts: enabling or disabling HTTPS, and reading the audit logs."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def enable_web(context: Context, request: requests.EnableWeb) -> WebState:
         raise InputError(f"{request.domain!r} is not a domain", hint="for h1.example.org, write example.org")
     if domain and not request.certificate:
         raise InputError(
-            "the LUC's own certificates have no domain", hint="give --certificate and --key, too"
+            "the cluster's own certificates have no domain", hint="give --certificate and --key, too"
         )
     settings = WebSettings(request.port, request.all_addresses, request.certificate, request.key, domain)
     if settings.port in HOST_PORTS:
@@ -93,18 +93,20 @@ async def web_hosts(context: Context, _: requests.WebHosts) -> list[WebHost]:
 async def audit(context: Context, request: requests.Audit) -> list[AuditRow]:
     rows: list[AuditRow] = []
     older, silent = await older_hosts(context.agent), []
-    async for host, told in _ask_all(context, partial(AskAudit, request=msgspec.json.encode(request)), older):
-        if told.error:
+    async for host, reply in _ask_all(
+        context, partial(AskAudit, request=msgspec.json.encode(request)), older
+    ):
+        if reply.error:
             silent.append(host)
         else:
-            rows += msgspec.json.decode(told.value, type=list[AuditRow])
+            rows += msgspec.json.decode(reply.value, type=list[AuditRow])
             rows = sorted(rows, key=lambda row: row.time_s)[-request.limit :]
     await warn_of_silent(context.agent, sorted(silent), context.emit)
     return rows
 
 
 async def _with_names(context: Context, settings: WebSettings) -> WebSettings:
-    """With what the certificate says of the hosts' names."""
+    """Add the domain and the DNS names from the custom certificate to the settings."""
     me, valid = context.agent.config.agent, x509.SubjectAlternativeName([])
     with suppress(OSError, ValueError, x509.ExtensionNotFound):
         certificate = x509.load_pem_x509_certificate(Path(settings.certificate).read_bytes())
@@ -114,7 +116,7 @@ async def _with_names(context: Context, settings: WebSettings) -> WebSettings:
     domain = settings.domain or urls.domain_in(names, node)
     wanted = [f"{node.lower()}.{domain}", f"*.{domain}"] if domain else [me.listen]
     if {*names, *map(str, valid.get_values_for_type(x509.IPAddress))}.isdisjoint(wanted):
-        why = f"{settings.certificate} is not valid for {wanted[0]}, so a page cannot go on from {node}"
+        why = f"{settings.certificate} is not valid for {wanted[0]}, so the web UI cannot fail over to {node}"
         await context.warn(node, f"{why}; use one that has each host's address, or its name in one domain")
     return msgspec.structs.replace(settings, domain=domain, names=tuple(it for it in names if "*" not in it))
 
@@ -129,9 +131,9 @@ async def _set(context: Context, request: requests.Request[object], settings: We
 async def _state(context: Context, settings: WebSettings | None) -> WebState:
     older = await older_hosts(context.agent)
     hosts = [WebHost(host, trouble="runs an earlier release" if settings else "") for host in older]
-    async for host, told in _ask_all(context, AskWeb, older):
+    async for host, reply in _ask_all(context, AskWeb, older):
         hosts.append(
-            WebHost(host, "", told.error) if told.error else msgspec.json.decode(told.value, type=WebHost)
+            WebHost(host, "", reply.error) if reply.error else msgspec.json.decode(reply.value, type=WebHost)
         )
     return WebState(settings, sorted(hosts, key=lambda host: (host.node != context.agent.node, host.node)))
 
@@ -144,11 +146,11 @@ async def _ask_all(
     async def ask(host: str) -> tuple[str, WebTold]:
         try:
             async with turns:
-                told = await agent.runtime.ask(address(host, WEB), question, ANSWER_S)
+                reply = await agent.runtime.ask(address(host, WEB), question, ANSWER_S)
         except Unreachable:
             return host, silent
-        assert isinstance(told, WebTold)
-        return host, told
+        assert isinstance(reply, WebTold)
+        return host, reply
 
     hosts, unlisted = await all_hosts(agent)
     await warn_of_silent(agent, unlisted, context.emit)

@@ -42,7 +42,7 @@ async def note_refusal(agent: AgentContext, caller: Caller, op: str, subject: st
 
 @asynccontextmanager
 async def audited(context: Context, request: Request[object], reads: bool = False) -> AsyncIterator[Context]:
-    """Note a request before it begins, and how it ends. One that `reads` is noted only if it is forbidden."""
+    """Log a request before it starts, and then its result. A read is logged only if it is forbidden."""
     agent, caller = context.agent, context.caller
     try:
         check_permission(context, request)
@@ -52,7 +52,7 @@ async def audited(context: Context, request: Request[object], reads: bool = Fals
     if reads:
         yield context
         return
-    # Root must be able to withdraw a token on a full drive.
+    # Root must be able to revoke a token on a full drive.
     async with noted(
         agent, audit.ADMITTED, caller, request.op, request.subject, always=not caller.token
     ) as receipt:
@@ -86,7 +86,7 @@ async def noted(
 
 @asynccontextmanager
 async def also_from_socket(context: Context, request: Request[object]) -> AsyncIterator[None]:
-    """For a change of who may use the API. Requests by HTTPS are in the trail already."""
+    """Audit a change of API access made on the local socket. HTTPS requests are already audited."""
     if context.caller.token:
         yield
     else:

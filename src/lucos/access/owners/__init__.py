@@ -1,1 +1,1 @@
-"""Confines the role operate to its own objects. `rules` says what each operation does for it."""
+"""Confines operators to their own objects. `rules` defines how each operation is restricted."""

@@ -1,7 +1,7 @@
-"""Admits what an owner's request makes: its names must be free, and its amounts within the quota.
+"""Admission control for an owner's request: new names must be free, and resources within the quota.
 
-A request first enters a hold into one record of the registry, and reads the LUC only then. So it sees each
-earlier request of any host: as a hold before its own, or by what that request has made.
+A request first adds a reservation (`Hold`) to one registry record, and only then reads the cluster's state.
+So it sees every earlier request from any host: as an earlier hold, or by the objects that it created.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from lucos.model.vm.data_disk import OF_DISK
 
 HOLDS = "owner-holds"
 HOLD_S = 600.0
-"""So long a hold outlasts a request of which nobody knows how it has ended."""
+"""How long a hold outlives a request whose outcome is unknown."""
 HOLDS_MAX = 32
-"""Of one owner."""
+"""Maximum number of holds per owner."""
 HOLD_BYTES_MAX, HOLDS_BYTES_MAX = 2**17, 2**20
 ROUNDS_MAX = 8
 
@@ -49,9 +49,7 @@ class Holds(msgspec.Struct, frozen=True):
 
 
 def no_quota(owner: str) -> Forbidden:
-    return Forbidden(
-        f"{owner} has no quota", hint=f"whoever governs this LUC gives one: luc quota set {owner}"
-    )
+    return Forbidden(f"{owner} has no quota", hint=f"an admin can set one: luc quota set {owner}")
 
 
 def taken(name: str) -> AlreadyExists:
@@ -65,20 +63,20 @@ async def admitted(
 ) -> AsyncIterator[None]:
     hold = Hold(secrets.token_hex(8), owner, tuple(names), dict(amounts), time.time() + HOLD_S)
     await check_upgraded(agent, f"the quota of {owner} cannot be kept")
-    await _judge(agent, hold, [])  # what has no chance must not stand in the way of others
+    await _check_admission(agent, hold, [])  # fail early, so that a hopeless request does not block others
     if dry_run:
         yield
         return
     earlier = await _enter(agent, hold)
     renewing, unsure = asyncio.create_task(_renew(agent, hold)), False
     try:
-        unused = await _judge(agent, hold, earlier)
+        unused = await _check_admission(agent, hold, earlier)
         await take_names(agent, names, but_from=owner)
         await change_names(agent, owner, add=names, drop=unused)
         try:
             yield
         except (Unreachable, asyncio.CancelledError):
-            unsure = bool(names)  # the tracker may go on; the work on an image ends with its request
+            unsure = bool(names)  # the tracker may continue; work on an image stops with its request
             raise
     finally:
         renewing.cancel()
@@ -87,8 +85,8 @@ async def admitted(
                 await _amend(agent, lambda holds: [each for each in holds if each.id != hold.id])
 
 
-async def _judge(agent: AgentComponents, hold: Hold, earlier: Sequence[Hold]) -> dict[str, float]:
-    """Raise if the request is not admitted. Returns the owner's names under which nothing is left."""
+async def _check_admission(agent: AgentComponents, hold: Hold, earlier: Sequence[Hold]) -> dict[str, float]:
+    """Raise if the request is not admitted. Returns the owner's names that no longer have any data."""
     stock, account = await read_stock(agent), (await accounts_of(agent, hold.owner)).get(hold.owner)
     if account is None:
         raise no_quota(hold.owner)
@@ -101,12 +99,12 @@ async def _judge(agent: AgentComponents, hold: Hold, earlier: Sequence[Hold]) ->
     for name in sorted({*hold.names} - (own & in_use)):
         if name.lower() in lowered:
             raise taken(name)
-    # A VM would take an image of its name for its disk.
+    # A VM would use an existing image of the same name as its disk.
     foreign = hold.amounts.keys() & stock.images.keys() - stock.images_of(account) - stock.live.disks.keys()
     if foreign:
         raise taken(min(foreign))
     needed = {*hold.names, *(own & in_use), *(name for each in pending for name in each.names)}
-    young_s = time.time() - HOLD_S  # such a name may be that of a later request
+    young_s = time.time() - HOLD_S  # a newer name may belong to a later request
     unused = {name: at_s for name, at_s in account.names.items() if name not in needed and at_s < young_s}
     had = merged(await amounts_of(agent, stock, account), *(each.amounts for each in pending))
     if hold.amounts.keys() - had.keys() and len(needed | account.names.keys() - unused.keys()) > NAMES_MAX:
@@ -116,9 +114,9 @@ async def _judge(agent: AgentComponents, hold: Hold, earlier: Sequence[Hold]) ->
 
 
 async def _enter(agent: AgentComponents, hold: Hold) -> list[Hold]:
-    """Returns the holds that came first."""
+    """Add the hold to the registry. Returns the earlier holds."""
     if len(msgspec.json.encode(hold)) > HOLD_BYTES_MAX:
-        raise Refused("these are too many VMs for one request of an owner", hint="make several of it")
+        raise Refused("these are too many VMs for one request of an owner", hint="split the request")
     earlier: list[Hold] = []
 
     def entered(holds: list[Hold]) -> list[Hold]:

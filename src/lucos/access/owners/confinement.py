@@ -29,7 +29,7 @@ from lucos.model import Event
 from lucos.model.events import EventKind
 
 REGISTRY_WAIT_S = 0.3
-_ASK = "ask whoever governs this LUC"
+_ASK = "ask an admin"
 _last_read: WeakKeyDictionary[object, dict[str, Account]] = WeakKeyDictionary()
 
 
@@ -56,7 +56,7 @@ async def confined(
         if event.kind == EventKind.WARNING or event.text == UNDER_WAY:
             await context.emit(view.masked(event))
             return
-        with suppress(Unreachable):  # the operation goes on without its progress
+        with suppress(Unreachable):  # the operation continues without progress events
             if await view.shows(event):
                 await context.emit(view.masked(event))
 
@@ -75,7 +75,7 @@ async def confined(
     try:
         return await rule.work(scope, replace(request, **checked))
     except LucError as error:
-        # These quote the caller's own words. To mask one would tell that the VM exists.
+        # These errors quote the caller's input. Masking a name would reveal that the VM exists.
         if not isinstance(error, UnknownObject | Forbidden | InputError):
             error.message = view.masked(error.message)
             error.args = (error.message,)
@@ -84,9 +84,10 @@ async def confined(
 
 
 async def _without_namesakes(context: Context) -> Context:
-    """A handler that confines itself goes by the caller's name, which means nothing without an account.
+    """The context for a handler that filters by the caller's name. A caller without an account matches
+    nothing.
 
-    The page polls these handlers, so they go on while the registry elects a leader.
+    The web UI polls these handlers, so cached accounts are used during a leader election.
     """
     owner, known = context.caller.name, _last_read.setdefault(context.agent, {})
     try:

@@ -1,4 +1,4 @@
-"""The rules of the operations by which an owner gets more: what each takes of names and of the quota."""
+"""Rules for operations that allocate resources to an owner: the names and quota that each needs."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ from lucos.resources.schedulers.queue import ListVjobs, Queued
 from lucos.volumes.lineage import Why
 
 IMAGES_MAX = 1000
-"""That one owner has made."""
+"""Maximum number of images created by one owner."""
 _SOME_DISK: Amounts = {"+kept": Amount(disk_bytes=1)}
-"""For what keeps data of a size that nobody knows yet. It is refused once the quota is used up."""
+"""A nominal amount for data of unknown size, so that the request is refused once the quota is used up."""
 
 
 async def run(scope: Scope, request: requests.Run) -> Any:
@@ -80,11 +80,11 @@ def _check_plan(plan: Plan, ve: str) -> None:
         usual = isinstance(action, Boot | Shutdown | Migrate) and not getattr(action, "amounts", ())
         if ve_of(action.vm) != ve or not usual:
             why = f"this plan does more than start, stop and move the VMs of {ve}"
-            raise Forbidden(why, hint="if hosts lack room, ask whoever governs this LUC to apply the file")
+            raise Forbidden(why, hint="if hosts lack capacity, ask an admin to apply the file")
 
 
 def _silent(scope: Scope) -> Context:
-    """The handler reads the file again, and gives its warnings."""
+    """A context that drops events, because the handler parses the file again and repeats the warnings."""
     return dataclasses.replace(scope.context, emit=lambda _: asyncio.sleep(0))
 
 
@@ -93,7 +93,7 @@ def _record_of(scope: Scope, ve: str) -> VirtualEnvironment | None:
 
 
 def _new_names(ve: VirtualEnvironment, known: VirtualEnvironment | None) -> set[str]:
-    """A data disk that a governor has attached may stay, and is still the governor's."""
+    """The names that the VE claims. A data disk that an admin has attached stays the admin's."""
     return {ve.name} | names_in(ve) - (names_in(known) if known else set())
 
 
@@ -123,7 +123,7 @@ async def delete(scope: Scope, request: requests.Delete) -> Any:
 
 
 async def _kept_disks(scope: Scope, vms: Sequence[VmSpec]) -> Amounts:
-    """The images that these VMs leave. The disks themselves go to the trash, and count there."""
+    """Quota for the images made from these VMs' disks. The disks go to the trash, and count there too."""
     if not (kept := [vm.id for vm in vms if not vm.fresh]):
         return {}
     stock, sizes_bytes = await scope.stock(), dict[str, int]()
@@ -143,7 +143,7 @@ async def keep(scope: Scope, request: requests.Request[Any]) -> Any:
 
 
 async def start(scope: Scope, request: requests.Start | requests.AttachDisk) -> Any:
-    """`from_store` sets the newer disk aside."""
+    """`from_store` moves the newer disk to the trash, which needs quota."""
     return await (keep(scope, request) if request.from_store else scope.handle(request))
 
 
@@ -168,13 +168,13 @@ async def undo(scope: Scope, request: requests.Undo) -> Any:
         last.ve, vms=tuple(vm for vm in last.ve.vms if last.command is Why.RESTORE or vm.id in last.volumes)
     )
     check_earlier(await scope.reach(), ve, known)
-    # Disks that are set aside count already.
+    # Disks in the trash are already counted.
     fresh = {vm.id for vm in ve.vms if vm.fresh}
     amounts = {
         n: it if n in fresh else it._replace(disk_bytes=0)
         for n, it in (await _amounts(scope, ve.vms)).items()
     }
-    # Else a second undo at the same time would be judged by this record, and take back the one before it.
+    # Without the lease, a concurrent undo would be checked against this record but undo the previous one.
     agent, owner = scope.context.whole_agent, scope.view.account.owner
     async with registry.leased(agent, ACCOUNTS + owner, f"another luc undo of {owner}"):
         if [*await documents_of(agent, f"{UNDO}{ve.name}/", Undo)][-1:] != [last]:
@@ -189,7 +189,7 @@ async def size_disk(scope: Scope, request: requests.CreateDisk | requests.Resize
 
 
 async def recover(scope: Scope, request: requests.Recover) -> Any:
-    """The volume counts already. Under another name it may be a copy, as a checkpoint can keep it."""
+    """The volume is already counted. A new name needs quota, because a checkpoint may force a copy."""
     name, volume = next((of.name, it) for of, it in (await scope.stock()).volumes if it.id == request.id)
     if name in scope.view.live.disks:
         await scope.disk(name.removesuffix(OF_DISK))
@@ -225,7 +225,7 @@ async def _new_images(scope: Scope, sizes_bytes: dict[str, int]) -> Amounts:
 
 
 async def all_jobs(scope: Scope) -> Sequence[VjobRow]:
-    """Of all owners, with those that have ended."""
+    """The jobs of all owners, including finished jobs."""
     agent = scope.context.whole_agent
     if agent.config.scheduler.strategy != "queue":
         return ()
@@ -237,7 +237,7 @@ async def all_jobs(scope: Scope) -> Sequence[VjobRow]:
 
 
 async def submit(scope: Scope, request: requests.Submit) -> Any:
-    # luc sends the name of the account on its user's machine.
+    # Ignore `user`: luc sends the login name on the client machine.
     request = replace(request, files=tuple(replace(job, user="") for job in request.files))
     jobs, own, others = await vjobs_from(_silent(scope), request), set[str](), set[str]()
     for row in await all_jobs(scope):

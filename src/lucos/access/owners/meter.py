@@ -1,4 +1,4 @@
-"""Counts the hours that VMs run. One host at a time takes the samples, for the whole LUC."""
+"""Counts the hours that VMs run. One host at a time takes the samples, for the whole cluster."""
 
 from __future__ import annotations
 

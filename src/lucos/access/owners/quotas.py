@@ -52,7 +52,7 @@ async def set_quota(context: Context, request: requests.SetQuota) -> None:
     owner, accounts = request.owner.lower(), await accounts_of(context.agent)
     _check_ports(request.ports or (), [each for each in accounts.values() if each.owner != owner])
     if owner not in accounts and len(accounts) >= ACCOUNTS_MAX:
-        raise Refused(f"a LUC has at most {ACCOUNTS_MAX} quotas", hint="luc quota rm removes one")
+        raise Refused(f"a cluster has at most {ACCOUNTS_MAX} quotas", hint="luc quota rm removes one")
     new = None if owner in accounts else await _new_account(context, owner, inherit=request.inherit)
     given = {field: getattr(request, field) for field in Quota.__struct_fields__}
     changes = {field: None if it == NO_LIMIT else it for field, it in given.items() if it is not None}
@@ -101,7 +101,7 @@ async def remove_quota(context: Context, request: requests.RemoveQuota) -> None:
 
 @operation(requests.Give, needs=Permission.GOVERN)
 async def give(context: Context, request: requests.Give) -> None:
-    """If it is interrupted, no owner reaches the object until it is repeated."""
+    """Transfer ownership. After an interruption, no owner can access the object until this is repeated."""
     agent, owner = context.agent, request.owner.lower()
     await check_upgraded(agent, f"{request.name} cannot get an owner")
     account, stock = (await accounts_of(agent, owner)).get(owner), await read_stock(agent)

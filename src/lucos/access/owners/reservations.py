@@ -38,7 +38,7 @@ async def reserved_for_others(agent: AgentComponents, account: Account) -> set[s
 
 
 async def end_reservations(agent: AgentComponents, names: Collection[str]) -> None:
-    """Of those `names` that exist again. If the registry fails, the owner needs `luc give`."""
+    """Release the reservations of `names` that exist again. If the registry fails, `luc give` is needed."""
     with suppress(LucError):
         found = await documents_of(agent, RESERVATIONS, Reservation) if names else ()
         if not (reserved := [each for each in found if each.name in names]):

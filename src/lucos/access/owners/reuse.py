@@ -1,4 +1,4 @@
-"""A governor may use a name that an owner has deleted. What it leaves must not be that owner's."""
+"""An admin may reuse a name that an owner has deleted. The new data must not belong to that owner."""
 
 from __future__ import annotations
 
@@ -49,12 +49,15 @@ async def reusing_names(context: Context, order: Message) -> AsyncIterator[None]
 
 @asynccontextmanager
 async def _taking_names(context: Context, order: Message) -> AsyncIterator[None]:
-    """Takes the names first, as the host may die. A refusal that has left nothing gives them back."""
-    agent, governs = context.agent, not context.caller.confined_to
-    if governs and isinstance(order, ManageVms | ManageDisk) and order.verb in ("remove", "rm"):
-        await _drop_overtaken(agent)
+    """Remove the names from other accounts first, in case this host dies.
+
+    The names are returned if the order is refused without leaving data.
+    """
+    agent, is_admin = context.agent, not context.caller.confined_to
+    if is_admin and isinstance(order, ManageVms | ManageDisk) and order.verb in ("remove", "rm"):
+        await _drop_transferred(agent)
     names = _names_of(order)
-    accounts = await accounts_of(agent) if governs and names else {}
+    accounts = await accounts_of(agent) if is_admin and names else {}
     if names := names & _held_in(accounts):
         names -= (await read_live(agent)).owners.keys()
     if not names:
@@ -94,8 +97,11 @@ def _names_of(order: Message) -> set[str]:
     return names
 
 
-async def _drop_overtaken(agent: AgentComponents) -> None:
-    """After a recovery or an interrupted `luc give`, only the record says that a name is another's."""
+async def _drop_transferred(agent: AgentComponents) -> None:
+    """Drop names from accounts if their objects have another owner.
+
+    That happens after a recovery or an interrupted `luc give`.
+    """
     if accounts := await accounts_of(agent):
         owners = (await read_live(agent)).owners
         for owner, account in accounts.items():

@@ -1,4 +1,4 @@
-"""One request of an owner, and the checks of the names in it. What is another's does not exist."""
+"""One request of an owner, and the checks of its names. Other owners' objects appear not to exist."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class Scope:
         return Reach(self.view.account, (await self.stock()).bases_of(self.view.account), names)
 
     async def ve(self, name: str) -> str:
-        """It may have been deleted."""
+        """Resolve the name of one of the owner's VEs, including deleted VEs."""
         return _among("VE", name, [each for each in self.view.names if not each.endswith(OF_DISK)])
 
     async def ve_of_vm(self, name: str) -> str:
@@ -85,7 +85,7 @@ class Scope:
         own = {it.disk.name: it for key, it in self.view.live.disks.items() if key in self.view.names}
         record = own[_among("disk", name, own)]
         if record.vm and ve_of(record.vm) not in self.view.names:
-            raise Forbidden(f"a VM of another owner has the disk {name}", hint="ask whoever governs this LUC")
+            raise Forbidden(f"a VM of another owner has the disk {name}", hint="ask an admin")
         return record.disk.name
 
     async def volume(self, volume_id: str) -> str:
@@ -105,7 +105,7 @@ class Scope:
         return _reference(reference, (await self.stock()).bases_of(self.view.account))
 
     async def own_image(self, reference: str) -> str:
-        """To change. Not the saved memory of a VM, which hosts load."""
+        """Resolve an image that the owner may change. Saved VM memory is excluded, because hosts load it."""
         reference = await self.image(reference)
         name = reference.partition("@")[0]
         if name in (await self.stock()).shared or not (is_plain(name) or may_be_volume(name)):
@@ -123,9 +123,7 @@ class Scope:
 
     async def image_tags(self, tags: tuple[str, ...]) -> tuple[str, ...]:
         if SHARED in checked_tags(tags):
-            raise Forbidden(
-                f"the tag {SHARED} gives an image to all owners", hint="ask whoever governs this LUC"
-            )
+            raise Forbidden(f"the tag {SHARED} gives an image to all owners", hint="ask an admin")
         return tags
 
 

@@ -1,4 +1,4 @@
-"""All that the LUC keeps under names, and which of it is an owner's."""
+"""An inventory of the cluster's named objects, and their owners."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from lucos.volumes.lineage import Lineage, Volume
 
 
 class Live(NamedTuple):
-    """What exists now. Data disks go by `NAME+disk`."""
+    """The existing VEs, data disks and jobs. Data disks are keyed by `NAME+disk`."""
 
     ves: dict[str, VirtualEnvironment]
     disks: dict[str, DiskRecord]
@@ -45,14 +45,17 @@ class Live(NamedTuple):
         return found | {name: ve.owner for name, ve in self.ves.items()}
 
     def names_of(self, account: Account) -> set[str]:
-        """Account and record must agree: a name in a record may be that of a removed user, or of a host's."""
+        """The account's names, except those whose object has another owner.
+
+        An object's owner field is not enough: it may name a removed user, or a Unix user of a host.
+        """
         owners = self.owners
         return {name for name in account.names if owners.get(name, account.owner) == account.owner}
 
 
 @dataclass(frozen=True)
 class Stock:
-    """What exists, and what is kept of the past."""
+    """The existing objects, plus volumes, undo records, checkpoints and images."""
 
     live: Live
     lineages: dict[str, Lineage]
@@ -68,13 +71,13 @@ class Stock:
 
     @property
     def records(self) -> list[VirtualEnvironment]:
-        """The VEs as they are, and as they may come back."""
+        """The current VE records, and those that a restore or an undo could bring back."""
         earlier = [each.ve for each in self.checkpoints if not each.void] + [each.ve for each in self.undos]
         return [*self.live.ves.values(), *earlier]
 
     @property
     def names(self) -> set[str]:
-        """Those under which anything is kept."""
+        """All names that still have a record or data."""
         data = [lineage.name for lineage, _ in self.volumes] + [n for n in self.images if not is_plain(n)]
         return {
             *self.live.owners,
@@ -83,7 +86,7 @@ class Stock:
         }
 
     def trusted_names(self, but_by: set[str]) -> set[str]:
-        """The VEs that others let in or wait for, whether they exist or not."""
+        """The VE names in other VEs' `allow` rules and `after` lists, whether these VEs exist or not."""
         found: set[str] = set()
         for ve in (ve for ve in self.live.ves.values() if ve.name not in but_by):
             allowed = ve.network.allow.values() if ve.network else ()
@@ -91,7 +94,7 @@ class Stock:
         return found
 
     def users_of(self, image: str) -> set[str]:
-        """The names of those that would read an image of this name at a later start."""
+        """The VEs, jobs and data disks that would read this image at a later start."""
         vms = [vm for ve in self.records for vm in ve.vms] + [
             vm for j in self.live.jobs.values() for vm in j.vms
         ]
@@ -100,7 +103,7 @@ class Stock:
         return {name for name, reference in uses if reference.partition("@")[0] == image}
 
     def images_of(self, account: Account) -> set[str]:
-        """Those that the owner has made, and those of its VMs and data disks."""
+        """The images that the owner has created, and those of the owner's VMs and data disks."""
         names = self.live.names_of(account)
         return {
             name
@@ -110,12 +113,12 @@ class Stock:
         }
 
     def bases_of(self, account: Account) -> set[str]:
-        """The images to start from. Not the disk of a VM: its name may pass to another owner."""
+        """The base images that the owner may use. VM disks are excluded: their names may change owner."""
         return self.shared | {name for name in self.images_of(account) if self.images[name].owner}
 
 
 def is_plain(image: str) -> bool:
-    """Whether no VM, data disk or job could ever take this image for its own."""
+    """Whether this image name can never collide with the image of a VM, data disk or job."""
     return not {*image} & {*".+"}
 
 
@@ -132,7 +135,7 @@ async def read_live(agent: AgentComponents) -> Live:
 
 
 async def read_stock(agent: AgentComponents) -> Stock:
-    """In the order in which a deletion passes data on, so that none is missed."""
+    """Read the inventory in the order in which a deletion moves data, so that nothing is missed."""
     return Stock(
         await read_live(agent),
         await lineages_of(agent),
@@ -152,7 +155,7 @@ def _catalogue(config: AgentConfig) -> tuple[dict[str, Named], set[str]]:
 
 
 async def sizes_of(agent: AgentComponents, references: Iterable[str]) -> dict[str, int]:
-    """In bytes; 0 for what is not in the store."""
+    """The sizes of images in bytes; 0 for images that are not in the store."""
     sizes = dict.fromkeys(["", *references], 0)
 
     def read() -> None:
@@ -191,5 +194,5 @@ async def amounts_of(agent: AgentComponents, stock: Stock, account: Account) -> 
 
 
 def of_upload(name: str) -> Amounts:
-    """It counts with the most that it can grow to, so that its further pieces need no check."""
+    """An upload counts with its maximum size, so that later pieces need no quota check."""
     return {f"+{name}": Amount(disk_bytes=INPUT_BYTES_MAX)}

@@ -1,4 +1,4 @@
-"""Operations that tell the hours used."""
+"""Operations that report usage in hours."""
 
 from __future__ import annotations
 

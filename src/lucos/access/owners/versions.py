@@ -1,4 +1,4 @@
-"""The room that checkpoints and snapshots add to a disk."""
+"""The space that checkpoints and snapshots add to a disk."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from lucos.images.blobs.headers import Version
 
 STEPS_KEPT = 20_000
 _steps_bytes: dict[tuple[bytes, bytes], int] = {}
-"""By the roots of two versions, which never change. Those of a terabyte take long to compare."""
+"""Cache of diff sizes, keyed by the immutable roots of two versions. Comparing terabytes is slow."""
 
 
 def versions_bytes(config: AgentConfig, images: Iterable[str]) -> dict[str, int]:
-    """What the kept versions of each image have changed; 0 if that cannot exceed its size. It blocks."""
+    """Bytes changed by each image's retained versions; 0 if that cannot exceed the image's size. Blocks."""
     found = {}
     with closing(open_images(config)) as library:
         for image in images:
@@ -32,7 +32,7 @@ def _changed_bytes(blobs: Blobs, blob: str) -> int:
     steps: dict[bytes, tuple[Version, Version]] = {}
     for before, after in pairwise(kept):
         if after.root != kept[0].root:
-            steps.setdefault(after.root, (before, after))  # a revert takes no room
+            steps.setdefault(after.root, (before, after))  # a revert takes no space
     return sum(_step_bytes(blobs, *step) for step in steps.values()) if len(steps) > 1 else 0
 
 

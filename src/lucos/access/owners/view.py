@@ -1,4 +1,4 @@
-"""The agent as the handler of an owner's request sees it: a LUC that has only the owner's objects.
+"""The agent as the handler of an owner's request sees it: a cluster that has only the owner's objects.
 
 So lists, tags, patterns, short names and the hints of errors need no filter of their own.
 """
@@ -84,7 +84,7 @@ class View:
         topic, name = event.kind.partition(".")[0], stem_of(event.subject)
         if topic not in _EVENT_TOPICS:
             return False
-        if event.time_s > self._read_s:  # names come and go while a client follows
+        if event.time_s > self._read_s:  # ownership can change while a client follows events
             self._read_s, owner = time.time(), self.account.owner
             account = (await accounts_of(self._agent, owner)).get(owner)
             self._since = account.names if account else {}
@@ -92,7 +92,7 @@ class View:
         return name in self._since and event.time_s >= self._since[name]
 
     def masked(self, told: T) -> T:
-        """Without the VMs of others, which the solver and the hosts name in their reasons."""
+        """Redact other owners' VM names, which appear in the messages of the solver and the hosts."""
 
         def hidden(found: re.Match[str]) -> str:
             of = self.live.ves.get(found[1]) or self.live.jobs.get(found[1])

@@ -1,1 +1,1 @@
-"""What owners may have and have used. `lucos.access.owners` holds requests to it."""
+"""The quotas and usage of owners. `lucos.access.owners` enforces the quotas."""

@@ -13,7 +13,7 @@ ACCOUNTS = "owner/"
 RESERVATIONS = "reserved-name/"
 ACCOUNTS_MAX = 2000
 NAMES_MAX = 2000
-"""Of one owner."""
+"""Maximum number of names per owner."""
 
 
 class Quota(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -28,10 +28,10 @@ class Quota(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Account(msgspec.Struct, frozen=True):
-    """What bears the owner's name from before `since_s` is a namesake's.
+    """An owner's account. Objects from before `since_s` belong to an earlier user of the same name.
 
-    `names` has VEs, batch jobs and data disks (`NAME+disk`), each with the time at which the owner got it.
-    A name stays after a deletion, as volumes and their images do not say whose they were.
+    `names` has VEs, batch jobs and data disks (`NAME+disk`), each with the time at which the owner got it. A
+    name stays after a deletion, because volumes and their images do not record an owner.
     """
 
     owner: str
@@ -41,7 +41,7 @@ class Account(msgspec.Struct, frozen=True):
 
     @property
     def upload_mark(self) -> str:
-        """Ends the names of the owner's inputs of jobs."""
+        """The suffix that identifies this owner's uploaded job inputs."""
         return sha256(f"{self.owner} {self.since_s}".encode()).hexdigest()[:16]
 
     def has_made(self, by: str, time_s: float) -> bool:

@@ -19,7 +19,7 @@ class Amount(NamedTuple):
 
 
 Amounts = Mapping[str, Amount]
-"""By the name of a VM, a volume or an image. So what is both asked for and on record counts once."""
+"""Amounts by VM, volume or image name, so that an object both requested and recorded counts once."""
 
 
 def of_disk(disk: DataDisk, size_bytes: Callable[[str], int]) -> Amounts:
@@ -27,7 +27,7 @@ def of_disk(disk: DataDisk, size_bytes: Callable[[str], int]) -> Amounts:
 
 
 def of_vms(vms: Iterable[VmSpec], size_bytes: Callable[[str], int]) -> Amounts:
-    """A VM counts with its maxima, as a guest need not give back what it once had."""
+    """A VM counts with its hotplug maxima, because a guest can refuse to release CPUs or memory."""
     found: dict[str, Amount] = {}
     for vm in vms:
         disk_bytes = max(vm.disk_gib * GIB, size_bytes(vm.image))
@@ -50,7 +50,10 @@ def total(amounts: Amounts) -> Amount:
 
 
 def check_quota(account: Account, had: Amounts, wanted: Amounts) -> None:
-    """Raise `Refused` if something grows beyond its limit. Who is beyond it may still do the rest."""
+    """Raise `Refused` if a resource grows beyond its limit.
+
+    An owner over quota may still do anything else.
+    """
     quota = account.quota
     limits = (
         (quota.cpus, 1, "CPUs"),
@@ -62,10 +65,10 @@ def check_quota(account: Account, had: Amounts, wanted: Amounts) -> None:
     ):
         if limit is not None and after > max(before, limit * unit):
             has, more = (f"{round(each / unit, 2):.10g}" for each in (before, after - before))
-            kept = "disks that are set aside" if unit == GIB else "stopped VMs and waiting jobs"
+            kept = "disks in the trash" if unit == GIB else "stopped VMs and waiting jobs"
             raise Refused(
                 f"the quota of {account.owner} is {limit} {what}: "
                 f"{has} are taken or asked for, and this needs "
                 + ("more" if more == "0" else f"{more} more"),
-                hint=f"{kept} count too; delete some, or ask whoever governs this LUC for luc quota set",
+                hint=f"{kept} count too; delete some, or ask an admin for luc quota set",
             )

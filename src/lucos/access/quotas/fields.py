@@ -1,6 +1,6 @@
-"""What an owner may say in each field of a VE or a batch job. A field without a rule must keep its default.
+"""The values that an owner may set in a VE or a batch job. A field without a rule must keep its default.
 
-What a governor has put into the owner's VE may always stay.
+Values that an admin has set in the owner's VE may always stay.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from lucos.model.vm.limits import USUAL_SHARES, Limits
 from lucos.model.vm.near import USERS, site_in
 
 RULE_KINDS = ("among", "ban", "fence", "gather", "latency", "split", "splitAmong", "spread")
-"""These say where the VE's own VMs run. Others keep hosts or capacity from other owners."""
-_GOVERNOR = "leave it out, or have whoever governs this LUC apply the file"
+"""Placement rules that affect only the VE's own VMs. Other kinds could deny capacity to other owners."""
+_ADMIN_HINT = "leave it out, or have an admin apply the file"
 
 
 class Reach(NamedTuple):
-    """The `images` that an owner may start from, and the `names` of its VEs and jobs, in small letters."""
+    """The base `images` that an owner may use, and the lower-case `names` of the owner's VEs and jobs."""
 
     account: Account
     images: Container[str]
@@ -35,24 +35,24 @@ class Reach(NamedTuple):
 
 
 Rule = Callable[[Reach, Any], str]
-"""Returns a hint if it refuses the value. It gets the items of a tuple one by one."""
+"""Checks a value, or each item of a tuple. Returns a hint if the value is refused."""
 
 
 def _free(names: str) -> dict[str, Rule]:
-    """A value that has fields is still held to their rules."""
+    """Allow any value in these fields. Nested structs are still checked."""
     return dict.fromkeys(names.split(), lambda *_: "")
 
 
 def _closed(names: str) -> dict[str, Rule]:
-    return dict.fromkeys(names.split(), lambda *_: _GOVERNOR)
+    return dict.fromkeys(names.split(), lambda *_: _ADMIN_HINT)
 
 
-def _only(allows: Callable[[Reach, Any], object], hint: str = _GOVERNOR) -> Rule:
+def _only(allows: Callable[[Reach, Any], object], hint: str = _ADMIN_HINT) -> Rule:
     return lambda reach, value: "" if allows(reach, value) else hint
 
 
 def _granted(option: str) -> str:
-    return f"luc quota ls shows what you may; whoever governs this LUC allows more by luc quota set {option}"
+    return f"luc quota ls shows your limits; an admin can raise them with luc quota set {option}"
 
 
 _image = _only(
@@ -124,7 +124,7 @@ RULES: dict[type[msgspec.Struct], dict[str, Rule]] = {
         "input": _only(lambda reach, name: name.endswith(reach.account.upload_mark), "upload it yourself"),
     },
 }
-# What makes an item of a tuple the same as one on record. So an address cannot move to another port or LAN.
+# Keys that match a tuple's items to the recorded ones, so an address cannot move to another port or LAN.
 _IDENTITY: dict[type, Callable[[Any], object]] = {
     VmSpec: lambda vm: vm.id,
     DataDisk: lambda disk: disk.name,
@@ -135,15 +135,15 @@ _IDENTITY: dict[type, Callable[[Any], object]] = {
 
 
 def check_ve(reach: Reach, ve: VirtualEnvironment, known: VirtualEnvironment | None) -> None:
-    """Raise `Forbidden` for what the VE of a file may not have. `known` is its record."""
+    """Raise `Forbidden` if the VE has settings that the owner may not use. `known` is its stored record."""
     check_fields(reach, ve.name, ve, known)
     if schedule_in(ve.source) != schedule_in(known.source if known else ""):
-        hint = "leave it as it is, or have whoever governs this LUC apply the file"
+        hint = "leave it as it is, or have an admin apply the file"
         raise Forbidden(f"{ve.name}: an owner cannot set or change [backup]", hint=hint)
 
 
 def check_earlier(reach: Reach, ve: VirtualEnvironment, known: VirtualEnvironment | None) -> None:
-    """A record that comes back must not bring ports, LANs or an uplink that were taken away since."""
+    """Check that a restored VE record has no ports, LANs or uplink that have since been revoked."""
 
     def ways_out(record: VirtualEnvironment) -> VirtualEnvironment:
         vms = tuple(
@@ -156,7 +156,7 @@ def check_earlier(reach: Reach, ve: VirtualEnvironment, known: VirtualEnvironmen
     try:
         check_fields(reach, ve.name, ways_out(ve), known and ways_out(known))
     except Forbidden as error:
-        raise Forbidden(error.message, hint="whoever governs this LUC can bring it back") from None
+        raise Forbidden(error.message, hint="an admin can bring it back") from None
 
 
 def check_fields(reach: Reach, subject: str, given: msgspec.Struct, known: object = None) -> None:
@@ -168,7 +168,7 @@ def check_fields(reach: Reach, subject: str, given: msgspec.Struct, known: objec
         earlier = {_identity(each): each for each in _items(had)}
         for item in _items(value):
             before = earlier.get(_identity(item))
-            if item != before and (hint := rules[field](reach, item) if field in rules else _GOVERNOR):
+            if item != before and (hint := rules[field](reach, item) if field in rules else _ADMIN_HINT):
                 said = f"{field} = {msgspec.json.encode(item).decode()[:80]}"
                 raise Forbidden(f"{subject}: {reach.account.owner} may not have {said}", hint=hint)
             if isinstance(item, msgspec.Struct):

@@ -15,7 +15,7 @@ LINES_MAX = 2000
 """Further VEs of the month are summed up for each owner."""
 OTHERS = "(others)"
 GAP_MAX_S = 300.0
-"""Of a longer time without a sample only this much counts: the VMs may have been off, too."""
+"""The longest gap between samples that is charged: in a longer outage the VMs may have been off."""
 
 
 class Line(NamedTuple):

@@ -1,1 +1,1 @@
-"""What the server, the agent and `luc` share of the routes below `/auth/`."""
+"""Code for the `/auth/` routes that the server, the agent and `luc` share."""

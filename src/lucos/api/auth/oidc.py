@@ -1,4 +1,4 @@
-"""Requests to a provider of OpenID Connect. They block, follow no redirection, and use no proxy."""
+"""Requests to an OpenID Connect provider. They block, follow no redirection, and use no proxy."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ANSWER_S = 10.0
 ANSWER_BYTES_MAX = 1024 * 1024
 _REFUSALS = {
     "invalid_grant": "log in again",
-    "invalid_client": "luc web oidc enable needs the id and the secret that the provider has for this LUC",
+    "invalid_client": "luc web oidc enable needs this cluster's client ID and secret at the provider",
     "unauthorized_client": "the provider must allow this client the flow with an authorization code",
 }
 
@@ -56,7 +56,7 @@ def fetch(
     authorization: str = "",
     form: Mapping[str, str] | None = None,
 ) -> T:
-    """No error has the provider's words, which may repeat a secret."""
+    """Fetch JSON from the provider. Errors never quote the response, which may contain a secret."""
     parts, until_s, body = _split(url), time.monotonic() + ANSWER_S, b""
     headers = {"Accept": "application/json", "User-Agent": f"luc/{lucos.__version__}"}
     headers |= {"Authorization": authorization} if authorization else {}
@@ -74,7 +74,7 @@ def fetch(
             return msgspec.json.decode(body, type=kind)
     except ssl.SSLCertVerificationError as error:
         why = f"its certificate is not trusted ({error.verify_message})"
-        raise _failed(url, why, "luc web oidc enable --ca-file names its authority") from None
+        raise _failed(url, why, "luc web oidc enable --ca-file names its CA") from None
     except OSError as error:
         raise _failed(url, error.strerror or "it does not answer") from None
     except (ValueError, RecursionError, http.client.HTTPException):
@@ -97,7 +97,7 @@ def _trust(ca: str) -> ssl.SSLContext:
     try:
         context = ssl.create_default_context(cadata=ca or None)
     except (ssl.SSLError, TypeError):
-        raise InputError("the provider's authority is not a certificate as PEM text") from None
+        raise InputError("the provider's CA is not a certificate as PEM text") from None
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # hosts with Python 3.11 and 3.13 must agree
     return context
 

@@ -12,7 +12,7 @@ from lucos.api.web import Credentials, Role
 
 PASSWORD_LENGTH_MIN, PASSWORD_LENGTH_MAX = 12, 256
 HASH_HEAD = "$argon2id$v=19$m=65536,t=3,p=1$"
-"""No hash has other costs: they bound the memory of a login, and make all take the same time."""
+"""All hashes use these cost parameters, which bound a login's memory and make its duration uniform."""
 _HASH = "^" + HASH_HEAD.replace("$", r"\$") + r"[A-Za-z0-9+/]{22}\$[A-Za-z0-9+/]{43}\Z"
 
 PasswordHash = Annotated[str, Meta(pattern=_HASH)]
@@ -37,7 +37,7 @@ class NewPassword(Form, frozen=True):
 
 
 class OidcStart(Form, frozen=True):
-    """`redirect_uri`: the address of the page, `https://HOST:PORT/`."""
+    """`redirect_uri`: the address of the web UI, `https://HOST:PORT/`."""
 
     redirect_uri: Typed
 
@@ -73,12 +73,12 @@ class Session(msgspec.Struct, frozen=True):
 
 
 class OidcSettings(msgspec.Struct, frozen=True):
-    """A provider of OpenID Connect.
+    """An OpenID Connect provider.
 
     `roles`: the role of each group.
     `groups_claim`: the claim that lists a user's groups.
     `scopes`: asked for besides `openid`.
-    `ca`: the authority of the provider's certificate as PEM text; empty for those of the system.
+    `ca`: the CA of the provider's certificate as PEM text; empty for the system's CAs.
     """
 
     issuer: str
@@ -99,31 +99,31 @@ def login_socket(gate_socket: str | Path) -> Path:
 
 
 class _Question(msgspec.Struct, frozen=True, tag=True):
-    """One line on the `login_socket`, to which no client's bytes go."""
+    """A request from the HTTPS server on the `login_socket`. Client bytes are never relayed there."""
 
 
 class AskUrls(_Question, frozen=True):
-    """For the URLs from which a page may go on."""
+    """Request the URLs of the hosts that the web UI may fail over to."""
 
 
 class AskOrigin(_Question, frozen=True):
-    """Whether a page of this origin is the LUC's own."""
+    """Ask whether this browser origin belongs to the cluster."""
 
     origin: str
 
 
 class AskOidc(_Question, frozen=True):
-    """For the `OidcClient`, or null."""
+    """Request the `OidcClient`; null if none is configured."""
 
 
 class AskHash(_Question, frozen=True):
-    """For the hash of a user's password, or ""."""
+    """Request a user's password hash; "" if there is none."""
 
     user: str
 
 
 class PasswordProved(_Question, frozen=True):
-    """For a `Session`, if the user still has this hash."""
+    """Request a `Session` after a password check. Fails if the user's hash has changed."""
 
     address: str
     user: str
@@ -132,7 +132,7 @@ class PasswordProved(_Question, frozen=True):
 
 
 class OidcProved(_Question, frozen=True):
-    """For a `Session`, if the LUC still has these settings."""
+    """Request a `Session` after an OIDC login. Fails if the OIDC settings have changed."""
 
     address: str
     settings: OidcSettings

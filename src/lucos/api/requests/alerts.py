@@ -11,9 +11,9 @@ from lucos.api.requests.base import Command, Request
 
 
 class Alerts(Request[list[AlertRow]], frozen=True):
-    """List what is wrong now.
+    """List the current alerts.
 
-    `all`: also what was over in the last 7 days, if there is a receiver.
+    `all`: also list alerts resolved in the last 7 days, if there is a receiver.
     """
 
     command: ClassVar = Command("alert ls", example="--all")
@@ -21,9 +21,9 @@ class Alerts(Request[list[AlertRow]], frozen=True):
 
 
 class AddReceiver(Request[ReceiverRow], frozen=True):
-    """Adds or replaces one. `secret` is a webhook's URL, or with `mail` the password of its user.
+    """Add or replace a receiver. `secret` is a webhook's URL, or with `mail` the SMTP password.
 
-    `ca` has PEM certificates to trust in place of the system's. With `test`, a message must get through.
+    `ca` has PEM certificates to trust in place of the system's. With `test`, a message must be delivered.
     """
 
     name: ReceiverName
@@ -35,7 +35,7 @@ class AddReceiver(Request[ReceiverRow], frozen=True):
 
 
 class Receivers(Request[list[ReceiverRow]], frozen=True):
-    """List the receivers of alerts, and why one does not get them."""
+    """List the receivers of alerts, with their delivery errors."""
 
     command: ClassVar = Command("alert receivers")
 
@@ -51,7 +51,7 @@ class TryReceiver(Request[None], frozen=True):
 
 
 class RemoveReceiver(Request[None], frozen=True):
-    """Send a receiver no more alerts, and forget its secret.
+    """Remove a receiver of alerts, and its secret.
 
     `name`: the receiver's name.
     """

@@ -1,4 +1,4 @@
-"""Requests about backups. `target` is a target's name, and may be left out while the LUC has only one."""
+"""Requests about backups. `target` is a target's name, and is optional if there is only one target."""
 
 from __future__ import annotations
 
@@ -44,13 +44,13 @@ class ShowTargetKey(Request[TargetAccess], frozen=True):
 
 
 class RemoveTarget(Request[None], frozen=True):
-    """The LUC forgets the target and its key. The backups stay."""
+    """Remove the target and its key from the cluster. The backups stay."""
 
     name: str
 
 
 class RunBackup(Request[list[Outcome]], frozen=True):
-    """Of a `ve`, of those with the `tags`, or of `+luc`. An outcome's `image` is the backup's id."""
+    """Back up a `ve`, the VEs with the `tags`, or `+luc`. An outcome's `image` is the backup's id."""
 
     ve: str = ""
     target: str = ""
@@ -70,9 +70,9 @@ class Backups(Request[list[BackupRow]], frozen=True):
 
 
 class RestoreBackup(Request[list[Outcome]], frozen=True):
-    """Makes a new VE of the newest backup of `ve`, or of that `backup`. With a `name`, it is a copy.
+    """Restore the newest backup of `ve`, or the given `backup`, as a new VE. A `name` makes it a copy.
 
-    `force`: also if the image store may lack the room.
+    `force`: restore even if the image store may lack free space.
     """
 
     ve: str = ""
@@ -89,7 +89,7 @@ class RestoreBackup(Request[list[Outcome]], frozen=True):
 
 
 class VerifyBackups(Request[BackupVerification], frozen=True):
-    """Reads back all backups, those of `ve`, or one. With `boot` it takes one, and starts it as a test."""
+    """Read back all backups, those of `ve`, or one. `boot` verifies one backup, and test-boots it."""
 
     ve: str = ""
     target: str = ""
@@ -103,7 +103,7 @@ class VerifyBackups(Request[BackupVerification], frozen=True):
 
 
 class PlanPrune(Request[list[BackupRow]], frozen=True):
-    """The backups, each with why it is `kept`: by `keep`, or without that by the schedules."""
+    """List the backups, with the reasons why each is `kept`. Retention is `keep`, or else the schedules'."""
 
     ve: str = ""
     target: str = ""
@@ -111,7 +111,7 @@ class PlanPrune(Request[list[BackupRow]], frozen=True):
 
 
 class PruneBackups(Request[BackupsPruned], frozen=True):
-    """Deletes the backups `remove`, then the data that no backup needs. See `waiting_for` for `abandon`."""
+    """Delete the backups in `remove`, then unused data. `abandon` takes ids from `waiting_for`."""
 
     target: str = ""
     remove: tuple[str, ...] = ()
@@ -145,7 +145,7 @@ class RemoveSchedule(Request[None], frozen=True):
 
 
 class RestoreLuc(Request[list[str]], frozen=True):
-    """Adds the records of a `backup` of a LUC that this one lacks. Answers the VEs that it had."""
+    """Restore the missing records from a cluster `backup`. Returns the names of the VEs in that backup."""
 
     access: TargetAccess
     backup: str

@@ -1,4 +1,4 @@
-"""Requests about what runs in guests, and the ways into them."""
+"""Requests that run commands in guests, or connect to them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from lucos.model.vm.guest_commands import FilePiece, Shell
 class Exec(Request[list[answers.GuestRan]], frozen=True):
     """Run a `line` of the shell in guests. `target` may be a pattern, such as `shop.web*`.
 
-    `parallel`: in so many at a time; 0: in all. `data`: its standard input. `binary`: `out` is in base64.
+    `parallel`: maximum VMs at a time; 0: no limit. `data`: its standard input. `binary`: `out` is in base64.
     `vms`: exactly these, instead of `target`. With `tags`, `target` is "". `shell`: `sh`, `powershell`, or
     `any`: PowerShell on Windows and sh elsewhere.
     `piece`: append `data` to a file, or read from it, instead of running `line`.
@@ -61,7 +61,7 @@ class Console(Request[None], frozen=True):
 
 
 class Screen(Request[None], frozen=True):
-    """After the answer the socket carries the VM's screen as VNC, until the VM leaves its host."""
+    """After the answer the socket carries the graphical console (VNC), until the VM leaves its host."""
 
     carries_bytes: ClassVar[bool] = True
     vm: str

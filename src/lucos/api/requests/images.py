@@ -32,7 +32,10 @@ class ImageInfo(Request[answers.ImageDetails], frozen=True):
 
 
 class FindImage(Request[answers.ImageVersion], frozen=True):
-    """For a client that asks its user first. `to_delete`: refuse if a VM or a checkpoint needs it."""
+    """Resolve a reference before a confirmation prompt.
+
+    `to_delete`: refuse if a VM or checkpoint needs it.
+    """
 
     reference: str
     to_delete: bool = False
@@ -82,7 +85,7 @@ class ExportImage(Request[answers.ImageVersion], frozen=True):
 
 
 class CloneImage(Request[answers.ImageVersion], frozen=True):
-    """Make the new `image`. The answer is the version that it begins as."""
+    """Clone a version as the new `image`. Returns the source version."""
 
     reference: str
     image: str
@@ -117,7 +120,7 @@ class DeleteImage(Request[answers.ImageVersion], frozen=True):
 
 
 class CollectImages(Request[answers.ImageCollection], frozen=True):
-    """Free the room of what no image needs."""
+    """Run garbage collection on the image store."""
 
 
 class VerifyImages(Request[answers.ImageVerification], frozen=True):
@@ -127,10 +130,10 @@ class VerifyImages(Request[answers.ImageVerification], frozen=True):
 
 
 class Orphans(Request[dict[str, str]], frozen=True):
-    """The pins of disks on hosts that have left the LUC, each with its host."""
+    """The pins of disks on hosts that have left the cluster, each with its host."""
 
 
 class ReleaseOrphans(Request[int], frozen=True):
-    """Give up the data that these `pins` keep, if they are still orphans. The answer is their number."""
+    """Release these `pins` and their data, if they are still orphans. Returns the number released."""
 
     pins: tuple[str, ...]

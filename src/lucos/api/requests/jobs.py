@@ -21,7 +21,7 @@ class JobFile(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fi
 
     `only`: these jobs of its array.
     `input`: what `upload` answered, if the file names an input.
-    `user`: whose share it uses; by default, that of who asks.
+    `user`: the user whose fair share is charged; by default, the caller.
     """
 
     file: VeFile
@@ -42,7 +42,7 @@ class Submit(Request[list[VjobRow]], frozen=True):
 
 
 class Cancel(Request[VjobRow], frozen=True):
-    """Of an array, the answer is its first job."""
+    """Cancel a job or an array. For an array, returns its first job."""
 
     name: str
 
@@ -72,7 +72,7 @@ class Upload(Request[str], frozen=True):
 
 
 class Download(Request[bytes], frozen=True):
-    """2 MiB of a file that an `Exit` names; less at its end."""
+    """Read up to 2 MiB of a job's log or results, as named in an `Exit`."""
 
     file: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-z.]{1,64}\Z")]
     offset: Annotated[int, msgspec.Meta(ge=0)] = 0

@@ -1,4 +1,4 @@
-"""Requests for Prometheus and for the page."""
+"""Requests for Prometheus and for the web UI."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class ScrapeTargets(Request[list[ScrapeTarget]], frozen=True):
 
 
 class Overview(Request[LucOverview], frozen=True):
-    """The LUC at a glance, from the last survey.
+    """The cluster at a glance, from the last survey.
 
     `site`: take the hosts from this site.
     `fresh`: wait up to 0.8 s for a new survey, as after a change.
@@ -83,7 +83,7 @@ class HostWindow(Request[HostRows], frozen=True):
 
 
 class LoadHistory(Request[LoadSeries], frozen=True):
-    """The load of a `vm`, of the host `node`, or else of the LUC. Hosts record it after `luc web enable`."""
+    """The load of a `vm`, of the host `node`, or else of the cluster. Recorded after `luc web enable`."""
 
     vm: str = ""
     node: str = ""

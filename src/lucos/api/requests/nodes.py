@@ -41,7 +41,7 @@ class Events(Request[None], frozen=True):
 
 
 class Drain(Request[answers.DrainReport], frozen=True):
-    """Without `timeout_s` it waits until no VM has been on its way for five minutes, then for the disks."""
+    """Without `timeout_s`, waits until no VM has been migrating for five minutes, then for the disks."""
 
     node: str
     wait: bool = True
@@ -53,7 +53,7 @@ class Undrain(Request[None], frozen=True):
 
 
 class Evacuate(Request[list[Outcome]], frozen=True):
-    """Empty the asked host, which shuts down. VMs that cannot move, or not within `move_s`, are suspended."""
+    """Drain the asked host before its shutdown. VMs that cannot migrate within `move_s` are suspended."""
 
     move_s: float | None = None
 
@@ -63,11 +63,11 @@ class Invite(Request[answers.Invitation], frozen=True):
 
 
 class Keys(Request[answers.KeyState], frozen=True):
-    """How the authority and the keys stand."""
+    """The status of the CA, the keys and their rotation."""
 
 
 class RenewKeys(Request[None], frozen=True):
-    """Begin to change the key of membership, and with `authority` that too. `keys` says how it stands."""
+    """Start rotating the gossip key, and with `authority` the CA too. `keys` reports the progress."""
 
     authority: bool = False
 
@@ -77,12 +77,12 @@ class Leave(Request[None], frozen=True):
 
 
 class Depart(Request[None], frozen=True):
-    """Take the asked host out of the LUC: its part of the registry, its name, its certificate."""
+    """Remove the asked host from the cluster: its registry membership, its name and its certificate."""
 
     force: bool = False
 
 
 class Remove(Request[None], frozen=True):
-    """Remove a host that is gone for good. Others refuse it if it comes back."""
+    """Remove a permanently lost host. Other hosts refuse it if it comes back."""
 
     node: str

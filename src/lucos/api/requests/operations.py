@@ -13,7 +13,7 @@ from lucos.api.requests.base import Command, Request
 class Operations(Request[list[OperationRow]], frozen=True):
     """List the operations of all hosts, the newest last.
 
-    `limit`: how many that have ended to list.
+    `limit`: how many finished operations to list.
     """
 
     command: ClassVar = Command("operation ls", example="--limit 100")
@@ -21,7 +21,7 @@ class Operations(Request[list[OperationRow]], frozen=True):
 
 
 class ShowOperation(Request[OperationRow], frozen=True):
-    """Show how an operation stands, or how it has ended.
+    """Show an operation's progress or result.
 
     `id`: the operation's id.
     """
@@ -31,10 +31,10 @@ class ShowOperation(Request[OperationRow], frozen=True):
 
 
 class WaitOperation(Request[OperationRow], frozen=True):
-    """Wait until an operation has ended, and fail if it is not done.
+    """Wait until an operation has finished, and fail unless it succeeded.
 
     `id`: the operation's id.
-    `timeout_s`: stop waiting after this many seconds; the operation goes on.
+    `timeout_s`: stop waiting after this many seconds; the operation continues.
     """
 
     command: ClassVar = Command("operation wait", example="3f9c01d27ab4")
@@ -43,7 +43,7 @@ class WaitOperation(Request[OperationRow], frozen=True):
 
 
 class CancelOperation(Request[OperationRow], frozen=True):
-    """Abort a migration or a drain. Any other operation finishes its step, and begins no further one.
+    """Abort a migration or a drain. Any other operation stops after its current step.
 
     `id`: the operation's id.
     """

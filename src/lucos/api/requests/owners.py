@@ -1,4 +1,4 @@
-"""Requests about owners: quotas, gifts and hours used."""
+"""Requests about owners: quotas, ownership transfers and usage."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ class Quotas(Request[list[QuotaRow]], frozen=True):
 
 
 class SetQuota(Request[None], frozen=True):
-    """`owner` is a user, or `token:NAME`. What is left out stays as it is; -1 lifts a limit.
+    """`owner` is a user, or `token:NAME`. Omitted limits are unchanged; -1 removes a limit.
 
-    `inherit`: with its first quota, the owner gets all that bears its name already.
+    `inherit`: with the first quota, take over the resources already recorded under this owner.
     """
 
     owner: str
@@ -36,7 +36,7 @@ class SetQuota(Request[None], frozen=True):
 
 
 class RemoveQuota(Request[None], frozen=True):
-    """Take all rights from an owner. Its VEs, disks and images stay.
+    """Remove an owner's quota, and with it all rights. The owner's VEs, disks and images stay.
 
     `owner`: a user, or token:NAME.
     """
@@ -50,7 +50,7 @@ class RemoveQuota(Request[None], frozen=True):
 
 
 class Give(Request[None], frozen=True):
-    """Give a VE with its data disks and checkpoints to an owner, or a data disk.
+    """Transfer a data disk, or a VE with its data disks and checkpoints, to another owner.
 
     `inherit`: also give the deleted disks that are kept under this name.
     """

@@ -12,11 +12,14 @@ from lucos.model.rules.script import RulesChange, RulesProposal, RulesReport
 
 
 class ShowRules(Request[RulesReport], frozen=True):
-    """The rules of the LUC, their names, and the VMs that are against them."""
+    """The cluster's rules, the names that they define, and the VMs that violate them."""
 
 
 class PlanRules(Request[RulesProposal], frozen=True):
-    """What another script, or other tags of a host, would change. Refuses with the VEs against it."""
+    """Plan a change of the script or of a host's tags.
+
+    A refusal names the VMs that would violate the rules.
+    """
 
     change: RulesChange
 

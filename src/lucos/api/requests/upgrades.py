@@ -1,4 +1,4 @@
-"""The steps of `luc upgrade`, which outlasts the agent that it asks."""
+"""The steps of `luc upgrade`. The client drives them, because the agent restarts."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from lucos.api.requests.base import Request
 
 
 class Releases(Request[list[HostRelease]], frozen=True):
-    """What each host runs, also those that do not answer; or only `node`."""
+    """The release of each host, or only of `node`. Unreachable hosts are listed too."""
 
     node: str = ""
 
@@ -20,13 +20,13 @@ class ExamineHost(Request[list[Finding]], frozen=True):
 
 
 class LeadUpgrade(Request[None], frozen=True):
-    """Refuse the same to other hosts for `for_s`; 0 ends that."""
+    """Hold the cluster's upgrade lease for `for_s` seconds; 0 releases it."""
 
     for_s: float
 
 
 class SendPackage(Request[None], frozen=True):
-    """Give a host the next piece of a package, at most 1 MiB. The `offset` 0 begins anew."""
+    """Send a host the next piece of a package, at most 1 MiB. `offset` 0 restarts the transfer."""
 
     node: str
     offset: int
@@ -34,16 +34,16 @@ class SendPackage(Request[None], frozen=True):
 
 
 class InstallPackage(Request[None], frozen=True):
-    """Have a host check the package that it was sent, and begin to install it. `releases` shows the end."""
+    """Have a host verify its uploaded package, and start installing it. `releases` shows the result."""
 
     node: str
     sha256: str
 
 
 class RebootHost(Request[None], frozen=True):
-    """Without `now` the host only notes whether it is drained. With it, the host reboots.
+    """Without `now`, the host only records whether it is drained. With `now`, the host reboots.
 
-    When it is back and passes all checks but those to `ignore`, it ends a drain that began after that note.
+    Once it passes all checks except those to `ignore`, it undrains itself, unless it was recorded as drained.
     """
 
     node: str

@@ -66,7 +66,7 @@ class Deploy(Request[list[Outcome]], frozen=True):
 
 
 class Plan(Request[answers.Proposal], frozen=True):
-    """Without a VE: a plan that ends all violations."""
+    """Without a VE: a plan that fixes all violations."""
 
     ve: VirtualEnvironment | None = None
     file: VeFile | None = None

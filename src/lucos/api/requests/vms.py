@@ -101,7 +101,7 @@ class Release(Request[Outcome], frozen=True):
 
 
 class Migrate(Request[Outcome], frozen=True):
-    """Without a `node`, to the host of its replica, or else to the least loaded one that takes it."""
+    """Live-migrate a VM. The default `node` is its replica's host, or else the least loaded eligible host."""
 
     vm: str
     node: str = ""

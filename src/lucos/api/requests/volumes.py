@@ -18,7 +18,7 @@ VolumeId = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9_-]{0,20}\Z")]
 
 
 class Disks(Request[list[DiskRow]], frozen=True):
-    """The data disks. `volumes`: the disks of VMs too. `set_aside`: only those that are set aside.
+    """List the data disks. `volumes`: the disks of VMs too. `set_aside`: only the disks in the trash.
 
     `tags`: only the data disks that have all of them.
     """
@@ -29,7 +29,7 @@ class Disks(Request[list[DiskRow]], frozen=True):
 
 
 class CreateDisk(Request[Outcome], frozen=True):
-    """`size_gib`: at least; 0 for as much as the `image` that it begins as."""
+    """`size_gib`: the minimum size; 0 for the size of the source `image`."""
 
     disk: DiskName
     size_gib: int = 0
@@ -85,7 +85,7 @@ class RevertDisk(Request[Outcome], frozen=True):
 
 
 class DeleteDisk(Request[Outcome], frozen=True):
-    """The disk is set aside first."""
+    """Move a data disk to the trash."""
 
     disk: DiskName
 
@@ -118,9 +118,9 @@ class TagDisk(Request[Outcome], frozen=True):
 
 
 class Recover(Request[Outcome], frozen=True):
-    """Bring back the volume `id`, which is set aside: as the new data `disk`, or under its former name.
+    """Recover the volume `id` from the trash: as the new data `disk`, or under its former name.
 
-    With `restart`, a VM that runs with the disk of that name is shut down for it, and started again.
+    With `restart`, a VM that is using the disk of that name is shut down for the swap, and started again.
     """
 
     id: VolumeId
@@ -129,7 +129,7 @@ class Recover(Request[Outcome], frozen=True):
 
 
 class Discard(Request[list[Outcome]], frozen=True):
-    """Delete the volume `id`, which is set aside, for good. With the id "", all that are set aside."""
+    """Permanently delete the volume `id` from the trash. The id "" empties the trash."""
 
     id: VolumeId
 
@@ -147,6 +147,6 @@ class Store(Request[None], frozen=True):
 
 
 class Losses(Request[list[str]], frozen=True):
-    """What would be lost with a host, in words. Without `node`: with the asked one."""
+    """Describe the data that exists only on the host `node`; by default, on the asked host."""
 
     node: str = ""

@@ -56,7 +56,7 @@ class WebHosts(Request[list[WebHost]], frozen=True):
 
 
 class EnableOidc(Request[OidcSettings], frozen=True):
-    """Let people log in at a provider of OpenID Connect. See `OidcSettings`. A change ends their sessions."""
+    """Let people log in at an OpenID Connect provider. See `OidcSettings`. A change ends their sessions."""
 
     issuer: _Word
     client_id: _Word
@@ -72,11 +72,11 @@ class DisableOidc(Request[None], frozen=True):
 
 
 class ShowOidc(Request[OidcSettings | None], frozen=True):
-    """The provider of OpenID Connect, without the client's secret."""
+    """The OpenID Connect provider, without the client's secret."""
 
 
 class WhoAmI(Request[Identity], frozen=True):
-    """Show as whom the LUC knows you, and what you may do."""
+    """Show your user name and permissions in the cluster."""
 
     command: ClassVar = Command("whoami")
 
@@ -90,8 +90,8 @@ class Users(Request[list[UserRow]], frozen=True):
 class AddUser(Request[UserRow], frozen=True):
     """Add a user, who then needs a password or a token: luc user password, luc token create.
 
-    `name`: up to 32 small letters, digits, dots and hyphens.
-    `role`: look sees the LUC; operate sees and changes its own VEs; govern may do all that root may.
+    `name`: up to 32 lower-case letters, digits, dots and hyphens.
+    `role`: look (viewer) sees the cluster; operate (operator) manages own VEs; govern (admin) equals root.
     """
 
     command: ClassVar = Command("user add", example="anna --role govern")
@@ -133,7 +133,7 @@ class Tokens(Request[list[TokenRow]], frozen=True):
 
 
 class CreateToken(Request[NewToken], frozen=True):
-    """Without a `role` it has that of its `user`, and without either `look`. It expires after `valid_s`."""
+    """Create a token that expires after `valid_s`. `role` defaults to the role of its `user`, or `look`."""
 
     name: AccessName
     role: Role | None = None
@@ -142,7 +142,7 @@ class CreateToken(Request[NewToken], frozen=True):
 
 
 class RemoveToken(Request[None], frozen=True):
-    """Withdraw a token. Connections that were opened with it end.
+    """Revoke a token, and close the connections that use it.
 
     `name`: the token's name, or the token itself.
     """
@@ -152,7 +152,7 @@ class RemoveToken(Request[None], frozen=True):
 
     @property
     def subject(self) -> str:
-        """Subjects are kept, so it is never a secret."""
+        """Subjects are logged, so a token's secret is never returned."""
         return "" if TOKEN_PREFIX in self.name.lower() else self.name
 
 

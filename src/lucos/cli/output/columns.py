@@ -27,7 +27,7 @@ def state_word(state: str) -> str:
 
 
 def workload_word(workload: str) -> str:
-    """Nothing for `idle`, which every VM has that is no guest of the lab."""
+    """A workload for display. Hides `idle`, the default of all VMs outside the lab."""
     return "" if workload == "idle" else workload
 
 
@@ -97,7 +97,8 @@ def _notes(row: NodeRow) -> list[str]:
 def _transition(row: VmRow) -> str:
     if row.migrating_to:
         return f"migrating to {row.migrating_to}"
-    if row.state == "sleeping" and row.trouble:  # for other VEs; after a power cut it has no saved memory
+    # Preempted by other VEs; after a power cut it has no saved memory.
+    if row.state == "sleeping" and row.trouble:
         return "waiting"
     return {"shutdown": "shutting down", "reboot": "rebooting"}.get(row.doing, "")
 
@@ -117,7 +118,7 @@ VM_COLUMNS = (
     Column(
         "WANTED",
         lambda r: f"{r.cpu_demand_pct:.0f} %",
-        # A tenth of a core of difference is within what sampling can tell.
+        # A difference of a tenth of a core is within the sampling error.
         lambda r: _over(r.cpu_demand_pct, r.cpu_used_pct + 10),
         right=True,
     ),
@@ -189,7 +190,7 @@ DISK_COLUMNS = (
     Column("TAGS", lambda r: ", ".join(r.tags)),
 )
 
-ASIDE_COLUMNS = (
+TRASH_COLUMNS = (
     Column("ID", lambda r: r.id, keep=True),
     Column("WAS", lambda r: r.name, keep=True),
     Column("SIZE", lambda r: mib(r.size_mib) if r.size_mib else "", right=True),
@@ -281,7 +282,7 @@ COLUMNS: dict[type, tuple[Column, ...]] = {
 
 
 def disks_copied(disk_mib: dict[str, int], verb: str) -> list[str]:
-    """A line on the disks that moves copy, the largest first; none if that is little."""
+    """A line that lists the disks that migrations copy, largest first. Empty below `LARGE_MIB` in total."""
     if (total_mib := sum(disk_mib.values())) < LARGE_MIB:
         return []
     each = (f"{vm} {amount(disk_mib[vm] << 20)}" for vm in sorted(disk_mib, key=lambda vm: -disk_mib[vm]))

@@ -62,7 +62,7 @@ def _begin(work: Callable[[], T]) -> Future[T]:
 
 
 def with_preview(ask: Callable[[bool], T], lines: Callable[[T], list[str]]) -> T:
-    """The result of `ask`. While it waits for silent hosts, the terminal shows that of a quick `ask`."""
+    """Return `ask(False)`. While that waits for slow hosts, show the quick `ask(True)` as a preview."""
     whole = _begin(partial(ask, False))
     if not wait([whole], SLOW_S).done:
         from rich.live import Live
@@ -77,7 +77,7 @@ def with_preview(ask: Callable[[bool], T], lines: Callable[[T], list[str]]) -> T
 
 
 def picture(client: Client, quick: bool = False) -> list[str]:
-    """The lines of one picture: a summary, the hosts, the VMs that want most first, the last events."""
+    """One frame of `luc top`: a summary, the hosts, the VMs by CPU demand, and the latest events."""
     warnings: list[Event] = []
     past: list[Event] = []
     latest = requests.Events(since_s=0.0, limit=EVENTS_SHOWN, near=True)
@@ -106,7 +106,7 @@ def picture(client: Client, quick: bool = False) -> list[str]:
 
 
 def watch(draw: Draw, *, first: Draw | None = None, interval_s: float = 1.0) -> None:
-    """Show what `draw` gives until q or ctrl-C. While the agent is away, show that and ask again."""
+    """Redraw until q or ctrl-C. While the agent is unreachable, show the error and retry."""
     from rich.console import Console
     from rich.live import Live
     from rich.text import Text

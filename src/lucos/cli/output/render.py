@@ -100,7 +100,7 @@ def show_rows(
 
 
 def rows_for_people(rows: Sequence[Any], columns: Sequence[Column]) -> list[str]:
-    """Pipes and files get whole cells."""
+    """Format rows as a table. Cells are truncated only on terminals."""
     width = width_of(sys.stdout) if sys.stdout.isatty() else sys.maxsize
     return table(rows, columns, width=width, colour=colours_on(sys.stdout))
 
@@ -112,7 +112,7 @@ def fact_lines(title: str, facts: Mapping[str, str]) -> list[str]:
 
 
 def say(line: str) -> None:
-    """Tell a step of something long; on standard error, so that output stays clean."""
+    """Print a progress message on standard error, so that standard output stays clean."""
     print(line, file=sys.stderr, flush=True)
 
 
@@ -141,16 +141,16 @@ def event_line(event: Event, stream: TextIO) -> str:
 
 
 def warn(event: Event) -> None:
-    """Tell what an answer lacks."""
+    """Print a warning event, such as one about an incomplete result."""
     say(f"{paint('warning:', 'yellow', sys.stderr)} {one_line(event.text)}")
 
 
 @contextmanager
 def working(what: str, *, watch: bool = False, goes_on: bool = False) -> Iterator[Callable[[Event], None]]:
-    """Show that something long runs; the function that it yields takes the events.
+    """Show the progress of a long operation. Yields a callback for its events.
 
-    With `watch` events are lines of their own; else a terminal shows the last one beside a spinner.
-    Work that `goes_on` does not end with this process.
+    With `watch`, each event is printed. Otherwise a terminal shows the latest beside a spinner.
+    `goes_on` means that the operation continues if this process is interrupted.
     """
 
     try:
@@ -164,7 +164,7 @@ def working(what: str, *, watch: bool = False, goes_on: bool = False) -> Iterato
             )
     except KeyboardInterrupt:
         if goes_on:
-            say(f"interrupted while {what}; the hosts go on, and luc events --follow shows what they do")
+            say(f"interrupted while {what}; the hosts continue, and luc events --follow shows what they do")
         raise
 
 

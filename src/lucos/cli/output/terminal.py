@@ -16,7 +16,7 @@ DETACH = b"\x1d"  # ctrl-]
 
 
 def attach(line: socket.socket, said: bytes, vm: str) -> None:
-    """Carry bytes both ways until ctrl-] or the line ends. Without a terminal, the end of input is no end."""
+    """Relay the console until ctrl-] or a disconnect. Without a terminal, EOF on stdin does not detach."""
     keyboard, screen = sys.stdin.fileno(), sys.stdout.fileno()
     interactive = sys.stdin.isatty()
     if interactive:
@@ -30,7 +30,7 @@ def attach(line: socket.socket, said: bytes, vm: str) -> None:
                 line.shutdown(socket.SHUT_RDWR)
                 return
 
-    # A line that breaks is a line that ended.
+    # Treat a reset connection as closed.
     with key_by_key(raw=True), suppress(ConnectionResetError):
         pump(line, said, typed(), partial(write_all, screen), half_close=False)
     if interactive:
@@ -39,7 +39,7 @@ def attach(line: socket.socket, said: bytes, vm: str) -> None:
 
 @contextmanager
 def key_by_key(*, raw: bool) -> Iterator[bool]:
-    """Each key at once, without echo, ctrl-C too if `raw`; the value says if there is a keyboard."""
+    """Read keys unbuffered and without echo; ctrl-C too if `raw`. Yields whether stdin is a terminal."""
     import termios
     import tty
 

@@ -244,7 +244,7 @@ def test_other_commands_load_no_solver() -> None:
 
 
 def blocks(kind: str) -> Iterator[tuple[str, str]]:
-    """The rest of the fence and the text of each block of a kind in the page."""
+    """The rest of the fence and the text of each block of a kind in the web UI."""
     for fence, text in re.findall(r"^```(\w+[^\n]*)\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL):
         word, _, rest = fence.partition(" ")
         if word == kind:

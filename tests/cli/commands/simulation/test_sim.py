@@ -69,7 +69,7 @@ def test_a_broken_law_exits_6_after_the_figures(luc: Luc, monkeypatch: pytest.Mo
     ran = luc("sim", "run", "demo", *QUICK)
     assert ran.code == 6
     assert "sim.vm1 is lost" in ran.out
-    assert "error: laws were broken: demo seed 1: law 4" in ran.err
+    assert "error: invariants were broken: demo seed 1: law 4" in ran.err
 
 
 def test_a_sweep_prints_a_row_for_each_configuration(luc: Luc, tmp_path: Path) -> None:

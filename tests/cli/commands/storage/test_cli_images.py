@@ -409,7 +409,7 @@ def test_the_image_of_a_vm_is_brought_up_to_date_before_it_is_read(
 def test_every_host_of_a_luc_uses_the_same_images(
     luc: Luc, web: str, disk: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """h1 has had an image since before it began a LUC, and offers its folder; h2 has joined."""
+    """h1 has had an image since before it began a cluster, and offers its folder; h2 has joined."""
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     (tmp_path / "state").rename(tmp_path / "h1")

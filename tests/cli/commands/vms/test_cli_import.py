@@ -169,7 +169,7 @@ def test_a_damaged_disk_leaves_nothing_and_can_be_replaced(luc: Luc, described: 
     Path("old/data.vmdk").write_bytes(Path("old/data.vmdk").read_bytes()[:2048])
     assert "truncated" in refusal(luc, file)
     assert "luc image import" in refusal(luc, "system.raw")
-    assert "its cards are on: front, back" in refusal(luc, file, "--lan", "side=office")
+    assert "its NICs are on: front, back" in refusal(luc, file, "--lan", "side=office")
     assert "no disk other" in refusal(luc, file, "--disk", "other=data.raw")
     assert luc("import", file, "--disk", "data.vmdk=data.raw").code == 0
 
@@ -210,5 +210,5 @@ def test_limits_of_proxmox_make_no_device_slower(luc: Luc, tmp_path: Path) -> No
     limits = {"cpu_pct": 110, "cpu_shares": 200, "disk_mibps": 71, "network_mbps": 105}
     assert tomllib.loads(text)["vm"][0]["limits"] == limits
     assert "left out: iops of scsi0 (limits.disk_iops would limit scsi1, too)" in text
-    assert "card 3 was on vmbr1 with its link down" in text
+    assert "NIC 3 was on vmbr1 with its link down" in text
     assert "not used" not in text

@@ -134,7 +134,7 @@ def test_another_scheduler_has_no_queue(
         for command in (["ls"], ["submit", crunch], ["cancel", "crunch", "--yes"]):
             ran = luc("queue", *command)
             assert ran.code == 5
-            assert "this LUC has no queue: its scheduler is dvms" in ran.err
+            assert "this cluster has no queue: its scheduler is dvms" in ran.err
             assert "luc lab up --scheduler queue" in ran.err
         assert "no VM, VE, vjob or node is called crunch" in luc("info", "crunch").err
     finally:
@@ -204,7 +204,7 @@ def test_ctrl_c_says_that_the_work_goes_on(
 
     monkeypatch.setattr(Client, "call", interrupted)
     ran = luc("node", "drain", "h2")
-    assert (ran.code, "interrupted while draining h2; the hosts go on" in ran.err) == (130, True)
+    assert (ran.code, "interrupted while draining h2; the hosts continue" in ran.err) == (130, True)
 
 
 def test_results_get_a_folder_for_each_job_and_stay_in_it(agent: FakeAgent, luc: Luc, tmp_path: Path) -> None:

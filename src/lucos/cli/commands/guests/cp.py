@@ -23,14 +23,14 @@ _IN_GUEST = re.compile(r"([^/:]+):(.*)", re.DOTALL)
 
 @app.command(epilog=examples("luc cp site/ 'shop.web*:/var/www'", "luc cp shop:/var/log/syslog logs"))
 def cp(
-    source: Annotated[str, typer.Argument(help="A file or folder here, or VMS:PATH as for luc exec.")],
+    source: Annotated[str, typer.Argument(help="A local file or folder, or VMS:PATH as for luc exec.")],
     destination: Annotated[str, typer.Argument(help="Its new name, or a folder to put it in.")],
     timeout_s: TimeoutS = 300.0,
     socket: Socket = "",
 ) -> None:
-    """Copy a file or folder to the guests of VMs, or from them.
+    """Copy a file or folder to or from guests.
 
-    It needs no network, but qemu-guest-agent in the guest. From several VMs, each gets DESTINATION/VM.
+    Needs qemu-guest-agent in the guest, but no network. Copies from several VMs go to DESTINATION/VM.
     """
     fetched, sent = _IN_GUEST.fullmatch(source), _IN_GUEST.fullmatch(destination)
     there = fetched or sent

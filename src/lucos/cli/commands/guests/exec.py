@@ -1,4 +1,4 @@
-"""`luc exec`: a command in the guests of VMs, as on one machine."""
+"""`luc exec`: runs a command in one or more guests."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ app = typer.Typer()
 
 NAMED_MAX = 8
 NOT_FOUND = 127
-# Each takes two processes here, and a connection to the agent.
+# Each ssh session takes two local processes and a connection to the agent.
 SSH_AT_ONCE = 32
 SSH_BYTES_MAX = 1024 * 1024
 
 
 class _ExecCommand(TyperCommand):
-    """Takes options before and after the target. From the command's first word on, all is the guest's."""
+    """Accepts options before and after the target. Arguments from the command's name on go to the guest."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         with_value = {
@@ -48,7 +48,7 @@ class _ExecCommand(TyperCommand):
             return at
 
         target = end_of_options(0)
-        if any(word.partition("=")[0] == "--tag" for word in args[:target]):  # it stands for the target
+        if any(word.partition("=")[0] == "--tag" for word in args[:target]):  # --tag replaces the target
             return super().parse_args(ctx, [*args[:target], "", *args[target:]])
         command = end_of_options(target + 1)
         if command <= len(args):
@@ -73,23 +73,23 @@ def execute(
         typer.Argument(help="A VM, a VE for all its VMs, or a pattern such as 'shop.w*'. Not with --tag."),
     ],
     command: Annotated[
-        list[str], typer.Argument(help="What to run there. A single word is a line of the shell.")
+        list[str], typer.Argument(help="The command to run. A single argument is run by the shell.")
     ],
     tag: Tagged = None,
-    parallel: Annotated[int, typer.Option(min=0, help="In so many VMs at a time; 0: in all.")] = 0,
+    parallel: Annotated[int, typer.Option(min=0, help="Maximum number of VMs at a time; 0: no limit.")] = 0,
     ssh: Annotated[
         bool, typer.Option("--ssh", help="Log in as luc ssh does; USER@TARGET names the user.")
     ] = False,
     each: Annotated[
-        bool, typer.Option("--each", help="Show every VM's lines after its name, also equal ones.")
+        bool, typer.Option("--each", help="Prefix each line with its VM; do not merge equal output.")
     ] = False,
     timeout_s: TimeoutS = 60.0,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Run a command in the guests of VMs, and print what it says when it has ended.
+    """Run a command in guests, and print its output when it exits.
 
-    It needs no network, but qemu-guest-agent in the guest. Of one VM luc exits as the command did.
+    Needs qemu-guest-agent in the guest, but no network. With one VM, luc returns the command's exit code.
     The command gets no standard input. The shell is sh, and PowerShell on Windows.
     """
     words = command[command[0] == "--" :]
@@ -103,12 +103,12 @@ def execute(
     if ssh:
         results = _by_ssh(Client(socket), target, tags, line, timeout_s, parallel)
     else:
-        # The time-out is that of each VM, and some wait for their turn.
+        # The timeout applies to each VM, and VMs may be queued.
         request = requests.Exec(target, line, timeout_s, parallel, shell="any", tags=tags)
         try:
             results = Client(socket).call(request, answer_timeout_s=None)
         except KeyboardInterrupt:
-            say("the command goes on in the guests where it has begun")
+            say("the command continues in the guests where it has started")
             raise
     if output is Format.TABLE and len(results) == 1 and not each:
         _print(results[0])
@@ -116,7 +116,7 @@ def execute(
         show(results, output, lambda: _by_guest(results) if each else _folded(results))
     failed = [ran for ran in results if ran.code != 0]
     if len(results) == 1 and failed and failed[0].code is not None:
-        raise typer.Exit(failed[0].code if 0 < failed[0].code < 256 else 255)  # Windows has larger ones
+        raise typer.Exit(failed[0].code if 0 < failed[0].code < 256 else 255)  # Windows has larger exit codes
     if len(results) == 1 and failed:
         raise OperationFailed(f"failed for {failed[0].vm}: {_error(failed[0])}")
     if failed:
@@ -191,7 +191,7 @@ def _by_guest(results: Iterable[GuestRan]) -> list[str]:
 
 
 def _folded(results: Iterable[GuestRan]) -> list[str]:
-    """What several VMs say alike is shown once."""
+    """Output lines, with identical results of several VMs shown once."""
     alike: dict[tuple[int | None, tuple[str, ...]], list[str]] = {}
     for ran in results:
         alike.setdefault((ran.code, _lines(ran)), []).append(ran.vm)

@@ -1,4 +1,4 @@
-"""`luc screen`: the screen of a VM in a VNC viewer, or as a picture."""
+"""`luc screen`: a VM's graphical console in a VNC viewer, or as a screenshot."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ from lucos.screens.rfb import Screen
 app = typer.Typer()
 
 SILENCE_S = 30.0
-# So long a VM may be on no host at the end of a migration.
-MOVING_S = 15.0
-AGAIN_S = 0.2
-# It takes a unix socket. A TCP port would open the screen to all users of this machine.
+# How long a VM may be missing from all hosts at the end of a migration.
+MIGRATION_GAP_S = 15.0
+RETRY_S = 0.2
+# This viewer accepts a unix socket. A TCP port would expose the console to all local users.
 VIEWER = "xtigervncviewer"
 
 
@@ -38,13 +38,13 @@ VIEWER = "xtigervncviewer"
 def screen(
     vm: Annotated[str, typer.Argument(help="The VM.")],
     file: Annotated[
-        Path | None, typer.Option("-o", "--output", help="Write a PNG picture to this file; - is a pipe.")
+        Path | None, typer.Option("-o", "--output", help="Write a PNG screenshot to this file; - is a pipe.")
     ] = None,
     socket: Socket = "",
 ) -> None:
-    """Show the screen of a VM, with keyboard and mouse. The VM may move meanwhile.
+    """Open a VM's graphical console (VNC). The session survives live migrations.
 
-    Without a desktop, luc prints the ssh command that leads a VNC viewer on your own machine to it.
+    Without a desktop, luc prints an ssh command that forwards the console to your own machine.
     """
     client = Client(socket)
     if file is not None:
@@ -97,7 +97,7 @@ def _write_picture(client: Client, vm: str, file: Path) -> None:
 def _show(client: Client, vm: str, server: sockets.socket) -> None:
     with subprocess.Popen([VIEWER, "-Log=*:stderr:0", server.getsockname()]) as viewer:
         try:
-            while not select.select([server], [], [], AGAIN_S)[0]:
+            while not select.select([server], [], [], RETRY_S)[0]:
                 if viewer.poll() is not None:
                     hint = f"luc screen {vm} -o shot.png needs no viewer"
                     raise OperationFailed(f"{VIEWER} ended before it showed the screen", hint=hint)
@@ -112,14 +112,14 @@ def _serve(client: Client, vm: str, server: sockets.socket) -> None:
 
 
 def _follow(client: Client, vm: str) -> Screen:
-    until_s = time.monotonic() + MOVING_S
+    until_s = time.monotonic() + MIGRATION_GAP_S
     while True:
         try:
             return _open(client, vm)
         except LucError:
             if time.monotonic() > until_s:
                 raise
-        time.sleep(AGAIN_S)
+        time.sleep(RETRY_S)
 
 
 def _open(client: Client, vm: str) -> Screen:
@@ -132,4 +132,4 @@ def _open(client: Client, vm: str) -> Screen:
 
 
 def _broken(vm: str, error: OSError) -> Unreachable:
-    return Unreachable(f"the screen of {vm}: {error}", hint="luc ps shows whether the VM runs")
+    return Unreachable(f"the graphical console of {vm}: {error}", hint="luc ps shows whether the VM runs")

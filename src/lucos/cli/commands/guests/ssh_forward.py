@@ -48,7 +48,7 @@ def ssh(
 
 
 def ssh_command(client: Client, name: str, user: str, *more: str) -> list[str]:
-    """What logs in to a VM, with `more` options."""
+    """The ssh command line for a VM, with the extra ssh options in `more`."""
     if not shutil.which("ssh"):
         raise EnvironmentMissing("the program ssh is absent", hint="apt-get install openssh-client")
     login = client.call(requests.Login(name))
@@ -72,9 +72,7 @@ def ssh_command(client: Client, name: str, user: str, *more: str) -> list[str]:
 def forward(
     here: Annotated[
         str,
-        typer.Argument(
-            help="PORT or ADDRESS:PORT of this machine, or - for one connection by input and output."
-        ),
+        typer.Argument(help="A local PORT or ADDRESS:PORT, or - for one connection on stdin and stdout."),
     ],
     there: Annotated[str, typer.Argument(help="VM:PORT")],
     socket: Socket = "",
@@ -125,5 +123,5 @@ def _serve(client: Client, caller: sockets.socket, vm: str, port: int) -> None:
 def _carry(
     line: sockets.socket, said: bytes, read: Callable[[], bytes], write: Callable[[bytes], object]
 ) -> None:
-    with suppress(OSError):  # a connection that breaks has ended
+    with suppress(OSError):  # treat a broken connection as closed
         pump(line, said, iter(read, b""), write, half_close=True)

@@ -24,7 +24,7 @@ from lucos.model.host_port import is_address
 SECRET_MAX, CA_MAX = 2000, 16_384
 
 app = typer.Typer()
-alert = group("Alerts by webhook or mail: who gets them, and what is wrong now.", "luc alert ls")
+alert = group("Alerts by webhook or mail: receivers and current alerts.", "luc alert ls")
 app.add_typer(alert, name="alert")
 
 
@@ -54,13 +54,13 @@ def add(
         Encryption | None,
         typer.Option(help="How mail is encrypted.", show_default="starttls; implicit at 465"),
     ] = None,
-    user: Annotated[str, typer.Option(help="Log in to it, with a password.", show_default=False)] = "",
+    user: Annotated[str, typer.Option(help="The SMTP user. Needs a password.", show_default=False)] = "",
     sender: Annotated[
         str, typer.Option("--from", help="The mail's sender.", show_default="the first --mail")
     ] = "",
     secret_file: Annotated[
         Path | None,
-        typer.Option(help="A file with the URL or the password. Else you type it, or pipe it in."),
+        typer.Option(help="A file with the URL or the password. Default: a prompt, or stdin."),
     ] = None,
     ca_file: Annotated[
         Path | None, typer.Option(help="Trust only the certificates in this PEM file.")
@@ -68,7 +68,7 @@ def add(
     skip: Annotated[
         list[AlertKind] | None, typer.Option(metavar="KIND", help="Leave out this kind. May be repeated.")
     ] = None,
-    test: Annotated[bool, typer.Option(help="Add it only if a test message gets through.")] = True,
+    test: Annotated[bool, typer.Option(help="Add the receiver only if a test message is delivered.")] = True,
     socket: Socket = "",
 ) -> None:
     """Add a receiver of alerts, or replace one.

@@ -48,7 +48,7 @@ def doctor(
 
 
 def check_after_setup(config: Path) -> None:
-    """What `luc init` and `luc join` say in the end: only what is not right, and how much is."""
+    """Print failed checks and a summary, at the end of `luc init` and `luc join`."""
     findings = examine(config)
     for line in lines([finding for finding in findings if finding.status is not Status.OK]):
         say(line)
@@ -56,7 +56,7 @@ def check_after_setup(config: Path) -> None:
 
 
 def examine(config: Path, socket: str = "", *, everyone: bool = False) -> list[Finding]:
-    """What the agent finds, which knows other hosts; without one, what can be found on this host."""
+    """Run the agent's checks, which cover other hosts. Without an agent, run only local checks."""
     own = admin.agent_socket(config)
     try:
         client = Client(socket or own)
@@ -75,7 +75,7 @@ def examine(config: Path, socket: str = "", *, everyone: bool = False) -> list[F
 
 
 def lines(findings: Sequence[Finding]) -> list[str]:
-    """One for each finding, and one below it with what mends it."""
+    """One line for each finding, followed by a line with its fix."""
     hosts = max((len(finding.node) for finding in findings), default=0)
     checks = max((len(finding.check) for finding in findings), default=0)
     told = []

@@ -1,4 +1,4 @@
-"""Commands for those who bring their own hypervisor: driver example, driver test."""
+"""Commands for authors of hypervisor drivers: driver example, driver test."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ Program = Annotated[str, typer.Option(help="The program that runs the guests. It
 
 @driver_app.command(epilog=examples("luc driver example my-qemu"))
 def example(file: Annotated[Path, typer.Argument(help="The file to make.")]) -> None:
-    """Write a program for the driver command: it runs guests with plain QEMU."""
+    """Write an example program for --driver command, which runs guests with plain QEMU."""
     text = (files("lucos.hypervisors.command") / "plain_qemu.py").read_text()
     try:
         file.touch(0o755, exist_ok=False)

@@ -1,4 +1,4 @@
-"""`luc keys`: the authority, the certificates and the key of membership."""
+"""`luc keys`: the CA, the host certificates and the gossip key."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from lucos.common.errors import LucError, OperationFailed, Unreachable
 from lucos.common.plain import counted, one_line
 
 app = typer.Typer()
-keys = group("The LUC's authority and keys. They renew themselves.", "luc keys show")
+keys = group("The cluster's CA and keys, which are rotated automatically.", "luc keys show")
 app.add_typer(keys, name="keys")
 
-LOOK_S = 0.5
-# After so long without progress the command ends. The change goes on.
+POLL_S = 0.5
+# The command gives up after this time without progress. The rotation continues.
 STALLED_S = 120.0
-GOES_ON = "the change goes on by itself, and luc keys show says how it stands"
+CONTINUES_HINT = "the rotation continues automatically, and luc keys show reports its progress"
 _CLIENT_STEPS = """\
   luc:              luc login --fingerprint {}
   browsers:         replace the imported CA with the output of luc web ca
@@ -35,13 +35,13 @@ _CLIENT_STEPS = """\
 
 @keys.command("show", epilog=examples("luc keys show"))
 def show_keys(output: Output = Format.TABLE, socket: Socket = "") -> None:
-    """Show until when the keys are valid, and which hosts a change waits for."""
+    """Show when the certificates expire, and which hosts a key rotation waits for."""
     state = Client(socket).call(requests.Keys())
     facts = {
         "this host's certificate": f"valid until {moment(state.certificate_until_s)}",
         "authority": f"valid until {moment(state.authority_until_s)}",
         "fingerprint": state.fingerprint,
-        "key of membership": f"since {moment(state.membership_since_s)}" if state.membership_since_s else "",
+        "gossip key": f"since {moment(state.membership_since_s)}" if state.membership_since_s else "",
         "waits for": counted(state.waiting, "host") if state.waiting else "",
         **{one.node: f"{one.why}: {one.fix}" for one in state.holdups},
     }
@@ -51,12 +51,12 @@ def show_keys(output: Output = Format.TABLE, socket: Socket = "") -> None:
 @keys.command(epilog=examples("luc keys renew", "luc keys renew --authority"))
 def renew(
     authority: Annotated[
-        bool, typer.Option("--authority", help="Also change the authority, and the keys of all hosts.")
+        bool, typer.Option("--authority", help="Also rotate the CA and the keys of all hosts.")
     ] = False,
     yes: Yes = False,
     socket: Socket = "",
 ) -> None:
-    """Change the key of membership now, on all hosts. VMs run on."""
+    """Rotate the gossip key now, on all hosts. VMs keep running."""
     if authority and announce_ca_rotation(Client(socket)):
         confirm("rotate the CA?", yes or not sys.stdin.isatty())  # scripts have never needed --yes
     Client(socket).call(requests.RenewKeys(authority))
@@ -67,9 +67,9 @@ def renew(
 
 
 def follow_change(client: Client) -> bool:
-    """Tell the steps of a change of keys until it has ended. Returns whether there was one.
+    """Print the steps of a key rotation until it completes. Returns whether one was in progress.
 
-    Raises `OperationFailed` if a host holds it up.
+    Raises `OperationFailed` if a host blocks the rotation.
     """
     last: KeyState | None = None
     moved_s = time.monotonic()
@@ -79,7 +79,7 @@ def follow_change(client: Client) -> bool:
                 state = client.call(requests.Keys())
             except Unreachable as error:  # the registry restarts in two of the steps
                 _update_login(error, last)
-                time.sleep(LOOK_S)
+                time.sleep(POLL_S)
                 continue
             if not state.changing:
                 return last is not None
@@ -87,21 +87,21 @@ def follow_change(client: Client) -> bool:
                 whys = "; ".join(f"{one.node}, as {one.why}" for one in state.holdups)
                 raise OperationFailed(
                     one_line(f"the old keys still work: the change waits for {whys}"),
-                    hint=f"{one_line(state.holdups[0].fix)}. Then {GOES_ON}",
+                    hint=f"{one_line(state.holdups[0].fix)}. Then {CONTINUES_HINT}",
                 )
             if last is None or state.changing != last.changing:
                 say(state.changing)
             if state != last:
                 last, moved_s = state, time.monotonic()
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
     except KeyboardInterrupt:
-        say(f"interrupted; {GOES_ON}")
+        say(f"interrupted; {CONTINUES_HINT}")
         raise
-    raise OperationFailed("the old keys may still work: their change makes no progress", hint=GOES_ON)
+    raise OperationFailed("the old keys may still work: their change makes no progress", hint=CONTINUES_HINT)
 
 
 def _update_login(error: Unreachable, last: KeyState | None) -> None:
-    """A rotation cuts off the login that started it. The host has named the new CA while it was trusted."""
+    """A CA rotation cuts off the saved login. Trust the new CA by the fingerprint received beforehand."""
     from lucos.api.remote import Untrusted, with_fingerprint
 
     if isinstance(error, Untrusted):

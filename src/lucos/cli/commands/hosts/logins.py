@@ -19,7 +19,7 @@ from lucos.common.plain import listed, one_line
 from lucos.common.texts import read_text
 
 app = typer.Typer()
-users = group("Users of the page and the HTTPS API.", "luc user add anna --role operate")
+users = group("Users of the web UI and the HTTPS API.", "luc user add anna --role operate")
 app.add_typer(users, name="user")
 
 
@@ -32,11 +32,9 @@ app.add_typer(users, name="user")
     )
 )
 def login(
-    address: Annotated[str, typer.Argument(help="Any host of the LUC, as luc web status shows it.")] = "",
-    user: Annotated[str, typer.Option(help="Give this user's password instead, for 12 hours.")] = "",
-    ca: Annotated[
-        Path | None, typer.Option(help="The authority of the host's certificate, as a PEM file.")
-    ] = None,
+    address: Annotated[str, typer.Argument(help="Any host of the cluster, as luc web status shows it.")] = "",
+    user: Annotated[str, typer.Option(help="Log in with this user's password, for 12 hours.")] = "",
+    ca: Annotated[Path | None, typer.Option(help="The CA of the host's certificate, as a PEM file.")] = None,
     fingerprint: Annotated[
         str,
         typer.Option(
@@ -44,7 +42,7 @@ def login(
         ),
     ] = "",
 ) -> None:
-    """Have luc on this machine work with a LUC elsewhere. It asks for a token, or reads it from its input."""
+    """Log in to a remote cluster. Prompts for a token, or reads it from stdin."""
     from lucos.api.remote import check_server, log_in, open_session, url_of, with_fingerprint
 
     if ca and fingerprint:
@@ -74,7 +72,7 @@ def login(
 
 @app.command(epilog=examples("luc logout"))
 def logout() -> None:
-    """End the session of luc login. A token is only deleted from this machine: luc token rm withdraws it."""
+    """End the session of luc login. A token is only deleted locally: luc token rm revokes it."""
     from lucos.api.remote import end_session
 
     path, saved = login_file(), _saved()
@@ -99,7 +97,7 @@ def password(
     remove: Annotated[bool, typer.Option("--remove", help="Leave the user without a password.")] = False,
     socket: Socket = "",
 ) -> None:
-    """Set a password, and end the user's sessions. It asks for it, or reads it from its input."""
+    """Set a password, and end the user's sessions. Prompts for the password, or reads it from stdin."""
     from lucos.api.passwords import hashed
     from lucos.api.remote import open_session
 

@@ -35,7 +35,7 @@ from lucos.common.plain import one_line
 from lucos.model.rules.script import RulesChange
 
 app = typer.Typer()
-node = group("Hosts: list, empty, take out.", "luc node ls")
+node = group("Hosts: list, drain, remove.", "luc node ls")
 ve = group("Virtual environments.", "luc ve ls")
 app.add_typer(node, name="node")
 app.add_typer(ve, name="ve")
@@ -82,7 +82,7 @@ def node_tag(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Add or remove tags of a host, after a plan. In rules, $tag.gpu is the hosts with the tag gpu."""
+    """Add or remove tags of a host, after showing the plan. In rules, $tag.gpu is the hosts tagged gpu."""
     change = RulesChange(host=name.lower(), add=tags_of(tags), remove=tags_of(remove))
     change_rules(change, yes, dry_run, False, output, socket)
 
@@ -90,21 +90,23 @@ def node_tag(
 @node.command(epilog=examples("luc node drain h2", "luc node drain h2 --timeout 120 --watch"))
 def drain(
     name: Node,
-    wait: Annotated[bool, typer.Option(help="Wait until the host is empty, also of disks.")] = True,
+    wait: Annotated[bool, typer.Option(help="Wait until no VMs or disks are left on the host.")] = True,
     timeout_s: WaitS = None,
     watch: Watch = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Move all VMs off a host, and keep new VMs away."""
+    """Live-migrate all VMs off a host, and place no new VMs on it."""
     request = requests.Drain(name, wait, timeout_s)
     report = act(request, f"draining {name}", watch, socket)
     show(report, output, lambda: _drain_lines(report, waited=wait))
     if report.stuck:
         raise OperationFailed(
             f"could not leave {report.node}: {', '.join(report.stuck)}",
-            hint="VMs go when others have room and their rules allow it, disks when they can be copied; "
-            f"luc node undrain {report.node} lets it take VMs again",
+            hint=(
+                "VMs migrate when other hosts have capacity and the rules allow it, disks when they "
+                f"can be copied; luc node undrain {report.node} lets it take VMs again"
+            ),
         )
 
 
@@ -126,15 +128,15 @@ def undrain(name: Node, socket: Socket = "") -> None:
 
 @node.command(epilog=examples("luc node leave --yes --socket /run/luc/agent.sock"))
 def leave(yes: Yes = False, socket: Socket = "") -> None:
-    """Stop the agent. To take its host out of the LUC, use luc leave."""
+    """Stop the agent. To remove its host from the cluster, use luc leave."""
     client = Client(socket)
-    confirm(f"take the host of {client.path} out of the LUC?", yes)
+    confirm(f"take the host of {client.path} out of the cluster?", yes)
     client.call(requests.Leave())
     print("the host left")
 
 
 def say_losses(client: Client, node: str, fate: str) -> bool:
-    """List what only this host has. Returns whether there is anything."""
+    """Print the data that exists only on this host. Returns whether there is any."""
     losses = client.call(requests.Losses(node))
     if losses:
         say(f"only {node or 'this host'} has this data, which {fate}:")
@@ -145,15 +147,15 @@ def say_losses(client: Client, node: str, fate: str) -> bool:
 
 @node.command(epilog=examples("luc node remove h3 --yes"))
 def remove(name: Node, yes: Yes = False, socket: Socket = "") -> None:
-    """Remove a host that is gone for good. All keys change, and if it comes back it must join again."""
+    """Remove a permanently lost host, and rotate all keys. If the host returns, it must join again."""
     lost = say_losses(Client(socket), name, "goes with it, unless it joins again with its disks")
     announce_ca_rotation(Client(socket))
     confirm(
-        f"is {name} off for good{', and is that given up' if lost else ''}? all hosts then forget it", yes
+        f"is {name} permanently off{', and is that given up' if lost else ''}? all hosts then forget it", yes
     )
-    # Another host may have to take its part of the registry first.
+    # Another host may first have to replace it as a voter.
     Client(socket).call(requests.Remove(name), answer_timeout_s=REMOVAL_TIMEOUT_S)
-    print(f"{name} is out of the LUC", flush=True)
+    print(f"{name} is out of the cluster", flush=True)
     try:
         if follow_change(Client(socket)):
             print(f"all keys have changed: {name} can no longer connect to the cluster as a host", flush=True)

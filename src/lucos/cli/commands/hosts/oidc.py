@@ -1,4 +1,4 @@
-"""`luc web oidc`: logins by a provider of OpenID Connect."""
+"""`luc web oidc`: single sign-on with an OpenID Connect provider."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from lucos.common.plain import listed, one_line
 from lucos.common.texts import read_text
 
 _EXAMPLE = "luc web oidc enable https://id.example.org --client-id luc --group admins=govern"
-oidc = group("Logins to the page by a provider of OpenID Connect.", _EXAMPLE)
+oidc = group("Single sign-on to the web UI with OpenID Connect.", _EXAMPLE)
 
 
 @oidc.command(epilog=examples(_EXAMPLE))
 def enable(
-    issuer: Annotated[str, typer.Argument(help="The provider's URL, exactly as it calls itself.")],
-    client_id: Annotated[str, typer.Option(help="What the provider calls this LUC.")],
+    issuer: Annotated[str, typer.Argument(help="The provider's exact issuer URL.")],
+    client_id: Annotated[str, typer.Option(help="This cluster's client ID at the provider.")],
     groups: Annotated[list[str], typer.Option("--group", help="GROUP=ROLE. May be repeated.")],
     groups_claim: Annotated[str, typer.Option(help="The claim that lists a user's groups.")] = "groups",
     scope: Annotated[
@@ -34,10 +34,10 @@ def enable(
     ] = None,
     public: Annotated[bool, typer.Option("--public", help="The client has no secret.")] = False,
     secret_file: Annotated[Path | None, typer.Option(help="A file with the client's secret.")] = None,
-    ca_file: Annotated[Path | None, typer.Option(help="The authority of the provider's certificate.")] = None,
+    ca_file: Annotated[Path | None, typer.Option(help="The CA of the provider's certificate.")] = None,
     socket: Socket = "",
 ) -> None:
-    """Let members of the groups log in. It asks for the client's secret. The options replace earlier ones."""
+    """Let members of the groups log in. Prompts for the client secret. Replaces all earlier settings."""
     roles, ca = _roles(groups), read_text(ca_file) if ca_file else ""
     if public and secret_file:
         raise InputError("a public client has no secret", hint="leave out --public or --secret-file")
@@ -50,7 +50,7 @@ def enable(
 
 @oidc.command(epilog=examples("luc web oidc disable"))
 def disable(socket: Socket = "") -> None:
-    """Forget the provider, and end the sessions of its users. They keep their VEs and tokens."""
+    """Remove the provider, and end its users' sessions. The users keep their VEs and tokens."""
     Client(socket).call(requests.DisableOidc())
     print("OpenID Connect is disabled")
 

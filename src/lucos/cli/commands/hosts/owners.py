@@ -13,7 +13,7 @@ from lucos.cli.options import Format, Output, Socket, examples, group
 from lucos.cli.output.render import Column, say, show_rows
 
 app = typer.Typer()
-quota = group("What each owner may have: CPUs, memory, disk, ports and LANs.", "luc quota ls")
+quota = group("Quotas of owners: CPUs, memory, disk, ports and LANs.", "luc quota ls")
 app.add_typer(quota, name="quota")
 
 
@@ -42,7 +42,7 @@ _USAGE = (
 
 @quota.command("ls", epilog=examples("luc quota ls"))
 def ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
-    """List what owners have, and may have."""
+    """List each owner's usage and limits."""
     rows = act(requests.Quotas(), "counting", False, socket)
     show_rows(rows, _QUOTAS, output, empty="no quota; luc quota set OWNER gives one")
 
@@ -52,8 +52,8 @@ def ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
 )
 def set_quota(
     owner: Annotated[str, typer.Argument(help="A user, or token:NAME.")],
-    cpus: Annotated[int | None, typer.Option(min=-1, help="Of all its VMs; -1 for no limit.")] = None,
-    memory_mib: Annotated[int | None, typer.Option(min=-1, help="Of all its VMs; -1 for no limit.")] = None,
+    cpus: Annotated[int | None, typer.Option(min=-1, help="Total vCPUs; -1 for no limit.")] = None,
+    memory_mib: Annotated[int | None, typer.Option(min=-1, help="Total memory; -1 for no limit.")] = None,
     disk_gib: Annotated[int | None, typer.Option(min=-1, help="Disks and images; -1 for no limit.")] = None,
     lan: Annotated[
         list[str] | None, typer.Option(help='A LAN to join; "" for none. May be repeated.')
@@ -62,12 +62,14 @@ def set_quota(
         list[str] | None, typer.Option(help='Ports to publish, as 8000-8099; "" for none. May be repeated.')
     ] = None,
     uplink: Annotated[
-        bool | None, typer.Option(help="Its VMs may reach the networks that hosts reach.")
+        bool | None, typer.Option(help="Let the owner's VMs reach the networks that hosts reach.")
     ] = None,
-    inherit: Annotated[bool, typer.Option("--inherit", help="It gets all that bears its name.")] = False,
+    inherit: Annotated[
+        bool, typer.Option("--inherit", help="Take over the resources recorded under this owner.")
+    ] = False,
     socket: Socket = "",
 ) -> None:
-    """Give an owner a quota, or change it. What you leave out stays as it is."""
+    """Set or change an owner's quota. Omitted limits are unchanged."""
     lans, ports = (tuple(filter(None, given)) if given else None for given in (lan, port))
     request = requests.SetQuota(owner, cpus, memory_mib, disk_gib, lans, ports, uplink, inherit)
     act(request, "setting the quota", False, socket)
@@ -78,11 +80,13 @@ def set_quota(
 def give(
     name: Annotated[str, typer.Argument(help="A VE, or a data disk.")],
     owner: Annotated[str, typer.Argument(help="A user, token:NAME, or root.")],
-    kind: Annotated[Literal["ve", "disk"], typer.Option(help="What the name means.")] = "ve",
-    inherit: Annotated[bool, typer.Option("--inherit", help="Also deleted disks of that name.")] = False,
+    kind: Annotated[Literal["ve", "disk"], typer.Option(help="Whether NAME is a VE or a data disk.")] = "ve",
+    inherit: Annotated[
+        bool, typer.Option("--inherit", help="Also transfer deleted disks of that name.")
+    ] = False,
     socket: Socket = "",
 ) -> None:
-    """Give a VE to an owner, with its disks and checkpoints."""
+    """Transfer a VE to another owner, with its disks and checkpoints."""
     act(requests.Give(name, owner, kind, inherit), f"giving {name}", False, socket)
     say(f"{name} belongs to {owner.lower()} now")
 

@@ -1,4 +1,4 @@
-"""`luc recover`: rebuilds the registry after most of its hosts were lost."""
+"""`luc recover`: rebuilds the registry after a permanent loss of quorum."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ def recover(
     yes: Yes = False,
     config: Annotated[Path, typer.Option(help="The configuration of this host.")] = CONFIG,
 ) -> None:
-    """Let this host keep the registry alone, when most hosts that had it are gone for good.
+    """Make this host the registry's only voter, after a permanent loss of quorum.
 
-    VEs and VMs stay as this host has recorded them. Other hosts get the registry by themselves.
-    The lost hosts must be off: VMs that still run there would run twice.
+    VEs and VMs stay as this host has recorded them. Other hosts become voters automatically.
+    The lost hosts must be off: VMs that still run there would run twice (split brain).
     """
-    question = "are the other hosts that kept the registry off for good?"
+    question = "are the other voters permanently off?"
     admin.recover_registry(config, lambda: confirm(question, yes))
     print("the registry works again; luc node remove HOST takes each lost host out")

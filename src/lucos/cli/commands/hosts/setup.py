@@ -1,4 +1,4 @@
-"""Commands that make a host part of a LUC: init, join, invite, agent."""
+"""Commands that make a host part of a cluster: init, join, invite, agent."""
 
 from __future__ import annotations
 
@@ -23,9 +23,12 @@ from lucos.common.plain import listed, one_line
 app = typer.Typer()
 
 
-Node = Annotated[str, typer.Option(help="This host's name in the LUC.", show_default="its host name")]
+Node = Annotated[str, typer.Option(help="This host's name in the cluster.", show_default="its host name")]
 Listen = Annotated[
-    str, typer.Option(help="The IP address at which other hosts reach this one.", show_default="found out")
+    str,
+    typer.Option(
+        help="The IP address at which other hosts reach this one.", show_default="detected automatically"
+    ),
 ]
 Site = Annotated[str, typer.Option(help="The site of this host.")]
 MigrationAddress = Annotated[
@@ -68,15 +71,16 @@ def init(
         Path | None, typer.Option(help="Only write the files, into this folder.", show_default=str(DIRECTORY))
     ] = None,
     from_backup: Annotated[
-        str, typer.Option(metavar="ADDRESS", help="Begin the LUC that has a backup in this folder or bucket.")
+        str,
+        typer.Option(metavar="ADDRESS", help="Restore the cluster from its backup in this folder or bucket."),
     ] = "",
     backup: Annotated[str, typer.Option(help="The id of that backup.", show_default="the newest")] = "",
     key_file: KeyFile = None,
 ) -> None:
-    """Make this host the first of a new LUC, and print what to type on the others.
+    """Create a cluster on this host, and print the join command for other hosts.
 
-    On a host that is a member already it changes nothing and prints that line again. Without systemd, or with
-    --seed or --directory, it only writes keys and configuration.
+    On a host that is already a member, it only prints the join command again. Without systemd, or with --seed
+    or --directory, it only writes keys and configuration.
     """
     options = _options(node, listen, site, migration_address, storage_address, lan, driver, program)
     if (backup or key_file) and not from_backup:
@@ -88,14 +92,14 @@ def init(
         print(f"wrote {target}; start the agent with: luc agent --config {target}")
         return
     socket = (
-        _begin_from(from_backup, backup, key_file, options)
+        _init_from_backup(from_backup, backup, key_file, options)
         if from_backup
         else admin.init(DIRECTORY, options, print)
     )
     _check()
     try:
         print(_line(_invite(socket)))
-    except Refused as error:  # this host joined others, which keep the registry
+    except Refused as error:  # this host joined an existing cluster, and is not a voter
         print(f"to add another host: {error.hint}")
 
 
@@ -104,7 +108,7 @@ def init(
 )
 def join(
     address: Annotated[str, typer.Argument(help="The host that printed this line, with :PORT if not 7410.")],
-    token: Annotated[str, typer.Argument(help="The token that it printed.")],
+    token: Annotated[str, typer.Argument(help="The join token.")],
     node: Node = "",
     listen: Listen = "",
     site: Site = "",
@@ -117,7 +121,7 @@ def join(
         bool, typer.Option("--nat", help="This host is behind NAT: the host at ADDRESS relays for it.")
     ] = False,
 ) -> None:
-    """Make this host a member of a LUC: luc init or luc invite on another host prints the line to type."""
+    """Join this host to a cluster. luc init or luc invite on another host prints the full command."""
     options = _options(node, listen, site, migration_address, storage_address, lan, driver, program)
     admin.join(DIRECTORY, options, address, token, print, nat=nat)
     _check()
@@ -125,7 +129,7 @@ def join(
 
 @app.command(epilog=examples("luc invite"))
 def invite(output: Output = Format.TABLE, socket: Socket = "") -> None:
-    """Print the line that makes other hosts members. It is valid for an hour."""
+    """Print the join command for new hosts. Its token is valid for an hour."""
     if not (socket or os.environ.get("LUC_SOCKET") or find_login()):
         admin.share(DIRECTORY, say)
     invitation = _invite(socket)
@@ -140,26 +144,31 @@ def leave(
     ] = False,
     force: Annotated[
         bool,
-        typer.Option("--force", help="Leave even if the LUC does not answer, or needs this host's images."),
+        typer.Option(
+            "--force", help="Leave even if the cluster is unreachable, or needs this host's images."
+        ),
     ] = False,
 ) -> None:
-    """Take this host out of its LUC: stop its services, delete its keys.
+    """Remove this host from its cluster: stop its services, delete its keys.
 
-    Empty it first: luc node drain. It waits until the LUC has all disks of this host.
+    Run luc node drain first. The command waits until the cluster has a copy of all disks of this host.
     """
     if force:
         from lucos.cli.commands.hosts.node import say_losses
 
         try:
-            say_losses(Client(""), "", "stays on its drive, and is lost to the LUC")
+            say_losses(Client(""), "", "stays on its drive, and is lost to the cluster")
         except LucError:
-            say("its LUC does not answer: the disks on this host stay on its drive, and are lost to the LUC")
-    confirm("take this host out of its LUC?", yes)
+            say(
+                "the cluster does not answer: the disks on this host stay on its drive, and are lost "
+                "to the cluster"
+            )
+    confirm("take this host out of its cluster?", yes)
     admin.leave(DIRECTORY, print, force=force, images=images)
 
 
-def _begin_from(address: str, backup: str, key_file: Path | None, options: admin.HostOptions) -> str:
-    """Returns the socket of the new agent."""
+def _init_from_backup(address: str, backup: str, key_file: Path | None, options: admin.HostOptions) -> str:
+    """Create the cluster from a backup. Returns the socket of the new agent."""
     from lucos.backups.environments.retention import describe
 
     access = access_to(address, key_file)
@@ -167,8 +176,8 @@ def _begin_from(address: str, backup: str, key_file: Path | None, options: admin
     print(one_line(f"restoring the backup {describe(row)}"))
     socket = admin.init(DIRECTORY, options, print)
     ves = Client(socket).call(requests.RestoreLuc(access, row.id), answer_timeout_s=None)
-    print(f"it has the rules, users, tokens, targets and schedules of {moment(row.time_s)}")
-    print("it has new keys, and accepts none of the old hosts")
+    print(f"the cluster has the rules, users, tokens, targets and schedules of {moment(row.time_s)}")
+    print("the cluster has new keys, and accepts none of the old hosts")
     if ves:
         print(one_line(f"it had the VEs {listed(ves, 50)}; luc backup restore VE brings each back"))
     return socket

@@ -1,4 +1,4 @@
-"""`luc upgrade`: installs a package on one host after the other."""
+"""`luc upgrade`: a rolling upgrade of the cluster."""
 
 from __future__ import annotations
 
@@ -22,11 +22,12 @@ app = typer.Typer()
 )
 def upgrade(
     file: Annotated[
-        list[Path], typer.Argument(help="The package of LUC OS, a .deb. Of several, the latest.")
+        list[Path], typer.Argument(help="The .deb package of LUC OS. Of several, the newest is used.")
     ],
     reboot: Annotated[bool, typer.Option("--reboot", help="Afterwards drain and reboot each host.")] = False,
     ignore: Annotated[
-        list[str] | None, typer.Option(metavar="CHECK", help="Go on although this check of luc doctor fails.")
+        list[str] | None,
+        typer.Option(metavar="CHECK", help="Continue even if this check of luc doctor fails."),
     ] = None,
     timeout_s: Annotated[
         float | None,
@@ -36,13 +37,16 @@ def upgrade(
     ] = None,
     socket: Socket = "",
 ) -> None:
-    """Upgrade one host after the other, this one last, while the VMs run.
+    """Upgrade one host at a time, this one last, while the VMs run (rolling upgrade).
 
-    It stops at the first host that does not come back healthy. Type it again to go on.
+    The upgrade stops at the first host that does not come back healthy. Repeat the command to continue.
     """
     checks = tuple(check.strip().lower() for each in ignore or () for check in each.split(","))
     try:
         print(admin.upgrade(file, socket, lambda line: say(one_line(line)), reboot, checks, timeout_s))
     except KeyboardInterrupt:
-        say("interrupted; a host that has begun goes on, or stays drained. The same command does the rest")
+        say(
+            "interrupted; a host that has started its upgrade continues, or stays drained. The same "
+            "command does the rest"
+        )
         raise

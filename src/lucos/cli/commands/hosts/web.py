@@ -23,7 +23,7 @@ from lucos.common.errors import InputError, OperationFailed
 from lucos.common.plain import listed, one_line
 
 app = typer.Typer()
-web = group("The page, and the HTTPS API for programs and for luc on other machines.", "luc web enable")
+web = group("The web UI, and the HTTPS API for programs and for luc on other machines.", "luc web enable")
 token = group("Tokens for the HTTPS API.", "luc token create grafana --role look")
 app.add_typer(web, name="web")
 app.add_typer(token, name="token")
@@ -70,18 +70,19 @@ _AUDIT = (
 def enable(
     port: Annotated[int, typer.Option(min=1, max=65535, help="The TCP port.")] = WEB_PORT,
     all_addresses: Annotated[
-        bool, typer.Option("--all-addresses", help="Listen on all addresses, not only on the one for hosts.")
+        bool, typer.Option("--all-addresses", help="Listen on all addresses, not only the cluster address.")
     ] = False,
     certificate: Annotated[str, typer.Option(help="A PEM file that each host has at this path.")] = "",
     key: Annotated[str, typer.Option(help="The PEM file of that certificate's key.")] = "",
     domain: Annotated[
-        str, typer.Option(help="Browsers call each host HOST.DOMAIN.", show_default="as in the certificate")
+        str,
+        typer.Option(help="Browsers reach each host at HOST.DOMAIN.", show_default="as in the certificate"),
     ] = "",
     socket: Socket = "",
 ) -> None:
-    """Have all hosts serve the page and the HTTPS API. The options replace earlier ones.
+    """Serve the web UI and the HTTPS API on all hosts. Replaces all earlier settings.
 
-    If the LUC has no user or no token yet, it prints a first one.
+    If the cluster has no user or no token yet, the command creates and prints one.
     """
     certificate, key = (path and os.path.abspath(path) for path in (certificate, key))
     state = act(
@@ -104,11 +105,11 @@ def enable(
     if url and not Client(socket).call(requests.Tokens()):
         made = Client(socket).call(requests.CreateToken(FIRST, Role.GOVERN, valid_s=FIRST_DAYS * 86_400.0))
         print(f"\nOn your own machine, type:  luc login {url}")
-        print(f"and give it the token {FIRST}, which governs this LUC for {FIRST_DAYS} days:\n{made.secret}")
+        print(f"and give it the token {FIRST}, which has admin rights for {FIRST_DAYS} days:\n{made.secret}")
     if lacking := [host.node for host in state.hosts if not host.url]:
         raise OperationFailed(
             f"the API is enabled, but is not served by {listed(lacking)}",
-            hint="each host begins by itself as soon as it can; luc web status shows that",
+            hint="each host starts serving as soon as it can; luc web status shows that",
         )
 
 
@@ -125,7 +126,7 @@ def _add_first_user(url: str, client: Client) -> None:
 
 @web.command(epilog=examples("luc web disable"))
 def disable(socket: Socket = "") -> None:
-    """Have all hosts close the port. No token works meanwhile."""
+    """Stop the web UI and the HTTPS API on all hosts. Tokens do not work while the API is disabled."""
     state = act(requests.DisableWeb(), "stopping the servers", False, socket)
     print("the HTTPS API is disabled")
     if silent := [host.node for host in state.hosts if host.trouble]:
@@ -155,16 +156,16 @@ def _show_state(state: WebState, output: Format) -> None:
     )
 )
 def create(
-    name: Annotated[str, typer.Argument(help="Up to 32 small letters, digits, dots and hyphens.")],
+    name: Annotated[str, typer.Argument(help="Up to 32 lower-case letters, digits, dots and hyphens.")],
     role: Annotated[
-        Role | None, typer.Option(help="What it may do.", show_default="that of its user, or else look")
+        Role | None, typer.Option(help="The token's role.", show_default="that of its user, or else look")
     ] = None,
-    user: Annotated[str, typer.Option(help="The user whom it stands for.")] = "",
-    expires: Annotated[str, typer.Option(help="After how long it expires, up to 3650d.")] = "90d",
+    user: Annotated[str, typer.Option(help="The user that the token acts as.")] = "",
+    expires: Annotated[str, typer.Option(help="The token's lifetime, up to 3650d.")] = "90d",
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Make a token, and print it. The LUC keeps only its hash."""
+    """Create a token, and print it. The cluster stores only its hash."""
     if not re.match(NAME_PATTERN, name := name.lower()):
         raise InputError(f"a token cannot be called {name!r}", hint="use up to 32 letters, digits, . and -")
     valid_s = duration_s(expires)
@@ -186,11 +187,13 @@ def list_tokens(output: Output = Format.TABLE, socket: Socket = "") -> None:
 @app.command(epilog=examples("luc audit", "luc audit --by anna --since 7d"))
 def audit(
     by: Annotated[str, typer.Option(help="Only the requests of this user or token.")] = "",
-    since: Annotated[str, typer.Option(help="Only those of this last time, such as 2h or 7d.")] = "",
-    limit: Annotated[int, typer.Option(min=1, max=2000, help="How many of the newest to list.")] = 100,
+    since: Annotated[str, typer.Option(help="How far back to list, such as 2h or 7d.")] = "",
+    limit: Annotated[
+        int, typer.Option(min=1, max=2000, help="Maximum number of entries; the newest are listed.")
+    ] = 100,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """List who has changed what by HTTPS, or was refused, and all changes of users and tokens."""
+    """Show the audit log: changes and refusals over HTTPS, and all changes of users and tokens."""
     request = requests.Audit(time.time() - duration_s(since) if since else 0.0, None, by.lower(), limit)
     show_rows(Client(socket).call(request, on_event=warn, answer_timeout_s=ANSWER_S), _AUDIT, output)

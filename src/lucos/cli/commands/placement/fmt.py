@@ -52,7 +52,7 @@ def fmt(
 
 
 def _laid_out(path: Path) -> tuple[str, str]:
-    """The text of a file as it is and as it should be."""
+    """The text of a file before and after formatting."""
     from lucos.plasma import format_script, read_source
 
     source = read_source(path)

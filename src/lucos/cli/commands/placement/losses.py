@@ -1,4 +1,4 @@
-"""`luc check --lose` and its warning in `luc doctor`: how losses of hosts are told."""
+"""Output of the failover capacity check: `luc check --lose`, and its warning in `luc doctor`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ DOCTOR_S = 5.0
 
 
 def lines_of(losses: Sequence[Loss]) -> list[str]:
-    """What cannot be borne, each with its VMs and moves, and then what can."""
+    """List the host failures that are not tolerated, with their VMs and migrations, then the others."""
     bad, good = (
         [loss for loss in losses if not loss.borne],
         [loss.name for loss in losses if loss.borne],
@@ -50,7 +50,10 @@ def _told(loss: Loss) -> Iterator[str]:
 
 
 def examine_losses(client: Client, node: str) -> list[Finding]:
-    """A warning if VMs that ask for a restart cannot have one. Nothing if the agent cannot say so at once."""
+    """Warn if VMs with a restart policy could not fail over.
+
+    Returns nothing if the agent does not answer quickly.
+    """
     try:
         exposure = client.call(requests.Exposure(restarting=True), answer_timeout_s=DOCTOR_S)
         if not exposure.cluster:

@@ -1,4 +1,4 @@
-"""Commands that place VMs on paper: solve, check, explain. Only `check --lose` may ask an agent."""
+"""Offline placement commands: solve, check, explain. Only `check --lose` may contact an agent."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from lucos.model import Event, Plan
 if TYPE_CHECKING:
     from lucos.placement.problem import Problem, Solution
 
-# Seconds to search that are proposed when nothing was found: these, or so many times what was given.
+# The budget suggested after a search without result: LONG_S, or LONGER times the given budget.
 LONG_S, LONGER = 60, 5
 SOLVED, BAD_INPUT, INFEASIBLE, UNKNOWN, BROKEN = 0, 1, 2, 3, 4
 ROWS_MAX = 40
@@ -42,7 +42,7 @@ class Shown(StrEnum):
 
 
 class _Command(TyperCommand):
-    """A command whose bad input exits with 1: its 2 says infeasible."""
+    """A command that exits with 1 on bad input, because its exit code 2 means infeasible."""
 
     def make_context(self, *args: Any, **extra: Any) -> Any:
         try:
@@ -114,7 +114,9 @@ def solve(
     problem = _loaded(instance, rules, objective)
     loaded_s = time.perf_counter()
     with working("solving") as tell, _about(instance):
-        solution = solved(problem, Budget(time_s=budget, seed=seed, moves=moves), _teller(tell, problem))
+        solution = solved(
+            problem, Budget(time_s=budget, seed=seed, moves=moves), _progress_reporter(tell, problem)
+        )
     took = {part: solution.stats.get(part, 0.0) for part in ("plan_s", "check_s")}
     took["solve_s"] = max(time.perf_counter() - loaded_s - sum(took.values()), 0.0)
     took["load_s"] = loaded_s - began_s
@@ -162,13 +164,13 @@ def _longer(instance: Path, rules: Path | None, objective: str, budget: float | 
 )
 def check(
     instance: Annotated[
-        Path | None, typer.Argument(help=f"The cluster: {_FORMATS}. With --lose and none, the running LUC.")
+        Path | None, typer.Argument(help=f"The cluster: {_FORMATS}. Default with --lose: the live cluster.")
     ] = None,
     plan: Annotated[
-        Path | None, typer.Argument(help="A plan for it; without one, the cluster as it is.")
+        Path | None, typer.Argument(help="The plan to check. Default: check the current placement.")
     ] = None,
     orders: Annotated[
-        bool, typer.Option("--orders", help="Judge every order that dependencies allow, too.")
+        bool, typer.Option("--orders", help="Also check every order that the dependencies allow.")
     ] = False,
     json: Annotated[bool, typer.Option("--json", help="Print one object instead.")] = False,
     rules: Rules = None,
@@ -176,7 +178,7 @@ def check(
         str,
         typer.Option(
             metavar="1|2|site|NAMES",
-            help="Whether all VMs can restart after the loss of so many hosts, of a site, or of these.",
+            help="Check that all VMs can fail over after losing 1 or 2 hosts, a site, or named hosts.",
             show_default=False,
         ),
     ] = "",
@@ -194,7 +196,7 @@ def check(
         _check_losses(instance, rules, lose, json, socket)
         return
     if instance is None:
-        raise InputError("name the file of a cluster", hint="luc check --lose 1 asks the running LUC")
+        raise InputError("name the file of a cluster", hint="luc check --lose 1 asks the running cluster")
     from lucos.placement.interchange import tells_orders
     from lucos.placement.verification.checker import check as checked
     from lucos.placement.verification.checker import check_orders
@@ -231,7 +233,9 @@ def _check_losses(instance: Path | None, rules: Path | None, lose: str, json: bo
     if instance is None:
         exposure = Client(socket).call(requests.Exposure())
         if exposure.absent:
-            _note(f"no answer from {', '.join(exposure.absent)}: their room and their VMs are not counted")
+            _note(
+                f"no answer from {', '.join(exposure.absent)}: their capacity and their VMs are not counted"
+            )
         answers, untold = live_losses(exposure, lose), unchecked(exposure)
     else:
         problem, nothing = _judged(instance, rules, None)
@@ -241,7 +245,7 @@ def _check_losses(instance: Path | None, rules: Path | None, lose: str, json: bo
             first = faults[0]
             rule = f"{first.constraint}: " if first.constraint else ""
             text = rule + first.text.removesuffix(" in the result")
-            _note(f"{counted(len(faults), 'fault')} now, which moves mend too: {text}")
+            _note(f"{counted(len(faults), 'fault')} now, which the migrations also fix: {text}")
         if isinstance(problem, Exported):
             answers, untold = exported_losses(problem, lose), [*problem.risks.unchecked]
         else:
@@ -282,8 +286,8 @@ def explain(
 
 
 @contextmanager
-def _no_collection() -> Iterator[None]:
-    """While a problem is read, nothing becomes garbage; afterwards, what was read is looked at no more."""
+def _without_gc() -> Iterator[None]:
+    """Disable Python's garbage collector while a problem loads, then exclude the loaded objects from it."""
     gc.disable()
     try:
         yield
@@ -294,7 +298,7 @@ def _no_collection() -> Iterator[None]:
 
 @contextmanager
 def _about(file: Path) -> Iterator[None]:
-    """What makes no sense is in this file."""
+    """Attribute any `InputError` in the block to this file."""
     try:
         yield
     except InputError as error:
@@ -308,12 +312,12 @@ def _loaded(instance: Path, rules: Path | None, objective: str = "") -> Problem:
     from lucos.placement.losses.outage import after_loss, victims
 
     if instance.suffix.lower() == ".luc":
-        hint = f"luc plan {quote(str(instance))} checks it, and plans it for the hosts of a LUC"
+        hint = f"luc plan {quote(str(instance))} checks it, and plans it for the hosts of a cluster"
         raise InputError("this is a VE file, not a cluster in JSON", hint=hint, file=str(instance))
     if instance.suffix.lower() == ".plasma":
         hint = f"name the cluster first: luc solve cluster.json --rules {quote(str(instance))}"
         raise InputError("these are rules, not a cluster in JSON", hint=hint, file=str(instance))
-    with working("reading"), _no_collection():
+    with working("reading"), _without_gc():
         problem = load(instance, validated=False)
     if rules is not None:
         from lucos.placement.interchange.scripts import with_rules
@@ -329,7 +333,7 @@ def _loaded(instance: Path, rules: Path | None, objective: str = "") -> Problem:
 
 
 def _judged(instance: Path, rules: Path | None, plan: Path | None) -> tuple[Problem, Plan]:
-    """A problem that makes sense, and the plan to judge."""
+    """Load and validate a problem, and load the plan to check."""
     from lucos.placement.interchange import load_plan
     from lucos.placement.preparation.validation import validate
 
@@ -353,7 +357,7 @@ def _objectives(names: str) -> tuple[Any, ...]:
     return chosen
 
 
-def _teller(tell: Any, problem: Problem) -> Any:
+def _progress_reporter(tell: Any, problem: Problem) -> Any:
     def told(_what: str, best: Solution) -> None:
         text = ", ".join(_values(problem, best))
         tell(Event(0.0, "", "solve", "best so far", text))
@@ -435,7 +439,7 @@ def _lines(problem: Problem, solution: Solution, said: dict[str, Any], form: Sho
 
         lines = [text_of(solution.plan, width=width_of(sys.stdout), colour=colours_on(sys.stdout)).rstrip()]
     else:
-        # What moves says more than what is only given another share.
+        # In a truncated table, other actions matter more than changes of allocation.
         ranked = sorted(steps, key=lambda step: _kind(step) == "allocate") if len(steps) > ROWS_MAX else steps
         lines = rows_for_people(ranked[:ROWS_MAX], _COLUMNS)
         lines += [_rest(ranked[ROWS_MAX:])] if len(steps) > ROWS_MAX else []

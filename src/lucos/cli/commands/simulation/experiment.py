@@ -25,7 +25,7 @@ experiment = group(
 )
 app.add_typer(experiment, name="experiment")
 
-Shown = Annotated[Format, typer.Option("--format", help="For people or for programs.")]
+Shown = Annotated[Format, typer.Option("--format", help="The output format.")]
 _ERRORS = (
     Column("HELD OUT", lambda r: r.cases, keep=True),
     Column("COUNT", lambda r: str(r.count), right=True),
@@ -59,7 +59,7 @@ def run(
         Path | None, typer.Option(help="Simulate with this file of luc experiment fit.", show_default=False)
     ] = None,
     socket: Annotated[
-        str, typer.Option(help="Run it on this agent's LUC, not in a lab.", show_default=False)
+        str, typer.Option(help="Run on this agent's cluster, not in a lab.", show_default=False)
     ] = "",
     output: Shown = Format.TABLE,
 ) -> None:
@@ -90,7 +90,7 @@ def run(
     try:
         results = loaded.run(directory, simulated=simulated, socket=socket, say=say)
     except KeyboardInterrupt:
-        say("interrupted; the same command goes on where it stopped")
+        say("interrupted; the same command continues where it stopped")
         raise
     finally:
         signal.signal(signal.SIGTERM, before)

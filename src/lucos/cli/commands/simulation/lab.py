@@ -52,7 +52,7 @@ _HOST_COLUMNS = (
 
 
 def _same(name: str) -> str:
-    """What further commands for the same lab need."""
+    """The --name option that later commands need for this lab."""
     return "" if name == "lab" else f" --name {name}"
 
 
@@ -70,8 +70,8 @@ def _show(state: LabState, output: Format) -> None:
 
 @lab.command(epilog=examples("luc lab up --nodes 4 --sites 2 --rtt-ms 10", "luc lab up --scheduler queue"))
 def up(
-    nodes: Annotated[int, typer.Option(help="How many hosts.")] = 4,
-    sites: Annotated[int, typer.Option(help="Over how many sites they are spread.")] = 1,
+    nodes: Annotated[int, typer.Option(help="The number of hosts.")] = 4,
+    sites: Annotated[int, typer.Option(help="The number of sites.")] = 1,
     rtt_ms: Annotated[float, typer.Option(help="Round trip between two sites, in milliseconds.")] = 0.0,
     cpus: Annotated[float, typer.Option(help="Cores that the VMs of one host share.")] = 0.5,
     memory_mib: Annotated[int, typer.Option(help="Memory that the VMs of one host share.")] = 1024,
@@ -80,7 +80,7 @@ def up(
     ] = Registry.SQLITE,
     scheduler: Annotated[str, typer.Option(help="The scheduler, as scheduler.strategy names it.")] = "dvms",
     queue_policy: Annotated[
-        str, typer.Option(help="Who runs under the scheduler queue, such as fcfs or mine.py:Policy.")
+        str, typer.Option(help="The queue scheduler's policy, such as fcfs or mine.py:Policy.")
     ] = "consolidation",
     table: Annotated[
         str, typer.Option(help="The CSV file of a policy of your own.", show_default=False)
@@ -115,7 +115,7 @@ def up(
 
 
 def _scheduler(strategy: str, queue_policy: str, table: str) -> SchedulerSettings:
-    """With copies of a policy's files: hosts of a lab take none that a user may write."""
+    """Scheduler settings with copies of the policy's files: lab hosts reject user-writable files."""
     from msgspec.structs import replace
 
     from lucos.lab import QUICK_QUEUE
@@ -128,7 +128,7 @@ def _scheduler(strategy: str, queue_policy: str, table: str) -> SchedulerSetting
     queue = replace(QUICK_QUEUE, policy=replace(QUICK_QUEUE.policy, policy=queue_policy))
     if queue != QUICK_QUEUE and strategy != "queue":
         raise InputError("--queue-policy needs the scheduler queue", hint="add --scheduler queue")
-    decide((), {}, queue.policy, 0.0)  # it refuses a name that it does not know
+    decide((), {}, queue.policy, 0.0)  # raises for an unknown policy name
     settings = SchedulerSettings(strategy, queue=queue)
     settings = replace(settings, policy=with_copies(settings.own_policy, OwnPolicySettings(table), Path))
     if table and not settings.own_policy:
@@ -155,7 +155,7 @@ def lab_ls(
 
 @lab.command(epilog=examples("luc lab web"))
 def web(port: Port = 0, name: Name = "lab") -> None:
-    """Show the lab's page to a browser on this machine, until ctrl-C."""
+    """Serve the lab's web UI to a local browser, until ctrl-C."""
     from lucos.lab.page import serve_page
 
     serve_page(name, port, tell_link)
@@ -192,7 +192,7 @@ def cut(
 
 @lab.command(epilog=examples("luc lab heal"))
 def heal(name: Name = "lab") -> None:
-    """End all cuts."""
+    """Heal all network partitions."""
     from lucos.lab import lab_heal
 
     lab_heal(name)
@@ -202,7 +202,7 @@ def heal(name: Name = "lab") -> None:
 @lab.command(epilog=examples("luc lab kill h2", "luc lab kill h1 --only etcd"))
 def kill(
     host: Host,
-    only: Annotated[Part | None, typer.Option(help="Kill this alone.", show_default=False)] = None,
+    only: Annotated[Part | None, typer.Option(help="Kill only this process.", show_default=False)] = None,
     name: Name = "lab",
 ) -> None:
     """Kill a host as a power cut would: its agent, libvirtd and guests, or one part of it."""
@@ -218,7 +218,7 @@ def kill(
 
 @lab.command(epilog=examples("luc lab revive h2"))
 def revive(host: Host, name: Name = "lab") -> None:
-    """Start again what was killed of a host."""
+    """Restart a killed host, or its killed processes."""
     from lucos.lab import lab_revive, lab_seen
 
     lab_revive(name, host)
@@ -239,13 +239,13 @@ def down(
     epilog=examples("luc lab campaign --faults 12", "luc lab campaign --seed 7 --report campaign.json")
 )
 def campaign(
-    faults: Annotated[int, typer.Option(help="How many.", min=1)] = 60,
-    seed: Annotated[int, typer.Option(help="Chooses their order.")] = 1,
+    faults: Annotated[int, typer.Option(help="The number of faults to inject.", min=1)] = 60,
+    seed: Annotated[int, typer.Option(help="The random seed for the order of the faults.")] = 1,
     report: Annotated[
         Path | None, typer.Option(help="Write what happened as JSON.", show_default=False)
     ] = None,
 ) -> None:
-    """Break things in a new lab while VEs run, and check that nothing is lost; half a minute a fault."""
+    """Inject faults into a new lab while VEs run, and check that nothing is lost. Takes 30 s per fault."""
     import_module("lucos.lab.campaign").run_campaign(seed, faults, report, say)
 
 

@@ -24,17 +24,17 @@ if TYPE_CHECKING:
     from lucos.simulator.run import LawsMode, Tell
     from lucos.simulator.sweep import Sweep
 
-_TOLD_EACH_S = 30.0
+_REPORT_INTERVAL_S = 30.0
 
 Port = Annotated[
     int,
     typer.Option(
-        min=0, max=65535, help="The page's port on 127.0.0.1. Default: a free one.", show_default=False
+        min=0, max=65535, help="The web UI's port on 127.0.0.1. Default: a free one.", show_default=False
     ),
 ]
 
 app = typer.Typer()
-sim = group("The simulator: scenarios of whole LUCs on this one machine.", "luc sim run demo")
+sim = group("The simulator: scenarios of whole clusters on this one machine.", "luc sim run demo")
 app.add_typer(sim, name="sim")
 
 
@@ -65,7 +65,8 @@ def run(
         str, typer.Option(help="Run on the Dask cluster with this scheduler.", show_default=False)
     ] = "",
     laws: Annotated[
-        bool, typer.Option("--laws", help="Check the laws after every event; stop at the first broken.")
+        bool,
+        typer.Option("--laws", help="Check the invariants after every event; stop at the first violation."),
     ] = False,
     directory: Annotated[
         Path | None, typer.Option("-o", help="Write summary and traces here.", show_default=False)
@@ -79,9 +80,8 @@ def run(
 ) -> None:
     """Run a scenario, or all runs of its sweep.
 
-    Type the same command again to finish a sweep that was interrupted.
-
-    Exits with 6 when a law was broken or a run failed.
+    Repeat the command to finish an interrupted sweep.
+    Exits with 6 when an invariant was violated or a run failed.
     """
     from lucos.simulator.inputs.scenario_files import load_runs, scenario_path
 
@@ -108,7 +108,9 @@ def run(
     for said in summaries:
         if said["laws_broken"]:
             first = f"{said['scenario']} seed {said['seed']}: {said['laws_broken'][0]}"
-            raise OperationFailed(f"laws were broken: {first}", hint="luc sim replay shows what led to it")
+            raise OperationFailed(
+                f"invariants were broken: {first}", hint="luc sim replay shows what led to it"
+            )
 
 
 # --- One run ----------------------------------------------------------------------------------------
@@ -141,13 +143,13 @@ def _one(run: Run, directory: Path | None, laws: LawsMode) -> dict[str, Any]:
 
 @contextmanager
 def _bar(run: Run) -> Iterator[Tell]:
-    """How far the run is, with simulated and real speed: a bar on terminals, else a line now and then."""
+    """Show a run's progress and speed: a bar on terminals, otherwise periodic lines."""
     if not sys.stderr.isatty():
         told_s = 0.0
 
         def say_some(progress: Any) -> None:
             nonlocal told_s
-            if progress.wall_s - told_s >= _TOLD_EACH_S and progress.simulated_s < progress.duration_s:
+            if progress.wall_s - told_s >= _REPORT_INTERVAL_S and progress.simulated_s < progress.duration_s:
                 told_s = progress.wall_s
                 words = f"{progress.simulated_s:,.0f} of {progress.duration_s:,.0f} s after {told_s:,.0f} s"
                 say(f"{run.scenario.name} seed {run.seed}: {words}")
@@ -199,7 +201,7 @@ def _sweep(runs: list[Run], directory: Path, laws: LawsMode, jobs: int, dask: st
 
 @contextmanager
 def _states() -> Iterator[Any]:
-    """How many runs are in which state: a line that changes on terminals, a line at each end elsewhere."""
+    """Show the number of runs in each state: a live line on terminals, otherwise a line per finished run."""
     from lucos.simulator.sweep import RunState
 
     def line(sweep: Sweep) -> str:
@@ -244,7 +246,7 @@ def _show(summaries: list[dict[str, Any]], directory: Path | None, output: Forma
         print(f"\nresults are in {one_line(str(directory))}")
 
 
-# What the table of one run says: words, and the summary's field with its unit.
+# The table of one run: labels, each with its summary field and unit.
 _FACTS: tuple[tuple[str, tuple[tuple[str, str, str], ...]], ...] = (
     (
         "time",
@@ -391,14 +393,14 @@ _WIDE = 240
 
 
 def _compared_lines(rows: Sequence[Configuration]) -> list[str]:
-    """The table of configurations, and what to know of it."""
+    """The table of configurations, followed by remarks."""
     from lucos.simulator.reports.compare import remarks
 
     return [*_table(rows, _COMPARED), *remarks(rows)]
 
 
 def _table(rows: Sequence[Configuration], columns: Sequence[Column]) -> list[str]:
-    """As wide as it needs where no terminal sets a limit."""
+    """Format a table, which is wider if the output is not a terminal."""
     shown = list(columns)
     if len({(row.hosts, row.vms) for row in rows}) > len({row.hosts for row in rows}):
         shown.insert(2, Column("VMS", lambda r: str(r.vms), right=True, keep=True))

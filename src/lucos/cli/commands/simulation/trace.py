@@ -44,13 +44,13 @@ def import_(
     cpu: Annotated[float, typer.Option(min=0.01, help="Virtual CPUs, where the trace does not say.")] = 1.0,
     memory_mib: Annotated[float, typer.Option(min=1, help="Memory, where the trace does not say.")] = 1024.0,
     machine_cores: Annotated[
-        float, typer.Option(min=1, help="Cores of the largest machine, where VMs have parts of it.")
+        float, typer.Option(min=1, help="Cores of the largest machine, for traces with relative sizes.")
     ] = 64.0,
     machine_memory_mib: Annotated[
-        float, typer.Option(min=1, help="Memory of the largest machine, where VMs have parts of it.")
+        float, typer.Option(min=1, help="Memory of the largest machine, for traces with relative sizes.")
     ] = 262144.0,
     idle_ends: Annotated[
-        bool, typer.Option("--idle-ends", help="End VMs that want nothing twice in a row, as CloudSim does.")
+        bool, typer.Option("--idle-ends", help="Stop VMs after two idle samples in a row, as CloudSim does.")
     ] = False,
     output: Annotated[Format, typer.Option("--format", help="The output format.")] = Format.TABLE,
 ) -> None:

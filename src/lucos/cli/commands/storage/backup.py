@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from lucos.backups.repository import Repository
 
 app = typer.Typer()
-backup = group("Backups of VEs and of the LUC, in a folder or on S3.", "luc backup run shop")
+backup = group("Backups of VEs and of the cluster, in a folder or on S3.", "luc backup run shop")
 app.add_typer(backup, name="backup")
 
 Ve = Annotated[str, typer.Argument(help="The VE.", show_default=False)]
@@ -52,7 +52,7 @@ _COLUMNS = (
                 None,
                 (
                     "damaged" * r.damaged,
-                    f"of the LUC {r.luc}" * r.foreign,
+                    f"of the cluster {r.luc}" * r.foreign,
                     f"host {r.host}" if r.foreign and r.host else "",
                     f"of an earlier {r.name}" * r.earlier,
                     r.note,
@@ -62,7 +62,7 @@ _COLUMNS = (
         lambda r: "red" * r.damaged,
     ),
 )
-_FATE = Column("STAYS", lambda r: ", ".join(r.kept) or "no", lambda r: "" if r.kept else "red", keep=True)
+_RETAINED = Column("STAYS", lambda r: ", ".join(r.kept) or "no", lambda r: "" if r.kept else "red", keep=True)
 _FILES = (
     Column("NAME", lambda r: r.name, keep=True),
     Column("KIND", lambda r: r.kind),
@@ -104,7 +104,7 @@ def _chosen(rows: Sequence[BackupRow], ve: str, backup_id: str) -> BackupRow:
 def _with_disk(
     repository: Repository, disk: str, backup_id: str, *, salvage: bool = False
 ) -> tuple[BackupRow, str]:
-    """That backup, or the newest with the disk, and the disk's name in it."""
+    """The backup `backup_id`, or else the newest that has the disk, and the disk's name in that backup."""
     from lucos.backups.environments.retention import check_one_origin, choose, describe, doubts
 
     rows = [_chosen(_rows(repository), "", backup_id)] if backup_id else _rows(repository)
@@ -134,17 +134,19 @@ def _name(target: str) -> str:
 def run(
     ve: Ve = "",
     tag: Tagged = None,
-    luc: Annotated[bool, typer.Option("--luc", help="Back up the LUC itself, and no VE.")] = False,
-    note: Annotated[str, typer.Option(help="A remark. No prune deletes a backup that has one.")] = "",
+    luc: Annotated[
+        bool, typer.Option("--luc", help="Back up the cluster's configuration, not a VE.")
+    ] = False,
+    note: Annotated[str, typer.Option(help="A note. Backups with a note are never pruned.")] = "",
     target: Named = "",
     watch: Watch = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Back up a VE as it is at one instant. Only what the target lacks is sent."""
+    """Make a point-in-time backup of a VE. Backups are incremental and deduplicated."""
     if luc and (ve or tag):
         raise InputError("--luc backs up no VE", hint="give one of them")
-    tags, what = ((), "the LUC") if luc else selection(ve, tag)
+    tags, what = ((), "the cluster") if luc else selection(ve, tag)
     request = requests.RunBackup(OF_LUC if luc else ve, _name(target), note, tags)
     outcomes = act(request, f"backing up {what}", watch, socket)
     show_rows(outcomes, _MADE, output)
@@ -178,17 +180,19 @@ def restore(
     name: Annotated[
         str, typer.Option("--as", metavar="NAME", help="Make a copy, without ports, LANs and tags.")
     ] = "",
-    no_network: Annotated[bool, typer.Option("--no-network", help="Its VMs reach only each other.")] = False,
+    no_network: Annotated[
+        bool, typer.Option("--no-network", help="Isolate the VE: its VMs reach only each other.")
+    ] = False,
     no_rules: Annotated[bool, typer.Option("--no-rules", help="Leave its placement rules out.")] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="Also if the image store may lack the room.")
+        bool, typer.Option("--force", help="Restore even if the image store may lack free space.")
     ] = False,
     target: Named = "",
     watch: Watch = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Make a new VE of a backup, the newest unless you name one. It overwrites nothing."""
+    """Restore a backup as a new VE; by default the newest backup. Nothing is overwritten."""
     request = requests.RestoreBackup(ve, _name(target), backup_id, name, not no_network, not no_rules, force)
     report(act(request, f"restoring {request.subject}", watch, socket), output)
 
@@ -196,16 +200,18 @@ def restore(
 @backup.command("export", epilog=examples("luc backup export shop.db db.qcow2 --target /mnt/nas/luc"))
 def export(
     disk: Disk,
-    file: Annotated[Path, typer.Argument(help="The new file. Its ending says the format, as in db.qcow2.")],
+    file: Annotated[
+        Path, typer.Argument(help="The new file. Its extension sets the format, as in db.qcow2.")
+    ],
     backup_id: Id = "",
-    format: Annotated[str, typer.Option(help="Such as raw or qcow2.", show_default="by the ending")] = "",
+    format: Annotated[str, typer.Option(help="Such as raw or qcow2.", show_default="by the extension")] = "",
     force: Annotated[bool, typer.Option("--force", help="Replace the file, or write to a device.")] = False,
     salvage: Salvage = False,
     target: Target = "",
     key_file: KeyFile = None,
     socket: Socket = "",
 ) -> None:
-    """Write a disk of a backup to a file, from the newest that has it unless you name one."""
+    """Export a disk from a backup to a file; by default from the newest backup that has the disk."""
     with _opened(target, key_file, socket) as repository:
         row, name = _with_disk(repository, disk, backup_id, salvage=salvage)
         with byte_bar(disk) as progress:
@@ -222,7 +228,7 @@ def export(
 )
 def files(
     disk: Disk,
-    path: Annotated[str, typer.Argument(help="A file or folder, as the guest calls it.")] = "/",
+    path: Annotated[str, typer.Argument(help="The path of a file or folder in the guest.")] = "/",
     to: Annotated[Path | None, typer.Option(help="Copy it to this new file or folder.")] = None,
     volume: Annotated[
         str, typer.Option(metavar="NAME", help="Only this file system, such as sda2 or vg/home.")
@@ -259,10 +265,10 @@ def verify(
     ve: Ve = "",
     backup_id: Id = "",
     boot: Annotated[
-        bool, typer.Option("--boot", help="Take the newest, and also start it, cut off from all networks.")
+        bool, typer.Option("--boot", help="Verify the newest backup, and boot it in an isolated network.")
     ] = False,
     timeout_s: Annotated[
-        float, typer.Option("--timeout", min=1, help="With --boot: so many seconds has a guest to answer.")
+        float, typer.Option("--timeout", min=1, help="Boot timeout in seconds, for --boot.")
     ] = 300.0,
     target: Target = "",
     key_file: KeyFile = None,
@@ -291,7 +297,9 @@ def verify(
     ]
     show(found, output, lambda: lines)
     if found.damaged:
-        raise OperationFailed(f"damaged: {listed(found.damaged)}", hint="luc backup run makes a whole one")
+        raise OperationFailed(
+            f"damaged: {listed(found.damaged)}", hint="luc backup run makes an intact backup"
+        )
     if silent := [each.vm for each in found.booted if not each.ok]:
         hint = "guests need qemu-guest-agent; to look at one: luc backup restore --as NAME --no-network"
         raise OperationFailed(f"{listed(silent)} did not come up", hint=hint)
@@ -309,7 +317,7 @@ def prune(
     keep_yearly: settings.KeepYearly = 0,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show which backups would stay.")] = False,
     abandon: Annotated[
-        list[str] | None, typer.Option(metavar="ID", help="End this session, whose host is gone for good.")
+        list[str] | None, typer.Option(metavar="ID", help="Abandon this session of a permanently lost host.")
     ] = None,
     target: Target = "",
     key_file: KeyFile = None,
@@ -317,15 +325,15 @@ def prune(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Delete the backups that no rule keeps, and free their room. Without --keep-*, schedules decide."""
+    """Delete backups beyond the retention, and free their space. Without --keep-*, the schedules decide."""
     keep = Keep(keep_last, keep_daily, keep_weekly, keep_monthly, keep_yearly)
 
     def going(plan: list[BackupRow]) -> tuple[str, ...] | None:
         if dry_run or output is Format.TABLE:
-            show_rows(plan, (*_COLUMNS[:-1], _FATE, _COLUMNS[-1]), output, empty="no backup")
+            show_rows(plan, (*_COLUMNS[:-1], _RETAINED, _COLUMNS[-1]), output, empty="no backup")
         ids = tuple(row.id for row in plan if not row.kept)
         if ids and not dry_run:
-            confirm(f"delete {counted(len(ids), 'backup')} for good?", yes)
+            confirm(f"permanently delete {counted(len(ids), 'backup')}?", yes)
         return None if dry_run else ids
 
     if is_address(target):
@@ -351,14 +359,14 @@ def rm(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Delete backups for good, and free their room."""
+    """Permanently delete backups, and free their space."""
 
     def request(rows: list[BackupRow]) -> requests.PruneBackups:
         going = [_chosen(rows, "", each) for each in ids]
         what = listed(
             f"{settings.name_of(row.name)} of {moment(row.time_s)}" if row.name else row.id for row in going
         )
-        confirm(one_line(f"delete for good: {what}?"), yes)
+        confirm(one_line(f"permanently delete: {what}?"), yes)
         return requests.PruneBackups(target, tuple({row.id: None for row in going}))
 
     if is_address(target):
@@ -381,11 +389,13 @@ def _delete(
         with byte_bar("backups") as progress:
             pruned = pruned_of(request.remove, repository.prune(request.abandon, progress))
     waits = [
-        one_line(f"some room stays taken for {what}; if that host is gone for good: --abandon {session}")
+        one_line(f"some space stays in use for {what}; if that host is permanently lost: --abandon {session}")
         for session, what in pruned.waiting_for.items()
     ]
     waits += [
-        one_line(f"some room stays taken for {what}; only if its whole LUC is gone: --abandon {session}")
+        one_line(
+            f"some space stays in use for {what}; only if its whole cluster is gone: --abandon {session}"
+        )
         for session, what in pruned.restores.items()
     ]
     done = f"deleted {counted(len(pruned.removed), 'backup')}, and freed {size(pruned.freed_bytes)}"

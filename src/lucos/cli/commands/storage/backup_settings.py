@@ -22,7 +22,7 @@ from lucos.common.plain import one_line
 from lucos.model.ve.backup import At, Every, Schedule, TargetName
 
 target = group("Targets: the folders and buckets to which backups go.", "luc backup target ls")
-schedule = group("Schedules: those of VE files, and those by tag.", "luc backup schedule ls")
+schedule = group("Backup schedules, from VE files and by tag.", "luc backup schedule ls")
 
 Name = Annotated[str, typer.Argument(help="The target's name.")]
 Tag = Annotated[str, typer.Argument(help="The tag of the VEs.")]
@@ -32,11 +32,11 @@ def _keep(text: str) -> Any:
     return typer.Option(min=0, max=10_000, metavar="N", help=text, show_default=False)
 
 
-KeepLast = Annotated[int, _keep("Keep so many of the newest backups.")]
-KeepDaily = Annotated[int, _keep("Keep the newest of each of so many days.")]
-KeepWeekly = Annotated[int, _keep("The same for weeks.")]
-KeepMonthly = Annotated[int, _keep("The same for months.")]
-KeepYearly = Annotated[int, _keep("The same for years.")]
+KeepLast = Annotated[int, _keep("Keep the last N backups.")]
+KeepDaily = Annotated[int, _keep("Keep the last N daily backups.")]
+KeepWeekly = Annotated[int, _keep("Keep the last N weekly backups.")]
+KeepMonthly = Annotated[int, _keep("Keep the last N monthly backups.")]
+KeepYearly = Annotated[int, _keep("Keep the last N yearly backups.")]
 
 _TARGETS = (
     Column("TARGET", lambda r: r.name, keep=True),
@@ -48,7 +48,7 @@ _TARGETS = (
 
 
 def name_of(name: str) -> str:
-    return "(the LUC)" if name == OF_LUC else name
+    return "(the cluster)" if name == OF_LUC else name
 
 
 def _next(row: ScheduleRow) -> str:
@@ -84,9 +84,9 @@ def _checked(value: str, kind: Any, what: str) -> str:
     ),
 )
 def target_add(
-    name: Annotated[str, typer.Argument(help="A name for it.")],
+    name: Annotated[str, typer.Argument(help="A name for the target.")],
     address: Annotated[str, typer.Argument(help="A folder, or s3://BUCKET/PREFIX?endpoint=URL&region=NAME.")],
-    key: Annotated[bool, typer.Option("--key", help="It has a key already: ask for that.")] = False,
+    key: Annotated[bool, typer.Option("--key", help="Prompt for the key of an existing target.")] = False,
     key_file: KeyFile = None,
     append_only: Annotated[
         bool, typer.Option("--append-only", help="The credentials cannot delete: do not prune each day.")
@@ -140,7 +140,7 @@ def target_key(name: Name, socket: Socket = "") -> None:
 
 @target.command("rm", epilog=examples("luc backup target rm nas"))
 def target_rm(name: Name, yes: Yes = False, socket: Socket = "") -> None:
-    """Forget a target and its key. Its backups stay where they are."""
+    """Remove a target and its key from the cluster. The backups in the target are not deleted."""
     confirm(one_line(f"forget {name} and its key? only a copy of the key opens its backups then"), yes)
     Client(socket).call(requests.RemoveTarget(name))
     say(one_line(f"{name} is no target any more"))
@@ -149,9 +149,9 @@ def target_rm(name: Name, yes: Yes = False, socket: Socket = "") -> None:
 @schedule.command("add", epilog=examples('luc backup schedule add prod --at "02:30 UTC" --keep-daily 7'))
 def schedule_add(
     tag: Tag,
-    to: Annotated[str, typer.Option("--target", help="Where they go.", show_default="every target")] = "",
+    to: Annotated[str, typer.Option("--target", help="The backup target.", show_default="every target")] = "",
     every: Annotated[str, typer.Option(help="The time between two backups, in min, h or days.")] = "1 day",
-    at: Annotated[str, typer.Option(help='When one begins, such as "02:30 UTC".', show_default=False)] = "",
+    at: Annotated[str, typer.Option(help='The start time, such as "02:30 UTC".', show_default=False)] = "",
     keep_last: KeepLast = 0,
     keep_daily: KeepDaily = 0,
     keep_weekly: KeepWeekly = 0,
@@ -180,7 +180,9 @@ def schedule_ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
 @schedule.command("rm", epilog=examples("luc backup schedule rm prod"))
 def schedule_rm(
     tag: Tag,
-    to: Annotated[str, typer.Option("--target", help="Only that to this target.", show_default=False)] = "",
+    to: Annotated[
+        str, typer.Option("--target", help="Only the schedule for this target.", show_default=False)
+    ] = "",
     socket: Socket = "",
 ) -> None:
     """Remove the schedules of a tag. The backups stay."""

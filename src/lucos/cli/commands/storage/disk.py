@@ -26,7 +26,7 @@ from lucos.cli.options import (
     mib_of,
     tags_of,
 )
-from lucos.cli.output.columns import ASIDE_COLUMNS, DISK_COLUMNS
+from lucos.cli.output.columns import DISK_COLUMNS, TRASH_COLUMNS
 from lucos.cli.output.render import show, show_rows
 from lucos.common.errors import InputError
 from lucos.common.plain import counted
@@ -35,7 +35,7 @@ from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import DISK_NAME_RULE, OF_DISK, DiskName
 
 app = typer.Typer()
-disk = group("Disks: those of VMs, data disks, and what is set aside.", "luc disk ls")
+disk = group("System disks of VMs, data disks, and the trash.", "luc disk ls")
 app.add_typer(disk, name="disk")
 
 Name = Annotated[str, typer.Argument(help="The disk.")]
@@ -47,16 +47,16 @@ Size = Annotated[str, typer.Argument(help=_SIZE)]
 @disk.command("ls", epilog=examples("luc disk ls", "luc disk ls --set-aside", "luc disk ls -o json"))
 def disk_ls(
     set_aside: Annotated[
-        bool, typer.Option("--set-aside", help="List the disks that were removed, or lost against others.")
+        bool, typer.Option("--set-aside", help="List the trash: disks that were deleted or superseded.")
     ] = False,
     tag: Tagged = None,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """List all disks: which VM has each, where it lies, and how safe it is now."""
+    """List all disks, each with its VM, its host and its current redundancy."""
     rows = Client(socket).call(requests.Disks(volumes=not set_aside, set_aside=set_aside, tags=tags_of(tag)))
     if set_aside:
-        show_rows(rows, ASIDE_COLUMNS, output, empty="no disk is set aside")
+        show_rows(rows, TRASH_COLUMNS, output, empty="no disk is in the trash")
     else:
         show_rows(rows, DISK_COLUMNS, output, empty="no disk; luc disk create makes a data disk")
 
@@ -71,9 +71,9 @@ def recover(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Bring back a disk that is set aside: as the disk that it was, or as a new data disk.
+    """Recover a disk from the trash, under its old name or as a new data disk.
 
-    The disk that it replaces is set aside in turn. A VM that runs with that is shut down, and started again.
+    The disk that it replaces goes to the trash. A VM that is using the replaced disk is restarted.
     """
     if not _ID.fullmatch(volume):
         raise InputError(f"{volume!r} is not the id of a disk", hint="luc disk ls --set-aside shows the ids")
@@ -87,11 +87,11 @@ def recover(
 
 @disk.command(epilog=examples("luc disk purge --yes"))
 def purge(yes: Yes = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
-    """Delete all disks that are set aside, for good. After that luc undo takes nothing back."""
+    """Empty the trash: permanently delete all disks in it. luc undo cannot restore them afterwards."""
     if not yes:
         rows = Client(socket).call(requests.Disks(set_aside=True))
-        show_rows(rows, ASIDE_COLUMNS, Format.TABLE, empty="no disk is set aside")
-        confirm(f"delete {counted(len(rows), 'disk')} for good?", not rows)
+        show_rows(rows, TRASH_COLUMNS, Format.TABLE, empty="no disk is in the trash")
+        confirm(f"permanently delete {counted(len(rows), 'disk')}?", not rows)
     outcomes = act(requests.Discard(""), "deleting", False, socket)
     show(outcomes, output, lambda: [f"deleted {counted(len(outcomes), 'disk')}"])
 
@@ -141,7 +141,9 @@ def attach(
     vm: Vm,
     from_store: Annotated[
         bool,
-        typer.Option("--from-store", help="Use the disk in the store; a lost host's newer one is set aside."),
+        typer.Option(
+            "--from-store", help="Use the disk in the store; a lost host's newer copy goes to the trash."
+        ),
     ] = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
@@ -191,12 +193,12 @@ def revert(
 
 @disk.command(epilog=examples("luc disk rm data --yes"))
 def rm(name: Name, yes: Yes = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
-    """Delete a detached data disk with its snapshots. It stays set aside for a day.
+    """Delete a detached data disk with its snapshots. The disk stays in the trash for a day.
 
-    With the id of a disk that is set aside, delete that for good.
+    Given the id of a disk in the trash, delete that disk permanently.
     """
     if _ID.fullmatch(name) and all(row.name != name for row in Client(socket).call(requests.Disks())):
-        confirm(f"delete the disk {name} for good?", yes)
+        confirm(f"permanently delete the disk {name}?", yes)
         (outcome,) = act(requests.Discard(name), f"deleting {name}", False, socket)
         show(outcome, output, lambda: [f"deleted {outcome.vm}, once {outcome.note}"])
         return

@@ -68,13 +68,18 @@ def _notes(row: ImageRow) -> list[str]:
     tags = [f"{tag}@{number}" for tag, number in row.tags.items()]
     about = row.about
     needs = "memory_min_mib" in about and f"needs {about['memory_min_mib']} MiB of memory"
-    kinds = {"vm": "disk of a VM", "aside": "set aside", "memory": "memory of a VM", "job": "file of a job"}
+    kinds = {
+        "vm": "disk of a VM",
+        "aside": "in the trash",
+        "memory": "memory of a VM",
+        "job": "file of a job",
+    }
     kept = kinds.get(about.get("of", ""), "")
     return [note for note in (row.serving and "served", kept, *_boots(about), needs, *tags) if note]
 
 
 def _boots(about: dict[str, str]) -> list[str]:
-    """What the import found, unless that is an ordinary disk for a BIOS."""
+    """Labels for the boot properties that the import detected. A plain BIOS disk has none."""
     marks = {
         "CD": "cd" in about,
         "UEFI": about.get("firmware", "bios") != "bios",
@@ -95,7 +100,7 @@ def build(
 
 
 def _built_mini(images: ImageClient) -> int:
-    """The number of the version that the sources here make."""
+    """Build the mini image if its sources have changed. Returns its version number."""
     from lucos.images.mini import READY, built_mini, sources_note
 
     note, latest = sources_note(), None
@@ -123,7 +128,7 @@ def import_(
     file: Annotated[
         str,
         typer.Argument(
-            help="A raw, qcow2, vmdk, vdi, vhdx, VHD, OVA or ISO file, packed or not; its URL; or a device."
+            help="A raw, qcow2, vmdk, vdi, vhdx, VHD, OVA or ISO file (may be compressed), URL or device."
         ),
     ],
     name: Annotated[str, typer.Option(help="The image's name. Default: the file's name.")] = "",
@@ -135,7 +140,7 @@ def import_(
         bool, typer.Option("--as-version", help="Make it the next version of the image of that name.")
     ] = False,
     checksums: Annotated[
-        str, typer.Option(help="A list to compare the file with, as SHA256SUMS: a file, or beside FILE.")
+        str, typer.Option(help="A checksum file such as SHA256SUMS: a path, or a name beside FILE.")
     ] = "",
     tags: NewTags = None,
 ) -> None:
@@ -169,7 +174,7 @@ def import_(
 
 
 def _name_of(file: Path) -> str:
-    """disk.img.xz is called disk."""
+    """The default image name for a file: disk.img.xz gives disk."""
     packed = file.suffix.lower() in (".xz", ".gz", ".zst", ".bz2", ".zip") and Path(file.stem).suffix
     return Path(file.stem).stem if packed else file.stem
 
@@ -186,7 +191,9 @@ def export(
     reference: Reference,
     file: Annotated[
         Path,
-        typer.Argument(help="The file to write; its ending says the format. Or a device, or - for a pipe."),
+        typer.Argument(
+            help="The file to write; its extension sets the format. Or a device, or - for a pipe."
+        ),
     ],
     format: Annotated[str, typer.Option(help="raw, qcow2, vmdk, vdi or vhdx.")] = "",
     force: Annotated[bool, typer.Option("--force", help="Overwrite an existing file or a device.")] = False,
@@ -236,7 +243,7 @@ def image_ls(
     ] = None,
     output: Output = Format.TABLE,
 ) -> None:
-    """List the images of this host's LUC. Outside a LUC, list the images of this machine."""
+    """List the images of this host's cluster. Outside a cluster, list the local images."""
     with ImageClient() as images:
         found = images.call(requests.Images(everything, room, checked_tags(tags or ())))
     empty = "no image; luc image import FILE makes one of a disk file, luc image build mini a tiny Linux"
@@ -265,7 +272,7 @@ def _disk_lines(found: ImageDetails) -> list[str]:
         "tags": ", ".join(f"{tag}@{number}" for tag, number in found.tags.items()),
         "about": ", ".join(f"{key}: {value}" for key, value in found.about.items()),
         "served at": found.serving or "",
-        "kept as": f"chunks of {size(found.chunk_bytes)}, packing {found.codec}, blob {found.blob}",
+        "kept as": f"chunks of {size(found.chunk_bytes)}, compression {found.codec}, blob {found.blob}",
     }
     if found.modified_bytes:
         pairs["modified"] = f"{size(found.modified_bytes)}, not committed"
@@ -340,7 +347,7 @@ def tag(
     add: Annotated[
         list[str] | None, typer.Option(help="A tag for the image, for luc image ls --tag.")
     ] = None,
-    remove: Annotated[list[str] | None, typer.Option(help="A tag to take from the image.")] = None,
+    remove: Annotated[list[str] | None, typer.Option(help="A tag to remove from the image.")] = None,
 ) -> None:
     """Give a version a name, or change the tags of an image.
 
@@ -365,7 +372,7 @@ def tag(
 def rm(reference: Reference, yes: Yes = False) -> None:
     """Remove an image, one of its versions, or a tag.
 
-    Clones and other versions stay. luc image gc frees the room.
+    Clones and other versions stay. luc image gc frees the space.
     """
     name, at, which = reference.partition("@")
     is_tag = bool(at) and not which.isdecimal()
@@ -378,13 +385,13 @@ def rm(reference: Reference, yes: Yes = False) -> None:
         found = images.call(requests.DeleteImage(reference))
     print(f"removed the tag {which}; {name}@{found.version} stays" if is_tag else f"removed {reference}")
     if not (at or yes):  # scripts expect no other output
-        say("luc image gc frees its room")
+        say("luc image gc frees its space")
 
 
 @image.command(epilog=examples("luc image gc", "luc image gc --orphans"))
 def gc(
     orphans: Annotated[
-        bool, typer.Option("--orphans", help="Also give up what only disks of removed hosts need.")
+        bool, typer.Option("--orphans", help="Also free data that only disks of removed hosts need.")
     ] = False,
     yes: Yes = False,
 ) -> None:
@@ -393,7 +400,7 @@ def gc(
         if orphans and (pins := images.call(requests.Orphans())):
             hosts = ", ".join(sorted({host or "hosts of an earlier release" for host in pins.values()}))
             disks = counted(len(pins), "disk")
-            confirm(f"give up the data of {disks} outside this LUC ({hosts})? that cannot be undone", yes)
+            confirm(f"give up the data of {disks} outside this cluster ({hosts})? that cannot be undone", yes)
             print(f"gave up {counted(images.call(requests.ReleaseOrphans(tuple(pins))), 'disk')}")
         done = images.call(requests.CollectImages(), "looking for unused data")
     print(f"gave back {size(done.size_bytes)}" if done.objects else "nothing to give back")

@@ -49,11 +49,11 @@ def serve(
     fuse: Annotated[Path | None, typer.Option(help="Serve it as a file in this folder.")] = None,
     read_only: Annotated[bool, typer.Option("--read-only", help="Refuse writes.")] = False,
 ) -> None:
-    """Serve an image as a disk to VMs and tools that speak NBD, or as a file, until ctrl-C.
+    """Serve an image as an NBD disk or as a file, until ctrl-C.
 
-    What is written stays here: serving the image again goes on from there, and
-    luc image commit publishes it as the next version, also meanwhile.
-    NAME@VERSION and NAME@TAG cannot be written.
+    Writes are kept locally, and are still there when the image is served again.
+    luc image commit publishes them as the next version, even while the image is served.
+    NAME@VERSION and NAME@TAG are read-only.
     """
     if bool(nbd) == bool(fuse):
         raise InputError("an image is served in one way at a time", hint="give either --nbd or --fuse")
@@ -80,7 +80,7 @@ def _serve_nbd(images: Library, name: str, mirror: Mirror, address: str) -> None
 
 
 def _serve_file(images: Library, name: str, mirror: Mirror, folder: Path) -> None:
-    """The image's other versions are there too, to read."""
+    """Serve the image through FUSE. Its other versions appear beside it, read-only."""
     from lucos.images.fuse.filesystem import DISK, mount
 
     image = images.catalogue.get(name.partition("@")[0])
@@ -105,10 +105,9 @@ def commit(
     name: Annotated[str, typer.Argument(help="The image.")],
     note: Annotated[str, typer.Option(help="A few words on what is new, for luc image log.")] = "",
 ) -> None:
-    """Publish what was modified on an image's disk as its next version.
+    """Publish the changes to an image's disk as its next version.
 
-    It may be served meanwhile, and its guest may run.
-    The version is what the disk would be after a loss of power at that moment.
+    The image may be in use by a running guest. The version is crash-consistent.
     """
     with library(name) as images, working(f"committing {name}"):
         before = images.catalogue.resolve(name).version

@@ -36,7 +36,7 @@ def checkpoints(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """List checkpoints, also of virtual environments that have ended."""
+    """List checkpoints, including those of stopped virtual environments."""
     client = Client(socket)
     if remove is not None:
         if not ve:
@@ -51,7 +51,7 @@ def checkpoints(
 
 @app.command(epilog=examples("luc restore shop", "luc restore shop --checkpoint 3 --yes"))
 def restore(
-    ve: Annotated[str, typer.Argument(help="The VE, whether it runs or has ended.")],
+    ve: Annotated[str, typer.Argument(help="The VE, running or not.")],
     checkpoint: Annotated[
         int | None, typer.Option(min=1, help="Its number in luc checkpoints.", show_default="the newest")
     ] = None,
@@ -60,9 +60,9 @@ def restore(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Take a virtual environment back to a checkpoint: its VMs end, and start from it."""
+    """Roll a virtual environment back to a checkpoint: its VMs stop, and start from the checkpoint."""
     to = f"checkpoint {checkpoint}" if checkpoint else "its newest checkpoint"
-    confirm(f"take {ve} back to {to}? what its VMs wrote since is set aside, on data disks too", yes)
+    confirm(f"take {ve} back to {to}? what its VMs wrote since goes to the trash, on data disks too", yes)
     request = requests.Restore(ve, checkpoint or 0)
     report(act(request, f"restoring {ve}", watch, socket), output)
     say_undo(ve, output)
@@ -76,9 +76,9 @@ def undo(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Take back the last luc rm or luc restore of a VE. That works for a day, while there is room.
+    """Undo the last luc rm or luc restore of a VE. This works for a day, unless space runs low.
 
-    VMs that ran then boot again. After a restore, what they wrote since is set aside.
+    VMs that were running boot again. Data written since a restore goes to the trash.
     """
     confirm(f"take back the last luc rm or luc restore of {ve}? after a restore, its VMs boot again", yes)
     report(act(requests.Undo(ve), f"bringing back {ve}", watch, socket), output)

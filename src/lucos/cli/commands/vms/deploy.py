@@ -29,16 +29,17 @@ app = typer.Typer()
 def deploy(
     file: Annotated[Path, typer.Argument(help="The VE file (.luc).")],
     watch: Watch = False,
-    count: Annotated[int | None, typer.Option(min=1, help="Instead of each count in the file.")] = None,
-    simulated: Annotated[bool, typer.Option("--simulated", help="On simulated hosts.")] = False,
+    count: Annotated[int | None, typer.Option(min=1, help="Override each count in the file.")] = None,
+    simulated: Annotated[bool, typer.Option("--simulated", help="Deploy on simulated hosts.")] = False,
     hosts: Annotated[
-        int | None, typer.Option(min=1, max=2000, help="Simulated hosts.", show_default="1 for 20 VMs")
+        int | None,
+        typer.Option(min=1, max=2000, help="The number of simulated hosts.", show_default="1 for 20 VMs"),
     ] = None,
     cores: Annotated[
-        float | None, typer.Option(min=0.1, max=1024, help="Of a simulated host.", show_default="8")
+        float | None, typer.Option(min=0.1, max=1024, help="Cores per simulated host.", show_default="8")
     ] = None,
     memory_mib: Annotated[
-        int | None, typer.Option(min=1, max=2**24, help="Of a simulated host.", show_default="32768")
+        int | None, typer.Option(min=1, max=2**24, help="Memory per simulated host.", show_default="32768")
     ] = None,
     for_all: ForAll = False,
     output: Output = Format.TABLE,
@@ -46,7 +47,7 @@ def deploy(
 ) -> None:
     """Start many VMs, a few at a time on each host, and wait until their guests answer.
 
-    A VM that fails is tried on other hosts, and the rest goes on.
+    A VM that fails is retried on other hosts, and the deployment continues.
     """
     if not simulated and (hosts or cores or memory_mib):
         raise InputError("--hosts, --cores and --memory-mib describe simulated hosts", hint="add --simulated")

@@ -1,4 +1,4 @@
-"""`luc import`: a whole VM of another program becomes images and a VE file."""
+"""`luc import`: converts a VM from another hypervisor into images and a VE file."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def import_(
     name: Annotated[str, typer.Option(help="The name of the VE and its images. Default: the VM's.")] = "",
     lan: Annotated[
         list[str] | None,
-        typer.Option(help="LAN puts all cards on a LAN of the hosts, NETWORK=LAN those of one network."),
+        typer.Option(help="LAN puts all NICs on a LAN of the hosts, NETWORK=LAN those of one network."),
     ] = None,
     disk: Annotated[list[str] | None, typer.Option(help="NAME=FILE: where a disk is now.")] = None,
     restart: Restarts = None,
@@ -101,7 +101,10 @@ def _name(own: str, asked: str) -> str:
 
 
 def _check_free(images: ImageClient, vm: VmSpec, target: Path) -> None:
-    """Name all that is in the way. With a VE or data disk of the same name the VM would get old data."""
+    """Raise an error that lists all name conflicts.
+
+    An existing VE or data disk would give the VM old data.
+    """
     taken = {}
     with suppress(LucError):  # importing needs no agent
         ves = Client("").call(requests.Ves())
@@ -114,7 +117,7 @@ def _check_free(images: ImageClient, vm: VmSpec, target: Path) -> None:
     if target.exists():
         taken[f"the file {target}"] = f"rm {target}"
     if taken:
-        hint = "\n  ".join(("choose another --name, or delete the old data for good:", *taken.values()))
+        hint = "\n  ".join(("choose another --name, or permanently delete the old data:", *taken.values()))
         raise AlreadyExists(f"the name {vm.ve} is in use by {', '.join(taken)}", hint=hint)
 
 
@@ -157,7 +160,7 @@ def _opened(file: Path, files: dict[Path, str], progress: Progress) -> list[Disk
 
 @contextmanager
 def _new_file(path: Path, text: str) -> Iterator[None]:
-    """The file appears when the block has ended well. It is written first, so a full disk fails early."""
+    """Create the file only if the block succeeds. It is written first, so a full disk fails early."""
     partial = path.with_name(f".{path.name}.partial")
     try:
         try:

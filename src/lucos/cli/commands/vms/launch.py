@@ -1,4 +1,4 @@
-"""`luc launch`: one VM in one line, which stands for a VE file."""
+"""`luc launch`: starts one VM from options instead of a VE file."""
 
 from __future__ import annotations
 
@@ -48,9 +48,9 @@ def launch(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Start one VM. Your ssh keys open it, if its image has cloud-init.
+    """Start one VM. If its image has cloud-init, your ssh keys are installed.
 
-    luc info NAME --file prints the VE file that this stands for; luc apply changes the VM.
+    luc info NAME --file prints the equivalent VE file; luc apply changes the VM.
     """
     keys = _own_keys()
     request = requests.Launch(
@@ -78,7 +78,7 @@ def launch(
 
 
 def _own_keys() -> list[str]:
-    """The public keys of who types, and those that open the same account here."""
+    """The invoking user's public ssh keys, and the keys in that user's authorized_keys."""
     found: dict[str, None] = {}
     for name in _KEYS:
         try:

@@ -36,7 +36,7 @@ from lucos.model.vm.fields import SHUTDOWN_MAX_S
 
 app = typer.Typer()
 
-# How long the agent may say nothing. One of an earlier release says nothing during an action.
+# Idle timeout for the agent's reply. Agents of earlier releases send nothing during an action.
 ACTION_TIMEOUT_S = 915.0
 
 T = TypeVar("T")
@@ -170,7 +170,7 @@ def start(
     from_store: Annotated[
         bool,
         typer.Option(
-            "--from-store", help="Use the disks in the store; a lost host's newer ones are set aside."
+            "--from-store", help="Use the disks in the store; a lost host's newer copies go to the trash."
         ),
     ] = False,
     watch: Watch = False,
@@ -201,7 +201,7 @@ def rm(
 ) -> None:
     """Delete a VE or a VM, with its disks and checkpoints. Data disks stay: luc disk ls.
 
-    luc undo takes it back for a day. The disks take room until then, or until luc disk purge.
+    luc undo works for a day. The disks use space in the trash until then, or until luc disk purge.
     """
     tags, what = selection(target, tag)
     its = "their" if tags else "its"
@@ -255,7 +255,7 @@ def kill(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """End VMs at once, as if their power was cut. Their disks are kept for luc start."""
+    """Power VMs off immediately. Their disks are kept for luc start."""
     tags, what = selection(target, tag)
     seen = _show_selected(tags, socket) if tags else ()
     confirm(f"cut the power of {what}?", yes)
@@ -309,7 +309,7 @@ def migrate(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Move a running VM to another host. Naming its own host ends a move that is under way."""
+    """Live-migrate a VM to another host. Naming its current host cancels a migration in progress."""
     report(
         [act(requests.Migrate(vm, node, force), f"moving {vm} to {node or 'another host'}", watch, socket)],
         output,
@@ -373,7 +373,7 @@ def report(outcomes: list[Outcome], output: Format, empty: str = "nothing") -> N
 
 
 def selection(target: str, tag: list[str] | None) -> tuple[tuple[str, ...], str]:
-    """The tags that select VEs in place of a `target`, and what a message calls either."""
+    """Check that either `target` or tags are given. Returns the tags, and a label for messages."""
     tags = tags_of(tag)
     if not (target or tags):
         raise InputError("no VM or VE is named", hint="give a name, or --tag; luc ps -a lists all VMs")
@@ -402,7 +402,7 @@ def _show_selected(tags: tuple[str, ...], socket: str) -> tuple[str, ...]:
 
 
 def confirm_known(name: str, socket: str, question: str, yes: bool) -> None:
-    """As `confirm`, but raises `UnknownObject` instead of asking about a name that nothing has."""
+    """As `confirm`, but first raises `UnknownObject` if `name` does not exist."""
     if not yes:
         Client(socket).call(requests.Info(name))
     confirm(question, yes)

@@ -8,6 +8,6 @@ from lucos.cli.options import group
 
 app = typer.Typer()
 app.add_typer(
-    group("Work that was asked of any host: how it stands, and how it ended.", "luc operation ls"),
+    group("Long-running operations on all hosts: progress and results.", "luc operation ls"),
     name="operation",
 )

@@ -24,7 +24,7 @@ from lucos.placement.verification.timeline import kind_of
 
 app = typer.Typer()
 
-# The agent gives up before that, and says why.
+# The agent times out earlier, and reports the reason.
 PLANNING_TIMEOUT_S = 150.0
 PLANS_MAX = 3
 
@@ -34,7 +34,7 @@ Svg = Annotated[Path | None, typer.Option("--svg", help="Draw the plan over time
 @app.command(epilog=examples("luc plan web.luc", "luc plan web.luc --svg plan.svg", "luc plan"))
 def plan(
     file: Annotated[
-        Path | None, typer.Argument(help="The VE file (.luc). Without it: a plan that ends all violations.")
+        Path | None, typer.Argument(help="The VE file (.luc). Without it: a plan that fixes all violations.")
     ] = None,
     svg: Svg = None,
     for_all: ForAll = False,

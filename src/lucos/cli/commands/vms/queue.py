@@ -28,7 +28,7 @@ from lucos.model import Event
 
 app = typer.Typer()
 queue = group(
-    "Jobs in VMs that wait until there is room, and give way to others as a whole.",
+    "Batch jobs in VMs, which wait for capacity and are preempted as a whole.",
     "luc queue submit crunch.luc",
 )
 app.add_typer(queue, name="queue")
@@ -75,14 +75,17 @@ def submit(
         str, typer.Option(help="Use this name instead of the one in the file.", show_default=False)
     ] = "",
     priority: Annotated[
-        int | None, typer.Option(min=-1000, max=1000, help="The highest goes first.", show_default="0")
+        int | None,
+        typer.Option(min=-1000, max=1000, help="Jobs with a higher priority run first.", show_default="0"),
     ] = None,
     duration: Annotated[
         str, typer.Option(help="The longest run time: 90s, 10m, 2h.", show_default=False)
     ] = "",
     deadline: Annotated[str, typer.Option(help="Deadline, from now: 10m, 2h, 1d.", show_default=False)] = "",
     only: Annotated[str, typer.Option(help="Only these jobs of an array: 3,7-9.", show_default=False)] = "",
-    user: Annotated[str, typer.Option(help="Whose share the jobs use.", show_default="who types")] = "",
+    user: Annotated[
+        str, typer.Option(help="The user whose fair share is charged.", show_default="the current user")
+    ] = "",
     for_all: ForAll = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
@@ -120,7 +123,7 @@ def _indexes(text: str) -> list[int]:
 
 
 def _table(rows: Sequence[VjobRow]) -> list[str]:
-    """Jobs of an array that follow each other and wait for one reason share a line."""
+    """Format jobs as a table. Consecutive jobs of an array that wait for the same reason share a line."""
     lines: list[VjobRow] = []
     for row, before in zip(rows, [None, *rows], strict=False):
         alike = before and (before.array, before.index + 1, before.state, before.priority, before.why)
@@ -162,7 +165,7 @@ def cancel(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Remove a job from the queue, and end its VMs at once."""
+    """Remove a job from the queue, and power its VMs off."""
     confirm(f"cancel {name} and cut the power of its VMs?", yes)
     show_rows([Client(socket).call(requests.Cancel(name), answer_timeout_s=TIMEOUT_S)], VJOB_COLUMNS, output)
 
@@ -173,7 +176,7 @@ def cancel(
 )
 def priority(
     name: Job,
-    value: Annotated[int, typer.Argument(min=-1000, max=1000, help="The highest goes first.")],
+    value: Annotated[int, typer.Argument(min=-1000, max=1000, help="Jobs with a higher priority run first.")],
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:

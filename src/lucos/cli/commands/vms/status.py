@@ -72,14 +72,14 @@ def ps(
         for why in sorted({row.no_heartbeat for row in rows} - {""}):
             print(one_line(f"no heartbeat of {named([r.id for r in rows if r.no_heartbeat == why])}: {why}"))
         for why in sorted({row.at_risk for row in rows} - {""}):
-            print(one_line(f"{named([r.id for r in rows if r.at_risk == why])} at risk: {why}"))
+            print(one_line(f"{named([r.id for r in rows if r.at_risk == why])} degraded: {why}"))
         for name, why in sorted({(row.ve, row.backup) for row in rows if row.backup}):
             print(one_line(f"{name}: {why}"))
 
 
 @app.command(epilog=examples("luc info shop.web1", "luc info shop --file > shop.luc", "luc info h2 -o yaml"))
 def info(
-    name: Annotated[str, typer.Argument(help="A VM, VE, vjob, node or data disk; @h1 is always a node.")],
+    name: Annotated[str, typer.Argument(help="A VM, VE, vjob, host or data disk; @h1 is always a host.")],
     file: Annotated[
         bool, typer.Option("--file", help="Print the VE file that a VE was started with.")
     ] = False,
@@ -113,7 +113,7 @@ def _info_lines(found: Info) -> list[str]:
     if isinstance(row, VmRow):
         pairs["owner"] = row.owner
         pairs["trouble"] = row.trouble
-        pairs["at risk"] = row.at_risk
+        pairs["degraded"] = row.at_risk
         pairs["heartbeat"] = row.no_heartbeat and f"none: {row.no_heartbeat}"
     if found.spec:
         hardware = found.spec.hardware
@@ -132,7 +132,7 @@ def _info_lines(found: Info) -> list[str]:
             pairs["data disks"] = ", ".join(disk.name for disk in found.spec.disks)
         for number, card in enumerate(found.spec.links, 1 + bool(link)):
             known = card.address or found.spec.address_on(card) or "no address by DHCP yet"
-            pairs[f"card {number}"] = (
+            pairs[f"nic {number}"] = (
                 f"{card.mac} on {card.lan}: {known}" if card.lan else f"{card.mac}, no LAN"
             )
         most = {"CPUs": found.spec.cpu_max, "MiB": found.spec.memory_max_mib}
@@ -151,7 +151,7 @@ def _info_lines(found: Info) -> list[str]:
 
 
 def fact(value: object) -> str:
-    """For people."""
+    """Format a value for display."""
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, list):
@@ -204,7 +204,7 @@ def duration_s(text: str) -> float:
 
 @app.command(epilog=examples("luc top", "luc top --once"))
 def top(
-    once: Annotated[bool, typer.Option("--once", help="Print once and end.")] = False,
+    once: Annotated[bool, typer.Option("--once", help="Print once and exit.")] = False,
     interval: Annotated[float, typer.Option(min=0.2, max=60, help="Seconds between two updates.")] = 1.0,
     socket: Socket = "",
 ) -> None:
