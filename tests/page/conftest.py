@@ -1,4 +1,4 @@
-"""The page in Debian's Chromium, against a simulated LUC or a lab of real agents: `make test-page`."""
+"""The web UI in Debian's Chromium, against a simulated cluster or a lab of real agents: `make test-page`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A lab whose hosts serve the page."""
+"""A lab whose hosts serve the web UI."""
 
 from __future__ import annotations
 

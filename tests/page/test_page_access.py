@@ -53,7 +53,7 @@ def test_a_user_is_let_in_limited_traced_and_removed(lab: PageLab, visit: Visito
     ask = "async (it) => (await fetch('/v1/whoami', {headers: {Authorization: `Bearer ${it}`}})).status"
     assert page.evaluate(ask, secret) == 200
     check(page, "tokens")
-    act(token := page.get_by_role("row", name="grafana"), "Withdraw")
+    act(token := page.get_by_role("row", name="grafana"), "Revoke")
     expect(token).to_have_count(0)
     assert page.evaluate(ask, secret) == 401
 

@@ -1,4 +1,4 @@
-"""Each command that the page can show exists. `act` also parses those that a story meets."""
+"""Each command that the web UI can show exists. `act` also parses those that a story meets."""
 
 from __future__ import annotations
 

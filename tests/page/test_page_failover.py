@@ -1,4 +1,4 @@
-"""The host that served the page dies."""
+"""The host that served the web UI dies."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def about_to_checkpoint(lab: PageLab, visit: Visitor, host: str, note: str) -> P
 
 @contextmanager
 def killed(lab: PageLab, page: Page, host: str, *, silently: bool) -> Iterator[None]:
-    """Begins when the page has an overview from another host."""
+    """Begins when the web UI has an overview from another host."""
     with ExitStack() as stack:
         with page.expect_response(
             lambda it: it.ok and "/v1/overview" in it.url and not it.url.startswith(lab.urls[host])
@@ -78,7 +78,7 @@ def test_the_page_warns_until_the_browser_trusts_another_host(lab: PageLab, visi
     page = visit.blank(lab, trusting=False)
     page.evaluate("(url) => { location = url }", f"{lab.url}/#token={lab.token('wary')}")
     accept_certificate(page)
-    warning = page.get_by_text("This page would stop with h1")
+    warning = page.get_by_text("No web UI failover from h1")
     expect(warning).to_be_visible()
     button(page, "What to do").click()
     check(page, "untrusted")

@@ -145,7 +145,7 @@ def test_a_file_is_read_as_qemu_reads_it_or_not_at_all(lab: PageLab, visit: Visi
         }.items():
             upload(page, file, name)
             expect(page.get_by_text(why)).to_be_visible()
-            expect(page.get_by_label("Take it all the same")).to_be_focused()
+            expect(page.get_by_label("Accept it anyway")).to_be_focused()
         for file in (converted(raw, "plain", "-O qcow2"), converted(raw, "packed", "-c -O qcow2")):
             upload(page, halved(file), name)
             expect(page.get_by_role("alert")).to_contain_text(f"{file.name}: damaged or truncated")

@@ -60,7 +60,7 @@ def test_a_job_runs_and_its_output_and_results_are_saved(queue: PageLab, visit: 
 
 def test_the_doctor_checks_all_hosts_and_an_alert_names_a_lost_one(lab: PageLab, visit: Visitor) -> None:
     page = visit(lab, "#/jobs")
-    expect(page.get_by_text("this LUC has no queue")).to_be_visible()
+    expect(page.get_by_text("this cluster has no queue")).to_be_visible()
 
     go(page, "#/doctor")
     page.get_by_label("Show what passed").check()

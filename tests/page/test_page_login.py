@@ -1,4 +1,4 @@
-"""Ways into the page, and out of it."""
+"""Ways into the web UI, and out of it."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_single_sign_on_comes_back_to_the_view(simulated: WebLuc, visit: Visitor
         expect(page.get_by_role("heading")).to_have_text("Environments")
         assert page.url == f"{simulated.url}/#/ves"
         page.goto(back)
-        expect(page.get_by_role("alert")).to_contain_text("not begun in this tab")
+        expect(page.get_by_role("alert")).to_contain_text("not started in this tab")
 
 
 def test_what_was_typed_outlives_a_login(simulated: WebLuc, visit: Visitor) -> None:

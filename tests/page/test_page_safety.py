@@ -1,4 +1,4 @@
-"""What users write stays text, what destroys asks first, and a session stays with the LUC's own page."""
+"""What users write stays text, what destroys asks first, and a session stays with the cluster's own page."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_power_refusal_deletion_and_undo(simulated: WebLuc, visit: Visitor) -> N
     simulated.root.call(requests.Launch("mini", "wiki"))
     (vm,) = simulated.root.call(requests.Ps())
     page = visit(simulated, f"#/vms/{vm.id}")
-    button(page, "Move").click()
+    button(page, "Migrate").click()
     page.keyboard.type("nowhere\n")
     expect(page.get_by_role("alert")).to_contain_text("nowhere")
     page.keyboard.press("Escape")

@@ -1,4 +1,4 @@
-"""An administrator goes through the views of a real LUC, and uses their actions."""
+"""An administrator goes through the views of a real cluster, and uses their actions."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_a_host_is_drained_and_the_overview_says_why_a_vm_moved(lab: PageLab, vi
     check(page, "host-details")
 
     go(page, "#/vms/shop.web1")
-    assert done(page, "Move", fields={"To host": host}) == f"luc migrate shop.web1 {host}"
+    assert done(page, "Migrate", fields={"To host": host}) == f"luc migrate shop.web1 {host}"
     expect(page.locator(".facts").get_by_role("link", name=host)).to_be_visible()
     expect(page.get_by_role("img", name=re.compile(r"CPU.*capacity up to 1$"))).to_be_visible()
     check(page, "vm")
@@ -111,7 +111,7 @@ def test_the_rules_disks_and_backups_of_a_ve(lab: PageLab, visit: Visitor, tmp_p
     expect(disk).to_have_count(0)
 
     follow(page, "Backups")
-    expect(page.get_by_text("no place for backups")).to_be_visible()
+    expect(page.get_by_text("no backup target")).to_be_visible()
     lab.call(requests.AddTarget("vault", str(tmp_path)))
     page.reload()
     done(page, "Back up now", fields={"Note": MARKUP})
@@ -161,7 +161,7 @@ def test_roles_see_only_what_they_may_use(lab: PageLab, visit: Visitor) -> None:
     check(page, "overview-of-an-owner")
     follow(page, "shop.web1")
     expect(button(page, "Stop")).to_be_visible()
-    expect(button(page, "Move")).to_be_hidden()
+    expect(button(page, "Migrate")).to_be_hidden()
     follow(page, "shop")
     for tab, there in (("Checkpoints", "Take a checkpoint"), ("Disks", "shop.web2"), ("Events", "Last day")):
         follow(page, tab)

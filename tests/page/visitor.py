@@ -46,7 +46,7 @@ class Visitor:
     def __call__(
         self, luc: Any, address: str = "", role: str = "govern", token: str | None = None, host: str = ""
     ) -> Page:
-        """Opens the page, logged in unless `token` is empty."""
+        """Opens the web UI, logged in unless `token` is empty."""
         if token is None:
             name = f"{role}{next(_numbers)}"
             if role == "operate":
@@ -88,7 +88,7 @@ class Visitor:
         return self._playwright.chromium.launch(executable_path=program, args=_FLAGS)
 
     def _logged(self, message: ConsoleMessage) -> None:
-        """Chromium logs each refusal of the API, which the page handles."""
+        """Chromium logs each refusal of the API, which the web UI handles."""
         url = message.location["url"]
         refusal = message.text.startswith("Failed to load") and urlsplit(url).path.startswith(
             ("/v1/", "/auth/")
@@ -110,7 +110,7 @@ def button(within: Page | Locator, label: str) -> Locator:
 
 
 def act(within: Page | Locator, label: str, confirm: str = "", fields: dict[str, str] | None = None) -> str:
-    """Clicks an action through, until the LUC has taken it. Returns the command that it showed."""
+    """Clicks an action through, until the cluster has taken it. Returns the command that it showed."""
     button(within, label).click()
     dialog = (within if isinstance(within, Page) else within.page).get_by_role("dialog")
     for name, value in (fields or {}).items():

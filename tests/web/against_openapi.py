@@ -18,7 +18,7 @@ from lucos.common.errors import Refused
 from lucos.web import limits
 from support.web_luc import WebLuc
 
-# Made-up arguments reach only handlers that stay inside the simulated LUC. The others open files, ports
+# Made-up arguments reach only handlers that stay inside the simulated cluster. The others open files, ports
 # and connections, or would lock the test out.
 SIMULATED = "checkpoints datadisks info jobs records rules ves vms volumes web.access web.events"
 SIMULATED += " monitoring.overview owners.quotas owners.usage"

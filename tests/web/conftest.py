@@ -1,4 +1,4 @@
-"""One LUC with its HTTPS server for the tests of a file. Each test chooses names of its own."""
+"""One cluster with its HTTPS server for the tests of a file. Each test chooses names of its own."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a browser gets: the page's files, and answers only for pages of this LUC."""
+"""What a browser gets: the web UI's files, and answers only for pages of this cluster."""
 
 from __future__ import annotations
 

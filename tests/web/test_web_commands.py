@@ -161,7 +161,7 @@ def test_the_web_certificate_suits_apple_the_web_ca_and_earlier_logins(
 def test_the_web_certificate_renews_itself_once_a_host_can_sign(
     typed: Typed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(service, "LOOK_S", 0.05)
+    monkeypatch.setattr(service, "POLL_S", 0.05)
     monkeypatch.setattr(pki, "WEB_DAYS", 20)
     with closing(WebLuc(tmp_path)) as luc:
         key = (tmp_path / "ca.key").rename(tmp_path / "elsewhere.key")

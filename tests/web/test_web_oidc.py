@@ -51,7 +51,7 @@ def test_a_user_is_known_by_the_subject_and_never_by_the_name(luc: WebLuc, provi
         assert provider.log_in(sub=name, preferred_username=name).body["result"]["user"] != first["user"]
     renamed = provider.log_in(preferred_username="<b>", groups=["staff", "admins"]).body["result"]
     assert (renamed["user"], renamed["role"]) == (first["user"], "govern")
-    with pytest.raises(Refused, match="comes from the provider"):
+    with pytest.raises(Refused, match="comes from the OpenID Connect provider"):
         luc.root.call(requests.SetPassword(first["user"], passwords.hashed("a way round the provider")))
 
     assert provider.log_in(groups=[]).status == 403

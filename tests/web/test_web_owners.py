@@ -1,4 +1,4 @@
-"""Owners by HTTPS: their operations, keys and events, the page's data, and the commands of a governor."""
+"""Owners by HTTPS: their operations, keys and events, the web UI's data, and the commands of a governor."""
 
 from __future__ import annotations
 

@@ -175,7 +175,7 @@ def test_a_withdrawn_token_loses_its_connections(luc: WebLuc, monkeypatch: pytes
         line.sendall(encode_line({"op": "events", "args": {"follow": True, "limit": 0}}))
         luc.root.call(requests.RemoveToken("follower"))
         assert line.recv(1) == b""
-    with pytest.raises(Refused, match="withdrawn"):
+    with pytest.raises(Refused, match="revoked"):
         open_remote(login)
 
 

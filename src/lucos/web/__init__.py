@@ -1,1 +1,1 @@
-"""The HTTPS server, a process that the agent starts. It decides no right: the agent checks each token."""
+"""The HTTPS server, a child process of the agent. The agent checks all tokens and permissions."""

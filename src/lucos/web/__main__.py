@@ -1,4 +1,4 @@
-"""The server's process: reads a `ServerTask`, prints why it cannot serve or "", and ends with its input."""
+"""The server process: reads a `ServerTask`, prints a startup error or "", and exits at EOF on stdin."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def _serve(task: ServerTask) -> None:
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the agent
     logging.basicConfig(level=logging.WARNING, format="%(name)s: %(message)s")
-    # Strangers must not fill the log by bad requests.
+    # Unauthenticated clients must not fill the log with bad requests.
     for name in ("uvicorn.error", "asyncio"):
         logging.getLogger(name).setLevel(logging.ERROR)
     asyncio.run(_serve(msgspec.json.decode(sys.stdin.buffer.readline(), type=ServerTask)))

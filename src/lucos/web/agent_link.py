@@ -43,7 +43,7 @@ class AgentLink:
         self.warnings: list[str] = []
 
     async def ask(self, request: Request[Any], key: str = "") -> msgspec.Raw:
-        """The result, as JSON. Raises `Problem`. An operation with an id goes on if the link closes."""
+        """The result, as JSON. Raises `Problem`. An operation with an id continues if the link closes."""
         envelope = {"v": API_VERSION, "op": request.op, "args": request.args}
         line = encode_line(envelope | {"key": key, "tell_id": True, "detach": True})
         if len(line) > REQUEST_BYTES_MAX:
@@ -82,7 +82,7 @@ class AgentLink:
             self._socket.shutdown(socket.SHUT_WR)
 
     async def _receive(self) -> bytes:
-        await asyncio.sleep(0)  # a disk that flows must not starve other clients
+        await asyncio.sleep(0)  # a disk transfer must not starve other clients
         with suppress(OSError):
             return await asyncio.get_running_loop().sock_recv(self._socket, READ_BYTES)
         return b""

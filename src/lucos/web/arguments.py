@@ -64,7 +64,7 @@ def wait_s_of(http: HttpRequest) -> int:
 
 
 def check_known(http: HttpRequest, known: set[str]) -> None:
-    """A parameter that is passed over would make a request mean more than it says."""
+    """Reject unknown query parameters: ignoring one could widen the effect of a request."""
     if stray := sorted(http.query_params.keys() - known):
         hint = f"it takes: {', '.join(sorted(known)) or 'none'}"
         if http.method == "POST":

@@ -1,4 +1,4 @@
-"""What the table of operations makes of each operation in HTTP."""
+"""Derives the HTTP endpoints from the table of operations."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Endpoint(NamedTuple):
 
 
 def endpoints_of(offers: Iterable[Offer]) -> list[Endpoint]:
-    """Operations that answer with a stream have none: `/v1/socket` carries them."""
+    """One endpoint for each operation, except streaming operations, which use `/v1/socket`."""
     found = []
     for offer in offers:
         kind = REQUESTS.get(offer.op)  # the package may be newer than the agent

@@ -1,4 +1,4 @@
-"""What each request passes before its route, and the headers of each answer."""
+"""Middleware: rate limits and origin checks for requests, and default headers for responses."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ def guarded(app: ASGIApp, rates: limits.Rates, origins: Origins) -> ASGIApp:
         try:
             _check_limits(http, rates)
             if origin and not (own := await origins.is_own(http, origin)):
-                why = f"a page of {origin[:200]} may not use this LUC"
-                hint = "luc web enable --domain says what browsers call the hosts"
+                why = f"a page of {origin[:200]} may not use this cluster"
+                hint = "luc web enable --domain sets the hosts' domain for browsers"
                 raise Problem.of(Failure.of(Forbidden(why, hint=hint)))
             if origin and scope.get("method") == "OPTIONS":
                 answer = Response(status_code=204, headers=PREFLIGHT)

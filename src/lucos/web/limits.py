@@ -1,4 +1,4 @@
-"""What one client may take of the server."""
+"""Resource and rate limits for clients of the HTTPS server."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from ipaddress import IPv6Address, ip_address
 CONNECTIONS_MAX = 512
 CONNECTIONS_OF_ONE_MAX = 128
 HEAD_S = 10.0
-"""For the handshake of TLS, and again for the head of each request."""
+"""Timeout for the TLS handshake, and again for the headers of each request."""
 HEAD_BYTES_MAX = 32 * 1024
 BODY_S = 30.0
 STALLED_S = 60
-"""A client that takes no byte for so long, or has vanished, is dropped."""
+"""A client that reads nothing for this time, or has vanished, is disconnected."""
 REQUESTS_PER_S = 50.0
 BURST = 500.0
 BAD_TOKEN_COST = 50.0
@@ -29,7 +29,7 @@ GUESS_S = 30.0
 
 
 def client_of(address: str) -> str:
-    """One machine has a whole /64 of IPv6 addresses."""
+    """The rate-limit key of an address. IPv6 is grouped by /64, which one machine can own."""
     found = ip_address(address)
     if isinstance(found, IPv6Address):
         return str(found.ipv4_mapped or IPv6Address(int(found) >> 64 << 64))

@@ -29,7 +29,7 @@ log = logging.getLogger("lucos.web")
 
 
 class _Http(H11Protocol):
-    """Closes a connection on which the head of the next request does not come in time."""
+    """Closes a connection if the headers of its next request do not arrive in time."""
 
     _due: asyncio.TimerHandle | None = None
 
@@ -66,7 +66,7 @@ class Listener:
             app,
             ws="websockets-sansio",
             ws_max_size=MESSAGE_BYTES_MAX,
-            ws_ping_interval=None,  # its answer would wait behind the bytes of a disk
+            ws_ping_interval=None,  # pongs would queue behind disk data
             ws_per_message_deflate=False,
             h11_max_incomplete_event_size=limits.HEAD_BYTES_MAX,
             proxy_headers=False,
@@ -87,27 +87,27 @@ class Listener:
                 accepting.cancel()
 
     async def _accept(self) -> None:
-        loop, greeting = asyncio.get_running_loop(), set[asyncio.Task[None]]()
+        loop, handshakes = asyncio.get_running_loop(), set[asyncio.Task[None]]()
         while True:
             try:
                 connection, (address, *_) = await loop.sock_accept(self._socket)
-            except OSError:  # the client has gone again, or files are short
+            except OSError:  # the client has disconnected, or file descriptors have run out
                 await asyncio.sleep(0.1)
                 continue
-            if self._has_room(client := limits.client_of(address)):
+            if self._under_limits(client := limits.client_of(address)):
                 self._open[connection] = client
-                greeting.add(task := asyncio.create_task(self._greet(connection)))
-                task.add_done_callback(greeting.discard)
+                handshakes.add(task := asyncio.create_task(self._handshake(connection)))
+                task.add_done_callback(handshakes.discard)
             else:
                 connection.close()
             await asyncio.sleep(0)  # a flood of connections must not starve those that are open
 
-    def _has_room(self, client: str) -> bool:
+    def _under_limits(self, client: str) -> bool:
         self._open = {each: of for each, of in self._open.items() if each.fileno() >= 0}
         mine = sum(of == client for of in self._open.values())
         return len(self._open) < limits.CONNECTIONS_MAX and mine < limits.CONNECTIONS_OF_ONE_MAX
 
-    async def _greet(self, connection: socket.socket) -> None:
+    async def _handshake(self, connection: socket.socket) -> None:
         try:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             for option, value in (

@@ -19,23 +19,27 @@ Json = dict[str, Any]
 
 ERRORS = {
     400: "The request does not have the form that this document describes.",
-    401: "The token or the password is missing, wrong, withdrawn or too old.",
+    401: "The token or the password is missing, wrong, revoked or expired.",
     403: "The token's role does not allow this.",
     404: "There is no such object.",
     408: "The body came too slowly.",
-    409: "It cannot be done now, or it was begun and has failed.",
+    409: "The operation is not possible now, or it started and failed.",
     412: "The object has another revision by now.",
     413: "The request is too large.",
     422: "An argument is wrong.",
     429: "There are too many requests.",
-    431: "The head of the request is too large.",
+    431: "The request's headers are too large.",
     500: "A defect of LUC OS.",
     503: "The agent, the registry or another host does not answer.",
 }
 _SCHEMAS = "#/components/schemas/"
 _REFUSALS = {str(code): {"$ref": f"#/components/responses/{code}"} for code in ERRORS}
 _TEXT = {"type": "string"}
-_WARNINGS = {"type": "array", "items": _TEXT, "description": "Such as that a silent host is not in a list."}
+_WARNINGS = {
+    "type": "array",
+    "items": _TEXT,
+    "description": "For example, that a list omits an unreachable host.",
+}
 _OPERATION = _TEXT | {"description": "The id of the operation."}
 
 
@@ -82,7 +86,7 @@ def _operation(endpoint: Endpoint, result: Json) -> Json:
     fields = {"result": result, "warnings": _WARNINGS}
     if endpoint.listing:
         fields["next_page_token"] = _TEXT | {"description": "Empty on the last page."}
-    done = _answer("It has ended. Of a list of outcomes, each says whether it is `ok`.", fields)
+    done = _answer("The operation has finished. In a list of outcomes, check each `ok`.", fields)
     responses: Json = {"200": done}
     if endpoint.gives_revision:
         done["headers"] = {"ETag": {"description": "The revision, for If-Match.", "schema": _TEXT}}
@@ -94,7 +98,9 @@ def _operation(endpoint: Endpoint, result: Json) -> Json:
     if offer.recorded:
         told = f"`wait=SECONDS` until the answer is 202: {arguments.WAIT_S}; at most {arguments.WAIT_MAX_S}."
         parameters.append(_header("Prefer", told))
-        responses["202"] = _answer("It goes on.", {"operation": _OPERATION, "warnings": _WARNINGS})
+        responses["202"] = _answer(
+            "The operation is still running.", {"operation": _OPERATION, "warnings": _WARNINGS}
+        )
         responses["202"]["headers"] = {"Location": {"description": "Shows the operation.", "schema": _TEXT}}
     about = inspect.cleandoc(vars(endpoint.kind)["__doc__"] or "")
     return {
@@ -112,7 +118,7 @@ def _login(login: LoginRoute, form: Json, result: Json) -> Json:
         "operationId": login.handler.__name__.replace("_", ""),
         "tags": ["logins"],
         "description": inspect.getdoc(login.handler),
-        "responses": {"200": _answer("It is done.", {"result": result, "warnings": _WARNINGS})} | _REFUSALS,
+        "responses": {"200": _answer("Success.", {"result": result, "warnings": _WARNINGS})} | _REFUSALS,
     }
     if login.form:
         described["requestBody"] = {"required": bool(login.form.__struct_fields__), "content": _json(form)}

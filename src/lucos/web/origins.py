@@ -1,4 +1,4 @@
-"""Which pages may use this host, and which hosts its page may use."""
+"""CORS and CSP: the origins that may call this host, and the hosts that its web UI may call."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Origins:
         self._until_s: dict[str, float] = {}
 
     def is_known(self, http: HTTPConnection, origin: str) -> bool:
-        """Without a question to the agent."""
+        """Whether the origin is this host's, or is cached as allowed. Does not ask the agent."""
         same = origin == f"https://{http.headers.get('Host')}"
         return same or self._until_s.get(origin, 0.0) > time.monotonic()
 
@@ -44,7 +44,7 @@ class Origins:
         return own
 
     async def page_policy(self) -> str:
-        """Its Content-Security-Policy. That cannot name an IPv6 address: of such a host it has the port."""
+        """The web UI's Content-Security-Policy. CSP cannot name IPv6 addresses, so these become `*:PORT`."""
         urls = msgspec.json.decode(await ask_without_token(self._socket, AskUrls()), type=list[str])
         hosts = dict.fromkeys(re.sub(r"\[.*\]", "*", url.removeprefix("https://")) for url in urls)
         return _PAGE_POLICY + "".join(f" https://{host} wss://{host}" for host in hosts)

@@ -37,7 +37,7 @@ KEYS: dict[type, tuple[str, ...]] = {
     web.TokenRow: ("name",),
     web.AuditRow: ("time_s", "node", "op"),
 }
-"""The fields that order the rows of each type, and tell them apart. Other lists come whole."""
+"""The unique sort key of each row type. Lists of other types are not paginated."""
 
 
 class Paging(msgspec.Struct, frozen=True):

@@ -62,6 +62,9 @@ class Problem(Exception):
         return cls.bad(f"a request may have {size}", "send less at a time", 413)
 
     def response(self, headers: Mapping[str, str] | None = None) -> Response:
-        """It ends the connection, so no stranger keeps one, and no unread body stays on it."""
+        """The error response.
+
+        It closes the connection, which drops unauthenticated clients and unread bodies.
+        """
         more = {"Connection": "close", **_HEADERS.get(self.status, {}), **(headers or {})}
         return json_response(ErrorAnswer(self.failure, self.operation), self.status, more)

@@ -1,4 +1,4 @@
-"""The files of the page. They hold no secret, so they need no token."""
+"""The static files of the web UI. They hold no secret, so they need no token."""
 
 from __future__ import annotations
 
@@ -31,15 +31,19 @@ def file_response(http: HttpRequest, name: str) -> Response:
         raise HTTPException(404)
     path = FOLDER / name
     try:
-        plain, packed, tag = _read(path, path.stat().st_ctime_ns)
+        plain, compressed, tag = _read(path, path.stat().st_ctime_ns)
     except OSError:
         raise HTTPException(404) from None
     headers = {"ETag": f"W/{tag}", "Cache-Control": "no-cache", "Vary": "Accept-Encoding"}
     if tag in http.headers.get("If-None-Match", ""):
         return Response(status_code=304, headers=headers)
-    if packs := re.search(r"\bgzip\b(?!\s*;\s*q=[0.]+\s*(,|$))", http.headers.get("Accept-Encoding", "")):
+    if accepts_gzip := re.search(
+        r"\bgzip\b(?!\s*;\s*q=[0.]+\s*(,|$))", http.headers.get("Accept-Encoding", "")
+    ):
         headers["Content-Encoding"] = "gzip"
-    return Response(packed if packs else plain, 200, headers, _TYPES.get(path.suffix, "text/plain"))
+    return Response(
+        compressed if accepts_gzip else plain, 200, headers, _TYPES.get(path.suffix, "text/plain")
+    )
 
 
 @lru_cache(maxsize=512)

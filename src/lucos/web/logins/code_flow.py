@@ -1,7 +1,7 @@
-"""The authorization code flow of OpenID Connect. It blocks.
+"""The authorization code flow of OpenID Connect. Functions block.
 
-State, nonce and the verifier of PKCE all follow from one secret that the browser keeps. So a host keeps
-nothing for a stranger, and any host can finish a login.
+State, nonce and the PKCE verifier are derived from one secret that the browser keeps. So hosts keep no state
+for unauthenticated clients, and any host can finish a login.
 """
 
 from __future__ import annotations

@@ -53,12 +53,12 @@ class LoginRoutes:
         ]
 
     async def login_methods(self, _http: HttpRequest) -> api.LoginMethods:
-        """How one can log in, besides by a password."""
+        """The login methods other than passwords."""
         client = msgspec.json.decode(await self._ask(api.AskOidc()), type=api.OidcClient | None)
         return api.LoginMethods((client and urlsplit(client.settings.issuer).hostname) or "")
 
     async def log_in(self, http: HttpRequest, form: api.PasswordLogin) -> msgspec.Raw:
-        """Open a session by a password, and change that if you like."""
+        """Open a session with a password, and optionally change the password."""
         user, new_hash = form.user.strip().lower(), ""
         if form.new_password is not None:
             passwords.check_new(form.new_password)
@@ -76,7 +76,7 @@ class LoginRoutes:
         await link.ask(SetPassword(form.user, await self._hashed(http, form.password)))
 
     async def start_oidc(self, http: HttpRequest, form: api.OidcStart) -> api.OidcRedirection:
-        """Begin a login at the provider of OpenID Connect."""
+        """Start a login at the OpenID Connect provider."""
         from lucos.web.logins.code_flow import start
 
         client = await self._oidc_client(http, form)
@@ -97,7 +97,7 @@ class LoginRoutes:
         return await self._ask(proved)
 
     async def _proved_hash(self, http: HttpRequest, user: str, password: str) -> str:
-        """Guesses count against an address, so they keep the user out from no other one."""
+        """Verify a password, and return its hash. Guesses are limited per address, to prevent lockouts."""
         guesser, began_s, wrong = f"{client_of(http)} {user}", time.monotonic(), False
         if not self._guesses.allows(guesser, began_s):
             why = "too many wrong passwords for this user have come from this address"
@@ -111,7 +111,7 @@ class LoginRoutes:
         if wrong:
             await self._note_failure(http, "login", user)
             await asyncio.sleep(began_s + limits.WRONG_PASSWORD_S - time.monotonic())
-            hint = "whoever governs this LUC can set a new one: luc user password NAME"
+            hint = "an admin can set a new one: luc user password NAME"
             raise Unauthenticated("the user or the password is wrong", hint=hint)
         return known
 
@@ -125,7 +125,9 @@ class LoginRoutes:
     async def _oidc_client(self, http: HttpRequest, form: api.OidcStart) -> api.OidcClient:
         client: api.OidcClient | None
         if not (client := msgspec.json.decode(await self._ask(api.AskOidc()), type=api.OidcClient | None)):
-            raise Refused("this LUC has no provider of OpenID Connect", hint="luc web oidc enable names one")
+            raise Refused("this cluster has no OpenID Connect provider", hint="luc web oidc enable names one")
         if not await self._origins.is_own(http, form.redirect_uri.removesuffix("/")):
-            raise Problem.bad("`redirect_uri` is not the page of this LUC", "send https://HOST:PORT/", 422)
+            raise Problem.bad(
+                "`redirect_uri` is not the web UI of this cluster", "send https://HOST:PORT/", 422
+            )
         return client

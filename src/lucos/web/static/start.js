@@ -1,4 +1,4 @@
-/** Starts the page, or says why it cannot start. This file needs no library. */
+/** Starts the web UI, or says why it cannot start. This file needs no library. */
 
 import("./shell/app.js").catch(async (error) => {
   const library = await fetch("/static/vendor/preact/preact.js").catch(() => null);

@@ -1,4 +1,4 @@
-/** The operations of the LUC, asked of whichever host answers. */
+/** The operations of the cluster, asked of whichever host answers. */
 
 import { connected } from "./failover.js";
 import { ApiError, exchange, sleep } from "./http.js";
@@ -102,7 +102,7 @@ export async function post(op, args = {}, options = {}) {
       unanswered.set(request, key);
       // Much later, the same request is a new wish, and must not get the old answer.
       setTimeout(() => unanswered.delete(request), 600_000);
-      error.hint ||= "It may have begun. luc operation ls tells.";
+      error.hint ||= "The operation may have started: see luc operation ls.";
     }
     throw error;
   });

@@ -1,4 +1,4 @@
-/** Watches the host that the page asks, and takes another when it falls silent. */
+/** Monitors the web UI's host, and fails over to another when it stops answering. */
 
 import { ApiError, exchange, sleep } from "./http.js";
 import { forget, host, identity, secret } from "./session.js";
@@ -9,7 +9,7 @@ const PATIENCE_MS = 700;
 const PROBE_MS = 5000;
 const SPARES_EVERY_MS = 30_000;
 const SPARES_MAX = 6;
-/** The server's content security policy names so many hosts. */
+/** The maximum number of hosts in the server's content security policy. */
 const ALLOWED_MAX = 64;
 
 /** @typedef {{node: string, url: string}} Host */
@@ -18,7 +18,7 @@ export const connected = new Store(true);
 /** The hosts that could take over, each with whether this browser reaches and trusts it. */
 export const spares = new Store(/** @type {(Host & {ready: boolean})[]} */ ([]));
 
-/** The policy is that of the page's load, so the list is read once. @type {Host[]} */
+/** The policy is fixed at page load, so the list is read once. @type {Host[]} */
 let known = [];
 let latencyMs = 0;
 

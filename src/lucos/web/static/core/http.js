@@ -4,7 +4,7 @@ export class ApiError extends Error {
   /**
    * @param {{message: string, hint?: string | null, kind?: string}} failure
    * @param {number} status 0 if no answer came
-   * @param {string} operation its id, if one was begun
+   * @param {string} operation its id, if one was started
    */
   constructor({ message, hint, kind = "" }, status = 0, operation = "") {
     super(message);

@@ -5,9 +5,9 @@ import { Store } from "./store.js";
 
 const KEY = "luc.secret";
 
-/** The host that the page asks. */
+/** The host that the web UI asks. */
 export const host = new Store({ node: "", url: location.origin });
-/** Empty once the LUC has refused it. `identity` then stays, and so does what the user has typed. */
+/** Empty once the cluster has refused it. `identity` then stays, and so does what the user has typed. */
 export const secret = new Store("");
 export const identity = new Store(/** @type {Luc.Identity | null} */ (null));
 

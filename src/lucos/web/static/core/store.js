@@ -1,7 +1,7 @@
 import { useLayoutEffect, useState } from "./preact.js";
 
 /**
- * A value that several parts of the page follow.
+ * A value that several parts of the web UI follow.
  * @template T
  */
 export class Store {

@@ -1,4 +1,4 @@
-/** What the user has begun. It goes on while the view changes. */
+/** The user's running tasks. They continue when the view changes. */
 
 import { ApiError } from "./http.js";
 import { refresh } from "./queries.js";

@@ -37,7 +37,7 @@ function App() {
   return html`<${Shell} key=${me.name} me=${me} /> ${
       !valid &&
       html`<${Dialog} title="Your login has ended">
-        <p>Log in again to go on where you were.</p>
+        <p>Log in again to continue where you were.</p>
         <${LoginForm} />
       <//>`
     }`;

@@ -9,14 +9,14 @@ export function ConnectionNote() {
   const [hidden, setHidden] = useState(false);
   if (!answers) {
     return html`<div class="note bad" role="alert">
-      No host answers, so what you see may be old. The page keeps trying, and keeps what you have typed.
+      No host answers, so what you see may be old. The web UI keeps trying, and keeps what you have typed.
     </div>`;
   }
   if (hidden || !others.length || others.some((each) => each.ready)) return null;
   return html`<${Note} tone="warn">
     <div class="row">
       <span
-        >This page would stop with ${host.value.node}: your browser does not trust or reach the other
+        >No web UI failover from ${host.value.node}: your browser does not trust or reach the other
         hosts.</span
       >
       <button class="small" onClick=${() => setExplained(true)}>What to do</button>
@@ -49,8 +49,8 @@ function Spares({ onClose }) {
     </div>`,
   ]);
   return html`<${Dialog} title="If this host fails" onClose=${onClose}>
-    <p>The page goes on from another host, if your browser reaches it and trusts its certificate.</p>
-    ${rows.length ? html`<${Facts} rows=${rows} />` : html`<p>From this address, the page knows no other host.</p>`}
+    <p>The web UI fails over to another host, if your browser reaches it and trusts its certificate.</p>
+    ${rows.length ? html`<${Facts} rows=${rows} />` : html`<p>From this address, the web UI knows no other host.</p>`}
     <p>
       Open each address once, and accept its certificate. Or import the output of luc web ca into your browser
       as a CA. That file is valid only for the current hosts.

@@ -48,7 +48,7 @@ async function finishSignOn(answer) {
   const { verifier, hash = "" } = JSON.parse(sessionStorage.getItem(SIGN_ON_KEY) ?? "{}");
   sessionStorage.removeItem(SIGN_ON_KEY);
   replaceAddress(`/${hash}`);
-  if (!verifier) throw new Error("this sign-on was not begun in this tab");
+  if (!verifier) throw new Error("this sign-on was not started in this tab");
   if (answer.has("error")) throw new Error(`the provider has refused the sign-on: ${answer.get("error")}`);
   const session = await auth("oidc/finish", {
     redirect_uri,
@@ -69,7 +69,7 @@ export async function logOut() {
     failure.set(
       new ApiError({
         message,
-        hint: "This browser has forgotten the session, but the LUC has not ended it.",
+        hint: "This browser has forgotten the session, but the cluster has not ended it.",
       }),
     ),
   );
@@ -79,7 +79,7 @@ export function Login() {
   useEffect(() => void (document.title = "Log in · LUC OS"), []);
   return html`<main class="door card stack">
     <h1 class="brand">LUC OS</h1>
-    <p class="muted">Any host answers for the whole LUC.</p>
+    <p class="muted">Any host answers for the whole cluster.</p>
     <${LoginForm} />
   </main>`;
 }

@@ -49,7 +49,7 @@ export const allowedRoutes = () => Object.entries(ROUTES).filter(([, { allowed }
 /** @param {string} file */
 export const loadView = async (file) => (await import(`../${file}.js`)).default;
 
-/** Code comes only from the host that served the page, so all views are fetched while that lives. */
+/** Code comes only from the host that served the web UI, so all views are fetched while that lives. */
 export async function preloadViews() {
   for (const [, { file, named = file }] of allowedRoutes())
     await Promise.allSettled([file, named].map(loadView));

@@ -23,7 +23,7 @@ function Task({ task }) {
           small
           label="Abort"
           title="Abort: ${task.title}"
-          text="A migration or a drain is aborted. Other work finishes its step, and begins no further one."
+          text="A migration or a drain is aborted. Other work stops after its current step."
           command=${() => luc("operation", "cancel", task.operation)}
           run=${() => post("canceloperation", { id: task.operation })}
         />`

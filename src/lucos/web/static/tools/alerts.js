@@ -13,7 +13,7 @@ const TONES = { firing: "bad", pending: "warn", over: "ok" };
 const ALERT_COLUMNS = [
   { title: "State", cell: ({ state }) => html`<${Badge} tone=${TONES[state]}>${state}<//>` },
   { title: "About", cell: (alert) => alert.subject },
-  { title: "Trouble, and what mends it", cell: withFix },
+  { title: "Problem and fix", cell: withFix },
   { title: "Since", cell: (alert) => dateTime(alert.since_s), wide: true },
   { title: "Until", cell: (alert) => (alert.over_s ? dateTime(alert.over_s) : ""), wide: true },
 ];
@@ -37,7 +37,7 @@ export default function Alerts() {
   const rows = alerts.data?.toSorted(
     (a, b) => Math.sign(a.over_s) - Math.sign(b.over_s) || b.since_s - a.since_s,
   );
-  return html`<${Page} title="Alerts" subtitle="A message when trouble begins, and one when it is over">
+  return html`<${Page} title="Alerts" subtitle="A message when a problem starts, and when it is resolved">
     ${
       unwatched
         ? html`<${Note} tone="warn">No host looks for trouble until alerts have a receiver.<//>`
@@ -136,7 +136,7 @@ const trial = (name) => ({
 const removal = (name) => ({
   label: "Remove",
   title: `Remove receiver ${name}`,
-  text: "It gets no more alerts, and the LUC forgets its secret.",
+  text: "It gets no more alerts, and the cluster forgets its secret.",
   danger: true,
   command: () => luc("alert", "rm", name),
   run: (_, options) => post("removereceiver", { name }, options),

@@ -15,7 +15,7 @@ const COLUMNS = [
   { title: "Status", cell: ({ status }) => html`<${Badge} tone=${TONES[status]}>${status}<//>` },
   { title: "Host", cell: (finding) => finding.node },
   { title: "Check", cell: (finding) => finding.check, wide: true },
-  { title: "Finding, and what mends it", cell: withFix },
+  { title: "Finding and fix", cell: withFix },
 ];
 
 /** @param {Tools.ViewProps} props */

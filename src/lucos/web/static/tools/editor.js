@@ -134,7 +134,7 @@ function Workbench({ ve, base, onDiscard }) {
           describedBy="file-error"
         />
         <div id="file-error"><${ErrorNote} error=${error} /></div>
-        ${!kept && html`<${Note} tone="warn">The browser has no room for this draft. Download it before you leave.<//>`}
+        ${!kept && html`<${Note} tone="warn">The browser has no space for this draft. Download it before you leave.<//>`}
         <details open=${error?.message.includes("not among the files") || undefined}>
           <summary>Named files (${Object.keys(draft.files).length}) and options</summary>
           <div class="stack">
@@ -169,7 +169,7 @@ function Workbench({ ve, base, onDiscard }) {
 /** @param {{ve: string, text: string, onReplace: () => void}} props */
 function Conflict({ ve, text, onReplace }) {
   return html`<${Note} tone="warn"
-      >${ve} has another file than the one you began with. Take over what you need of it.<//
+      >${ve} has changed since you started editing. Copy what you need from its new file.<//
     >
     <pre class="plain-text" tabindex="0">${text}</pre>
     <div class="row"><button onClick=${onReplace}>Plan to replace it</button></div>`;

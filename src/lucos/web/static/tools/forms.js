@@ -2,7 +2,7 @@
 
 import { useState } from "../kit.js";
 
-/** The state of a form's work. `attempt` starts nothing while earlier work goes on. */
+/** The state of a form's work. `attempt` starts nothing while earlier work is running. */
 export function useAttempt() {
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState(/** @type {Error | null} */ (null));

@@ -38,7 +38,7 @@ export default function Jobs() {
   const table = { columns: COLUMNS, rowKey: idOf };
   return html`<${Page}
     title="Jobs"
-    subtitle="VEs that wait for room, run a command, and end"
+    subtitle="VEs that wait for capacity, run a command, and exit"
     actions=${queue.data && html`<${Action} primary ...${SUBMISSION} />`}
   >
     ${
@@ -101,7 +101,7 @@ const prioritizing = ({ name, priority }) => ({
 const cancellation = ({ name }) => ({
   label: "Cancel job",
   title: `Cancel job ${name}`,
-  text: "Its VMs end, and their disks are deleted.",
+  text: "Its VMs stop, and their disks are deleted.",
   danger: true,
   command: () => luc("queue", "cancel", name),
   run: (_, options) => post("cancel", { name }, options),

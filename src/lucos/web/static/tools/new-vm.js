@@ -31,7 +31,7 @@ import { useImages } from "./images/images.js";
 import { UploadForm } from "./images/upload.js";
 import { BLANK, commandOf, fileOf } from "./new-vm-file.js";
 
-/** Cloud images come with hardly any free room. Room that is not written to takes none on the host. */
+/** Cloud images come with hardly any free space. Disks are thin-provisioned on the host. */
 const DISK_GIB = 20;
 const WINDOWS_DISK_GIB = 64;
 const NO_LOGIN = "It gets no ssh key and no password. If this is a cloud image, nobody can log in.";
@@ -42,9 +42,9 @@ export default function NewVm({ query }) {
   const images = found.data?.images ?? [];
   const quotas = useQuery("quotas", may("govern") ? null : {}, { everyMs: 60_000 });
   const uplink = quotas.data?.[0]?.uplink ?? true;
-  return html`<${Page} title="New VM" subtitle="The LUC finds a host for it, and you land at its console">
+  return html`<${Page} title="New VM" subtitle="The cluster finds a host for it, and you land at its console">
     <div class="short-form">
-      ${quotas.data?.length === 0 && html`<${Note} tone="warn">You have no quota yet. Ask whoever governs this LUC for one.<//>`}
+      ${quotas.data?.length === 0 && html`<${Note} tone="warn">You have no quota yet. Ask an admin for one.<//>`}
       <${Loaded} query=${quotas.loading ? quotas : found}>
         ${() => (images.length ? html`<${Form} images=${images} wanted=${query.image} uplink=${uplink} />` : html`<${FirstImage} />`)}
       <//>
@@ -56,15 +56,15 @@ function FirstImage() {
   return html`<${Card} title="First, an image">
     <div class="stack">
       <p>
-        A VM begins from an image, and you have none yet. Download your distribution's cloud image or
-        installer, and choose it here.
+        A VM needs an image, and you have none yet. Download your distribution's cloud image or installer, and
+        choose it here.
       </p>
       <${UploadForm} />
       ${
         may("govern")
           ? html`<p class="muted">For a first try, root on a host can build a tiny Linux:</p>
               <${Command} line=${luc("image", "build", "mini")} />`
-          : html`<p class="muted">Or ask whoever governs this LUC to share an image.</p>`
+          : html`<p class="muted">Or ask an admin to share an image.</p>`
       }
     </div>
   <//>`;
@@ -184,7 +184,9 @@ function Form({ images, wanted, uplink }) {
       </div>
       ${
         vm.cd
-          ? html`<${Note}>The VM boots from this CD, with an empty disk. You install it at its screen.<//>`
+          ? html`<${Note}
+              >The VM boots from this CD, with an empty disk. Install it in the graphical console.<//
+            >`
           : html`<${Field}
                 label="Public ssh keys"
                 type="textarea"
@@ -227,7 +229,7 @@ function Form({ images, wanted, uplink }) {
       ${review && html`<${PlanSteps} ...${review} />`}
       <div class="row" ref=${buttons}>
         <button class="primary" disabled=${busy}>
-          ${busy ? "Creating…" : review ? "Create it all the same" : "Create VM"}
+          ${busy ? "Creating…" : review ? "Create it anyway" : "Create VM"}
         </button>
         <button type="button" onClick=${attempt(openAsFile)}>Open as VE file</button>
       </div>

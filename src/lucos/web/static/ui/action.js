@@ -66,7 +66,7 @@ function ActionDialog({ action }) {
   const isOpen = () => opened.value === action;
   const close = () => isOpen() && opened.set(null);
 
-  /** The dialog stays until the LUC has taken the work, so a refusal loses no input. @param {import("../core/tasks.js").TaskOptions} options */
+  /** The dialog stays until the cluster has taken the work, so a refusal loses no input. @param {import("../core/tasks.js").TaskOptions} options */
   function work(options) {
     const closing = (tell) => (news) => {
       close();

@@ -6,7 +6,7 @@ import { html } from "../core/preact.js";
 const STATES = {
   ok: ["running", "alive", "done", "ok", "finished"],
   busy: ["moving", "waiting", "restoring", "draining", "submitted"],
-  warn: ["paused", "suspect", "silent", "unknown", "warning", "at risk", "trouble"],
+  warn: ["paused", "suspect", "silent", "unknown", "warning", "degraded", "trouble"],
   bad: ["stuck", "lost", "dead", "failed", "error", "crashed", "damaged"],
 };
 

@@ -1,4 +1,4 @@
-/** What the page tells: notes, errors, waits and commands. */
+/** Feedback components: notes, errors, waits and commands. */
 
 import { html, useState } from "../core/preact.js";
 

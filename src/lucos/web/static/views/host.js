@@ -77,7 +77,7 @@ function Drain({ host: { name: node, draining } }) {
     needs="govern"
     label="Drain"
     title="Drain ${node}"
-    text="All its VMs move to other hosts while they run. It takes no new ones until you undrain it."
+    text="All its VMs are live-migrated to other hosts. It takes no new ones until you undrain it."
     command=${() => luc("node", "drain", node)}
     run=${drain}
   />`;

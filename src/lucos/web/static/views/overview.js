@@ -1,4 +1,4 @@
-/** The LUC at a glance. */
+/** The cluster at a glance. */
 
 import {
   Badge,
@@ -41,7 +41,7 @@ export default function Overview({ query }) {
         <div class="columns">${news}</div>`;
     const isNew = data.complete && !data.ves && !data.totals.vms && may("operate");
     return html`<${Figures} data=${data} />
-      ${isNew && html`<${Note} tone="busy">The LUC is ready. <a href="#/new">Start the first VM.</a><//>`}
+      ${isNew && html`<${Note} tone="busy">The cluster is ready. <a href="#/new">Start the first VM.</a><//>`}
       <div class="overview">
         <div class="stack"><${SiteMap} data=${data} only=${site} /><${LoadPlots} span=${query.span} /></div>
         <div class="stack">${news}</div>
@@ -110,7 +110,7 @@ function Concerns({ data: { concerns, concerns_total } }) {
             >${["registry", "degraded"].includes(kind) ? subject : kind === "host" ? hostLink(subject) : link("vms", subject)}</strong
           >
           <${Badge} tone=${kind === "registry" ? "bad" : "warn"}
-            >${{ risk: "at risk", vm: "VM" }[kind] ?? kind}<//
+            >${{ risk: "degraded", vm: "VM" }[kind] ?? kind}<//
           >
         </div>
         <p>${text}</p>
@@ -125,7 +125,7 @@ function Concerns({ data: { concerns, concerns_total } }) {
       html`<small class="row">
         ${number(concerns_total - items.length)} more:
         ${seesAll() && html`<a href="#/hosts?state=trouble">hosts</a>`}
-        <a href="#/vms?state=trouble">VMs</a><a href="#/vms?state=at-risk">at risk</a>
+        <a href="#/vms?state=trouble">VMs</a><a href="#/vms?state=at-risk">degraded</a>
       </small>`
     }
   <//>`;

@@ -72,7 +72,7 @@ function Actions({ vm, drives }) {
   return html`${
       UP.includes(vm.state) &&
       html`<a class="button primary" href=${href("console", vm.id)}>Console</a>
-        <a class="button" href=${href("screen", vm.id)}>Screen</a>
+        <a class="button" href=${href("screen", vm.id)}>Graphical console</a>
         <${Move} vm=${vm} />`
     }
     <${PowerActions}
@@ -95,10 +95,10 @@ function Move({ vm }) {
     </datalist>
     <${Action}
       needs="govern"
-      label="Move"
-      title="Move ${vm.id}"
+      label="Migrate"
+      title="Migrate ${vm.id}"
       text="The VM keeps running while it leaves ${vm.node}."
-      fields=${[{ name: "node", label: "To host", list: "destinations", hint: "If you name none, the LUC chooses." }]}
+      fields=${[{ name: "node", label: "To host", list: "destinations", hint: "If you name none, the cluster chooses." }]}
       command=${({ node }) => luc("migrate", vm.id, node)}
       run=${({ node }, options) => post("migrate", { vm: vm.id, node }, options)}
     />`;

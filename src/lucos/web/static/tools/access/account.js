@@ -19,7 +19,7 @@ export default function Account() {
       <//>
       <${Card} title="From your own machine">
         <div class="stack">
-          <p>Each action of this page shows its command. After this one, they work in your terminal:</p>
+          <p>Each action of the web UI shows its command. After this one, they work in your terminal:</p>
           <${Command} line=${luc("login", location.origin)} />
         </div>
       <//>

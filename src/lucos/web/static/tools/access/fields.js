@@ -1,9 +1,9 @@
 // Fields that the forms for users and tokens share.
 
 export const ROLES = [
-  ["look", "look: sees the LUC, changes nothing"],
-  ["operate", "operate: its own VEs, within a quota"],
-  ["govern", "govern: all that root on a host may"],
+  ["look", "look (viewer): sees the cluster, changes nothing"],
+  ["operate", "operate (operator): its own VEs, within a quota"],
+  ["govern", "govern (admin): the same rights as root on a host"],
 ];
 
 export const NAME = {

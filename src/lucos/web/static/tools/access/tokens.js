@@ -31,7 +31,7 @@ const COLUMNS = [
       expires_s * 1000 < Date.now() ? html`<${Badge} tone="warn">expired<//>` : dateTime(expires_s),
     wide: true,
   },
-  { title: "", cell: (token) => rowActions(withdrawal(token)) },
+  { title: "", cell: (token) => rowActions(revocation(token)) },
 ];
 
 export default function Tokens() {
@@ -109,9 +109,9 @@ const creation = (users) => ({
 });
 
 /** @param {Luc.TokenRow} token @returns {Tools.Action} */
-const withdrawal = ({ name }) => ({
-  label: "Withdraw",
-  title: `Withdraw token ${name}`,
+const revocation = ({ name }) => ({
+  label: "Revoke",
+  title: `Revoke token ${name}`,
   text:
     name === identity.value?.token
       ? "You have logged in with it, and will be logged out."

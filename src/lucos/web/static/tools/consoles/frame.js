@@ -3,7 +3,7 @@
 import { Badge, Command, ErrorNote, Page, href, html, luc, useEffect, useQuery, useRef } from "../../kit.js";
 
 const TONES = { connecting: "busy", connected: "ok", disconnected: "bad" };
-const KINDS = { console: "Serial console", screen: "Screen" };
+const KINDS = { console: "Serial console", screen: "Graphical console" };
 
 /**
  * @param {object} props
@@ -56,6 +56,6 @@ export function ConsoleFrame({ op, vm, connection, hint, tools, children }) {
 
 /** @param {Luc.VmRow} row */
 function placeOf({ state, node, migrating_to }) {
-  if (migrating_to) return `moving from ${node} to ${migrating_to}`;
+  if (migrating_to) return `migrating from ${node} to ${migrating_to}`;
   return node ? `${state} on ${node}` : state;
 }

@@ -1,4 +1,4 @@
-// Keys that the page presses on a guest's screen.
+// Keys that the web UI presses on a guest's screen.
 
 import { sleep } from "../../core/http.js";
 
@@ -28,6 +28,6 @@ export async function typeText(viewer, text) {
     viewer.sendKey(KEYSYMS[character] ?? character.charCodeAt(0), null);
     if (shifted) viewer.sendKey(KEYSYMS.ShiftLeft, "ShiftLeft", false);
     await sleep(KEY_MS);
-    if (!connected) throw new Error("the connection ended amid the text: look at the screen");
+    if (!connected) throw new Error("the connection ended amid the text: check the console");
   }
 }

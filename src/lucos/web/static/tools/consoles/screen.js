@@ -1,4 +1,4 @@
-// The screen of a VM, with keyboard and mouse.
+// The graphical console of a VM, with keyboard and mouse.
 
 import { Action, html, luc, useRef } from "../../kit.js";
 import RFB from "../../vendor/novnc/core/rfb.js";

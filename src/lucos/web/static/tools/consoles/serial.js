@@ -70,7 +70,7 @@ export default function Serial({ name }) {
     vm=${name}
     connection=${connection}
     tools=${tools}
-    hint="If the guest says nothing here, look at its screen."
+    hint="If the guest prints nothing here, open its graphical console."
   >
     ${
       held &&

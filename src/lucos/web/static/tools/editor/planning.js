@@ -50,8 +50,8 @@ export async function planEdit(file, base) {
 /** @param {Luc.Proposal} proposal */
 export const changesOf = (proposal) => [
   ...proposal.removed.map((vm) => `${vm} ends and leaves the VE`),
-  ...proposal.rules_removed.map((rule) => `the rule ${ruleText(rule)} ends`),
-  ...proposal.rules_added.map((rule) => `the rule ${ruleText(rule)} begins`),
+  ...proposal.rules_removed.map((rule) => `the rule ${ruleText(rule)} is removed`),
+  ...proposal.rules_added.map((rule) => `the rule ${ruleText(rule)} is added`),
   ...proposal.settings,
   ...proposal.added.map((vm) => `${vm} starts`),
 ];

@@ -28,7 +28,7 @@ export async function openDisk(file) {
   if (await reader.has(0, "QFI\xfb")) return openQcow2(reader);
   for (const [format, offset, magic] of OTHER_FORMATS) {
     if (await reader.has(offset, magic)) {
-      const why = `its format is ${format}, and the page reads raw, qcow2 and ISO files`;
+      const why = `its format is ${format}, and the web UI reads raw, qcow2 and ISO files`;
       throw new UnreadableFile(
         file,
         why,

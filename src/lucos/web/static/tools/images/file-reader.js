@@ -29,7 +29,7 @@ export class WindowReader {
     this.file = file;
   }
 
-  /** Exactly so many bytes, or an error. @param {number} offset @param {number} size_bytes */
+  /** Reads the whole range, or throws. @param {number} offset @param {number} size_bytes */
   async bytes(offset, size_bytes) {
     const end = offset + size_bytes;
     if (end > this.file.size) throw this.damaged(`it has ${this.file.size} bytes, and needs at least ${end}`);

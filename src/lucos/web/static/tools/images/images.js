@@ -49,7 +49,7 @@ const COLUMNS = [
 export default function Images() {
   const images = useImages();
   const columns = may("operate") ? [...COLUMNS, { title: "", cell: actionsOf }] : COLUMNS;
-  return html`<${Page} title="Images" subtitle="The disks and CDs from which VMs begin">
+  return html`<${Page} title="Images" subtitle="The disks and CDs from which VMs are created">
     ${may("operate") && html`<${Card} title="Upload"><${UploadForm} /><//>`}
     <${Listing}
       label="Images"

@@ -17,9 +17,9 @@ const DIRTY = 1n;
 const INCOMPATIBLE = [
   [2n, "QEMU has marked it as corrupt"],
   [4n, "its data is in another file"],
-  [8n, "it is compressed by zstd, which the page does not read"],
-  [16n, "it has subclusters, which the page does not read"],
-  [~DIRTY, "it has a feature that the page does not know"],
+  [8n, "it is compressed by zstd, which the web UI does not read"],
+  [16n, "it has subclusters, which the web UI does not read"],
+  [~DIRTY, "it has a feature that the web UI does not know"],
 ];
 
 /** @param {WindowReader} reader @returns {Promise<Disk>} */
@@ -119,5 +119,5 @@ async function inflated(reader, entry, cluster_bits) {
   } catch {
     // It is reported as a wrong length is.
   }
-  throw reader.damaged(`the cluster at ${start} cannot be unpacked`);
+  throw reader.damaged(`the cluster at ${start} cannot be decompressed`);
 }

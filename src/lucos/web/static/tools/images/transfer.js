@@ -1,4 +1,4 @@
-// Sends a disk to the LUC. The upload goes on while the user looks at other views.
+// Sends a disk to the cluster. The upload continues while the user looks at other views.
 
 import { Store, host, identity, refresh } from "../../kit.js";
 import { Channel } from "../channel.js";
@@ -17,7 +17,7 @@ import { Channel } from "../channel.js";
 const UNSENT_BYTES_MAX = 16 * 2 ** 20;
 const PROGRESS_MS = 250;
 const DRAIN_MS = 20;
-/** A full line can make the page change its host. So an upload ends only if it stands still, too. */
+/** A saturated link can trigger a failover. So an upload is aborted only if it has also stalled. */
 const STALLED_MS = 15_000;
 
 /** The latest upload. */

@@ -47,7 +47,7 @@ export function UploadForm() {
         html`<${Note} tone="warn">${disk.doubt}<//>
           <${Field}
             type="checkbox"
-            label="Take it all the same"
+            label="Accept it anyway"
             required
             value=${accepted}
             onValue=${setAccepted}

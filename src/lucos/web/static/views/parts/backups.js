@@ -22,7 +22,7 @@ export function Backups({ ve, target }) {
   const content = (all) =>
     all.length
       ? html`<${OfTarget} ve=${ve} target=${target ?? all[0].name} names=${all.map((each) => each.name)} />`
-      : html`<${Card} title="The LUC has no place for backups yet">
+      : html`<${Card} title="The cluster has no backup target yet">
           <p>Add a folder or an S3 bucket, and keep the key that this prints.</p>
           <${Command} line="luc backup target add NAME ADDRESS" />
         <//>`;
@@ -44,7 +44,7 @@ function OfTarget({ ve, target, names }) {
     {
       title: "Note",
       cell: (row) =>
-        [row.note, row.foreign && "of another LUC", row.earlier && "of an earlier VE of this name"]
+        [row.note, row.foreign && "of another cluster", row.earlier && "of an earlier VE of this name"]
           .filter(Boolean)
           .join("; "),
     },

@@ -39,7 +39,7 @@ function rowActions({ ve, number: checkpoint, time_s }) {
       label="Restore"
       title="Restore ${ve} to checkpoint ${checkpoint}"
       confirm=${ve}
-      text="Its VMs end, and start as they were at ${dateTime(time_s)}. Undo takes that back for a day, while there is room."
+      text="Its VMs stop, and start as they were at ${dateTime(time_s)}. Undo takes that back for a day, unless space runs low."
       command=${() => luc("restore", ve, "--checkpoint", checkpoint)}
       run=${(_, options) => post("restore", { ve, checkpoint }, options)}
     />
@@ -62,7 +62,7 @@ export function Undo({ ve }) {
     label=${ve ? "Undo" : "Undo a deletion"}
     title="Undo the last deletion or restore"
     confirm=${ve}
-    text="This works for a day, while there is room. VMs that ran then boot again. After a restore, what they wrote since is set aside."
+    text="This works for a day, unless space runs low. VMs that ran then boot again. After a restore, what they wrote since goes to the trash."
     fields=${ve ? [] : [{ name: "name", label: "Environment", required: true }]}
     command=${({ name = ve }) => luc("undo", name || "VE")}
     run=${({ name = ve }, options) => post("undo", { ve: name }, options)}

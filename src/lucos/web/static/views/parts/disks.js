@@ -13,7 +13,7 @@ export function Disks({ vms }) {
     { title: "Disk", cell: (disk) => disk.name },
     { title: "VM", wide: true, cell: (disk) => link("vms", disk.vm) },
     { title: "Size", numeric: true, cell: (disk) => mib(disk.size_mib || disk.size_gib * 1024) },
-    { title: "Newest data", cell: (disk) => (disk.why ? `set aside: ${disk.why}` : disk.safety) },
+    { title: "Newest data", cell: (disk) => (disk.why ? `in the trash: ${disk.why}` : disk.safety) },
     {
       title: "",
       cell: (disk) =>
@@ -31,7 +31,7 @@ export function Disks({ vms }) {
     />`;
   const create = html`<${Action}
     label="New disk"
-    text="A data disk takes room only for what is written to it. Attach it to a VM afterwards."
+    text="A data disk takes space only for what is written to it. Attach it to a VM afterwards."
     fields=${[
       { name: "disk", label: "Name", required: true },
       { ...SIZE, value: 10 },
@@ -45,7 +45,7 @@ export function Disks({ vms }) {
         "Disks",
         all.filter((disk) => vms.includes(disk.vm || disk.name)),
       )}
-      <${Card} title="Data disks that no VM has" actions=${create}
+      <${Card} title="Unattached data disks" actions=${create}
         >${table(
           "Free disks",
           all.filter((disk) => disk.kind === "data" && !disk.vm && !disk.why),
@@ -100,7 +100,7 @@ function freeActions(disk, vms) {
       label="Delete"
       title="Delete the disk ${disk}"
       confirm=${disk}
-      text="It goes with its snapshots. It stays set aside for a day, for luc disk recover."
+      text="It is deleted with its snapshots. It stays in the trash for a day, for luc disk recover."
       command=${() => luc("disk", "rm", disk)}
       run=${(_, options) => post("deletedisk", { disk }, options)}
     />`;

@@ -24,13 +24,13 @@ export function Moves({ about }) {
       </li>`,
   );
   if (about && !items.length) return null;
-  return html`<${Card} title="Moves">
+  return html`<${Card} title="Migrations">
     ${
       items.length
-        ? html`<ul class="feed" aria-label="Moves">
+        ? html`<ul class="feed" aria-label="Migrations">
             ${items}
           </ul>`
-        : html`<${Empty}>No VM has moved lately.<//>`
+        : html`<${Empty}>No VM has migrated recently.<//>`
     }
   <//>`;
 }

@@ -1,4 +1,4 @@
-/** The history of load: of a VM, a host or the LUC. */
+/** The history of load: of a VM, a host or the cluster. */
 
 import {
   Card,

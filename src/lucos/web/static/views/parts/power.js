@@ -14,9 +14,9 @@ const VERBS = [
     label: "Start",
     op: "start",
     states: ["stopped", "killed", "lost", "failed", "crashed", "ready"],
-    text: "VMs that are off boot from their disks, on any host that has room.",
+    text: "VMs that are off boot from their disks, on any host that has capacity.",
   },
-  { label: "Resume", op: "resume", states: ["paused", "sleeping"], text: "Guests go on where they were." },
+  { label: "Resume", op: "resume", states: ["paused", "sleeping"], text: "Guests continue where they were." },
   {
     label: "Stop",
     op: "stop",
@@ -51,7 +51,7 @@ const VERBS = [
     op: "delete",
     word: "rm",
     danger: true,
-    text: "VMs end, and their disks and checkpoints are deleted. Data disks stay. For a day, while there is room, luc undo takes back the last luc rm in each VE, and no earlier one.",
+    text: "VMs stop, and their disks and checkpoints are deleted. Data disks stay. For a day, unless space runs low, luc undo takes back the last luc rm in each VE, and no earlier one.",
   },
 ];
 

@@ -3,7 +3,7 @@
 import { Badge, Card, count, href, html, number, State, toneOf } from "../../kit.js";
 import { cpuMeter, hostState, link, memoryMeter } from "./cells.js";
 
-/** A LUC with no more VMs has room for their names. */
+/** VM names are shown only up to this number of VMs. */
 const NAMED_MAX = 40;
 const KEY = [
   ["ok", "a running VM"],
