@@ -345,7 +345,7 @@ def test_a_host_that_missed_a_change_reads_it_before_it_takes_a_vm(office: Offic
     luc.boot("new.vm", "h3", 10.0)
     office.wait(15.0)
     assert luc.fleet.running() == {"shop.vm1": ["h1"]}
-    assert sum("the rules of the LUC keep" in event.text for event in luc.simulation.events) == 2
+    assert sum("the rules of the cluster keep" in event.text for event in luc.simulation.events) == 2
 
 
 def test_an_agent_that_restarts_without_the_registry_keeps_the_rules(office: Office) -> None:

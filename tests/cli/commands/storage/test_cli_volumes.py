@@ -114,7 +114,9 @@ def test_a_vm_that_restarts_has_all_that_it_flushed(shop):
 @pytest.mark.parametrize("shop", [2], indirect=True)
 def test_without_hosts_for_a_replica_a_vm_waits_for_its_own(shop, monkeypatch):
     monkeypatch.setattr("lucos.environments.durability.REPLICATING_HOSTS", 3)
-    assert "shop.db, shop.web: not replicated, as the LUC has too few" in shop.run(reliability=RESTART).err
+    assert (
+        "shop.db, shop.web: not replicated, as the cluster has too few" in shop.run(reliability=RESTART).err
+    )
     writes = shop.write()
     shop.hosts.cut(["h2"])
     shop.agent.pass_time(120.0)
