@@ -1,4 +1,4 @@
-"""All interleavings of small worlds hold the laws; a broken one is told as a story with its replay."""
+"""The invariants hold in all interleavings of small systems. A violation prints its path and replay."""
 
 from __future__ import annotations
 

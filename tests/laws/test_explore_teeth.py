@@ -1,4 +1,4 @@
-"""Exploration bites: each known fault, put into the production code, is found and told, and replays."""
+"""Mutation tests: the model checker finds, reports and replays each bug injected into production code."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def restarted() -> Case:
     return RingCase("restarted", bounds=Bounds(crashes=1, returns=1, passes=2), asks=("i", "k3"))
 
 
-# A fault is a case, the law it breaks there, and what is changed: (class, method, old text, new text).
+# A fault is a case, the invariant that it violates, and the mutation: (class, method, old text, new text).
 Change = tuple[type, str, str, str]
 FAULTS: dict[str, tuple[Callable[[], Case], str, tuple[Change, ...]]] = {
     "grants are stolen": (rivals, "law 1", ((Dvms, "_free", "self.grant is None", "True"),)),
@@ -99,12 +99,12 @@ FAULTS: dict[str, tuple[Callable[[], Case], str, tuple[Change, ...]]] = {
     "upkeep learns nothing": (
         mending,
         "never comes to rest",
-        ((Finder, "_upkept", "self._beliefs.hear(member)", "pass"),),
+        ((Finder, "_merge_neighbours", "self._beliefs.hear(member)", "pass"),),
     ),
     "lookups ask no predecessor": (
         asking,
         "lookups",
-        ((Finder, "_go_on", "(before, after):", "(after,):"),),
+        ((Finder, "_next_hop", "(before, after):", "(after,):"),),
     ),
     "who has met nobody answers": (
         restarted,

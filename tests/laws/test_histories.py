@@ -1,4 +1,4 @@
-"""The laws of volumes under random commands and faults; a failure prints its history and its replay."""
+"""Volume invariants under random commands and faults. A failure prints its history and its replay."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The histories bite: each fault that once destroyed data, put back into the code, breaks a law.
+"""Mutation tests: each bug that once destroyed data, put back into the code, violates an invariant.
 
 Faults in code that the simulation replaces are left to the histories on the real store.
 """
@@ -32,7 +32,7 @@ SEEDS_MAX = 500
 
 
 class Fault(NamedTuple):
-    """`said` is in its finding. The search begins at `seed`, which found it when this was written."""
+    """An injected bug, whose finding contains `said`. The search starts at `seed`, which once found it."""
 
     said: str
     seed: int
@@ -45,7 +45,7 @@ def in_store(said: str, seed: int, *change: Any) -> Fault:
 
 
 class _Forgetful(volume_history.History):
-    """Its registry often goes back in time, which leaves disks that no record names."""
+    """A history with frequent registry rollbacks, which leave disks that no record names."""
 
     def _choices(self) -> dict[Callable[[], None], float]:
         return super()._choices() | {self.recover_registry: 6}

@@ -1,4 +1,4 @@
-"""The laws under random loads, crashes, stalls and cuts; a failure names its seed and its replay."""
+"""The invariants under random loads, crashes, stalls and partitions. A failure prints its replay."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ DVMS = SchedulerSettings()
 RING = SchedulerSettings(dvms=DvmsSettings(variant="ring"))
 ENTROPY = SchedulerSettings(strategy="entropy")
 SNOOZE = SchedulerSettings(strategy="snooze")
-# Most seeds live with DVMS, whose laws are the strictest.
+# Most seeds use DVMS, whose invariants are the strictest.
 SCHEDULERS = (DVMS, RING, DVMS, ENTROPY, DVMS, RING, DVMS, SNOOZE)
 
 

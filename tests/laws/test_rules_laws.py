@@ -1,4 +1,4 @@
-"""The laws under the administrator's rules, which change while hosts fail and owners change their VEs."""
+"""The invariants under the admin's rules, which change while hosts fail and owners change their VEs."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ LIFE_S = 240.0
 
 
 def hosts_of(seed: int) -> int:
-    """Every 50th LUC has 1,000 hosts, and every 10th 200."""
+    """Every 50th cluster has 1,000 hosts, and every 10th 200."""
     return 1000 if seed % 50 == 49 else 200 if seed % 10 == 9 else 12 + seed // 7 % 5 * 7
 
 
 def script(hosts: int, random: Random) -> str:
-    """It leaves each VE room enough, also while some hosts are down."""
+    """The rules leave each VE enough capacity, even while some hosts are down."""
     first, second = random.sample(range(1, 5), 2)
     return f"""
         $R[1..4] = $ALL_NODES / 4;
@@ -107,7 +107,7 @@ class Life:
             self._wait(60.0)
 
     def change(self, change: RulesChange) -> None:
-        """The command goes on while the life does. It may be refused, or lose its host."""
+        """Run a command in the background. It may be refused, or lose its host."""
         nodes = self._luc.simulation.nodes
         node = self._random.choice([name for name in self._luc.names if nodes[name].up])
         planned: Any = None

@@ -1,4 +1,4 @@
-"""What random histories have found, told as short stories under the same laws."""
+"""Regression tests for bugs that random histories found, under the same invariants."""
 
 from __future__ import annotations
 

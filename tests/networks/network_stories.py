@@ -1,4 +1,4 @@
-"""A small simulated LUC whose VMs have networks, and what each host should have in the end."""
+"""A small simulated cluster whose VMs have networks, and each host's expected final state."""
 
 from __future__ import annotations
 

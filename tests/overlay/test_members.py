@@ -46,7 +46,7 @@ def test_the_higher_incarnation_wins(a: Member, b: Member) -> None:
 
 @given(st.lists(MEMBERS, min_size=1, max_size=6), st.randoms())
 def test_tables_that_heard_the_same_agree(records: list[Member], random: object) -> None:
-    # The departed are not news to who never knew them, so both start from one known record.
+    # Unknown departed hosts are not adopted, so both start from one known record.
     me = Member("me", "10.0.0.9", 7410, 7411)
     first = Member("n", "10.0.0.1", 7410, 7411, incarnation=-1)
     shuffled = records.copy()

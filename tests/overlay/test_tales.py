@@ -1,4 +1,4 @@
-"""The tales are as written down, and the same in every process."""
+"""Membership transcripts match the golden files, and are the same in every process."""
 
 from __future__ import annotations
 

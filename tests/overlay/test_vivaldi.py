@@ -1,4 +1,4 @@
-"""Coordinates foretell round trips; the order of the near; spirals that merge alike in any order."""
+"""Coordinates predict round trips and order neighbours. Spirals merge alike in any order."""
 
 from __future__ import annotations
 

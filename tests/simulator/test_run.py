@@ -191,7 +191,7 @@ def test_hosts_find_out_who_is_cut_off_and_who_restarts(small: Small, fidelity: 
     run = LucRun(small(f"overlay.fidelity={fidelity}", more=more), 1)
 
     def gone(at_s: float) -> dict[str, set[str]]:
-        """Whom each host that is up holds to be away."""
+        """For each running host, the hosts that it considers absent."""
         run.to(at_s)
         nodes = run.luc.simulation.nodes
         known = {name: getattr(nodes[name].actor(MEMBERSHIP), "members", {}) for name in run.luc.names}
@@ -267,7 +267,7 @@ def test_the_hosts_of_the_seeds_are_as_busy_at_the_beginning_as_later() -> None:
 
 @pytest.mark.slow
 def test_a_seed_gives_the_same_run_in_every_process() -> None:
-    """Python gives sets another order in each."""
+    """Python orders sets differently in each process."""
     settings = ("hosts=60", "owners.ves=12", "duration_s=40")
     command = [str(Path(sys.executable).with_name("luc")), "sim", "run", "whole", "--format=json"]
     command += [f"--set={setting}" for setting in settings]

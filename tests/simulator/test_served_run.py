@@ -24,6 +24,6 @@ def test_a_visitor_steers_a_simulation_that_leaves_nothing_behind(
         )
         assert ask("start", target="sim.vm1")[0]["ok"]
         assert ask("launch", image=ask("images")["images"][0]["name"], name="shop")["running"] == 1
-        assert "this LUC is simulated" in ask("doctor", everyone=True)["message"]
+        assert "this cluster is simulated" in ask("doctor", everyone=True)["message"]
         assert ask("vmwindow?sort=id%0A")["kind"] == "InputError"
     assert not list(folder.iterdir())

@@ -1,4 +1,4 @@
-"""A LUC of four hosts whose every load is told by the test, and the rows that are written of it."""
+"""A cluster of four hosts whose loads the test sets, and the rows of its trace."""
 
 from __future__ import annotations
 

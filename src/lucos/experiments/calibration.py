@@ -40,7 +40,7 @@ _START = {
 }
 _ROUNDS = 15
 _STEP = 0.05  # wide, as durations jump with the number of rounds
-_PULL = 0.03  # to the start, which decides where the runs say nothing
+_PULL = 0.03  # regularisation towards the initial values, for terms that the runs do not determine
 _LIMIT_S = 86400.0
 _UNLIMITED_MIBPS = 100_000.0
 
@@ -64,7 +64,10 @@ class Fit(msgspec.Struct, frozen=True):
 
 
 def fit(*results: Results) -> Fit:
-    """Raises `InputError` at simulated results, or unless two combinations have migrations or boots."""
+    """Fit the simulator's migration and boot model to real results.
+
+    Raises `InputError` for simulated results, or unless two combinations have migrations or boots.
+    """
     for each in results:
         if each.heading.testbed == Simulator.title:
             raise InputError(
@@ -79,7 +82,7 @@ def fit(*results: Results) -> Fit:
                 batches = by_combination.setdefault((each.heading.about.name, label_of(run.keys)), [])
                 batches += [batch for batch in run.batches if batch.kind == kind]
         groups = list(filter(None, by_combination.values()))
-        # Boots under the same competition cannot tell a constant time from work.
+        # Boots under equal contention cannot separate constant time from CPU work.
         crowds = {(len(b.guests), b.hosts.count, b.hosts.cpus) for group in groups for b in group}
         if len(groups) > 1 and (kind != "boot" or len(crowds) > 1):
             found.hypervisor.update(_fitted([batch for group in groups for batch in group]))

@@ -85,7 +85,7 @@ class Step(msgspec.Struct, frozen=True):
 
 EVERY_STEP = ("do", "name", "background", "timeout_s")
 STEP_FIELDS: dict[str, tuple[tuple[str, ...], tuple[str, ...]]] = {
-    # What it needs, and what it may have besides.
+    # Each step's required fields and optional fields.
     "deploy": ((), ()),
     "submit": ((), ("count",)),
     "exec": (("command",), ("vms", "simulated_s")),
@@ -102,7 +102,7 @@ STEP_FIELDS: dict[str, tuple[tuple[str, ...], tuple[str, ...]]] = {
 
 
 class Published(msgspec.Struct, frozen=True):
-    """A result of others. Ours is `figure` in the combinations `of`, divided by that in `over` if given."""
+    """A published result, compared with `figure` in the combinations `of`, divided by `over` if given."""
 
     claim: str
     source: Annotated[str, Meta(min_length=1)]
@@ -155,18 +155,18 @@ class Run(msgspec.Struct, frozen=True):
 
     @property
     def vms(self) -> tuple[VmSpec, ...]:
-        """Those that must run at the same time."""
+        """The VMs that must run at the same time."""
         return self.fleet.ve.vms if self.fleet else self.vjobs[0].vms if self.vjobs else ()
 
     @property
     def spared(self) -> list[str]:
-        """The hosts that no fault hits. The experiment asks the first of them."""
+        """The hosts that no fault hits. The experiment sends its requests to the first."""
         hit = [step.hosts for step in self.tables.step if step.do == "fault"]
         return [name for name in self.hosts.names if not any(fnmatchcase(name, hosts) for hosts in hit)]
 
 
 def folder_of(keys: dict[str, Value], seed: int) -> str:
-    """Values may be whole commands, and may differ only in signs that no folder's name has."""
+    """A run's folder. Values that are long or unsafe in a file name are shortened and get a checksum."""
     short: dict[str, Value] = {}
     for key, value in keys.items():
         text = str(value)

@@ -35,7 +35,7 @@ class _Model(msgspec.Struct):
 
 
 def read_runs(path: Path, sets: Mapping[str, Any], model: Path | None, reading: ReadOptions) -> list[Run]:
-    """All combinations once, then all again: a machine that gets slower then favours none of them."""
+    """Read a file's runs. Repetitions are interleaved, so a machine that slows biases no combination."""
     text = read_text(path)
     document = Document(text, str(path))
     for table in document.data:
@@ -118,7 +118,7 @@ def _filled(data: Any, keys: Mapping[str, Value], document: Document, path: str)
 
 
 def _with_policy(run: Run) -> Run:
-    """The run with copies of its policy's files. Results of another version then do not count as its own."""
+    """Embed copies of the policy's files in the run, so that results of another version are not reused."""
     given = run.tables.scheduler
     scheduler = replace(
         given, policy=with_copies(given.own_policy, given.policy, Path(run.directory).joinpath)

@@ -1,6 +1,6 @@
-"""Real hosts for a run: a LUC that is there, or a lab made for the run.
+"""Testbeds with real hosts: an existing cluster, or a lab created for the run.
 
-What a run makes is written down first, so that the next command can remove it after a `kill -9`.
+A run records its resources before it creates them, so the next command can remove them after a `kill -9`.
 """
 
 from __future__ import annotations
@@ -79,7 +79,9 @@ class RunningLuc(Testbed):
         for step in run.tables.step:
             if step.hosts:
                 hint = "add [hosts] and leave out --socket for a lab, or add --simulated"
-                raise InputError(f"the step {step.do} would disturb other VMs of a running LUC", hint=hint)
+                raise InputError(
+                    f"the step {step.do} would disturb other VMs of a running cluster", hint=hint
+                )
         client = Client(self._socket)
         self._socket = os.path.abspath(client.path)
         taken = {row.name.lower() for row in client.call(requests.Ves())}

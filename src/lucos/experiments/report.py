@@ -64,7 +64,10 @@ def _cut(text: str) -> str:
 
 
 def write_report(results: Results, *, parquet: bool = False) -> list[Path]:
-    """Write into the folder of the results; the files. Plots need matplotlib, Parquet needs pyarrow."""
+    """Write the report into the results folder. Return the files.
+
+    Plots need matplotlib, and Parquet needs pyarrow.
+    """
     folder = results.directory
     written = [folder / REPORT, folder / "runs.csv", folder / "means.csv"]
     means = [
@@ -112,7 +115,7 @@ def cells_of(results: Results, figures: Sequence[str]) -> list[list[str]]:
 
 
 def measure_of(results: Results, published: Published) -> str:
-    """What is set beside a published result, in words."""
+    """Describe the measurement that is compared with a published result."""
     of = f" with {label_of(published.of)}" if published.of else ""
     over = f", divided by that with {label_of(published.over)}" if published.over else ""
     return f"{published.figure}{of}{over}; testbed: {results.heading.testbed}"
@@ -146,7 +149,7 @@ def _page(results: Results) -> str:
 
 
 def _set_up(results: Results) -> Iterator[tuple[str, str]]:
-    """As the file says it, so with `{{parameters}}`."""
+    """The rows of the report's setup table, with `{{parameters}}` unexpanded."""
     settings = (results.runs or results.failures)[0].settings
     accels = sorted({_ACCELS.get(run.accel, run.accel) for run in results.runs} - {""})
     yield "testbed", results.heading.testbed + f" with {' and '.join(accels)}" * bool(accels)

@@ -42,9 +42,9 @@ class Batch(msgspec.Struct, frozen=True):
 
 
 class Result(msgspec.Struct, frozen=True):
-    """Of one run. `figures` are called STEP.FIGURE; `output` is what guests printed, by step and VM.
+    """The result of one run. `figures` are named STEP.FIGURE. `output` has guest output, by step and VM.
 
-    `luc` is the version that did the run. `accel` is kvm or tcg, where it is known.
+    `luc` is the version that did the run. `accel` is kvm or tcg, if known.
     """
 
     keys: dict[str, Value]
@@ -151,7 +151,10 @@ class Results:
         ]
 
     def ours(self, published: Published) -> list[tuple[dict[str, Value], Spread]]:
-        """What compares with a published result, by the other parameters. Ratios pair equal repetitions."""
+        """The measurements to compare with a published result, by the other parameters.
+
+        Ratios pair runs with the same repetition number.
+        """
         name, found = published.figure, []
         for runs in self.groups():
             keys = runs[0].keys

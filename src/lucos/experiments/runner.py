@@ -27,10 +27,10 @@ from lucos.simulator.sweep import FAILURE, RunState, SweepIndex
 
 
 class Experiment:
-    """The `runs` of a file. Raises `InputError` at what is wrong in any of them.
+    """The `runs` of an experiment file. Raises `InputError` if any run is invalid.
 
-    `sets` gives parameters of [sweep] another value or list of values, and may set `repeat`. `model` is a
-    file that `luc experiment fit` wrote.
+    `sets` overrides parameters of [sweep] with a value or a list, and may set `repeat`. `model` is a file
+    that `luc experiment fit` wrote.
     """
 
     def __init__(
@@ -97,7 +97,9 @@ def _testbed(run: Run, directory: Path, simulated: bool, socket: str) -> Testbed
     if socket or run.tables.hosts is None:
         if "scheduler" in run.settings or "{{" in repr(run.settings.get("hosts")):
             hint = "remove [scheduler] and the parameters in [hosts]; a lab needs [hosts] and no --socket"
-            raise InputError("an experiment cannot choose the hosts or scheduler of a running LUC", hint=hint)
+            raise InputError(
+                "an experiment cannot choose the hosts or scheduler of a running cluster", hint=hint
+            )
         return RunningLuc(directory, socket)
     return Lab(directory)
 
@@ -139,7 +141,7 @@ def _remedy(reason: str, testbed: Testbed) -> str:
 
 
 def _check_folder(directory: Path, settings: dict[str, Any]) -> None:
-    """Results may have taken hours, so they are neither overwritten nor mixed with others."""
+    """Refuse a folder that has results with other settings, as those may have taken hours."""
     for result in finished(directory):
         if other := list(_differences(result.settings, settings)):
             hint = "choose another folder with -o, or remove this one"

@@ -86,7 +86,7 @@ class Steps:
         return {row.id: row for row in await self._call(requests.Ps(self._ve)) if row.state == "running"}
 
     def _is_sample(self, step: Step) -> bool:
-        """Whether the model can repeat the step: it knows nothing of steps in the background."""
+        """Whether the step can calibrate the simulator, whose model ignores background steps."""
         return self._testbed.described and self._under_way == 1 and not step.background
 
     async def _deploy(self, step: Step) -> Figures:
@@ -250,7 +250,7 @@ class Steps:
 
 
 def _succeeded(outcomes: Iterable[Outcome]) -> dict[str, Outcome]:
-    """By VM. Raises `OperationFailed` if one failed: figures of a part of the fleet would mislead."""
+    """The outcomes by VM. Raises `OperationFailed` if any failed, as partial figures would mislead."""
     done = {outcome.vm: outcome for outcome in outcomes}
     if failed := [outcome for outcome in done.values() if not outcome.ok]:
         first = f"{failed[0].vm}: "

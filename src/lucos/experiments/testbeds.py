@@ -26,7 +26,7 @@ Repair = Callable[[], None]
 
 
 class Testbed:
-    """This one has no hosts. `described` says that the hosts are those of [hosts]."""
+    """The base testbed, without hosts. `described` is true if a testbed's hosts come from [hosts]."""
 
     title = "this machine"
     simulated = False
@@ -53,11 +53,11 @@ class Testbed:
         return ""
 
     def sent_mib(self) -> float | None:
-        """All that hosts have sent each other; None where it is not known."""
+        """Total traffic between hosts in MiB, or None if unknown."""
         return None
 
     def room_mib(self, images: list[str]) -> float | None:  # noqa: ARG002
-        """What these versions changed of their disks; None where it is not known."""
+        """The size of the data changed in these image versions in MiB, or None if unknown."""
         return None
 
 

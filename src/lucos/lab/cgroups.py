@@ -71,7 +71,7 @@ def limit_cpu(group: Path, cpus: float) -> None:
 
 
 def weigh(group: Path, processes: int) -> None:
-    """Give `group` the share of a busy machine that so many processes beside it would get."""
+    """Give `group` the CPU weight of `processes` ordinary processes."""
     if (group / "cpu.weight").exists():
         (group / "cpu.weight").write_text(str(min(100 * processes, 10_000)))
     else:
@@ -87,7 +87,7 @@ def pids(group: Path) -> list[int]:
 
 
 def main_pid(group: Path) -> int | None:
-    """The daemon that was started there: the oldest process that leads its session."""
+    """The PID of the cgroup's daemon: its oldest session leader."""
     leaders = []
     for pid in pids(group):
         try:

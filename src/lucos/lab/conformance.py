@@ -141,7 +141,7 @@ async def opened(pair: Sequence[Host]) -> AsyncIterator[LabHosts]:
 def conform(
     driver: str, program: str, names: Sequence[str], tell: Callable[[str, str], None]
 ) -> dict[str, str]:
-    """Run these scenarios, or all. Returns why each has failed, or "", and tells that as it goes."""
+    """Run the named scenarios, or all. Return each one's error or "", and pass it to `tell` at once."""
     known = {scenario.__name__: scenario for scenario in SCENARIOS}
     for name in (name for name in names if name not in known):
         raise UnknownObject(f"there is no scenario {name!r}", hint=f"there are: {', '.join(known)}")
@@ -171,7 +171,7 @@ def _line(message: Message) -> bytes:
 
 async def _serve() -> None:
     with open(os.dup(1), "wb") as out:
-        os.dup2(2, 1)  # what a driver prints is for its author
+        os.dup2(2, 1)  # keep the driver's output out of the message stream
 
         def write(line: bytes) -> None:
             out.write(line)

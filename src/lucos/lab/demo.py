@@ -1,7 +1,8 @@
 """`luc demo`: shows overload, drain and host failure on real or simulated guests, and narrates them.
 
-Four hosts on two sites run a shop of 8 VMs. One host becomes overloaded while its neighbour has no room; a
-partition grows until it has a solution and VMs migrate. A host is drained, then killed, and all notice.
+Four hosts on two sites run a shop of 8 VMs. One host becomes overloaded while its neighbour is full. A DVMS
+partition grows until it has a solution, and VMs migrate. A host is drained, then killed, and the other hosts
+detect the failure.
 """
 
 from __future__ import annotations
@@ -137,7 +138,7 @@ class _Demo:
             self._rest()
 
     def _rest(self) -> None:
-        """Make all guests idle, and wait until no host needs help or gives it."""
+        """Make all guests idle, and wait until no host is overloaded or in a DVMS partition."""
         for spec in self._ve.vms:
             give_workload(self._client, spec.id, "idle")
         self._settle()
@@ -154,7 +155,9 @@ class _Demo:
                 if self._relieved():
                     self._places()
                     return
-                self._say("The guests do not want what was measured: the machine's other work has changed.")
+                self._say(
+                    "The guests' CPU demand differs from the calibration: the machine's load has changed."
+                )
                 self._rest()
             raise OperationFailed(
                 f"no overload was relieved in {_ATTEMPTS} attempts",
@@ -162,7 +165,7 @@ class _Demo:
             )
 
     def _relieved(self) -> bool:
-        """Overload one host. False unless that shows, and ends after one of its VMs has moved."""
+        """Overload one host. Return whether the overload was detected, then resolved by a migration."""
         hosts, report, where = self._lab.hosts, self._account.report, self._places()
         on = {host.name: sorted(vm for vm, node in where.items() if node == host.name) for host in hosts}
         busiest, neighbour = busy_hosts({host.name: host.site for host in hosts}, where)

@@ -12,7 +12,7 @@ from lucos.model import VirtualEnvironment
 
 HOSTS, SITES, RTT_MS, CPUS = 4, 2, 20.0, 0.5
 BUSY_PCT = 30
-"""The CPU demand of a busy VM, in percent of a core. A host has room for one, and not for two."""
+"""The CPU demand of a busy VM, in percent of a core. A host has capacity for one, but not for two."""
 
 
 def demo_ve() -> VirtualEnvironment:

@@ -54,7 +54,9 @@ def run_simulated(say: Say) -> Account:
     def clock() -> float:
         return simulation.now_s
 
-    with account.phase("lab", f"A simulated LUC: {HOSTS} hosts on {SITES} sites, {RTT_MS:g} ms apart", clock):
+    with account.phase(
+        "lab", f"A simulated cluster: {HOSTS} hosts on {SITES} sites, {RTT_MS:g} ms apart", clock
+    ):
         luc.settle()
     with account.phase("run", f"{len(ve.vms)} VMs in three tiers, with rules", clock):
         simulation.transmit("h1", "demo", address("h1", ENVIRONMENTS), RunVe(0, ve))

@@ -218,7 +218,9 @@ def wait_for_etcd(host: Host) -> None:
 
     def healthy() -> bool:
         if not cgroups.pids(etcd_group(host)):
-            raise OperationFailed(f"etcd of {host.name} ended; it said:\n{_last_lines(host.etcd_log)}")
+            raise OperationFailed(
+                f"etcd of {host.name} exited; its log ends with:\n{_last_lines(host.etcd_log)}"
+            )
         return subprocess.run(probe, capture_output=True, check=False).returncode == 0
 
     wait_until(healthy, PATIENCE_S, f"etcd of {host.name} answering", poll_s=0.1)
@@ -258,7 +260,7 @@ def start_agent(record: LabRecord, host: Host) -> None:
 
 
 def _make_wireguard_device(host: Host) -> None:
-    """The agent would start wireguard-go in its own cgroup, which the lab kills as a whole."""
+    """Create the WireGuard device. A wireguard-go started by the agent would die with the agent's cgroup."""
     make = f'ip link show {DEVICE} || ip link add {DEVICE} type wireguard || "$0" {DEVICE}'
     command = inside(host, "sh", "-c", f"{make} || true", userspace_program() or "true")
     group = cgroups.create(host.lab, wireguard_group(host).name)

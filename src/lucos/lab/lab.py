@@ -1,4 +1,4 @@
-"""The lab as a whole: up, down, cut, heal, kill, revive, and what state it is in."""
+"""Lab lifecycle and faults: create, remove, inspect, partition the network, kill and revive hosts."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ QUICK_QUEUE = QueueSettings(
     lease_s=9.0,
     lost_s=60.0,
 )
-"""The queue for guests that boot in seconds and work for minutes."""
+"""Queue settings for guests that boot in seconds and work for minutes."""
 
 
 def _quiet(_line: str) -> None:
@@ -228,7 +228,7 @@ def _host_state(one: Host, *, cut: bool) -> HostState:
 
 
 def lab_list() -> list[str]:
-    """The names of the labs of this machine, also of those half made."""
+    """The names of this machine's labs, including partly created ones."""
     return sorted(path.name for path in DATA_ROOT.glob("*") if path.is_dir())
 
 
@@ -285,7 +285,7 @@ def lab_cut(
 
 
 def lab_heal(name: str = "lab") -> None:
-    """End all cuts."""
+    """Heal all network partitions."""
     require_root()
     with exclusive(name):
         _apply_cuts(read_record(name), ())

@@ -106,7 +106,7 @@ def connect_host(host: Host) -> None:
 
 
 def limit_link(host: Host, mibps: float) -> None:
-    """Let the host's `eth0` carry at most so much each way."""
+    """Limit the host's `eth0` to `mibps` MiB/s in each direction."""
     # A short queue: probes of membership wait in it too.
     limit = ("root", "tbf", "rate", f"{round(mibps * 2**23)}bit", "burst", "256kb", "latency", "50ms")
     for holder, device in ((host.name, "eth0"), ("switch", host.name)):
@@ -114,7 +114,7 @@ def limit_link(host: Host, mibps: float) -> None:
 
 
 def sent_bytes(host: Host) -> int:
-    """All that has left the host's `eth0`, with headers."""
+    """The bytes sent through the host's `eth0`, including headers."""
     counters = Path(f"/proc/{holder_pid(host.lab, host.name)}/net/dev").read_text()
     return int(counters.partition(" eth0:")[2].split()[8])
 

@@ -1,4 +1,4 @@
-"""Brings a lab's page to this machine's loopback. The machine gets no link and no route into the lab."""
+"""Forwards a lab's web UI to the loopback interface, without adding a link or route into the lab."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 def serve_page(lab: str, port: int, tell: Callable[[str], None]) -> None:
-    """Until a signal ends it. `tell` gets the link that logs in. With the `port` 0 it takes a free one."""
+    """Forward the web UI until a signal arrives. `tell` gets the login link. `port` 0 picks a free port."""
     require_root()
     require_web_ui()
     hosts = read_record(lab).hosts
@@ -37,7 +37,7 @@ def serve_page(lab: str, port: int, tell: Callable[[str], None]) -> None:
         state = _call(hosts, requests.WebStatus())
         state = state if state.settings else _call(hosts, requests.EnableWeb())
         if not (state.settings and any(host.url for host in state.hosts)):
-            raise Refused(f"no host serves the page: {state.hosts[0].trouble}", hint="see luc web status")
+            raise Refused(f"no host serves the web UI: {state.hosts[0].trouble}", hint="see luc web status")
         name = f"lab-{secrets.token_hex(4)}"
         token = _call(hosts, requests.CreateToken(name, Role.GOVERN, valid_s=TOKEN_S))
         link = login_link("https://{}:{}".format(*listening.getsockname()), token.secret)
@@ -78,7 +78,7 @@ async def _relay(
 
 
 def _connect(hosts: Sequence[Host], port: int) -> socket.socket:
-    """A connection to the first host that serves, made inside that host. For a thread."""
+    """Connect to the first host that serves the web UI, from its network namespace. Run this in a thread."""
     with Path("/proc/self/ns/net").open("rb") as here:
         for host in hosts:
             with (
@@ -90,7 +90,7 @@ def _connect(hosts: Sequence[Host], port: int) -> socket.socket:
                     return socket.create_connection((host.address, port), CONNECT_S)
                 finally:
                     _enter(here.fileno())
-    raise Unreachable("no host of the lab serves")
+    raise Unreachable("no host of the lab serves the web UI")
 
 
 def _enter(namespace: int) -> None:

@@ -12,7 +12,7 @@ import lucos
 from lucos.common.errors import OperationFailed
 
 PATIENCE_S = 300.0
-"""The bound of a wait for what should come in seconds. It ends a hang, and is no measure of speed."""
+"""Timeout for operations that should take seconds. It only catches hangs, and is no performance target."""
 
 # The shell joins the cgroup before it executes the program, so that no process is ever outside it.
 JOIN = 'echo $$ >"$0/cgroup.procs" && exec "$@"'

@@ -35,7 +35,7 @@ _Key = Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)
 
 
 class Endpoint(msgspec.Struct, frozen=True):
-    """A host as far as encryption goes. Its agent has the TCP `port`, and WireGuard the same one of UDP."""
+    """A host's encryption settings. The agent listens on TCP `port`, and WireGuard on the same UDP port."""
 
     node: str
     address: str
@@ -76,9 +76,10 @@ def side_by_side(a: Endpoint, b: Endpoint) -> bool:
 
 
 class Offer(msgspec.Struct, frozen=True):
-    """What a host tells one other host. `generation` counts its secrets.
+    """The key material that a host sends to one peer. `generation` counts the sender's secrets.
 
-    `addresses` are those for migrations and images, which hosts behind NAT reach through the tunnel too.
+    `addresses` are the sender's addresses for migrations and images. Hosts behind NAT reach these through the
+    tunnel too.
     """
 
     host: Endpoint
@@ -122,7 +123,7 @@ class Plan(NamedTuple):
 
 
 class Keys(msgspec.Struct):
-    """All that a host knows for encryption. It lasts until the host's next boot, as its device does."""
+    """A host's encryption state. It lasts until the next boot, as the WireGuard device does."""
 
     me: Endpoint
     private_key: bytes
@@ -157,14 +158,14 @@ class Keys(msgspec.Struct):
         self._enter(theirs.host)
 
     def learn(self, members: Iterable[Member], in_use: Collection[str], now_s: float) -> None:
-        """Follow membership. A host that it has lost stays known while frames may go to its address."""
+        """Update the known hosts from membership. A vanished host stays while its address is `in_use`."""
         seen = set()
         for member in members:
             host, known = endpoint_of(member), self.hosts.get(member.node)
             seen.add(host.node)
             if host == known or host.node == self.me.node or not is_address(host.address):
                 continue
-            # Only the host itself ends encryption, by an offer: all hosts share the key of membership.
+            # Only the host's own offer can turn encryption off, as all hosts share the gossip key.
             pinned = known and host.node in self.agreements and encrypts(self.me, known)
             if pinned and not encrypts(self.me, host):
                 continue
@@ -178,7 +179,7 @@ class Keys(msgspec.Struct):
             self._forget(node)
 
     def revoke(self, removals_s: Mapping[str, float]) -> None:
-        """Drop the keys of the hosts that were removed from the LUC since their exchange."""
+        """Drop the keys of the hosts that were removed from the cluster since their key exchange."""
         for node, removed_s in removals_s.items():
             if node in self.agreements and self.agreements[node].removed_s != removed_s:
                 del self.agreements[node]
@@ -210,7 +211,7 @@ class Keys(msgspec.Struct):
         )
 
     def _partners(self) -> set[str]:
-        """The hosts that this one needs as peers. A relay needs all that are not behind another."""
+        """The hosts needed as WireGuard peers. A relay needs all hosts that use no other relay."""
         me, hosts = self.me, self.hosts.values()
         if me.relay:
             return {me.relay}

@@ -35,17 +35,17 @@ class HostAddresses:
     """
 
     def __init__(
-        self, world: World, calls: Calls, whereabouts: VmLocations, changed: Callable[[set[int]], None]
+        self, world: World, calls: Calls, locations: VmLocations, changed: Callable[[set[int]], None]
     ) -> None:
         self._world = world
-        self._whereabouts = whereabouts
+        self._locations = locations
         self._changed = changed
         kept = msgspec.msgpack.decode(saved, type=_Kept) if (saved := world.load()) else _Kept()
         self._ports, self.links = kept.ports, kept.links
         self._visitors: dict[int, list[Interface]] = {}
         self._entering: list[tuple[Enter, str]] = []
         self._checks = Checks(world, calls, changed)
-        self._targets = Targets(world.node, whereabouts)
+        self._targets = Targets(world.node, locations)
         self._here: Collection[str] = ()
         self._has_all = False  # a link in each network that it needs
 
@@ -115,7 +115,7 @@ class HostAddresses:
         return len(self._addresses(subnet)) < len(self._ports.numbers)
 
     def _is_free(self, network: int, mac: str) -> bool:
-        others = (node for node in self._whereabouts.hosts(network, mac) if node != self._world.node)
+        others = (node for node in self._locations.hosts(network, mac) if node != self._world.node)
         return mac not in self._here and not any(others)
 
     def entered(self, error: str) -> None:

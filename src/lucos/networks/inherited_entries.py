@@ -18,8 +18,8 @@ TIMEOUT_S = 15.0
 
 
 class Inherited:
-    def __init__(self, whereabouts: VmLocations) -> None:
-        self._whereabouts = whereabouts
+    def __init__(self, locations: VmLocations) -> None:
+        self._locations = locations
         self._entries: dict[int, tuple[Neighbour, ...]] = {}  # by network
 
     async def keep(
@@ -29,7 +29,7 @@ class Inherited:
         found: Neighbours | None = await calls.reply(LINKS, FindNeighbours, TIMEOUT_S)
         self._entries = dict(found.by_network) if found else {}
         for network in [*self._entries]:  # a VM may have arrived meanwhile
-            self.replace(network, "", (link for _, link in self._whereabouts.places(network)))
+            self.replace(network, "", (link for _, link in self._locations.places(network)))
         then()
         if self._entries:
             changed()

@@ -1,4 +1,4 @@
-"""Tracks the cards of a host's VMs: those on LANs, their DHCP addresses, and their traffic limits.
+"""Tracks the NICs of a host's VMs: LAN attachments, DHCP addresses and traffic limits.
 
 DHCP addresses are written into the VM's spec, so users see them and the next host lets the VM keep them.
 """
@@ -29,12 +29,12 @@ class LeasesDue(Reminder, frozen=True):
 
 
 def on_lans(spec: VmSpec) -> tuple[LanGuest, ...]:
-    """The VM's cards on LANs, as the Links port takes them."""
+    """The VM's NICs on LANs, in the format of the Links port."""
     return tuple(LanGuest(link.mac, spec.address_on(link), spec.lan_allow) for link in spec.links if link.lan)
 
 
-def _asking(spec: VmSpec) -> list[str]:
-    """The MAC addresses of the VM's cards that use DHCP."""
+def _dhcp_macs(spec: VmSpec) -> list[str]:
+    """The MAC addresses of the VM's NICs that use DHCP."""
     return [link.mac for link in spec.links if link.lan and not link.address]
 
 
@@ -55,7 +55,7 @@ class LanGuests:
         self._due = False
 
     def all(self) -> tuple[LanGuest, ...]:
-        """The LAN cards of the VMs that are on this host or expected."""
+        """The LAN NICs of the VMs that are on this host or expected."""
         now_s = self._world.now_s()
         self._expected = {guest: until_s for guest, until_s in self._expected.items() if until_s > now_s}
         here = {guest.mac: guest for guest in chain(self._expected, *map(on_lans, self._here.values()))}
@@ -76,7 +76,7 @@ class LanGuests:
         )
 
     def expect(self, guests: Iterable[LanGuest]) -> None:
-        """Add the cards of a VM that is about to arrive."""
+        """Add the NICs of a VM that is about to arrive."""
         self._expected |= dict.fromkeys(guests, self._world.now_s() + EXPECTED_S)
 
     def described(self, spec: VmSpec) -> None:
@@ -115,14 +115,14 @@ class LanGuests:
 
     def _look(self) -> None:
         """Schedule the next poll of DHCP leases, if any VM uses DHCP."""
-        if not self._due and any(map(_asking, self._here.values())):
+        if not self._due and any(map(_dhcp_macs, self._here.values())):
             self._due = True
             self._world.after(LEASES_S, LeasesDue())
 
     def _leased(self, answer: Leases | None) -> None:
         given = answer.addresses if answer else {}
         for vm, spec in self._here.items():
-            known = dict(spec.leases) | {mac: given[mac] for mac in _asking(spec) if mac in given}
+            known = dict(spec.leases) | {mac: given[mac] for mac in _dhcp_macs(spec) if mac in given}
             if (leases := tuple(known.items())) != spec.leases:
                 write = partial(SetSpec, spec=msgspec.structs.replace(spec, leases=leases), only=("leases",))
                 self._calls.ask(HYPERVISOR, write, TIMEOUT_S, partial(self._written, vm, leases))

@@ -24,15 +24,15 @@ class AnswerDue(Reminder, frozen=True):
 class Disputes:
     """Part of the networks tracker, which calls `decide` on `AnswerDue`."""
 
-    def __init__(self, world: World, whereabouts: VmLocations) -> None:
+    def __init__(self, world: World, locations: VmLocations) -> None:
         self._world = world
-        self._whereabouts = whereabouts
+        self._locations = locations
         self._awaited: set[tuple[int, str]] = set()
 
     def ask_earlier(self, networks: Iterable[int], present: Container[str]) -> None:
         """Ask the hosts with the earlier, losing reports whether they still have those VMs."""
         for network in networks:
-            for earlier, _ in self._whereabouts.disputes(network):
+            for earlier, _ in self._locations.disputes(network):
                 if earlier in present:
                     self._ask(earlier, network)
 
@@ -41,7 +41,7 @@ class Disputes:
         if (network, node) in self._awaited:
             self._awaited.remove((network, node))
             return
-        for earlier, latest in self._whereabouts.disputes(network):
+        for earlier, latest in self._locations.disputes(network):
             if earlier == node:
                 self._awaited.add((network, latest))
                 self._ask(latest, network)
@@ -50,7 +50,7 @@ class Disputes:
     def decide(self, due: AnswerDue) -> None:
         if (due.network, due.latest) in self._awaited:
             self._awaited.remove((due.network, due.latest))
-            self._whereabouts.prefer(due.earlier, due.network, due.latest)
+            self._locations.prefer(due.earlier, due.network, due.latest)
 
     def _ask(self, node: str, network: int) -> None:
         # No VM has an empty MAC address, so the host always answers with a correction.

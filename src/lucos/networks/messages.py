@@ -20,7 +20,7 @@ PORTS = "ports"
 class Prepare(Message, frozen=True):
     """Set up the network of a VM with this interface, which is about to arrive on this host.
 
-    `lans` are its cards on LANs, which may be its only ones. Answered by `Prepared`.
+    `lans` are the VM's NICs on LANs, which may be its only NICs. Answered by `Prepared`.
     """
 
     call_id: int
@@ -29,7 +29,7 @@ class Prepare(Message, frozen=True):
 
 
 class Described(Message, frozen=True):
-    """The spec of a local VM has changed, maybe with other rules or limits for its cards."""
+    """The spec of a local VM has changed, maybe with new rules or limits for its NICs."""
 
     spec: VmSpec
 
@@ -51,10 +51,10 @@ class Attached(Message, frozen=True):
 
 
 class TakePart(Message, frozen=True):
-    """Tells the meeting place of `network` that `member` is one of its hosts. Answered by `TakingPart`.
+    """Registers `member` with a rendezvous host of `network`. Answered by `TakingPart`.
 
-    `says` lists the member's own VMs (`VmLocations.by_host`). `belief` is a checksum of what it believes all
-    hosts have. Older releases send neither.
+    `says` lists the member's own VMs (`VmLocations.by_host`). `belief` is a checksum of the member's view of
+    the VMs of all hosts. Older releases send neither.
     """
 
     network: int
@@ -76,9 +76,9 @@ class TakingPart(Message, frozen=True):
 
 
 class Compare(Message, frozen=True):
-    """What the sender believes to be on the receiver's host: MAC addresses by network, and those `silent`.
+    """The sender's view of the receiver's VMs: MAC addresses by network, and failed checks in `silent`.
 
-    Answered by an `Attached` for each network in which that is wrong.
+    Answered by an `Attached` for each network in which that view is wrong.
     """
 
     known: dict[int, tuple[str, ...]]

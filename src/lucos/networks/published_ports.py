@@ -30,9 +30,9 @@ class CheckDue(Reminder, frozen=True):
 class Targets:
     """Chooses the VMs that get the new connections of each published port."""
 
-    def __init__(self, node: str, whereabouts: VmLocations) -> None:
+    def __init__(self, node: str, locations: VmLocations) -> None:
         self._node = node
-        self._whereabouts = whereabouts
+        self._locations = locations
         self._nearest: dict[int, dict[Entrance, set[str]]] = {}  # the hosts last chosen, by network
 
     def passing(
@@ -74,8 +74,8 @@ class Targets:
         others: dict[int, str] = {}
         for number in entrance.vms:
             mac = mac_of(entrance.network, number)
-            for node in self._whereabouts.hosts(entrance.network, mac)[-1:]:
-                silent = _vm_port(mac, entrance) in self._whereabouts.silent(node, entrance.network)
+            for node in self._locations.hosts(entrance.network, mac)[-1:]:
+                silent = _vm_port(mac, entrance) in self._locations.silent(node, entrance.network)
                 (others if silent or node not in present else good)[number] = node
         return good or others
 

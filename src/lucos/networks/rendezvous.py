@@ -1,8 +1,8 @@
-"""How the hosts of one network find each other when their views do not hold all hosts.
+"""How the hosts of one network find each other when membership views are partial.
 
-Each network has two meeting places: the host that owns its name on the ring, and the next host as a backup.
-Each host of the network periodically sends a meeting place its own VMs, and a checksum of what it believes
-the others have. If that differs from their own reports, it learns which hosts to ask, and need not ask all.
+Each network has two rendezvous hosts: the owner of its name on the ring, and the next host as a backup. Each
+host of the network periodically sends a rendezvous host its own VMs, and a checksum of its view of the other
+VMs. On a mismatch, the sender learns which hosts to query, and need not query all.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from lucos.networks.vm_locations import VmLocations
 from lucos.overlay.members import Member
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
 
-# A member expires after this, which is several times the interval between its visits to one place.
-STAYS_S = 180.0
+# A member's expiry time: several times the interval between its reports to one rendezvous host.
+MEMBER_TTL_S = 180.0
 PLACES = 2
 LOOKUP_S = 5.0
 
@@ -26,7 +26,7 @@ Says = dict[str, tuple[str, ...]]
 
 
 class Group:
-    """The hosts of one network. At a meeting place, `says` has the VMs that each one reported."""
+    """The hosts of one network. On a rendezvous host, `says` has the VMs that each host reported."""
 
     def __init__(self) -> None:
         self.members: dict[str, Member] = {}
@@ -40,13 +40,13 @@ class Group:
         if member.node not in self.members:
             self._summed = None
         self.members[member.node] = member
-        self._until_s[member.node] = now_s + STAYS_S
+        self._until_s[member.node] = now_s + MEMBER_TTL_S
 
     def renew(self, now_s: float) -> None:
-        self._all_until_s = now_s + STAYS_S
+        self._all_until_s = now_s + MEMBER_TTL_S
 
     def expire(self, now_s: float) -> None:
-        """Drop the hosts that have been silent for `STAYS_S`."""
+        """Drop the hosts that have been silent for `MEMBER_TTL_S`."""
         if now_s < self._all_until_s:
             return
         for node in [node for node, until_s in self._until_s.items() if until_s <= now_s]:
@@ -64,12 +64,12 @@ class Group:
 
 
 class Rendezvous:
-    """This host's two roles: a visitor of meeting places, and a meeting place."""
+    """Both sides of the rendezvous protocol: reports to rendezvous hosts, and serves as one."""
 
-    def __init__(self, world: World, calls: Calls, whereabouts: VmLocations) -> None:
+    def __init__(self, world: World, calls: Calls, locations: VmLocations) -> None:
         self._world = world
         self._calls = calls
-        self._whereabouts = whereabouts
+        self._locations = locations
         self._guests: dict[int, Group] = {}
         self._visits = 0
         self._met: dict[int, Group] = {}
@@ -87,7 +87,7 @@ class Rendezvous:
         return [member for group in self._met.values() for member in group.members.values()]
 
     def visit(self, networks: Iterable[int], me: Member, *, news: bool) -> None:
-        """Report this host's networks to their meeting places: to all with `news`, else alternating."""
+        """Report this host's networks to their rendezvous hosts: to all with `news`, else alternating."""
         self._visits += 1
         turn = self._visits % PLACES
         for network in networks:
@@ -96,16 +96,16 @@ class Rendezvous:
             self._calls.ask(MEMBERSHIP, lookup, LOOKUP_S, found)
 
     def _found(self, network: int, me: Member, which: slice, place: LookedUp | None) -> None:
-        taken = self._whereabouts.by_host(network)
+        taken = self._locations.by_host(network)
         belief = (self._met.get(network) or Group()).checksum(taken, me.node)
         part = TakePart(network, me, taken.get(me.node, ()), belief)
         for host in place.holders[which] if place else ():
             self._world.send(address(host.node, NETWORKS), part)
 
     def welcome(self, part: TakePart) -> None:
-        """As the meeting place, record a visitor and tell it the network's other hosts."""
+        """As the rendezvous host, register the sender and reply with the network's other hosts."""
         here, network = part.member.node, part.network
-        group = self._living(self._guests, network)
+        group = self._live_group(self._guests, network)
         guests = group.members
         group.add(part.member, self._world.now_s())
         if part.says is not None and part.says != group.says.get(here):
@@ -118,18 +118,18 @@ class Rendezvous:
         self._world.send(address(here, NETWORKS), answer)
 
     def introduced(self, part: TakingPart, me: Member | None) -> list[str]:
-        """Record the hosts that a meeting place named. Return those that must be asked for their VMs."""
-        group, now_s = self._living(self._met, part.network), self._world.now_s()
+        """Record the hosts that a rendezvous host listed. Return the hosts to query for their VMs."""
+        group, now_s = self._live_group(self._met, part.network), self._world.now_s()
         if part.agreed:
             group.renew(now_s)
             return []
         known, named = group.members, [member.node for member in part.members]
-        taken, said = self._whereabouts.by_host(part.network), part.says
+        taken, said = self._locations.by_host(part.network), part.says
         wrong = [n for n in named if said is None or n not in known or taken.get(n, ()) != said.get(n)]
         if said is not None and self._world.node in said:
-            # The place listed all hosts that it knows, so the others may have left.
+            # The rendezvous host listed all hosts that it knows, so the others may have left.
             wrong += [node for node in known if node not in named and taken.get(node)]
-            # Introduce this host itself: a place that restarted does not know which hosts have met.
+            # Announce this host directly: a restarted rendezvous host does not know which hosts have met.
             if me:
                 hello = TakingPart(part.network, (me,), {me.node: taken.get(me.node, ())})
                 for node in (node for node in named if node not in known):
@@ -143,7 +143,7 @@ class Rendezvous:
         for network in self._met.keys() - set(networks):
             del self._met[network]
 
-    def _living(self, groups: dict[int, Group], network: int) -> Group:
+    def _live_group(self, groups: dict[int, Group], network: int) -> Group:
         """The group of a network, without expired hosts. Creating a group first deletes empty ones."""
         if network not in groups:
             for number, group in [*groups.items()]:

@@ -40,13 +40,14 @@ from lucos.overlay.members import Member
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
 
 COMPARE_S, VISIT_S = 10.0, 30.0
-# A new agent visits sooner, at pauses that grow by this, as others miss its questions in a rolling restart.
+# A new agent reports more often, at intervals that grow by this step: peers miss its queries during a rolling
+# restart.
 EARLY_S = 3.0
 # With more other hosts than this, each is asked less often.
 MANY_OTHERS = 64
 # A new agent changes nothing for this long, so that the others can first tell it where VMs are.
 LISTEN_S = 1.5
-# Extra time if it must first find those hosts through a meeting place.
+# Extra time if the agent must first find those hosts through a rendezvous host.
 FIND_S = 3.0
 # VMs keep running when their agent dies. Forward to them this long, unless another host reports them.
 AWAY_S = 900.0
@@ -68,7 +69,7 @@ class ArrangeDue(Reminder, frozen=True):
 
 
 class AwayTooLong(Reminder, frozen=True):
-    """Forget the VMs of `node`, if it has been away ever since `since_s`."""
+    """Forget the VMs of `node`, if it has been unreachable ever since `since_s`."""
 
     node: str
     since_s: float
@@ -99,11 +100,11 @@ class Networks(Actor):
         self._guests: dict[int, dict[str, tuple[str, str]]] = {}  # `Segment.guests`, by network
         self._incoming: dict[str, Interface] = {}
         self._expected: dict[str, tuple[Interface, float]] = {}  # by MAC address, with the time of expiry
-        self._whereabouts = VmLocations()
-        self._inherited = Inherited(self._whereabouts)
-        self._rendezvous = Rendezvous(world, self._calls, self._whereabouts)
-        self._disputes = Disputes(world, self._whereabouts)
-        self._host_addresses = HostAddresses(world, self._calls, self._whereabouts, self._announce)
+        self._locations = VmLocations()
+        self._inherited = Inherited(self._locations)
+        self._rendezvous = Rendezvous(world, self._calls, self._locations)
+        self._disputes = Disputes(world, self._locations)
+        self._host_addresses = HostAddresses(world, self._calls, self._locations, self._announce)
         self._lans = LanGuests(world, self._calls, self._arrange)
         self._neighbours: dict[int, tuple[Neighbour, ...]] = {}  # a cache
         self._passing: dict[int, tuple[Passing, ...]] = {}  # a cache
@@ -153,7 +154,7 @@ class Networks(Actor):
                     self._said(node_of(sender), network, interfaces, silent)
                     self._disputes.heard(node_of(sender), network)
                     if self._host_addresses.may_change(network):
-                        self._look_around()
+                        self._recheck_addresses()
                     self._arrange()
             case Compare(known=known, silent=silent_ones):
                 for network, macs in known.items():
@@ -177,7 +178,7 @@ class Networks(Actor):
                 self.world.after(FIND_S, message)
             case ArrangeDue():
                 self._listening = False
-                self._look_around()
+                self._recheck_addresses()
                 self._arrange()
             case SampleAgain():
                 self._sample()
@@ -185,7 +186,7 @@ class Networks(Actor):
                 if node in self._away and self._away[node][1] == since_s:
                     del self._away[node]
                     self._addresses = self._all_addresses()
-                    self._whereabouts.forget({node})
+                    self._locations.forget({node})
                     self._rearrange()
             case _:
                 self._host_addresses.receive(message, sender)
@@ -250,9 +251,9 @@ class Networks(Actor):
         for interface in here.values():
             self._expected.pop(interface.mac, None)
         self._announce({interface.network for _, interface in before.items() ^ here.items()})
-        self._look_around()
+        self._recheck_addresses()
 
-    def _look_around(self) -> None:
+    def _recheck_addresses(self) -> None:
         """Recheck this host's own addresses after VMs arrived or left, here or elsewhere."""
         if not self._listening:
             self._host_addresses.look({interface.mac for interface in self._here.values()})
@@ -279,7 +280,7 @@ class Networks(Actor):
         self, node: str, network: int, interfaces: tuple[Interface, ...], silent: tuple[str, ...]
     ) -> None:
         inherited = self._inherited.replace(network, self._hosts.get(node, ""), interfaces)
-        if self._whereabouts.said(node, network, interfaces, silent) or inherited:
+        if self._locations.said(node, network, interfaces, silent) or inherited:
             self._neighbours.pop(network, None)
             self._passing.pop(network, None)
 
@@ -309,7 +310,7 @@ class Networks(Actor):
             self._visit(self._joined, news=True)
 
     def _visit(self, networks: set[int], *, news: bool) -> None:
-        """Visit the meeting places of these networks, unless the view holds all hosts."""
+        """Report to the rendezvous hosts of these networks, unless the view holds all hosts."""
         if self._me and networks and not self._whole:
             self._rendezvous.visit(sorted(networks), self._me, news=news)
 
@@ -339,11 +340,11 @@ class Networks(Actor):
     def _compare(self, nodes: list[str], networks: set[int]) -> None:
         """Ask `nodes` to correct what this host believes about their VMs."""
         for node in nodes if networks else ():
-            known = {network: self._whereabouts.macs(node, network) for network in sorted(networks)}
+            known = {network: self._locations.macs(node, network) for network in sorted(networks)}
             for network in known:
                 if any(entry.host == self._hosts.get(node) for entry in self._inherited.of(network)):
                     known[network] = ("",)  # never right, so the host answers also if it has no VM left
-            silent = {network: said for network in known if (said := self._whereabouts.silent(node, network))}
+            silent = {network: said for network in known if (said := self._locations.silent(node, network))}
             self.world.send(address(node, NETWORKS), Compare(known, silent))
 
     # --- what this host needs -----------------------------------------------------------------------------
@@ -365,7 +366,7 @@ class Networks(Actor):
         self._expected = {mac: (link, s) for mac, (link, s) in self._expected.items() if s > now_s}
         self._local = None
         before, self._joined = self._joined, {*self._host_addresses.links, *self._present()}
-        self._whereabouts.keep(self._joined)
+        self._locations.keep(self._joined)
         for network in self._neighbours.keys() - self._joined:
             del self._neighbours[network]
             self._passing.pop(network, None)
@@ -403,7 +404,7 @@ class Networks(Actor):
         )
 
     def _local_segments(self) -> Iterator[Segment]:
-        """Segments without what is on other hosts."""
+        """The network segments with local VMs only, without entries for other hosts."""
         present = self._present()
         some = {network: next(iter(links.values())) for network, links in present.items()}
         for network, link in sorted((self._host_addresses.links | some).items()):
@@ -421,13 +422,13 @@ class Networks(Actor):
                 Neighbour(
                     vm.card_mac, tuple(a.partition("/")[0] for a in vm.addresses), self._address_of(node)
                 )
-                for node, vm in self._whereabouts.places(network)
+                for node, vm in self._locations.places(network)
                 if node != self.world.node
             ) + self._inherited.of(network)
         return self._neighbours[network]
 
     def _hosts_in(self, network: int) -> tuple[str, ...]:
-        return tuple(sorted(link.mac for _, link in self._whereabouts.places(network) if link.of_host))
+        return tuple(sorted(link.mac for _, link in self._locations.places(network) if link.of_host))
 
     def _uplinks(self) -> dict[str, int]:
         """The network of each VE whose VMs reach the outside through this host."""

@@ -17,12 +17,12 @@ Seconds = Annotated[float, msgspec.Meta(ge=0, le=86400)]
 
 
 class Flow(msgspec.Struct, frozen=True):
-    """The connections between one IP address outside, `peer`, and the published `port` of `ve`.
+    """The connections between one external IP address, `peer`, and the published `port` of `ve`.
 
-    `port` is 0 for connections that VMs opened through their uplink. `peer` is "" for the sum of those that
-    a report has no room for. `rtt_s` is the round trip between the peer and this host, without the way on to
-    the VM; 0 if it is not known. `connections` were answered, and carried something during the report's span,
-    whenever they began. `packets` came from the peer in that span.
+    `port` is 0 for connections that VMs opened through their uplink. `peer` is "" for the sum of the flows
+    that do not fit in a report. `rtt_s` is the round trip between the peer and this host, excluding the path
+    to the VM; 0 if unknown. `connections` counts the answered connections that carried traffic during the
+    report's span, whenever they started. `packets` came from the peer in that span.
     """
 
     ve: str
@@ -34,9 +34,9 @@ class Flow(msgspec.Struct, frozen=True):
 
 
 class TrafficReport(Message, frozen=True):
-    """To `NEAR` of the same host, each `REPORT_S` while there is traffic: that of the last `span_s`.
+    """The traffic of the last `span_s`. Sent to the local `NEAR` each `REPORT_S` while there is traffic.
 
-    It has at most `FLOWS_MAX` flows with a peer.
+    A report has at most `FLOWS_MAX` flows with a peer.
     """
 
     span_s: Seconds

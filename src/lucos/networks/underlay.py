@@ -16,11 +16,11 @@ MTU_IPV6_MIN = 1280
 # VXLAN's overhead: the inner Ethernet header, and the VXLAN, UDP and IP headers around it.
 _HEADERS_IPV4, _HEADERS_IPV6 = 50, 70
 WIREGUARD_BYTES = 80
-"""WireGuard's overhead over IPv6. As wg-quick does, we leave as much room over IPv4."""
+"""WireGuard's overhead over IPv6. As in wg-quick, the same is reserved over IPv4."""
 
 
 def guest_mtu(members: Iterable[Member]) -> int:
-    """The longest packets of guests that fit the links of all these hosts, in bytes."""
+    """The largest guest MTU that fits the links of all these hosts, in bytes."""
     hosts = [*members]
     plain_bytes = min(
         int(host.tags.get(MTU_TAG, MTU_USUAL)) - (_HEADERS_IPV6 if ":" in host.address else _HEADERS_IPV4)
@@ -30,5 +30,5 @@ def guest_mtu(members: Iterable[Member]) -> int:
         return plain_bytes  # `luc apply` on an earlier release would set it back, and cut the VMs off
     pairs = combinations(map(endpoint_of, hosts), 2)
     fitting_bytes = plain_bytes - WIREGUARD_BYTES * any(starmap(encrypts, pairs))
-    # Hosts rather split some packets than have guests lose IPv6.
+    # Fragmenting some packets is better than guests losing IPv6.
     return max(fitting_bytes, MTU_IPV6_MIN) if plain_bytes >= MTU_IPV6_MIN else fitting_bytes

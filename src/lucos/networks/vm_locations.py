@@ -11,7 +11,7 @@ _more = attrgetter("of_host", "own_mac", "addresses")
 
 
 class VmLocations:
-    """Each host's latest report. While a VM moves, two hosts report it: the one that began later wins."""
+    """Each host's latest report. Two hosts report a migrating VM: the newer claim wins."""
 
     def __init__(self) -> None:
         # Network -> MAC address -> host -> interface, the latest report last.

@@ -1,7 +1,7 @@
-"""The discovery network tracker: who is in the LUC, who is alive and who is near.
+"""The discovery network tracker: cluster membership, failure detection and latency estimates.
 
-`Membership` is an actor fed by datagrams: SWIM, Vivaldi and the ring in one; every other tracker learns of
-members from it.
+`Membership` is a datagram-driven actor that combines SWIM, Vivaldi and the hash ring. All other trackers get
+the member list from this actor.
 """
 
 from typing import TYPE_CHECKING

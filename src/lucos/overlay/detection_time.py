@@ -1,9 +1,9 @@
-"""How long it takes until those who watch a node know of its crash, as runs of the real membership showed.
+"""The delay until a host's watchers detect its crash, measured with the real membership protocol.
 
-`QUANTILES_S` are those of `measure_detection(1000, seed=1)` in `benchmarks.sim.overlay`, which its part
-`quantiles` prints: 1,000 nodes on four sites, 10 to 80 ms apart, default `MembershipSettings`, no loss; 50
-crashes, of which all 200 watchers (ring predecessors and those that attended) learned. Evenly spaced, from
-the least to the greatest.
+`QUANTILES_S` come from `measure_detection(1000, seed=1)` in `benchmarks.sim.overlay`, whose part `quantiles`
+prints them. The setup: 1,000 hosts on four sites, 10 to 80 ms apart, default `MembershipSettings`, no loss,
+50 crashes. All 200 watchers (ring predecessors and senders of `Attend`) detected the crash. The quantiles are
+evenly spaced, from minimum to maximum.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ QUANTILES_S = (
 
 
 def draw_detection_s(random: Random) -> float:
-    """A delay from that distribution, between two neighbouring quantiles."""
+    """Draw a random detection delay by interpolating in `QUANTILES_S`."""
     place = random.random() * (len(QUANTILES_S) - 1)
     below = int(place)
     return QUANTILES_S[below] + (place - below) * (QUANTILES_S[below + 1] - QUANTILES_S[below])

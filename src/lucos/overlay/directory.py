@@ -1,12 +1,11 @@
-"""The directory: small values by key, each kept by the first `replicas` successors of the key's position.
+"""A distributed hash table for small values. The first `replicas` successors of a key hold its value.
 
-Any node reads and writes: it looks the key up, asks all holders, and takes the newest stamp it hears of; a
-write counts when most holders have it. Holders compare what they hold with the other holders of each key, at
-each change of their neighbourhood and every `repair_s`: so values reach newcomers and outlive crashes, one
-after the other. Concurrent writes of one key are ordered (version, then writer), not prevented: locks are the
-registry's.
+Any host reads and writes: it looks the key up, asks all holders, and takes the newest stamp. A write succeeds
+when a majority of holders have it. Holders compare their entries at each change of ring neighbours and every
+`repair_s`. So values reach new hosts and survive successive crashes. Concurrent writes of one key are ordered
+(version, then writer), not prevented: use the registry for locks.
 
-Deprecated: no agent runs it. A program spawns it beside `Membership` on each of its nodes.
+Deprecated: no agent runs it. A program spawns it beside `Membership` on each of its hosts.
 """
 
 from __future__ import annotations
@@ -75,8 +74,10 @@ class DirectoryPut(Message, frozen=True):
 
 
 class DirectoryReply(Message, frozen=True):
-    """`value` and `version` are the newest: of a deleted key None and the version of that, of one that was
-    never written None and 0. `ok` False with `error`: it was not read, or not written for sure.
+    """The key's newest `value` and `version`.
+
+    A deleted key has None and the version of the deletion. A key that was never written has None and 0. If
+    `ok` is False, `error` says why the read failed or the write is unconfirmed.
     """
 
     call_id: int
@@ -90,14 +91,14 @@ class DirectoryReply(Message, frozen=True):
 
 
 class DirectoryFetch(Message, frozen=True):
-    """What do you hold of `key`? Answered by `DirectoryHeld`."""
+    """Request the receiver's entry for `key`. Answered by `DirectoryHeld`."""
 
     call_id: int
     key: str
 
 
 class DirectoryStore(Message, frozen=True):
-    """Hold `entry` unless you have a newer one; answered by `DirectoryHeld` with what you hold then."""
+    """Store `entry` unless a newer one exists. Answered by `DirectoryHeld` with the resulting entry."""
 
     call_id: int
     entry: Entry
@@ -128,7 +129,7 @@ class DirectoryEntries(Message, frozen=True):
 
 
 class DirectoryHave(Message, frozen=True):
-    """The sender holds these keys with at least these stamps: who is no holder any more may drop them."""
+    """Confirms that the sender has at least these stamps, so that a former holder may drop the keys."""
 
     stamps: tuple[tuple[str, int, str], ...]
 
@@ -137,7 +138,7 @@ class DirectoryHave(Message, frozen=True):
 
 
 class DirectoryTick(Message, frozen=True):
-    """Time to compare what is held."""
+    """Timer for the next comparison of entries with the other holders."""
 
 
 # Keys and entries per message between holders.
@@ -156,7 +157,7 @@ class Directory(Actor):
         self._ring = Ring([world.node])
         self.held: dict[str, Entry] = {}
         self._deleted_s: dict[str, float] = {}
-        # Who has confirmed to hold a key that this node should not hold any more.
+        # For each key that this host should no longer hold, the hosts that have confirmed a copy.
         self._confirmed: dict[str, dict[str, None]] = {}
         self._neighbours: list[str] = []
         self._soon = False
@@ -235,7 +236,7 @@ class Directory(Actor):
         self._ask(holders, lambda call_id: DirectoryStore(call_id, entry), stored)
 
     def _gather(self, key: str, then: Any) -> None:
-        """`then(holders, newest entry, error)` follows."""
+        """Read `key` from its holders, then call `then(holders, newest entry, error)`."""
 
         def found(answer: LookedUp | None) -> None:
             members: tuple[Member, ...] = answer.holders if answer else ()
@@ -263,7 +264,7 @@ class Directory(Actor):
     # --- Holding ------------------------------------------------------------------------------------
 
     def _take(self, entry: Entry) -> str:
-        """Hold `entry` unless a newer one is held; why not, if so."""
+        """Store `entry` unless a newer one exists. Return an error if a limit is exceeded, else ""."""
         known = self.held.get(entry.key)
         if known is not None and known.stamp >= entry.stamp:
             return ""
@@ -298,7 +299,7 @@ class Directory(Actor):
                 self.world.after(self._settings.settle_s, DirectoryTick())
 
     def holders(self, key: str) -> list[str]:
-        """Who holds `key` as far as this node sees: right for keys near its own position."""
+        """The holders of `key` in this host's view, which is accurate for keys near its own position."""
         return self._ring.after(ring_position(key), self._settings.replicas)
 
     def _repair(self) -> None:
@@ -320,7 +321,7 @@ class Directory(Actor):
                 self.world.send(address(node, DIRECTORY), DirectoryCompare(batch))
 
     def _compare(self, message: DirectoryCompare, sender: str) -> None:
-        """Ask for what is newer there, send what is newer here, confirm the rest."""
+        """Request the sender's newer entries, send the newer local entries, and confirm the rest."""
         wanted, newer, same = [], [], []
         for key, version, writer in message.stamps[:BATCH]:
             known = self.held.get(key)
@@ -342,7 +343,7 @@ class Directory(Actor):
             self.world.send(sender, DirectoryHave(tuple(stamps)))
 
     def _had(self, message: DirectoryHave, node: str) -> None:
-        """Drop what this node should not hold and all its holders do."""
+        """Drop entries that belong on other hosts, once all their holders have confirmed a copy."""
         for key, version, writer in message.stamps[:BATCH]:
             entry = self.held.get(key)
             holders = self.holders(key)

@@ -1,8 +1,8 @@
-"""What one node knows of another, and how two such records merge.
+"""Membership records, and how two records of one host merge.
 
-A record belongs to the node it describes: only that node raises its incarnation. Others may claim, at the
-incarnation they know, that it is suspect, dead or left. Of two records the greater (incarnation, status)
-wins, with status in the order below, so merging commutes, associates and repeats without effect.
+Only the host that a record describes raises its incarnation. Other hosts may mark it suspect, dead or left at
+the incarnation that they know. The greater (incarnation, status) wins, with status in the order below. So
+merging is commutative, associative and idempotent.
 """
 
 from __future__ import annotations
@@ -39,15 +39,15 @@ class Coordinate(msgspec.Struct, frozen=True, array_like=True):
 
 _Port = Annotated[int, msgspec.Meta(ge=0, le=65535)]
 _Name = Annotated[str, msgspec.Meta(pattern=r"^[^/@\s]+(?!\n)$", max_length=255)]
-# By names in simulations.
+# Simulations use host names as addresses.
 _Place = Annotated[str, msgspec.Meta(pattern=r"^[0-9A-Za-z:][0-9A-Za-z.:%_-]*(?!\n)$", max_length=255)]
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
-    """One node: `address` is the IP its gRPC (`transport_port`) and datagrams (`membership_port`) reach.
+    """A host's membership record. gRPC (`transport_port`) and gossip (`membership_port`) use `address`.
 
-    `tags` are a few short strings it tells everybody. `rtt_s` is the reader's own smoothed estimate of the
-    round trip to it, 0 when not measured, and `coordinate` the last one heard: they take no part in merging.
+    `tags` are a few short strings that the host gossips. `rtt_s` is the local smoothed estimate of the round
+    trip to the host, 0 if not measured. `coordinate` is the last one received. Merging ignores these two.
     """
 
     node: _Name
@@ -63,14 +63,14 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def present(self) -> bool:
-        """Whether it counts as running: alive or only suspect."""
+        """Whether the host counts as running: alive or only suspect."""
         return self.status in _PRESENT
 
 
 class Change(msgspec.Struct, frozen=True):
-    """A transition of one member's status; `before` is empty for a new one, both equal if only tags changed.
+    """A member's status transition. `before` is empty for a new member, and equals `after` for new tags.
 
-    `after` is empty for one that is not held any more: departed long ago, or without a role in a full view.
+    `after` is empty for a member dropped from the view: it departed long ago, or has no role in a full view.
     """
 
     node: str
@@ -89,7 +89,7 @@ def _content(member: Member) -> tuple[object, ...]:
 
 
 def supersedes(new: Member, old: Member) -> bool:
-    """Whether `new` says something about the same node that `old` must give way to."""
+    """Whether the record `new` replaces the record `old` of the same host."""
     if new.incarnation != old.incarnation:
         return new.incarnation > old.incarnation
     if new.status is not old.status:
@@ -103,10 +103,10 @@ def supersedes(new: Member, old: Member) -> bool:
         and new.site == old.site
     ):
         return False
-    # The content decides among equals, so that the order of arrival never does.
+    # The content breaks ties, so that the order of arrival does not matter.
     return _content(new) > _content(old)
 
 
 def merge(a: Member, b: Member) -> Member:
-    """The record that prevails of two about one node."""
+    """Return the winner of two records of one host."""
     return b if supersedes(b, a) else a

@@ -1,12 +1,13 @@
-"""The membership actor: SWIM, sans I/O. Who is in the LUC and who is alive, without any central node.
+"""The membership actor: decentralised membership and failure detection by SWIM, sans I/O.
 
-Each period a node pings a few members; who does not answer is pinged through helpers, then suspected; the
-suspect hears it and refutes by a higher incarnation, or is declared dead when its time is over. News travel
-on these same datagrams, urgent news at once. `MembershipSettings` gives the figures and what they promise.
-Each period is one chain of at most three timers (begin, help, accuse) whatever the number of probes.
+Each period a host pings a few members. A silent member is pinged indirectly through helpers, then suspected.
+The suspect refutes with a higher incarnation, or is declared dead after a timeout. Updates are piggybacked on
+these datagrams, and urgent updates are sent at once. `MembershipSettings` has the timings and their
+guarantees. Each period is one chain of at most three timers (begin, help, accuse), whatever the number of
+probes.
 
-The parts: `prober` pings, `beliefs` weighs what is said, `ring_lookup` keeps the ring, `member_table` holds
-the view, `outbox` writes the datagrams, `vivaldi` has this node's place.
+The parts: `prober` pings, `beliefs` merges gossip, `ring_lookup` maintains the ring, `member_table` holds the
+view, `outbox` builds the datagrams, `vivaldi` computes this host's coordinate.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ from lucos.overlay.swim.subscriptions import Subscriptions
 from lucos.overlay.vivaldi import Vivaldi
 
 FAREWELL_S = 0.2
-# The least time between two exchanges with nodes met (again): one usually tells what all of them know.
+# Minimum interval between view exchanges with new or returned hosts: one exchange is usually enough.
 CONTACT_S = 0.5
 # A newcomer to a bounded view fills it by exchanges at this interval, then ever longer ones.
 FILL_S = 2.0
@@ -59,8 +60,10 @@ SEEDS_AT_ONCE = 3
 
 
 class Membership(Actor):
-    """`me` describes this node (its incarnation and status are set here); `seeds` are `address:port` of any
-    members' datagrams. `members` maps names to records, this node and the departed included; only read it.
+    """Runs SWIM for the host `me`, whose incarnation and status are set here.
+
+    `seeds` are the gossip `address:port` of any members. The read-only `members` maps names to records,
+    including this host and departed hosts.
     """
 
     def __init__(
@@ -74,8 +77,8 @@ class Membership(Actor):
         self._vivaldi = Vivaldi(world.random)
         self._identity.place(self._vivaldi.coordinate)
         self._table = MemberTable(self._me, settings)
-        self._post = Outbox(world, settings, self._identity, self._table)
-        parts = Parts(world, settings, self._identity, self._table, self._post)
+        self._outbox = Outbox(world, settings, self._identity, self._table)
+        parts = Parts(world, settings, self._identity, self._table, self._outbox)
         self._beliefs = Beliefs(parts)
         self._prober = Prober(parts, self._beliefs, self._vivaldi)
         self._finder = Finder(parts, self._beliefs, self._prober.soon)
@@ -99,11 +102,11 @@ class Membership(Actor):
 
     @property
     def whole(self) -> bool:
-        """Whether the members are all there are."""
+        """Whether the view holds all hosts of the cluster."""
         return not self._table.bounded
 
     def resolve(self, node: str) -> Member | None:
-        """The record of `node`, also of one that only asked something lately: how to answer it."""
+        """The record of `node`, from the view or from a recent request, for addressing a reply."""
         return self.members.get(node) or self._acquaintances.get(node)
 
     def successors(self) -> list[str]:
@@ -171,9 +174,9 @@ class Membership(Actor):
         self.world.after(delay_s, SwimTick(step, self.world.now_s() + delay_s))
 
     def _was_stalled(self, due_s: float) -> bool:
-        """Whether a timer due at `due_s` says that this node slept: then the silence of others means nothing.
+        """Whether the timer due at `due_s` is so late that this host must have stalled.
 
-        Probes are void, and suspicions last longer by what was slept, counted once for all late timers.
+        If so, pending probes are discarded. Suspicions are extended by the stall, once for all late timers.
         """
         now_s = self.world.now_s()
         if now_s - due_s <= self._settings.late_s:
@@ -190,7 +193,7 @@ class Membership(Actor):
         if step == "begin":
             self._place()
             self._prober.begin()
-            self._keep_house()
+            self._maintain()
             self._tick("help", settings.direct_s)
         elif step == "help" and self._prober.help():
             self._tick("accuse", settings.indirect_s)
@@ -198,11 +201,11 @@ class Membership(Actor):
             self._tick("begin", settings.indirect_s + rest_s * self.world.random.random())
         else:
             self._prober.accuse()
-            # A random part of the rest keeps nodes that woke together from beating together.
+            # Jitter keeps hosts that woke together from probing in lockstep.
             self._tick("begin", rest_s * self.world.random.random())
 
     def _place(self) -> None:
-        """Say from now on where the measurements of the last period put this node."""
+        """Publish the Vivaldi coordinate from the last period's measurements."""
         if self._vivaldi.coordinate is not self._me.coordinate:
             self._identity.place(self._vivaldi.coordinate)
             self.members[self.world.node] = self._me
@@ -214,15 +217,15 @@ class Membership(Actor):
         self._next_s[what] = now_s + every_s * self.world.random.uniform(0.75, 1.25)
         return True
 
-    def _keep_house(self) -> None:
-        """The slow part: unreached seeds, dead members (a cut may have healed), exchanges, forgetting."""
+    def _maintain(self) -> None:
+        """Periodic maintenance: retry seeds and dead members, exchange views, and expire old records."""
         settings, others = self._settings, self._table.ring.names
-        # The more there are, the more rarely each asks: seeds bear the same load at any size.
+        # Hosts of larger clusters ask less often, so the load on seeds is constant.
         crowd = max(1.0, self._table.population() / settings.view_max)
         if self._seeds and (self._due("seed", settings.seed_s * crowd) or not others):
             reached = {at(self.members[node]) for node in others}
             unreached = [seed for seed in self._seeds if seed not in reached]
-            # Several at first: were they strangers to one another, their followers would form two rings.
+            # Try several seeds at first: seeds that do not know each other would form two rings.
             tried = 1 if others else SEEDS_AT_ONCE
             for seed in self.world.random.sample(unreached, min(tried, len(unreached))):
                 self.world.send(seed, SwimPing(FIRST_CONTACT, (self._me,)))
@@ -277,11 +280,11 @@ class Membership(Actor):
     def _acknowledge(self, ping: SwimPing, node: str) -> None:
         claim = ping.gossip[0]
         known = self.members.get(node)
-        # A node that lost its memory, or came back elsewhere, must learn what is held against it.
+        # A host that lost its state or changed its address must learn the record to refute.
         outdated = known is not None and supersedes(known, claim)
         about = (known,) if known is not None and outdated else ()
         to = at(claim) if outdated or known is None else ""
-        self._post.send(node, lambda gossip: SwimAck(ping.sequence, gossip), about, to)
+        self._outbox.send(node, lambda gossip: SwimAck(ping.sequence, gossip), about, to)
 
     # --- Exchanges ----------------------------------------------------------------------------------
 
@@ -295,20 +298,20 @@ class Membership(Actor):
             return
         self._acquaint(message.members[0])
         for record in message.members:
-            # The dead of a whole table may be those of the other side of a cut: let them speak first.
+            # Hosts listed as dead may only be across a network partition: let them refute first.
             self._beliefs.hear(record, doubted=True, sampled=True, news=self._synchronised)
         if message.reply:
             self._exchange(node_of(sender), reply=False)
         elif not self._synchronised:
             self._synchronised = True
-            self._post.broadcast()
+            self._outbox.broadcast()
         bounded = self._table.full or not message.whole
         if bounded and not self._table.bounded:
             self._begin_bounded()
         self._table.bounded = bounded
 
     def _begin_bounded(self) -> None:
-        """There are more members than a view holds: find the place among them, and fill the view."""
+        """Switch to a partial view: find this host's ring neighbours, and fill the view."""
         self._table.bounded = True
         self._fill_s = FILL_S
         self._next_s["exchange"] = self.world.now_s() + FILL_S * self.world.random.random()
@@ -325,13 +328,13 @@ class Membership(Actor):
 
     def _look_up(self, message: Lookup, sender: str) -> None:
         if self._seeds and not self._synchronised:
-            # To who has met nobody yet, all keys seem to be its own.
+            # Before its first view exchange, a host would seem to own all keys.
             self.world.send(sender, LookedUp(message.call_id, (), 0))
             return
 
         def found(holders: tuple[Member, ...], hops: int) -> None:
             for holder in holders:
-                # What they are asked next comes by stream: they must know where to answer.
+                # The next request comes by stream, so the holders need this host's address to reply.
                 if holder.node not in self.members:
                     self._acquaint(holder)
                     self.world.send(at(holder), SwimPing(FIRST_CONTACT, (self._me,)))
@@ -347,7 +350,7 @@ class Membership(Actor):
 
     def _after_leaving(self, message: Message, sender: str) -> None:
         if isinstance(message, SwimFarewell):
-            self._post.broadcast()
+            self._outbox.broadcast()
             self.world.send(message.asked_by, HasLeft())
         elif isinstance(message, Leave):
             self.world.send(sender, HasLeft())

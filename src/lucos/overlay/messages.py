@@ -21,10 +21,10 @@ class Watch(Message, frozen=True):
 
 
 class MembersChanged(Message, frozen=True):
-    """`members` is this node's view, itself first, the departed included: all nodes while they fit in it.
+    """`members` is this host's view: itself first, departed hosts included.
 
-    `changed` is empty the first time, and when only coordinates have moved. Unless the view is `whole` there
-    are nodes that it does not hold.
+    `changed` is empty the first time, and when only coordinates have moved. `whole` says whether the view
+    holds all hosts of the cluster.
     """
 
     members: tuple[Member, ...]
@@ -33,27 +33,27 @@ class MembersChanged(Message, frozen=True):
 
 
 class Attend(Message, frozen=True):
-    """Keep `nodes` in view and probe them each period, as the sender needs them now; () ends it.
+    """Keep `nodes` in the view and probe them each period.
 
-    Each sender attends to the nodes of its last message. Their deaths come to it by `MembersChanged`, also of
-    those that the view would not hold otherwise.
+    Replaces the sender's previous request; () cancels it. The sender learns of failures by `MembersChanged`,
+    even for hosts that the view would not otherwise hold.
     """
 
     nodes: tuple[str, ...]
 
 
 class SetTags(Message, frozen=True):
-    """Set these tags of this node and tell everybody; an empty value removes a tag, others stay."""
+    """Set and gossip these tags of this host. An empty value removes a tag; unlisted tags stay."""
 
     tags: dict[str, str]
 
 
 class Leave(Message, frozen=True):
-    """Tell everybody that this node leaves for good; `HasLeft` follows to the sender, then silence."""
+    """Announce that this host leaves the cluster, and stop gossiping. Answered by `HasLeft`."""
 
 
 class HasLeft(Message, frozen=True):
-    """The farewell is sent: the agent may exit."""
+    """The departure has been announced, so the agent may exit."""
 
 
 class Lookup(Message, frozen=True):
@@ -64,9 +64,9 @@ class Lookup(Message, frozen=True):
 
 
 class LookedUp(Message, frozen=True):
-    """`holders` are the owner of the key, which answered, and up to three successors that it told of.
+    """`holders` are the key's owner, which answered, and up to three of its successors.
 
-    Nobody when no way was found in time. `hops` counts the questions to others.
+    `holders` is empty if the lookup failed. `hops` counts the queries to other hosts.
     """
 
     call_id: int
@@ -75,9 +75,9 @@ class LookedUp(Message, frozen=True):
 
 
 class Remove(Message, frozen=True):
-    """Declare `node` left for good, as a human knows that it will not come back; answered by `Removed`.
+    """Mark `node` as having left, at an admin's request. Answered by `Removed`.
 
-    Refused for a node that answers a probe. A node that is started again can still join.
+    Refused for a host that answers a probe. A host that is started again can still join.
     """
 
     call_id: int
@@ -94,7 +94,7 @@ class Removed(Message, frozen=True):
 
 
 class SwimPing(Datagram, frozen=True):
-    """Answer with `SwimAck`. Sequence 0 is a first contact or a try at a departed member: nobody waits."""
+    """A probe, answered by `SwimAck`. Sequence 0 (first contact, departed member) awaits no answer."""
 
     sequence: int
     gossip: tuple[Member, ...]
@@ -115,15 +115,15 @@ class SwimAck(Datagram, frozen=True):
 
 
 class SwimGossip(Datagram, frozen=True):
-    """Urgent news, not answered."""
+    """Urgent membership updates. Not answered."""
 
     gossip: tuple[Member, ...]
 
 
 class SwimExchange(Message, frozen=True):
-    """What the sender knows, itself first, over the reliable stream; `reply` asks for the same in return.
+    """The sender's view, itself first, over the reliable stream. `reply` requests the receiver's view.
 
-    Unless it is the `whole` of it, it is a choice for the receiver: a random sample and who is near it.
+    Unless `whole`, `members` is a subset: a random sample, and the hosts near the receiver.
     """
 
     members: tuple[Member, ...]
@@ -132,7 +132,7 @@ class SwimExchange(Message, frozen=True):
 
 
 class RingFind(Datagram, frozen=True):
-    """Who is next to position `key` on the ring? Answered by `RingFound` under `sequence`."""
+    """Request the hosts next to ring position `key`. Answered by `RingFound` with the same `sequence`."""
 
     sequence: int
     key: int
@@ -140,7 +140,7 @@ class RingFind(Datagram, frozen=True):
 
 
 class RingFound(Datagram, frozen=True):
-    """The sender, and whom it knows at or `after` the key and `before` it, nearest first, as many as fit."""
+    """The sender, and known hosts at or `after` the key and `before` it: nearest first, as many as fit."""
 
     sequence: int
     me: Member
@@ -178,6 +178,6 @@ class SwimRemovalEnds(Reminder, frozen=True):
 
 
 class SwimFarewell(Reminder, frozen=True):
-    """The second and last round of goodbyes."""
+    """Timer for the second and last broadcast of this host's departure."""
 
     asked_by: str

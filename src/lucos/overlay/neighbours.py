@@ -1,7 +1,7 @@
-"""Who is near: the order of nodes outside a set, and the bounded table that a spiral outwards carries along.
+"""Finds the nearest hosts outside a set, with a bounded table of candidates that travels with the search.
 
-A node knows the nodes near itself; whoever seeks the nearest outside a growing set merges the tables of the
-nodes it has met, each of which sees a little further out. Source: DVMS with locality (Euro-Par 2014).
+Each host knows the hosts near itself. The search merges the tables of the visited hosts, and so spirals
+outwards. Source: DVMS with locality (Euro-Par 2014).
 """
 
 from __future__ import annotations
@@ -19,35 +19,35 @@ SPIRAL_MAX = 64
 
 
 class Spot(msgspec.Struct, frozen=True, array_like=True):
-    """A node and where it says it is."""
+    """A host and its Vivaldi coordinate."""
 
     node: str
     coordinate: Coordinate
 
 
 def spots(members: Iterable[Member]) -> list[Spot]:
-    """The present members that know where they are."""
+    """The present members that have a coordinate."""
     return [Spot(m.node, m.coordinate) for m in members if m.coordinate is not None and m.present]
 
 
 def nearest_outside(origin: Coordinate, members: Iterable[Member], outside: Container[str]) -> list[str]:
-    """Names of the present members not in `outside`, the nearest to `origin` first, the unplaced last."""
+    """Present members not in `outside`, nearest to `origin` first. Those without a coordinate come last."""
     present = (m for m in members if m.present and m.node not in outside)
     order = [(distance_s(origin, m.coordinate) if m.coordinate else inf, m.node) for m in present]
     return [node for _, node in sorted(order)]
 
 
 class Spiral(msgspec.Struct, frozen=True, array_like=True):
-    """The nodes nearest to `origin` that were heard of, nearest first, at most `SPIRAL_MAX`; sent along.
+    """The known hosts nearest to `origin`, nearest first, at most `SPIRAL_MAX`. Travels with a search.
 
-    Merging commutes, associates and repeats without effect: of two places of one node the nearer is kept.
+    Merging is commutative, associative and idempotent: the nearer of a host's two coordinates is kept.
     """
 
     origin: Coordinate
     spots: tuple[Spot, ...] = ()
 
     def merged(self, others: Iterable[Spot], outside: Container[str] = ()) -> Spiral:
-        """With `others` taken in and the nodes in `outside` left out."""
+        """Return a copy with `others` added and the hosts in `outside` removed."""
         best: dict[str, tuple[float, str, Spot]] = {}
         for spot in (*self.spots, *others):
             if spot.node in outside:

@@ -17,7 +17,7 @@ def ring_position(name: str) -> int:
 
 
 def ring_distance(start: int, end: int) -> int:
-    """How far it is from position `start` to `end`, the way round that successors lie."""
+    """The distance from position `start` to `end`, in the direction of successors."""
     return (end - start) % POSITIONS
 
 
@@ -43,7 +43,7 @@ class Ring:
         return index < len(self.names) and self.names[index] == name
 
     def add(self, name: str) -> bool:
-        """Whether it was not there yet."""
+        """Add `name`. Return whether it is new."""
         if name in self:
             return False
         place = (ring_position(name), name)
@@ -52,7 +52,7 @@ class Ring:
         return True
 
     def discard(self, name: str) -> bool:
-        """Whether it was there."""
+        """Remove `name`. Return whether it was in the ring."""
         if name not in self:
             return False
         index = bisect_left(self._order, (ring_position(name), name))
@@ -60,7 +60,7 @@ class Ring:
         return True
 
     def after(self, position: int, count: int, beyond: str = "") -> list[str]:
-        """The first `count` names met going round from `position`, those there included (after `beyond`)."""
+        """The first `count` names at or after `position`. At `position` itself, start from `beyond`."""
         index = bisect_left(self._order, (position % POSITIONS, beyond))
         found = self.names[index : index + count]
         return found + self.names[: min(count - len(found), index)]

@@ -1,7 +1,7 @@
-"""Finding one's way on the ring: lookups, and keeping the neighbours right by asking them for theirs.
+"""Key lookups on the hash ring, and maintenance of this host's ring neighbours.
 
-Every question is the same, who is next to a position, and so is every answer. A lookup asks ever closer
-predecessors of a key, then its owner; a newcomer's upkeep asks ever closer neighbours of its own position.
+Both use one query: which hosts are next to a position. A lookup asks ever closer predecessors of a key, then
+its owner. A new host asks ever closer neighbours of its own position.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from lucos.overlay.swim.outbox import at
 # Bytes of a frame beside its records: version, addresses, tags, sequence.
 FRAME_BYTES = 256
 TRIES = 2
-# A lookup returns at most so many nodes: the owner and its successors.
+# Maximum number of hosts that a lookup returns: the owner and its successors.
 HOLDERS = 4
 
 Then = Callable[[tuple[Member, ...], int], None]
 
 
 class _Search:
-    """A lookup under way; `after` has what those who answered told of who follows the key."""
+    """A lookup in progress. `after` maps each responder to the key's successors that it reported."""
 
     def __init__(self, key: int, then: Then) -> None:
         self.key = key
@@ -45,13 +45,13 @@ class _Search:
             self.known.setdefault(member.node, member)
 
     def frontier(self) -> tuple[str, str]:
-        """The closest known before the key, and the closest at or after it."""
+        """The closest known host before the key, and the closest at or after it."""
         names = [name for name in self.known if name not in self.silent]
         before = min(names, key=lambda name: ring_distance(ring_position(name) + 1, self.key))
         return before, min(names, key=lambda name: ring_distance(self.key, ring_position(name)))
 
     def holders(self, owner: str) -> tuple[Member, ...]:
-        """The owner and those it said to follow."""
+        """The key's owner, and the successors that the owner reported."""
         others = [m for m in self.after[owner] if m.node != owner and m.node not in self.silent]
         return (self.known[owner], *others[: HOLDERS - 1])
 
@@ -68,15 +68,15 @@ class _Question:
 
 
 def _bare(member: Member) -> Member:
-    """A record without its place: coordinates are for exchanges, and so both sides of a neighbourhood fit."""
+    """A record without its coordinate, so that successors and predecessors fit in one datagram."""
     return msgspec.structs.replace(member, rtt_s=0.0, coordinate=None)
 
 
 class Finder:
-    """Calls `silent(node)` for each node that does not answer."""
+    """Runs ring lookups and ring maintenance. Calls `silent(node)` for each host that does not answer."""
 
     def __init__(self, parts: Parts, beliefs: Beliefs, silent: Callable[[str], None]) -> None:
-        self._world, self._settings, self._identity, self._table, self._post = parts
+        self._world, self._settings, self._identity, self._table, self._outbox = parts
         self._beliefs = beliefs
         self._silent = silent
         self._position = ring_position(parts.world.node)
@@ -90,12 +90,12 @@ class Finder:
     # --- Lookups ------------------------------------------------------------------------------------
 
     def find(self, key: int, then: Then) -> None:
-        """`then(holders, hops)` follows: the owner of position `key` and its successors, or nobody."""
+        """Look up `key`. `then(holders, hops)` gets its owner and successors, or () on failure."""
         search = _Search(key, then)
         search.told(self._identity.record, *self._around(key))
-        self._go_on(search)
+        self._next_hop(search)
 
-    def _go_on(self, search: _Search) -> None:
+    def _next_hop(self, search: _Search) -> None:
         before, after = search.frontier()
         for node in (before, after):
             if node not in search.after:
@@ -108,7 +108,7 @@ class Finder:
         search.then(search.holders(after), search.hops)
 
     def _around(self, key: int) -> tuple[list[Member], list[Member]]:
-        """The living others at or after `key`, and those before it, nearest first, nobody in both."""
+        """Two disjoint lists of live peers, nearest first: at or after `key`, and before it."""
         count, members = self._settings.successors, self._table.members
         after = self._table.ring.after(key, count)
         before = [node for node in self._table.ring.before(key, count) if node not in after]
@@ -121,7 +121,7 @@ class Finder:
     # --- Upkeep -------------------------------------------------------------------------------------
 
     def hurry(self) -> None:
-        """The neighbourhood changed: look after it soon."""
+        """Schedule ring maintenance soon, as the neighbours have changed."""
         self._upkeep_s = self._settings.upkeep_s
         self._next_s = min(self._next_s, self._world.now_s() + self._upkeep_s)
 
@@ -147,10 +147,10 @@ class Finder:
         now = dict.fromkeys([*self._table.successors(), *self._table.predecessors()])
         for node in now:
             if node not in self._greeted:
-                self._post.send(node, SwimGossip)
+                self._outbox.send(node, SwimGossip)
         self._greeted = now
 
-    def _upkept(self, question: _Question, told: tuple[Member, ...]) -> None:
+    def _merge_neighbours(self, question: _Question, told: tuple[Member, ...]) -> None:
         before = self._table.successors(), self._table.predecessors()
         for member in told:
             self._beliefs.hear(member)
@@ -177,7 +177,7 @@ class Finder:
         self._world.send(at(question.member), RingFind(sequence, question.key, self._identity.record))
 
     def answer(self, message: RingFind) -> None:
-        """Tell who is next to the key. The asker is reached by its address: this view need not hold it."""
+        """Reply with the hosts next to the key, by IP address: the requester may not be in the view."""
         self._beliefs.hear(message.asker)
         after, before = self._around(message.key)
         me = _bare(self._identity.record)
@@ -202,13 +202,13 @@ class Finder:
         del self._open[message.sequence]
         question.timer.cancel()
         if question.search is None:
-            self._upkept(question, (message.me, *message.after, *message.before))
+            self._merge_neighbours(question, (message.me, *message.after, *message.before))
         else:
             question.search.told(message.me, message.after, message.before)
-            self._go_on(question.search)
+            self._next_hop(question.search)
 
     def late(self, message: RingHopEnds) -> None:
-        """Try again, then go on without the silent one."""
+        """Handle a query timeout: retry, then continue without the silent host."""
         question = self._open.get(message.sequence)
         if question is None:
             return
@@ -219,6 +219,6 @@ class Finder:
         self._silent(question.member.node)
         if question.search is not None:
             question.search.silent.add(question.member.node)
-            self._go_on(question.search)
+            self._next_hop(question.search)
         elif question.key == self._position:
             self.hurry()

@@ -16,25 +16,25 @@ class MembershipSettings(msgspec.Struct, frozen=True):
     `period_s`: pause between two rounds of probes.
     `direct_s`: wait for the answer to a probe.
     `indirect_s`: wait for an answer through helpers. With `direct_s` it must be shorter than `period_s`.
-    `suspicion_s`: a suspected host has so long to answer before it is declared dead.
+    `suspicion_s`: time for a suspected host to answer before it is declared dead.
     `ring_successors`: neighbours on the ring that are probed in each round, beside one more host.
     `helpers`: hosts that probe one that did not answer.
-    `late_s`: a host whose own timers are so late was stalled, and suspects nobody.
-    `retransmit_factor`: times log2(hosts + 1): how often a host passes on one piece of news.
-    `fanout`: how many hosts get urgent news at once; also how many suspects are probed twice a round.
+    `late_s`: a host whose timers are later than this counts as stalled, and suspects no other host.
+    `retransmit_factor`: times log2(hosts + 1): how often a host gossips one update.
+    `fanout`: how many hosts get an urgent update at once; also how many suspects are probed twice a round.
     `datagram_bytes`: the largest datagram before encryption.
     `reconnect_s`: pause between two attempts to reach a dead host.
     `seed_s`: pause between two attempts to reach a seed.
     `exchange_s`: pause between two exchanges of views.
     `forget_s`: how long dead hosts and those that left are remembered.
-    `departed_max`: and how many.
+    `departed_max`: how many dead or departed hosts are remembered at most.
     `view_max`: how many present hosts one host knows at most.
-    `attended_max`: how many more it watches because its schedulers need them.
+    `attended_max`: how many more hosts a host watches because its schedulers need them.
     `successors`: neighbours on the ring, each way, that are always part of a view.
-    `upkeep_s`: pause between two questions to them while that brings news.
-    `upkeep_max_s`: the longest such pause.
-    `hop_s`: wait for one step of a lookup, twice.
-    `hops_max`: steps of a lookup.
+    `upkeep_s`: pause between two queries to ring neighbours while the ring changes.
+    `upkeep_max_s`: the longest pause between two queries to ring neighbours.
+    `hop_s`: timeout of one step of a lookup, which is tried twice.
+    `hops_max`: maximum number of steps of a lookup.
     `refresh_s`: the shortest pause between two reports that coordinates moved.
     """
 

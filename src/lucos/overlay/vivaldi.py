@@ -1,7 +1,7 @@
-"""Vivaldi: each node finds its own place in a space in which distances foretell round trips.
+"""Vivaldi network coordinates: the distance between two hosts predicts their round-trip time.
 
-Source: Dabek, Cox, Kaashoek, Morris, SIGCOMM 2004: adaptive timestep, error weights, height. Round trips are
-filtered by the median of the last few of a peer, as serf does, so that one late answer moves nobody.
+Source: Dabek, Cox, Kaashoek, Morris, SIGCOMM 2004: adaptive timestep, error weights, height. As in Serf, a
+median filter over a peer's last few round trips keeps one late answer from moving a coordinate.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ HEIGHT_MIN_S = 1e-5
 SAMPLES_PER_PEER = 3
 PEERS_MAX = 256
 RTT_MIN_S = 1e-6
-# A measurement longer than this tells of a stall, not of a place.
+# A longer measurement indicates a stall, not distance.
 RTT_MAX_S = 10.0
 
 
@@ -43,7 +43,7 @@ class Vivaldi:
         self._samples_s: dict[str, list[float]] = {}
 
     def measured(self, peer: str, rtt_s: float, theirs: Coordinate | None) -> None:
-        """Take in a round trip to `peer`, which says it is at `theirs` (None: it does not know yet)."""
+        """Update the coordinate from a round trip to `peer`, whose coordinate is `theirs` (None: unknown)."""
         if not 0.0 <= rtt_s <= RTT_MAX_S:
             return
         rtt_s = max(RTT_MIN_S, self._filtered_s(peer, rtt_s))
@@ -61,7 +61,7 @@ class Vivaldi:
             height_s = max(HEIGHT_MIN_S, mine.height_s + (mine.height_s + theirs.height_s) * step_s / plane_s)
             dx, dy = dx_s / plane_s, dy_s / plane_s
         else:
-            # Two at one place part in any direction.
+            # Coinciding coordinates separate in a random direction.
             height_s, angle = mine.height_s, self._random.uniform(0.0, 2 * pi)
             dx, dy = cos(angle), sin(angle)
         self.coordinate = Coordinate(mine.x_s + dx * step_s, mine.y_s + dy * step_s, height_s, error)

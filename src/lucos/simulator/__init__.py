@@ -1,4 +1,4 @@
-"""The simulator: whole LUCs of the production trackers in virtual time, faults injected, laws checked."""
+"""Simulates whole clusters with the production trackers in virtual time, with faults and invariant checks."""
 
 from lucos.simulator.cluster import SimulatedLuc
 from lucos.simulator.laws.cluster import LawBroken, Laws

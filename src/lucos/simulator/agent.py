@@ -1,4 +1,4 @@
-"""The agent's local API over a simulated LUC: the real operations, on an asyncio loop in virtual time."""
+"""The agent's local API for a simulated cluster: the real operations, on an asyncio loop in virtual time."""
 
 from __future__ import annotations
 
@@ -151,12 +151,12 @@ class SimulatedAgent:
         finally:
             del self._waiting[call], self._heard_s[call]
 
-    def _lives(self) -> bool:
+    def _is_alive(self) -> bool:
         node = self.luc.simulation.nodes[self.node]
         return node.up and node.generation == self._generation
 
     def _check_alive(self) -> None:
-        if (failures := self.luc.simulation.failures) or not self._lives():
+        if (failures := self.luc.simulation.failures) or not self._is_alive():
             raise Unreachable(f"the simulated agent has ended: {failures or self.node}")
 
     def deliver(self, to: str, message: Message, sender: str) -> None:

@@ -1,4 +1,4 @@
-"""A LUC in the simulated world: on each node the same trackers that an agent runs."""
+"""A simulated cluster: each host runs the same trackers as a real agent."""
 
 from __future__ import annotations
 
@@ -58,10 +58,10 @@ LEAVE_S = 0.1
 class SimulatedLuc:
     """The hosts and VMs of `platform`, each host with its production actors.
 
-    `overlay` is full (every ping is simulated; ready once `settle` has returned) or oracle (answered from the
-    platform; ready at once). With `notices` monitors are told of changes by the hypervisor instead of looking
-    each period, which costs nothing while nothing changes; what they see is the same.
-    Without `forwarding` hosts do not join the networks of published ports, whose cost is hosts squared.
+    `overlay` is full (every ping is simulated; ready after `settle`) or oracle (answered from the platform;
+    ready at once). With `host.notices` the hypervisor notifies monitors of changes. Monitors then see the
+    same as by polling, at no cost while nothing changes. Without `forwarding`, hosts do not join the networks
+    of published ports, whose cost is quadratic in hosts.
     """
 
     def __init__(
@@ -100,7 +100,7 @@ class SimulatedLuc:
         self._solver = solver or SolverCost()
         self._environments, self._forwarding = environments, forwarding
         self.segments: dict[str, tuple[Segment, ...]] = {}
-        self.addresses: dict[str, dict[str, float]] = {}  # published ones: hosts, until when
+        self.addresses: dict[str, dict[str, float]] = {}  # published address -> host -> expiry
         self._hosts = {plan.name: plan for plan in platform.hosts}
         self._seeds = tuple(f"{name}:{MEMBERSHIP_PORT}" for name in self.names[:2])
         for site in platform.sites:
@@ -139,9 +139,9 @@ class SimulatedLuc:
         disks_stay: bool = False,
         rules: LucRules | None = None,
     ) -> SimulatedLuc:
-        """`nodes` hosts `h1`.. spread over `sites` in turn, each with `capacity`.
+        """Create `nodes` hosts `h1`.., each with `capacity`, spread round-robin over `sites`.
 
-        `disks_stay` is for VMs of VEs: they go on when their host is back from a power cut.
+        With `disks_stay`, the disks of the VMs of VEs survive their host's power failure.
         """
         room = capacity or Resources(200.0, 4096.0)
         hosts = tuple(
@@ -201,7 +201,7 @@ class SimulatedLuc:
         node.spawn(SCHEDULER, lambda world: make_scheduler(world, self.scheduler))
         if self._environments:
             node.spawn(ENVIRONMENTS, lambda world: Environments(world, self.volumes))
-            # At its first message: each spawn changes the random streams of later ones, and so a seed's run.
+            # Spawned at its first message: a spawn shifts later random streams, and so changes seeded runs.
             node.before[NEAR] = lambda _sender: None if node.actor(NEAR) else node.spawn(NEAR, NearTracker)
             node.spawn(RECONCILER, lambda world: Reconciler(world, in_turn=host.boots_at_once > 0))
             node.spawn(LINKS, lambda world: SimulatedLinks(world, self.segments, self.addresses))
@@ -217,25 +217,25 @@ class SimulatedLuc:
 
     @property
     def capacity(self) -> Resources:
-        """That of the first host."""
+        """The capacity of the first host."""
         return self.platform.hosts[0].capacity
 
     def stop_agent(self, name: str) -> None:
-        """The agent is asked to end, as for an upgrade; `start_agent` starts the next one."""
+        """Stop a host's agent gracefully, as for an upgrade. `start_agent` restarts it."""
         node = self.simulation.nodes[name]
         node.spawn(STOPPING, lambda world: _Stopping(world, node))
 
     def start_agent(self, name: str) -> None:
-        """Unless the host is off."""
+        """Start a host's agent, unless the host is powered off."""
         if self.fleet.host(name).up:
             self.simulation.nodes[name].start()
             if self.oracle is not None:
                 self.oracle.returned(name)
 
     def cut(self, hosts: list[str], *, oneway: bool = False) -> None:
-        """Nothing passes between these hosts and the others, which have the registry on their side.
+        """Partition `hosts` from the other hosts and from the registry.
 
-        With `oneway` only what `hosts` send is lost.
+        With `oneway`, only the messages that `hosts` send are lost.
         """
         others = [name for name in self.names if name not in set(hosts)]
         self.simulation.network.cut(hosts, others, oneway=oneway)
@@ -244,7 +244,7 @@ class SimulatedLuc:
             self.oracle.cut(hosts)
 
     def heal(self) -> None:
-        """No host is cut off any more."""
+        """Heal all network partitions."""
         self.simulation.network.heal()
         self.registry.cut_off.clear()
         if self.oracle is not None:
@@ -323,7 +323,7 @@ class SimulatedLuc:
 
 
 class _Stopping(Actor):
-    """What an agent does when it is asked to end."""
+    """Simulates an agent's graceful shutdown."""
 
     def __init__(self, world: World, node: SimulatedNode) -> None:
         super().__init__(world)

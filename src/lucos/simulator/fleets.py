@@ -29,7 +29,7 @@ def simulated_hosts(hosts: int, cores: float = 8, memory_mib: int = 32768, seed:
 
 
 def unplugged(fleet: Fleet) -> Fleet:
-    """Without networks. Simulated guests send nothing, and each host would track each VM of a network."""
+    """The fleet without networks: simulated guests send nothing, yet each host would track each VM."""
     vms = tuple(msgspec.structs.replace(vm, lan=None, cards=()) for vm in fleet.ve.vms)
     return Fleet(msgspec.structs.replace(fleet.ve, vms=vms, network=None, publish=()), fleet.rollout)
 

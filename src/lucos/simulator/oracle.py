@@ -1,10 +1,10 @@
-"""The overlay answered by the platform: what `Membership` would tell, without its messages.
+"""An oracle that replaces `Membership`: it answers from the simulator's state, without gossip.
 
-For simulations of so many nodes that their pings would be most of the work. Each node has a bounded view, as
-with the real membership: its successors and predecessors on the ring, its nearest nodes and a few at random.
-Who watches a node that crashes learns of it after a delay drawn from what full runs measured
-(`overlay.detection_time`), who watches one that returns learns that too. So do both sides of a cut.
-Coordinates are the platform's latencies. Lost datagrams have no effect: they need the full overlay.
+For simulations so large that pings would be most of the work. As with real membership, each host has a
+bounded view: its ring successors and predecessors, its nearest hosts and a few random ones. Watchers detect a
+crash after a delay drawn from measurements of full runs (`overlay.detection_time`). They also detect
+restarts, and both sides detect a network partition. Coordinates come from the platform's latencies. Datagram
+loss has no effect: it needs the full overlay.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ Draw = Callable[[Random], float]
 
 
 class OracleNews(Message, frozen=True):
-    """To the overlay of a watching node, from the platform: look how `node` is now."""
+    """Tells a watcher's overlay to reread the status of `node`."""
 
     node: str
 
@@ -86,13 +86,13 @@ class OraclePlatform:
         self._by_place = _Places(members)
 
     def status(self, node: str, watcher: str) -> Status:
-        """How `node` is, as far as `watcher` can know."""
+        """The status of `node` as seen from `watcher`."""
         if node != watcher and (self._network.is_cut(node, watcher) or self._network.is_cut(watcher, node)):
             return Status.DEAD
         return self._down.get(node, Status.ALIVE)
 
     def holders(self, key: str, watcher: str) -> tuple[Member, ...]:
-        """Those that a lookup of `key` finds."""
+        """The hosts that a lookup of `key` by `watcher` returns."""
         ring, first = self._ring, self._rank[self._order.after(ring_position(key), 1)[0]]
         order = (ring[rank] for rank in range(first - len(ring), first))
         up = (name for name in order if self.status(name, watcher) is Status.ALIVE)
@@ -123,7 +123,7 @@ class OraclePlatform:
 
     @cached_property
     def _viewers(self) -> dict[str, list[str]]:
-        """Who has each node in view. Runs without faults never ask."""
+        """For each host, the hosts that have it in their view. Never computed in runs without faults."""
         found: dict[str, list[str]] = {name: [] for name in self.members}
         for viewer in self.members:
             for node in self.view_of(viewer):
@@ -134,18 +134,18 @@ class OraclePlatform:
         return self._viewers[node] + [name for name, nodes in self._attended.items() if node in nodes]
 
     def crashed(self, node: str) -> None:
-        """The host or its agent is gone: those that watch it will find out."""
+        """Mark a host as crashed, and notify its watchers after a detection delay."""
         self._down[node] = Status.DEAD
         for watcher in self._watchers(node):
             self._tell(watcher, self._draw(self.random), OracleNews(node))
 
     def left(self, node: str) -> None:
-        """Its agent says goodbye."""
+        """Mark a host as having left gracefully, and notify its watchers."""
         self._down[node] = Status.LEFT
         self._tell_soon(node)
 
     def returned(self, node: str) -> None:
-        """It is up again, and pings."""
+        """Mark a host as up again, and notify its watchers."""
         self._down.pop(node, None)
         self._tell_soon(node)
 
@@ -154,12 +154,12 @@ class OraclePlatform:
             self._tell(watcher, self.random.uniform(0.1, 1.0), OracleNews(node))
 
     def cut(self, nodes: Iterable[str]) -> None:
-        """These nodes and others do not reach each other: both sides will find out."""
+        """Notify both sides that `nodes` are partitioned from the other hosts."""
         self._cut_off.update(dict.fromkeys(nodes))
         self._look_again(nodes)
 
     def healed(self) -> None:
-        """Nothing is cut."""
+        """Notify the affected hosts that all network partitions have healed."""
         nodes, self._cut_off = self._cut_off, {}
         self._look_again(nodes)
 
@@ -173,14 +173,14 @@ class OraclePlatform:
                 self._tell(watcher, delay_s, OracleNews(other))
 
     def absent(self, watcher: str) -> dict[str, Status]:
-        """Those that `watcher` cannot reach, and why."""
+        """The hosts that `watcher` cannot reach, each with its status."""
         nodes = self.members if watcher in self._cut_off else {**self._down, **self._cut_off}
         found = {node: self.status(node, watcher) for node in nodes if node != watcher}
         return {node: status for node, status in found.items() if status is not Status.ALIVE}
 
 
 class _Places:
-    """Nodes by place: those of one site are at one coordinate but for their number, so order is by site."""
+    """Hosts by site. Within a site, hosts with adjacent numbers count as nearest."""
 
     def __init__(self, members: Mapping[str, Member]) -> None:
         self._members = members
@@ -190,7 +190,7 @@ class _Places:
         self._rank = {name: i for names in self._sites.values() for i, name in enumerate(names)}
 
     def nearest(self, node: str, count: int) -> list[str]:
-        """Half as many neighbours on each side within the site; the random part knows the other sites."""
+        """Up to `count` neighbours in the same site, half on each side of `node`."""
         names = self._sites[self._members[node].site]
         first = self._rank[node] - count // 2
         return [names[i % len(names)] for i in range(first, first + min(count, len(names)))]
@@ -205,7 +205,7 @@ class OracleMembership(Actor):
         self._watchers: dict[str, None] = {}
         self._attended: dict[str, tuple[str, ...]] = {}
         self._view = platform.view_of(world.node)
-        # Of the others it knows how they are now, and hears when that changes.
+        # Start with the current statuses. `OracleNews` brings later changes.
         self._absent = platform.absent(world.node)
 
     @property

@@ -1,6 +1,6 @@
-"""The experiments that are no LUC under changing load, in the words of the common summary.
+"""Runs the CloudSim and vjobs experiments, and returns their results in the common summary format.
 
-What an experiment does not measure is None there.
+Figures that an experiment does not measure are None.
 """
 
 from __future__ import annotations

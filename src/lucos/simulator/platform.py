@@ -1,4 +1,4 @@
-"""What a simulated LUC consists of: sites, hosts and their links, and the VMs it starts with. Plain data."""
+"""Plain data that describes a simulated cluster: sites, hosts, links and initial VMs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from lucos.model.rules.script import LucRules
 
 
 class SitePlan(msgspec.Struct, frozen=True):
-    """A site. `backbone_mibps` is what its connection to the other sites carries each way; 0 does not limit.
+    """A site. `backbone_mibps` is its bandwidth to other sites in each direction; 0 means unlimited.
 
     `local_rtt_ms` is the round trip between two of its hosts.
     """
@@ -20,11 +20,11 @@ class SitePlan(msgspec.Struct, frozen=True):
 
 
 class HostPlan(msgspec.Struct, frozen=True):
-    """A host. `link_mibps` is what its network carries each way.
+    """A host. `link_mibps` is its network bandwidth in each direction.
 
-    `watts` is its power at evenly spaced CPU loads from idle to full (empty: no power is accounted for), and
-    `standby_watts` what it draws when it is switched off but can be woken. Without any load it draws
-    `unloaded_watts` (None: as idle). Its cores do `speed` times what the core does that loads are percent of.
+    `watts` is its power at evenly spaced CPU loads from idle to full (empty: no power model). `standby_watts`
+    is its power when switched off but wakeable. Without any load it draws `unloaded_watts` (None: as idle).
+    `speed` is its cores' speed relative to the reference core, in which loads are measured.
     """
 
     name: str
@@ -54,10 +54,11 @@ class VmPlan(msgspec.Struct, frozen=True):
 
 
 class Platform(msgspec.Struct, frozen=True):
-    """`rtt_ms` are round trips between sites, by pair of names in either order; `between_rtt_ms` the others.
+    """A simulated cluster's sites, hosts, initial VMs and network.
 
-    `jitter` is the fraction of a one-way delay that is added at random, `loss` that of datagrams lost.
-    With `rules`, hosts keep the rules of the LUC; those of a revision above 0 are in force from the start.
+    `rtt_ms` has round trips by pair of site names, in either order. Other pairs have `between_rtt_ms`.
+    `jitter` is the fraction of a one-way delay added at random, and `loss` the fraction of datagrams lost.
+    With `rules`, hosts enforce cluster-wide placement rules. A revision above 0 applies from the start.
     """
 
     sites: tuple[SitePlan, ...]

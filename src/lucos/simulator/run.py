@@ -31,22 +31,22 @@ from lucos.simulator.scenario import Scenario, guests_of, platform_of, settings_
 from lucos.simulator.workload.clients import Clients
 from lucos.simulator.workload.faults import FaultPlan
 from lucos.simulator.workload.injectors import Driver, stream_of
-from lucos.simulator.workload.owners import hire
-from lucos.simulator.workload.users import invite
+from lucos.simulator.workload.owners import add_owners
+from lucos.simulator.workload.users import add_users
 
 SUMMARY = "summary.json"
 SCENARIO = "scenario.toml"
-# What of a summary depends on the machine and its load.
+# The summary fields that depend on the machine and its load.
 WALL_CLOCK = ("wall_s", "cpu_s", "events_per_s", "speed", "peak_rss_mb")
 
 # The overlay simulated in full needs a while until all nodes know each other.
 _SETTLE_S = 120.0
 _SLICES = 500
-# From so many hosts on a run mostly waits for memory.
+# From this many hosts, a run is bound by memory access.
 _MANY_HOSTS = 500
 
-# So many new objects let the collector look for cycles. Few objects are in any, and at Python's default of
-# 700 it looks all the time, which costs the more per event the more hosts there are.
+# The garbage collector's allocation threshold. Few objects are in cycles. At Python's default of 700 the
+# collector runs constantly, at a cost per event that grows with the number of hosts.
 COLLECT_AFTER = 100_000
 
 
@@ -64,10 +64,10 @@ LawsMode = Literal["every-event", "light"]
 
 
 class LucRun:
-    """A LUC with its load, faults, laws and metrics, about to run; `to` runs it on.
+    """A simulated cluster with its load, faults, invariants and metrics. `to` advances it.
 
-    `luc` is ready: with the full overlay, all nodes have found each other. Times count from `begin_s`.
-    If it is `steered`, hosts have the trackers that commands need.
+    `luc` is ready: with the full overlay, all hosts have found each other. Times count from `begin_s`. With
+    `steered`, hosts also run the trackers that interactive commands need.
     """
 
     def __init__(
@@ -99,8 +99,8 @@ class LucRun:
             luc.settle(_SETTLE_S)
         self.begin_s = luc.simulation.now_s
         self.laws = Laws(luc, laws)
-        self.owners = hire(luc, scenario, seed) if scenario.owners.ves else None
-        self.users = invite(luc, scenario.users, seed) if scenario.users.ves else None
+        self.owners = add_owners(luc, scenario, seed) if scenario.owners.ves else None
+        self.users = add_users(luc, scenario.users, seed) if scenario.users.ves else None
         self.ve_laws = VeLaws(luc, self.owners, self.laws.fail) if self.owners else None
         for vm in luc.platform.vms:
             self.laws.expect(vm.id)
@@ -141,7 +141,7 @@ class LucRun:
         self.luc.policies.check()
 
     def summary(self) -> dict[str, Any]:
-        """What the run measured so far, with the laws checked once more."""
+        """The run's measurements so far, after one more check of the invariants."""
         self.laws.check_vms()
         failures = self.luc.simulation.failures
         measured = self.metrics.summary()
@@ -167,7 +167,7 @@ class LucRun:
         }
 
     def _asked(self) -> dict[str, Any]:
-        """What owners asked for, and for how long VEs were not so."""
+        """Counts of the owners' requests, and how long VEs differed from their requested state."""
         if self.owners is None or self.ve_laws is None:
             return {}
         return {**dict(sorted(self.owners.counts.items())), **self.ve_laws.summary()}
@@ -181,10 +181,10 @@ def run_one(
     progress: Tell | None = None,
     laws: LawsMode = "light",
 ) -> dict[str, Any]:
-    """Run and return the summary; written with the scenario and its traces to `out_dir`, the summary last.
+    """Run a scenario and return its summary. `out_dir` gets the scenario, the traces, then the summary.
 
-    The summary is the same for the same scenario and seed, but for `WALL_CLOCK`. Raises `InputError` for a
-    bad trace of load, `OperationFailed` when a law breaks that `laws` checks after each event.
+    The same scenario and seed give the same summary, except for `WALL_CLOCK`. Raises `InputError` for a bad
+    load trace, and `OperationFailed` for a violated invariant if `laws` is `every-event`.
     """
     started_s, started_cpu_s = time.perf_counter(), time.process_time()
     scenario = msgspec.structs.replace(scenario, seed=seed)
@@ -221,7 +221,7 @@ def run_one(
 
 
 def write_atomically(path: Path, content: bytes) -> None:
-    """A file is there whole or not at all."""
+    """Replace a file atomically."""
     fresh = path.with_name(f".{path.name}.{os.getpid()}")
     try:
         fresh.write_bytes(content)
@@ -231,7 +231,7 @@ def write_atomically(path: Path, content: bytes) -> None:
 
 
 def _prepare(out_dir: Path, scenario: Scenario) -> None:
-    """A folder without the summary and the traces of an earlier run, with the effective scenario."""
+    """Create the output folder, remove an earlier run's outputs, and write the effective scenario."""
     try:
         out_dir.mkdir(parents=True, exist_ok=True)
         for old in (SUMMARY, HOSTS, VMS, *(f"events.{form}" for form in FORMATS)):
@@ -244,7 +244,7 @@ def _prepare(out_dir: Path, scenario: Scenario) -> None:
 
 
 def _export(run: LucRun, out_dir: Path, stack: ExitStack) -> None:
-    """Have what happens from now on written until `stack` is left."""
+    """Start the trace writers, which close with `stack`."""
     scenario = run.scenario
     formats = [form for form in scenario.output.trace if form != "csv"]
     if formats:
@@ -267,7 +267,7 @@ def _run_luc(
         stack.callback(run.luc.policies.close)
         if out_dir is not None:
             _export(run, out_dir, stack)
-        # What was built stays: the collector need not look at it again.
+        # The cluster's objects are long-lived, so exclude them from garbage collection.
         gc.freeze()
         gc.set_threshold(COLLECT_AFTER)
         stack.callback(gc.unfreeze)

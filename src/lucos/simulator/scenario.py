@@ -1,7 +1,7 @@
-"""Scenarios: what a simulated run consists of, as TOML. Here are its tables; `inputs` reads the files.
+"""The TOML tables of a scenario, which describes a simulated run. `inputs` reads the files.
 
-A scenario of kind `luc` runs whole LUCs of the production trackers. The kinds `cloudsim` and `vjobs` are
-experiments of their own, which share the sweep, the seeds and the summary.
+A scenario of kind `luc` runs a whole cluster with the production trackers. The kinds `cloudsim` and `vjobs`
+are separate experiments, which share the sweep, the seeds and the summary.
 """
 
 from __future__ import annotations
@@ -60,13 +60,13 @@ After = Literal["last", "idle", "repeat"]
 class LoadTable(Table, frozen=True):
     """[load]: how the demand of VMs changes, in percent of their virtual CPUs.
 
-    gaussian: one Poisson stream of (VMs / `interval_s`) changes a second, each of one VM, uniform among all,
-    to N(`mean_pct`, `sigma_pct`) within 0..100, rounded to `slots` equal steps (VMPlaceS and the seeds).
+    gaussian: one Poisson stream of (VMs / `interval_s`) changes a second, as in VMPlaceS. Each sets a
+    uniformly chosen VM to N(`mean_pct`, `sigma_pct`) within 0..100, rounded to `slots` equal steps.
     planetlab: a folder or tar of one file per VM, a sample in percent each `interval_s`.
-    csv: `time_s,vm,cpu_pct`. constant: `mean_pct` from the beginning. trace: VMs with times, sizes and loads
-    of their own (`traces.columns`); the seed draws `vms.count` of them.
-    `trace` is relative to the folder of the scenario's file or to that which LUC_DATA names. `after`
-    their last samples VMs want what the last says, nothing, or the same again from the first on.
+    csv: `time_s,vm,cpu_pct`. constant: `mean_pct` from the start. trace: VMs with their own times, sizes and
+    loads (`traces.columns`); the seed draws `vms.count` of them.
+    `trace` is relative to the scenario's folder or to LUC_DATA. `after` says what a VM does after its last
+    sample: keep that load, idle, or repeat its samples.
     """
 
     kind: Literal["gaussian", "planetlab", "csv", "constant", "trace"] = "gaussian"
@@ -79,11 +79,11 @@ class LoadTable(Table, frozen=True):
 
 
 class ArrivalsTable(Table, frozen=True):
-    """[arrivals]: VMs that come each `interval_s` and are killed after `lifetime_s`, both means (Poisson).
+    """[arrivals]: VMs that arrive each `interval_s` and are killed after `lifetime_s`, both means (Poisson).
 
-    A newcomer wants what `mean_pct` and `sigma_pct` of [load] say. It is offered to hosts at random, `tries`
-    at most, but first as [vms] `placement` says if that is first-fit or best-fit. An `interval_s` of 0: none
-    come; a `lifetime_s` of 0: they stay.
+    A new VM's demand follows `mean_pct` and `sigma_pct` of [load]. At most `tries` hosts are tried: at
+    random, or by [vms] `placement` if that is first-fit or best-fit. With an `interval_s` of 0 no VMs arrive.
+    With a `lifetime_s` of 0 they stay.
     """
 
     interval_s: NotNegative = 0.0
@@ -105,10 +105,10 @@ class OwnersTable(Table, frozen=True):
 class Fault(Table, frozen=True):
     """[[faults.at]]: a fault planned for `at_s`. `target` is a host, a site, or a list of hosts.
 
-    crash (power off, on again after `duration_s`; 0: never), cut and cut-oneway (what the targets send to and
-    get from the others is lost, oneway: only what they send), restart (their agents end and begin again, one
-    after the other within `duration_s`), slow (their agents stop for `duration_s`),
-    loss (this `share` of datagrams), heal (all cuts and losses end). A `duration_s` of 0 lasts until heal.
+    The kinds: crash (power off, on again after `duration_s`; 0: never), cut (a network partition), cut-oneway
+    (only the targets' outgoing messages are lost), restart (a rolling restart of agents within `duration_s`),
+    slow (agents stall for `duration_s`), loss (this `share` of datagrams), heal (ends all cuts and losses). A
+    `duration_s` of 0 lasts until heal.
     """
 
     at_s: NotNegative
@@ -123,9 +123,9 @@ class Fault(Table, frozen=True):
 
 
 class FaultsTable(Table, frozen=True):
-    """[faults]: planned ones, and random ones: each host has each kind at a mean of its period; 0: never.
+    """[faults]: planned and random faults. A period is the mean time between faults per host; 0: never.
 
-    With `restart_vms` what a crashed host ran boots again on it, when it is back.
+    With `restart_vms`, a crashed host's VMs boot on it again when it is back.
     """
 
     crash_period_s: NotNegative = 0.0
@@ -163,7 +163,7 @@ class OutputTable(Table, frozen=True):
 
 
 class Scenario(Table, frozen=True):
-    """One run, but for its seed. `description` is for people."""
+    """All settings of a simulated run. `description` is free text."""
 
     name: str
     kind: Literal["luc", "cloudsim", "vjobs"] = "luc"
@@ -190,7 +190,7 @@ class Scenario(Table, frozen=True):
 
     @property
     def strategy(self) -> str:
-        """What decides in this run, whatever its kind."""
+        """The name of the scheduling strategy or policy, for any kind of scenario."""
         match self.kind:
             case "cloudsim":
                 return self.cloudsim.strategy
@@ -244,7 +244,7 @@ def platform_of(scenario: Scenario, seed: int) -> Platform:
 
 
 def ve_sizes(scenario: Scenario) -> dict[str, int]:
-    """The VEs that owners have, and of how many VMs each is at most."""
+    """The maximum number of VMs of each VE of [owners]."""
     each, more = divmod(scenario.vm_count, scenario.owners.ves)
     return {f"ve{n + 1}": each + (n < more) for n in range(scenario.owners.ves)}
 
@@ -279,7 +279,7 @@ def _vms(scenario: Scenario, hosts: Sequence[HostPlan], seed: int) -> Iterator[V
 
 
 def guests_of(scenario: Scenario, seed: int) -> list[Guest]:
-    """All VMs of a run but newcomers; owners start theirs themselves."""
+    """All VMs of a run, except those of [arrivals]. Owners start their VMs themselves."""
     sizes = sizes_of(scenario.vms, scenario.vm_count)
     if scenario.load.kind == "trace":
         trace = Trace(Path(scenario.load.trace))

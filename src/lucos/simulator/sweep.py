@@ -1,7 +1,7 @@
-"""All runs of a sweep, on all cores or over a Dask cluster; what is done is not done again after a kill.
+"""Executes a sweep on all cores or on a Dask cluster. After an interruption, finished runs are skipped.
 
-Each run has a folder `KEY=VALUE,.../seed-N` of its own. It is done when its summary is there and has the very
-settings of the run. `sweep.json` tells the state of all: todo, in progress, done, failed.
+Each run has its own folder `KEY=VALUE,.../seed-N`. A run is done if its summary exists and has identical
+settings. `sweep.json` has each run's state: todo, in progress, done, failed.
 """
 
 from __future__ import annotations
@@ -120,7 +120,7 @@ class SweepIndex(Generic[R]):
             first = failed[0]
             raise OperationFailed(
                 f"{len(failed)} of {len(self.runs)} runs failed; {first}: {self.reasons[first]}",
-                hint="when its cause is mended, the same command does what is not done yet",
+                hint="fix the cause, then repeat the command: it skips finished runs",
             )
 
 
@@ -141,7 +141,7 @@ class Sweep(SweepIndex[Run]):
     # --- On this machine ----------------------------------------------------------------------------------
 
     def run_here(self, jobs: int) -> None:
-        """Do what is to do, each run in a process of its own, `jobs` at a time; if interrupted, end them."""
+        """Execute the pending runs in separate processes, `jobs` at a time. An interrupt stops them."""
         context = multiprocessing.get_context("spawn")
         waiting = self.todo()
         under_way: dict[str, SpawnProcess] = {}
@@ -180,7 +180,7 @@ class Sweep(SweepIndex[Run]):
     # --- Over a Dask cluster --------------------------------------------------------------------------------
 
     def run_on_dask(self, address: str) -> None:
-        """The same on the workers of the Dask scheduler at `address`; their files come back over the network.
+        """Execute the pending runs through the Dask scheduler at `address`, and fetch their files.
 
         Raises `EnvironmentMissing` without Dask, `Unreachable` when no scheduler answers.
         """
@@ -196,16 +196,16 @@ class Sweep(SweepIndex[Run]):
         with client:
             futures: dict[Any, str] = {}
             for folder in self.todo():
-                future = client.submit(_work_away, self.runs[folder], self._laws, pure=False, retries=0)
+                future = client.submit(_work_remotely, self.runs[folder], self._laws, pure=False, retries=0)
                 futures[future] = folder
                 self.enter(folder, RunState.RUNNING)
             try:
                 for future in dask.as_completed(list(futures), loop=client.loop):
-                    self._came_back(futures[future], future)
+                    self._collect_result(futures[future], future)
             finally:
                 client.cancel(list(futures))
 
-    def _came_back(self, folder: str, future: Any) -> None:
+    def _collect_result(self, folder: str, future: Any) -> None:
         try:
             files: dict[str, bytes] = future.result()
         except Exception as error:
@@ -232,7 +232,7 @@ def _is_done(path: Path, run: Swept) -> bool:
 
 
 def _with_defaults(settings: object) -> object:
-    """A summary of an earlier release lacks the settings that have come since."""
+    """Add defaults for the settings that a summary of an earlier release lacks. None if it is invalid."""
     try:
         return json.loads(msgspec.json.encode(settings_of(msgspec.convert(settings, Scenario))))
     except (msgspec.ValidationError, InputError):
@@ -266,7 +266,7 @@ def _work(run: Run, path: Path, laws: LawsMode, parent: int) -> None:
         raise SystemExit(1) from None
 
 
-def _work_away(run: Run, laws: LawsMode) -> dict[str, bytes]:
+def _work_remotely(run: Run, laws: LawsMode) -> dict[str, bytes]:
     """One run on another machine: the files it wrote, by name."""
     with tempfile.TemporaryDirectory() as folder:
         run_one(run.scenario, run.seed, Path(folder), laws=laws)

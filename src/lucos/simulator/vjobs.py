@@ -30,7 +30,7 @@ from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.simulator.cluster import SimulatedLuc
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
 
-# Guests wait this long at most: for ever.
+# The duration of a guest's idle phase: effectively infinite.
 FOREVER_S = 1e9
 VMS = 9
 # The codes of each data flow's tasks, in turn, and what a VM needs to hold the data of one.
@@ -180,7 +180,7 @@ def jobs_of(seed: int, settings: VjobsSettings) -> list[Job]:
 
 
 class _Guests:
-    """Lets the guests compute as their data flow says, and watches what they are given."""
+    """Runs the guests' tasks in data-flow order, and records CPU use and `spread` violations."""
 
     def __init__(self, luc: SimulatedLuc, jobs: list[Job]) -> None:
         self._luc = luc
@@ -258,7 +258,7 @@ def run_vjobs(seed: int, settings: VjobsSettings, jobs: list[Job] | None = None)
     guests = _Guests(luc, jobs)
     began_s = simulation.now_s
     for number, job in enumerate(jobs):
-        # One after the other, so that the order of submission is theirs.
+        # Staggered, so that vjobs are submitted in list order.
         simulation.schedule(
             job.submit_s + 0.05 * number,
             partial(simulation.transmit, "h1", "user", address("h1", SCHEDULER), SubmitVjob(0, job.vjob)),

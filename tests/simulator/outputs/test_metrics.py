@@ -1,4 +1,4 @@
-"""The account of a run, against lives whose figures are known beforehand."""
+"""The metrics of runs whose figures are known beforehand."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Traces that say everything of each VM, in the simulator: who comes, who goes, who finds no room."""
+"""VM traces in the simulator: arrivals, departures, and refusals for lack of capacity."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def test_who_finds_no_room_is_refused(write: Write) -> None:
 
 
 def test_the_seed_draws_vms_of_a_larger_trace(write: Write) -> None:
-    """More than there are come several times."""
+    """If more VMs are requested than the trace has, some repeat."""
 
     def names(count: int, seed: int) -> list[str]:
         scenario = load_scenario(write(), [f"vms.count={count}", "duration_s=1000"])

@@ -22,7 +22,7 @@ from lucos.images.library import Library
 from lucos.images.mini import install_mini
 from lucos.lab import lab
 from lucos.lab.campaign.injection import Injection
-from lucos.lab.campaign.lab_testbed import LabGround
+from lucos.lab.campaign.lab_testbed import LabTestbed
 from lucos.lab.campaign.observer import Observer, Stamp
 from lucos.lab.campaign.report import Report, Row
 from lucos.lab.campaign.testbed import Ground
@@ -87,7 +87,7 @@ def run_campaign(seed: int, count: int, report: Path | None = None, say: Say = p
         install_mini(images, progress=say)
     name = f"campaign-{seed}"
     try:
-        found = run_on(LabGround(name, say), seed, count, report, say)
+        found = run_on(LabTestbed(name, say), seed, count, report, say)
     finally:
         lab.lab_down(name)
     if found.broken:
@@ -127,7 +127,7 @@ class Campaign:
         self._busy: dict[str, threading.Thread] = {}
         self._checkpoints: list[str] = []
         self._read: set[bytes] = set()
-        self._ground = ground or LabGround(name, say)
+        self._ground = ground or LabTestbed(name, say)
         self.ves = [parse_ve(_VE.format(name=ve, count=count)) for ve, count in (("shop", 3), ("blog", 2))]
         self.vms = [vm.id for ve in self.ves for vm in ve.vms]
         self._volumes = volumes_of(vm for ve in self.ves for vm in ve.vms)
@@ -161,7 +161,7 @@ class Campaign:
         return self._client().call(requests.Ps())
 
     def _new_events(self) -> list[Event]:
-        """Those that the hosts' files got since the last call. A wrong clock has dated some in the future."""
+        """The events logged since the last call. A skewed clock may have dated some in the future."""
         found = []
         for host in self._ground.hosts:
             file = self._ground.state_dir(host) / "events.jsonl"
@@ -182,7 +182,7 @@ class Campaign:
         before = {vm: self._observer.last(vm) for vm in self.vms}
         noticed_s: list[float] = []
         if fault.kind in CONDITIONS:
-            hit_s, *noticed_s = self._afflict(fault.kind, target)
+            hit_s, *noticed_s = self._inject_condition(fault.kind, target)
         else:
             hit_s = self._hit(fault.kind, target, before.get(target) if target in meant else None)
         self._calm(f"{fault.kind} ({target}) during {fault.meanwhile}")
@@ -215,18 +215,18 @@ class Campaign:
         """
         for _ in range(TRIES):
             hit_s = time.time()
-            mend = self._injection.inflict(kind, target)
+            repair = self._injection.inflict(kind, target)
             try:
                 if kind in _HELD:
                     time.sleep(HELD_S)
             finally:
-                mend()
+                repair()
             if before is None or self._restarts(target, before):
                 return hit_s
         self.report.lost.append(f"{target} was not started again after {kind}")
         return hit_s
 
-    def _afflict(self, kind: Kind, host: str) -> tuple[float, float]:
+    def _inject_condition(self, kind: Kind, host: str) -> tuple[float, float]:
         """Keep a fault up until its host reports the condition. Return when both began.
 
         Raises `LucError` if the host does not report it or its end, or no VM leaves a drive that fills up.
@@ -243,7 +243,7 @@ class Campaign:
         def running() -> set[str]:
             return {row.id for row in self._ps() if row.node == host and row.state == "running"}
 
-        mend = self._injection.inflict(kind, host)
+        repair = self._injection.inflict(kind, host)
         try:
             wait_until(lambda: reports(True), CONDITION_S, f"the condition {wanted} of {host}", poll_s=1.0)
             noticed_s = time.time()
@@ -251,8 +251,8 @@ class Campaign:
                 wait_until(lambda: bool(had - running()), CONDITION_S, f"a VM that leaves {host}", poll_s=1.0)
             time.sleep(max(hit_s + HELD_S - time.time(), 0.0))
         finally:
-            mend()
-        if wanted is not ConditionKind.LINK:  # which lasts for five minutes
+            repair()
+        if wanted is not ConditionKind.LINK:  # a link condition lasts for five minutes
             wait_until(lambda: reports(False), CONDITION_S, f"the end of {wanted} on {host}", poll_s=1.0)
         return hit_s, noticed_s
 
@@ -346,7 +346,7 @@ class Campaign:
         self._say(f"{len(self._checkpoints)} checkpoints were acknowledged, and have been checked")
 
     def check_disks(self) -> None:
-        """Stop and start all guests: at its boot each reads all its blocks, which `close` then judges."""
+        """Restart all guests, so that each reads back its blocks. `close` checks the results."""
         for ve in self.ves:
             if ve.name in self._busy:
                 self._busy[ve.name].join()

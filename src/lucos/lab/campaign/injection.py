@@ -82,7 +82,7 @@ class Injection:
         return partial(self._ground.run, host, "rm", "-f", _BALLAST)
 
     def _slow_link(self, host: str) -> Mend:
-        """A few hundred kilobytes a second out of the host, with a queue that delays all it sends."""
+        """Throttle the host's egress to 4 Mbit/s, with a queue that delays all packets."""
         queue = ("dev", self._ground.link, "root")
         slow = ("tbf", "rate", "4mbit", "burst", "32kbit", "latency", "300ms")
         self._ground.run(host, "tc", "qdisc", "add", *queue, *slow)

@@ -25,7 +25,7 @@ from lucos.simulator.campaign.faults import ANYWHERE
 HOSTS, SITES, RTT_MS, CPUS = 4, 2, 10.0, 1.0
 
 
-class LabGround:
+class LabTestbed:
     """Makes the lab `name`; `lucos.lab.lab_down` removes it."""
 
     kinds = ANYWHERE

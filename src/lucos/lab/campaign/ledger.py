@@ -14,16 +14,16 @@ FIRST_BYTE, BLOCK_BYTES, BLOCKS, STRIDE = 48 << 20, 512, 32768, 257
 _LINE = re.compile(r"(found|flushed|damaged) (\S+) (\d+)((?: \d+(?::\d+)?)*)\r?")
 
 Blocks = dict[int, int]
-"""By tag, the number of its last block."""
+"""Maps each session's tag to the number of its last block."""
 
 
 def lacking(blocks: Blocks, wanted: Blocks) -> Blocks:
-    """The tags of which `blocks` lacks some that are `wanted`."""
+    """The entries of `wanted` for which `blocks` is missing blocks."""
     return {tag: last for tag, last in wanted.items() if blocks.get(tag, 0) < last}
 
 
 def read_blocks(disk: BinaryIO) -> Blocks:
-    """What a raw disk holds, up to the first block that is missing."""
+    """Read the numbered blocks of a raw disk, up to the first missing block."""
     found = {}
     for number in range(1, BLOCKS):
         disk.seek(FIRST_BYTE + number * STRIDE % BLOCKS * BLOCK_BYTES)
@@ -52,7 +52,7 @@ class Session:
 
 @dataclass(frozen=True)
 class Setback:
-    """A guest found its disk without blocks that were flushed to it `before`, or even since."""
+    """Data loss: the session `after` found its disk without some blocks of the session `before`."""
 
     volume: str
     before: Session
@@ -67,7 +67,7 @@ class Setback:
 
 
 class Ledger:
-    """`sessions` are by the name of the volume. One thread may call `hear` while others ask."""
+    """Records guests' flushes in `sessions`, by volume name. One thread may call `hear` while others read."""
 
     def __init__(self) -> None:
         self.sessions: dict[str, list[Session]] = {}
@@ -94,7 +94,7 @@ class Ledger:
         return sessions[-1] if sessions else None
 
     def flushed(self, volume: str) -> Blocks:
-        """All that guests have ever flushed to a volume of this name."""
+        """All blocks that guests have ever flushed to a volume of this name."""
         return {session.tag: session.last for session in self.sessions.get(volume, ()) if session.last}
 
     def setbacks(self) -> list[Setback]:

@@ -74,7 +74,7 @@ class Observer:
         return _longest_gap_s((stamp.at_s for stamp in self._stamps[vm]), since_s)
 
     def flush_gap_s(self, vm: str, since_s: float) -> float:
-        """The same between two flushed blocks."""
+        """The longest time between two flushed blocks since `since_s`."""
         return _longest_gap_s(self._flushes_s[vm], since_s)
 
     def _listen(self) -> None:
@@ -99,7 +99,7 @@ class Observer:
         at, rest = self._read.get(log, (0, b""))
         try:
             with log.open("rb") as file:
-                if file.seek(0, os.SEEK_END) < at:  # it began again
+                if file.seek(0, os.SEEK_END) < at:  # the log was truncated
                     at, rest = 0, b""
                 file.seek(at)
                 said = file.read()

@@ -38,7 +38,7 @@ class Ground(Protocol):
         ...
 
     def run(self, host: str, *argv: str) -> None:
-        """Run a command there; raises `LucError` if it fails."""
+        """Run a command on the host. Raises `LucError` if it fails."""
         ...
 
     def kill_guest(self, host: str, pid: int) -> None:

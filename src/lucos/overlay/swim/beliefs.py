@@ -1,4 +1,4 @@
-"""What this node believes of the others: hearsay merged with what it knows at first hand, and suspicions."""
+"""Merges gossip about other hosts with this host's own probe results, and times suspicions."""
 
 from __future__ import annotations
 
@@ -34,17 +34,17 @@ class Parts(NamedTuple):
 
 class Beliefs:
     def __init__(self, parts: Parts) -> None:
-        self._world, self._settings, self._identity, self._table, self._post = parts
+        self._world, self._settings, self._identity, self._table, self._outbox = parts
         self._answered_s: dict[str, float] = {}
         self._suspicion_ends_s: dict[str, float] = {}
 
     def hear(
         self, record: Member, *, doubted: bool = False, sampled: bool = False, news: bool = True
     ) -> None:
-        """Take in what another node says of one; who is `doubted` to be dead is only suspected.
+        """Merge a gossiped record. With `doubted`, a host reported dead is only suspected.
 
-        A full view takes a stranger in only for a role, or as part of a new random sample (`sampled`).
-        Strangers that are no `news` to others are not told on.
+        A full view adds an unknown host only for a role, or as part of a new random sample (`sampled`).
+        Without `news`, records of unknown hosts are not gossiped further.
         """
         if record.node == self._world.node:
             self._hear_of_myself(record)
@@ -57,28 +57,28 @@ class Beliefs:
             return
         elif record.status is Status.DEAD and known.present:
             silent_s = self._world.now_s() - self._answered_s.get(record.node, float("-inf"))
-            # What this node knows at first hand is fresher than a claim from the other side of a cut.
+            # A direct answer is fresher than a claim from across a network partition.
             if doubted or silent_s < self._settings.suspicion_s:
                 record = msgspec.structs.replace(record, status=Status.SUSPECT)
         self._adopt(record, news)
 
     def accuse(self, node: str, status: Status) -> None:
-        """Claim that `node` is suspect or worse, if that is news, and tell everybody."""
+        """Mark `node` as suspect, dead or left, and broadcast the change, if any."""
         record = msgspec.structs.replace(self._table.members[node], status=status)
         if self._adopt(record):
-            self._post.broadcast(record)
+            self._outbox.broadcast(record)
 
     def announce(self) -> None:
-        """Tell everybody what this node now says of itself."""
+        """Broadcast this host's current record."""
         self._table.put(self._identity.record, self._world.now_s())
-        self._post.broadcast()
+        self._outbox.broadcast()
 
     def answered(self, node: str, sent_s: float) -> None:
         """`node` answered a probe that was sent at `sent_s`."""
         self._answered_s[node] = sent_s
 
     def slept(self, slept_s: float) -> None:
-        """This node was stalled: its suspicions last longer by that."""
+        """Extend all suspicion timeouts by the time for which this host was stalled."""
         for node in self._suspicion_ends_s:
             self._suspicion_ends_s[node] += slept_s
 
@@ -106,21 +106,21 @@ class Beliefs:
         self._world.emit(
             EventKind.MEMBER_REFUTED,
             record.node,
-            f"others held it for {record.status}{elsewhere}; it is alive",
+            f"other hosts considered it {record.status}{elsewhere}; it is alive",
         )
         self._identity.renew(record.incarnation + 1)
         self.announce()
 
     def _adopt(self, record: Member, news: bool = True) -> bool:
         now_s = self._world.now_s()
-        # In a full view a new face is no event: the node is not new, only this view of it.
+        # Adding a host to a full view emits no event: the host is new only to this view.
         stranger = record.node not in self._table.members
         quiet = stranger and self._table.full
         change = self._table.put(record, now_s)
         if change is None:
             return False
         if not quiet and (news or not stranger):
-            self._post.tell(msgspec.structs.replace(record, rtt_s=0.0))
+            self._outbox.tell(msgspec.structs.replace(record, rtt_s=0.0))
         self._suspicion_ends_s.pop(record.node, None)
         if record.status is Status.SUSPECT:
             self._suspicion_ends_s[record.node] = now_s + self._settings.suspicion_s

@@ -12,7 +12,7 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 def record_bytes(member: Member) -> int:
-    """What a record takes in a message."""
+    """The encoded size of a record, in bytes."""
     return len(_encoder.encode(member))
 
 

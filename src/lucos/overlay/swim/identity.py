@@ -1,4 +1,4 @@
-"""What this node says of itself, durable so that a restarted node is believed and finds its watchers."""
+"""This host's membership record. Persisted, so that its incarnation and watchers survive a restart."""
 
 from __future__ import annotations
 
@@ -34,21 +34,21 @@ class Identity:
         return self._saved.watchers
 
     def renew(self, incarnation: int) -> None:
-        """Take a higher incarnation, durable before anybody can hear of it."""
+        """Take a higher incarnation, and persist it before it is gossiped."""
         tags = {name: value for name, value in (self._base_tags | self._saved.tags).items() if value}
         self.record = msgspec.structs.replace(self.record, incarnation=incarnation, tags=tags)
         self._saved.incarnation = incarnation
         self._save()
 
     def place(self, coordinate: Coordinate) -> None:
-        """Tell from now on that this node is at `coordinate`: no news, so no new incarnation."""
+        """Set this host's coordinate, which needs no new incarnation."""
         self.record = msgspec.structs.replace(self.record, coordinate=coordinate)
 
     def leave(self) -> None:
         self.record = msgspec.structs.replace(self.record, status=Status.LEFT)
 
     def set_tags(self, tags: dict[str, str]) -> None:
-        """Raises `InputError` when they take too many bytes."""
+        """Update this host's tags. Raises `InputError` if they exceed `TAGS_BYTES_MAX`."""
         wanted = self._saved.tags | tags
         if len(msgspec.msgpack.encode(self._base_tags | wanted)) > TAGS_BYTES_MAX:
             raise InputError(

@@ -21,9 +21,9 @@ NEARER = 0.8
 
 
 class MemberTable:
-    """`members` has every known node, also the departed; `ring` the present others, `suspects` some of them.
+    """The membership view. `members` has all known hosts, `ring` the present peers, including `suspects`.
 
-    `changes` gather until `take_changes`. `attended` names nodes to keep whatever the bound.
+    `changes` accumulate until `take_changes`. Hosts in `attended` are kept regardless of the size limit.
     """
 
     def __init__(self, me: Member, settings: MembershipSettings) -> None:
@@ -35,7 +35,7 @@ class MemberTable:
         self._me = me.node
         self._position = ring_position(me.node)
         self._settings = settings
-        # Below this many, all that is heard of is held: a trim makes room for more than one at a time.
+        # Below this size, every host is added. A trim goes down to it, to free several slots at once.
         self._floor = settings.view_max - settings.view_max // 8
         self._departed_s: dict[str, float] = {}
         self.changes: list[Change] = []
@@ -45,11 +45,11 @@ class MemberTable:
 
     @property
     def full(self) -> bool:
-        """Whether the view may not hold all: what is heard of a stranger then needs a reason to be held."""
+        """Whether the view is near its size limit, so that unknown hosts are added only selectively."""
         return len(self.ring) >= self._floor
 
     def population(self) -> float:
-        """How many nodes there are: those held, or what the ring's density around this node tells."""
+        """The cluster's size: the view's size, or for a full view an estimate from the ring's density."""
         held = len(self.ring)
         if not self.full:
             return held + 1.0
@@ -59,7 +59,7 @@ class MemberTable:
         return max(held + 1.0, 2 * count * POSITIONS / (ahead + behind))
 
     def choice(self, node: str, random: Random) -> tuple[Member, ...]:
-        """What to tell `node` when all is too much: this node, a random sample, and who is near it."""
+        """The partial view to send to `node`: this host, a random sample, and the hosts near `node`."""
         count, where = self._settings.successors, ring_position(node)
         known = self.members.get(node)
         chosen = dict.fromkeys([self._me, *random.sample(self.ring.names, min(2 * count, len(self.ring)))])
@@ -70,9 +70,9 @@ class MemberTable:
         return tuple(self.members[name] for name in chosen)
 
     def put(self, record: Member, now_s: float) -> Change | None:
-        """Adopt `record` if it supersedes what is known; the transition, or None when nothing is new.
+        """Adopt `record` if it supersedes the known one. Return the transition, or None if nothing is new.
 
-        A departed node not known here is not adopted: its memory must be able to fade.
+        An unknown departed host is not adopted, so that its record can expire everywhere.
         """
         known = self.members.get(record.node)
         if not (supersedes(record, known) if known else record.present):
@@ -111,7 +111,7 @@ class MemberTable:
         self.members[node] = msgspec.structs.replace(member, rtt_s=smoothed)
 
     def located(self, node: str, coordinate: Coordinate | None) -> None:
-        """Remember where a known node says that it is."""
+        """Record the coordinate that a known host reports."""
         member = self.members.get(node)
         if member is not None and coordinate is not None and member.coordinate is not coordinate:
             self.members[node] = msgspec.structs.replace(member, coordinate=coordinate)
@@ -119,7 +119,7 @@ class MemberTable:
     # --- Roles --------------------------------------------------------------------------------------
 
     def watched(self) -> list[str]:
-        """Those this node must probe each period: its first living successors, and the attended."""
+        """The hosts to probe each period: the first live successors, and the hosts in `attended`."""
         if self._watched is None:
             alive = [n for n in self.ring.after(self._position, len(self.ring)) if n not in self.suspects]
             chosen = dict.fromkeys(alive[: self._settings.ring_successors])
@@ -139,7 +139,7 @@ class MemberTable:
         return self.ring.before(self._position, self._settings.successors)
 
     def finger(self, power: int) -> str:
-        """The first node at least 2**power positions on (itself unknown: the table must not be empty)."""
+        """The first peer at least 2**power ring positions ahead. The ring must not be empty."""
         return self.ring.after(self._position + 2**power, 1)[0]
 
     def fingers(self) -> dict[int, str]:
@@ -151,7 +151,7 @@ class MemberTable:
         return {power: self.finger(power) for power in range(nearest, POSITIONS.bit_length() - 1)}
 
     def nearest(self, where: Coordinate | None, count: int) -> list[str]:
-        """The present others that are nearest to `where`, of those whose place is known."""
+        """The `count` present peers nearest to `where`, among the peers that have a coordinate."""
         if where is None:
             return []
         placed = [
@@ -162,7 +162,7 @@ class MemberTable:
         return [node for _, node in nsmallest(count, placed)]
 
     def wants(self, record: Member) -> bool:
-        """Whether a stranger that is `record` would have a role here, or there is room for it anyway."""
+        """Whether to add an unknown host: the view is not full, or the host would have a role in it."""
         if not self.full:
             return True
         if record.status is not Status.ALIVE:
@@ -179,7 +179,7 @@ class MemberTable:
         return distance_s(mine, record.coordinate) < self._near_s * NEARER
 
     def _find_limits(self) -> tuple[int, int, list[int]]:
-        """How far on the last successor and the first predecessor are, and the finger of each bit length."""
+        """The ring distances to the farthest successor and predecessor, and to each finger."""
 
         def ahead(node: str) -> int:
             return ring_distance(self._position, ring_position(node))
@@ -189,7 +189,7 @@ class MemberTable:
         return ahead(self.successors()[-1]), ahead(self.predecessors()[-1]), fingers
 
     def trim(self, random: Random) -> None:
-        """Let go of members without a role, at random, when there are more than `view_max`."""
+        """Evict random members without a role when there are more than `view_max`."""
         if len(self.ring) <= self._settings.view_max + len(self.attended):
             return
         mine = self.members[self._me].coordinate
@@ -221,7 +221,7 @@ class MemberTable:
         return [node for node in self._departed_s if self.members[node].status is Status.DEAD]
 
     def forget(self, before_s: float, keep_max: int) -> None:
-        """Drop those that departed before `before_s`, and the earliest beyond `keep_max`."""
+        """Drop the hosts that departed before `before_s`, and the earliest beyond `keep_max`."""
         surplus = len(self._departed_s) - keep_max
         for rank, (node, at_s) in enumerate(list(self._departed_s.items())):
             if at_s < before_s or rank < surplus:

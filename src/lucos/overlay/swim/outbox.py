@@ -1,4 +1,4 @@
-"""What goes out by datagram: this node's own record, then what it is about, then news that still fit."""
+"""Builds datagrams: this host's record, then the records concerned, then the gossip that still fits."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Gossip = tuple[Member, ...]
 
 
 def at(member: Member) -> str:
-    """The address of a member's membership by IP and port: it needs no table to be reached."""
+    """The address of a member's membership actor by IP and port, which needs no name lookup."""
     return f"@{member.address}:{member.membership_port}/{MEMBERSHIP}"
 
 
@@ -32,13 +32,13 @@ class Outbox:
         self._news = GossipQueue(settings.retransmit_factor)
 
     def tell(self, record: Member) -> None:
-        """Let `record` ride on what is sent from now on."""
+        """Queue `record` to be piggybacked on outgoing datagrams."""
         self._news.add(record)
 
     def send(self, node: str, build: Callable[[Gossip], Datagram], about: Gossip = (), to: str = "") -> None:
-        """Send `build(gossip)` to `node`: my record, `about`, and what news still fits in a datagram.
+        """Send `build(gossip)` to `node`: this host's record, `about`, and the updates that still fit.
 
-        Who is not present gets no news: after a cut they would be old ones.
+        An absent host gets no updates, as they would be stale after a network partition.
         """
         to = to or address(node, MEMBERSHIP)
         message = build((self._identity.record, *about))
@@ -54,7 +54,7 @@ class Outbox:
         self._world.send(to, message)
 
     def broadcast(self, *about: Member) -> None:
-        """Urgent news to `fanout` members: any, or in a full view first those that probably know the node."""
+        """Send an urgent update to `fanout` members. A full view prefers the subject's ring neighbours."""
         chosen: dict[str, None] = {}
         if self._table.full and about:
             ring, position = self._table.ring, ring_position(about[0].node)

@@ -1,4 +1,4 @@
-"""Probes: whom a node pings each period, who helps when no answer comes, and what answers tell."""
+"""SWIM probes: the choice of targets, indirect probes, and acknowledgements."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ class _Relay(NamedTuple):
 
 class Prober:
     def __init__(self, parts: Parts, beliefs: Beliefs, vivaldi: Vivaldi) -> None:
-        self._world, self._settings, self._identity, self._table, self._post = parts
+        self._world, self._settings, self._identity, self._table, self._outbox = parts
         self._beliefs = beliefs
         self._vivaldi = vivaldi
         self._probes: dict[int, _Probe] = {}
         self._relays: dict[int, _Relay] = {}
-        # Whose turn it is, the next one last: near ones, and all in random order.
+        # Queues of probe targets, the next one last: near hosts, and all hosts in random order.
         self._near: list[str] = []
         self._any: list[str] = []
         self._near_turn = False
@@ -53,7 +53,7 @@ class Prober:
             self._relays = {s: r for s, r in self._relays.items() if r.at_s > late_s}
 
     def help(self) -> bool:
-        """Ping again who has not answered, and ask others to; whether anybody has not."""
+        """Repeat unanswered pings, also through helpers. Return whether any probe is unanswered."""
         for sequence, probe in list(self._probes.items()):
             member = self._table.members.get(probe.target)
             if member is None:
@@ -66,13 +66,13 @@ class Prober:
         return bool(self._probes)
 
     def accuse(self) -> None:
-        """Suspect who has not answered at all."""
+        """Suspect the hosts that answered neither directly nor through helpers."""
         for probe in self._probes.values():
             if probe.target in self._table.members:
                 self._beliefs.accuse(probe.target, Status.SUSPECT)
 
     def clear(self) -> None:
-        """The probes on their way mean nothing."""
+        """Discard all pending probes."""
         self._probes.clear()
 
     def soon(self, node: str) -> None:
@@ -81,8 +81,11 @@ class Prober:
         self._near_turn = True
 
     def _targets(self) -> list[str]:
-        """Whom to probe now: the next on the ring and the attended, so that each is surely watched; one near
-        and any one by turns, so that places are known at both scales; the suspects, so that they hear of it.
+        """This period's probe targets.
+
+        Ring successors and attended hosts are always probed, so that each host is watched. A near host and a
+        random host alternate, so that coordinates are accurate at both scales. Suspects are probed so that
+        they can refute.
         """
         targets = list(self._table.watched())
         other = self._turn()
@@ -117,7 +120,7 @@ class Prober:
     def ping(self, target: str, sequence: int = FIRST_CONTACT) -> None:
         member = self._table.members[target]
         about = () if member.status is Status.ALIVE else (member,)
-        self._post.send(target, lambda gossip: SwimPing(sequence, gossip), about)
+        self._outbox.send(target, lambda gossip: SwimPing(sequence, gossip), about)
 
     def _ask_help(self, target: Member, sequence: int) -> None:
         where = at(target)
@@ -125,8 +128,8 @@ class Prober:
         def request(gossip: Gossip) -> SwimPingRequest:
             return SwimPingRequest(sequence, target.node, where, gossip)
 
-        for helper in self._post.sample(self._settings.helpers, but=target.node):
-            self._post.send(helper, request)
+        for helper in self._outbox.sample(self._settings.helpers, but=target.node):
+            self._outbox.send(helper, request)
 
     def relay(self, request: SwimPingRequest) -> None:
         """Ping for another node; its address comes with the request, as this view may not hold the target."""
@@ -137,7 +140,7 @@ class Prober:
             self.ping(request.target, self._sequence)
         else:
             sequence = self._sequence
-            self._post.send(request.target, lambda gossip: SwimPing(sequence, gossip), to=request.where)
+            self._outbox.send(request.target, lambda gossip: SwimPing(sequence, gossip), to=request.where)
 
     def acknowledged(self, sequence: int, node: str) -> None:
         """An answer of `node`: to a probe of this node, or to one that it made for another."""
@@ -150,4 +153,4 @@ class Prober:
                 self._vivaldi.measured(node, rtt_s, self._table.members[node].coordinate)
         relay = self._relays.pop(sequence, None)
         if relay is not None:
-            self._post.send(relay.requester, lambda gossip: SwimAck(relay.sequence, gossip), to=relay.to)
+            self._outbox.send(relay.requester, lambda gossip: SwimAck(relay.sequence, gossip), to=relay.to)

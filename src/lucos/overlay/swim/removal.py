@@ -1,4 +1,4 @@
-"""Declaring a node left for good because a human says so: never one that answers."""
+"""Removes a host from membership at an admin's request, unless the host still answers."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from lucos.overlay.ring_lookup import Finder
 from lucos.overlay.swim.beliefs import Beliefs, Parts
 from lucos.overlay.swim.prober import Prober
 
-# The node is asked so often, at this interval, before it counts as silent.
+# The number and interval of pings before a host counts as unreachable.
 TRIES = 4
 INTERVAL_S = 0.3
 FORWARD_TIMEOUT_S = 3.0
 
 
 class Removals:
-    """`pending` has the nodes that are asked whether they are there."""
+    """Handles `Remove`. `pending` has the hosts that are being probed before their removal."""
 
     def __init__(self, parts: Parts, beliefs: Beliefs, prober: Prober, finder: Finder, calls: Calls) -> None:
         self._world, _, _, self._table, _ = parts
@@ -28,7 +28,7 @@ class Removals:
         self.pending: dict[str, tuple[int, str]] = {}
 
     def remove(self, message: Remove, sender: str) -> None:
-        """Ask the node first; who does not hold it passes the order on to the owner of its name."""
+        """Probe the host before removal. For an unknown host, forward the request to its name's owner."""
         node = message.node
         known = self._table.members.get(node)
         if node == self._world.node:
@@ -48,13 +48,13 @@ class Removals:
             self._refuse(message, sender, f"no member is called {node}")
 
     def answers(self, node: str) -> None:
-        """`node` was heard of while it is being removed."""
+        """Refuse the pending removal of `node`, which has answered."""
         call_id, sender = self.pending.pop(node)
         error = f"{node} answers: stop its agent first (luc agent), then remove it"
         self._world.send(sender, Removed(call_id, False, error))
 
     def go_on(self, message: SwimRemovalEnds) -> None:
-        """Ask again; at last declare it."""
+        """Probe the host again, or mark it as left after the last try."""
         node = message.node
         if node not in self.pending:
             return
@@ -64,7 +64,7 @@ class Removals:
         call_id, sender = self.pending.pop(node)
         if node in self._table.members:
             self._beliefs.accuse(node, Status.LEFT)
-        # One that was forgotten meanwhile is gone as well.
+        # A host that was dropped from the view meanwhile also counts as removed.
         self._world.send(sender, Removed(call_id, True))
 
     def _try(self, node: str, tries: int) -> None:

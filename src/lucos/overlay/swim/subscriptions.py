@@ -9,7 +9,7 @@ from lucos.overlay.ring_lookup import Finder
 from lucos.overlay.swim.beliefs import Beliefs, Parts
 from lucos.overlay.vivaldi import distance_s, moved_s
 
-# A place that moved by this much, and by this part of its distance, is worth telling.
+# A coordinate is reported if it moved by this much, and by this fraction of its distance.
 MOVED_S = 0.0005
 MOVED_PART = 0.1
 
@@ -27,7 +27,7 @@ class Subscriptions:
         self._world.send(watcher, self._view())
 
     def publish(self) -> None:
-        """Tell the changes since the last time, if any."""
+        """Send pending membership changes to the subscribers."""
         changes = self._table.take_changes()
         watchers = dict.fromkeys([*self._identity.watchers, *self._attended])
         if changes and watchers:
@@ -36,7 +36,7 @@ class Subscriptions:
                 self._world.send(watcher, message)
 
     def refresh(self) -> None:
-        """Tell where members are now, if some have moved since the last time."""
+        """Send the view to the watchers if coordinates have moved since the last refresh."""
         members = self._table.members
         mine = self._identity.record.coordinate
         moved = False
@@ -73,7 +73,7 @@ class Subscriptions:
             if holders and holders[0].node == node:
                 self._beliefs.hear(holders[0], sampled=True)
             elif node in self._table.attended and node not in self._table.members:
-                # Nobody is there any more: that is what the sender wants to hear in time.
+                # The host was not found: report it as dead at once.
                 gone = Change(node, "", Status.DEAD)
                 self._world.send(sender, self._view((gone,)))
 

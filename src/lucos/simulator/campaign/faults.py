@@ -1,4 +1,4 @@
-"""What breaks, and what is being done just then: drawn by seed, for any world."""
+"""Seeded sequences of faults and concurrent operations, for real and simulated campaigns."""
 
 from __future__ import annotations
 
@@ -53,9 +53,9 @@ class Meanwhile(StrEnum):
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """`pick` chooses the host, site or VM among those that can be hit (modulo their number).
+    """One fault. `pick` chooses among the eligible hosts, sites or VMs (modulo their number).
 
-    The fault comes `after_s` after what is done `meanwhile` has begun.
+    The fault is injected `after_s` after the operation `meanwhile` has started.
     """
 
     kind: Kind
@@ -65,7 +65,7 @@ class Fault(msgspec.Struct, frozen=True):
 
 
 def draw(seed: int, count: int, among: Collection[Kind] = ANYWHERE) -> list[Fault]:
-    """`count` faults, each kind `among` them as often as any other, in an order by `seed`."""
+    """Draw `count` faults in a seeded order, with the kinds in `among` equally frequent."""
     random = Random(f"{seed}/campaign")
     kinds: list[Kind] = []
     while len(kinds) < count:

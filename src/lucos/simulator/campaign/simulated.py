@@ -1,4 +1,4 @@
-"""A fault campaign in the simulated world, with the laws checked against what really runs."""
+"""A simulated fault campaign. Invariants are checked against the VMs that really run."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ CALM_S = 180.0
 
 
 class CampaignFailed(AssertionError):
-    """What was promised does not hold; the message says how to replay it."""
+    """An invariant was violated during a campaign. The message says how to replay it."""
 
 
 def _ve(name: str, count: int, *, memory: bool) -> VirtualEnvironment:
@@ -67,7 +67,7 @@ class SimulatedCampaign:
         self.vms = [vm.id for ve in self.ves.values() for vm in ve.vms]
 
     def run(self) -> None:
-        """Raises `CampaignFailed`."""
+        """Run the campaign. Raises `CampaignFailed` if an invariant is violated."""
         self.luc.settle()
         for ve in self.ves.values():
             self._ask("h1", partial(RunVe, ve=ve))
@@ -75,15 +75,15 @@ class SimulatedCampaign:
         for number, fault in enumerate(self.faults, 1):
             self._begin(fault)
             self._pass(fault.after_s)
-            mend = self._break(fault)
+            repair = self._break(fault)
             self._pass(HELD_S if fault.kind in _HELD else 1.0)
-            mend()
+            repair()
             self._calm(f"fault {number}, {fault.kind} during {fault.meanwhile}")
 
     # --- what people do ---------------------------------------------------------------------------------
 
     def _ask(self, node: str, question: Callable[[int], Message]) -> None:
-        """Ask the tracker of a node; nobody waits for the answer."""
+        """Send a request to a host's VE tracker, without waiting for the answer."""
         if self.simulation.nodes[node].up:
             self.simulation.transmit(node, "people", ENVIRONMENTS, question(0))
 
@@ -104,7 +104,7 @@ class SimulatedCampaign:
     # --- what breaks ------------------------------------------------------------------------------------
 
     def _break(self, fault: Fault) -> Callable[[], None]:
-        """Have it happen; what is returned mends it."""
+        """Inject the fault. Return a function that repairs it."""
         luc, names, network = self.luc, self.luc.names, self.simulation.network
         host = names[fault.pick % HOSTS]
         others = [name for name in names if name != host]
@@ -141,9 +141,9 @@ class SimulatedCampaign:
                 luc.registry.unavailable = True
             case _:
                 pass
-        return self._mend_cuts
+        return self._heal
 
-    def _mend_cuts(self) -> None:
+    def _heal(self) -> None:
         self.simulation.network.heal()
         self.luc.registry.cut_off.clear()
         self.luc.registry.unavailable = False
@@ -156,7 +156,7 @@ class SimulatedCampaign:
             self._fail(f"ran twice: {self.luc.fleet.broken[0]}")
 
     def _calm(self, after: str) -> None:
-        """Everything that can run runs again; VEs that people suspended are resumed by them."""
+        """Resume suspended VEs, wait until all VMs run, and check that nothing was lost."""
         until_s = self.simulation.now_s + CALM_S
         while missing := [vm for vm in self.vms if vm not in self.luc.fleet.running()]:
             if self.simulation.now_s > until_s:
@@ -172,7 +172,7 @@ class SimulatedCampaign:
             self._fail(f"an actor failed: {self.simulation.failures[0]}")
 
     def _check_checkpoints(self, after: str) -> None:
-        """Of those that were acknowledged the newest are on record, and all of them is in the store."""
+        """Check that the newest acknowledged checkpoints are in the registry, with their disks stored."""
         acknowledged = [event for event in self.simulation.events if event.kind == EventKind.VE_CHECKPOINT]
         for name, ve in self.ves.items():
             mine: list[Any] = [event.data["number"] for event in acknowledged if event.subject == name]

@@ -5,8 +5,8 @@ counts until the next one, except energy, which is linear between the two. The p
 3.0.3's (PowerDatacenter, HostDynamicWorkload, VmSchedulerTimeSharedOverSubscription, Helper) and are kept on
 purpose:
 
-- a VM that wants nothing at an instant has ended and is gone for good;
-- a VM that moves gets 90 % at its source and takes 10 % at its destination, which counts as overloaded
+- a VM that demands no CPU at an instant is removed permanently;
+- a migrating VM gets 90 % at its source and takes 10 % at its destination, which counts as overloaded
   meanwhile, because the whole of what the VM wants is held against the tenth that it gets there;
 - RAM is asked for at boot only, and a switched-off host draws nothing and is ready at once.
 """
@@ -65,7 +65,7 @@ class Account:
         self._host_allocated = np.zeros(len(self.vms_of))
 
     def advance(self, time_s: float) -> None:
-        """Account for the time until `time_s`, look at the loads there, and let go of VMs that have ended."""
+        """Account for the time until `time_s`, sample the loads, and remove finished VMs."""
         elapsed_s = time_s - self.time_s
         self._charge(elapsed_s)
         before = self.utilisation
@@ -78,9 +78,9 @@ class Account:
         self._end_idle()
 
     def start(self, moves: Sequence[Move]) -> list[tuple[float, list[Move]]]:
-        """Begin moves at this instant; returns when they end, soonest first, with the moves that end there.
+        """Start migrations now. Return them grouped by end time, earliest first.
 
-        A VM may be moved twice at once; it then ends at the last destination and both count, as in CloudSim.
+        As in CloudSim, a VM may migrate twice at once: both count, and the last destination wins.
         """
         ends: dict[float, list[Move]] = {}
         for vm, host in moves:
@@ -94,7 +94,7 @@ class Account:
         return sorted(ends.items())
 
     def finish(self, moves: Sequence[Move]) -> None:
-        """The moves end at this instant: their VMs run where they went to."""
+        """Complete these migrations: their VMs now run on the destinations."""
         for vm, host in moves:
             self.vms_of[self.placement[vm]].remove(vm)
             self.vms_of[host].remove(vm)
@@ -112,7 +112,7 @@ class Account:
         return now + (self._load[:, int(step) + 1] - now) / STEP_S * rest_s
 
     def _charge(self, elapsed_s: float) -> None:
-        """What held since the last instant counts for `elapsed_s`."""
+        """Add the current allocation, held for `elapsed_s`, to the totals."""
         totals = self.totals
         active = self._host_allocated > 0
         totals.active_s += elapsed_s * int(active.sum())
@@ -146,7 +146,7 @@ class Account:
         self.utilisation = np.where((share > 1) & (share < 1.01), 1.0, share)
 
     def _end_idle(self) -> None:
-        """VMs that want nothing and are not on the move have ended."""
+        """Remove the VMs that demand no CPU and are not migrating."""
         ended = (self.requested == 0) & (self.placement != GONE) & ~self._moving
         for vm in np.flatnonzero(ended).tolist():
             self.vms_of[self.placement[vm]].remove(vm)
@@ -154,5 +154,5 @@ class Account:
 
 
 def _sums(of: Ints, values: Floats, count: int) -> Floats:
-    """[count] the sums of values by what they are of, each added up in their order, as CloudSim does."""
+    """Sum `values` into `count` groups by the indexes in `of`, in order, as CloudSim does."""
     return np.bincount(of, values, count).astype(np.float64)

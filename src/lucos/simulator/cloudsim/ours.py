@@ -8,8 +8,7 @@ from lucos.simulator.cloudsim.datacenter import Datacenter
 
 
 class Consolidate:
-    """Tells the consolidator what CloudSim lets its policies know. RAM is left out, as CloudSim leaves it
-    out."""
+    """Runs the consolidator on the data that CloudSim's policies get. RAM is ignored, as in CloudSim."""
 
     def __init__(self, centre: Datacenter, settings: ConsolidationSettings) -> None:
         columns = (centre.host_mips.tolist(), centre.core_mips.tolist(), centre.watts.tolist())

@@ -60,9 +60,9 @@ def _boot(centre: Datacenter, choose: Callable[[Bools, Floats, int], int]) -> In
 
 
 class _Load(NamedTuple):
-    """What is known of some hosts, in arrays over them. `score` is what a policy holds against their VMs.
+    """The load of some hosts, as arrays over hosts. `score` is the sum of the policy's scores of their VMs.
 
-    `aged` counts VMs with a history longer than a regression takes.
+    `aged` counts the VMs with enough history for a regression.
     """
 
     mips: Floats
@@ -95,7 +95,7 @@ class _Plan:
         self._recount(host)
 
     def _recount(self, host: int) -> None:
-        """Sums in order of arrival, as CloudSim's are, so that ties fall alike."""
+        """Recompute a host's totals. Sums follow the order of arrival, so ties break as in CloudSim."""
         vms, core = self.vms_of[host], self.centre.core_mips[host]
         capacity = self.centre.host_mips[host]
         wanted = [float(self.requested[vm]) for vm in vms]
@@ -133,7 +133,7 @@ class _Plan:
 
 
 class Mmt:
-    """A policy that selects VMs by minimum migration time, whatever it calls overloaded."""
+    """A policy that selects VMs by minimum migration time. Subclasses define overload."""
 
     def scores(self, account: Account) -> tuple[Floats, Ints]:
         """[V] what each VM adds to its host's score, and whether it has a long history (0 or 1)."""
@@ -192,7 +192,7 @@ class Mmt:
 
 
 class ThrMmt(Mmt):
-    """Overloaded is a host whose VMs want more than `threshold` of its MIPS."""
+    """Static threshold: a host is overloaded if its VMs demand more than `threshold` of its MIPS."""
 
     def __init__(self, threshold: float = 0.8) -> None:
         self._threshold = threshold
@@ -205,9 +205,10 @@ class ThrMmt(Mmt):
 
 
 class LrMmt(Mmt):
-    """Overloaded is a host that a line through the last ten samples, times `safety`, brings to its MIPS.
+    """Local regression: a host is overloaded if its forecast load, times `safety`, reaches its MIPS.
 
-    CloudSim means to weight the samples (Loess), but its weights are never used: the line is a plain one.
+    The forecast is a line through the last ten samples. CloudSim intends to weight them (Loess), but never
+    uses its weights, so the fit is unweighted.
     """
 
     def __init__(self, safety: float = 1.2) -> None:

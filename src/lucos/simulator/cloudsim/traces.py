@@ -12,7 +12,7 @@ from lucos.simulator.workload.injectors import generator, read_planetlab
 
 SAMPLES = round(DAY_S / STEP_S)
 
-# Fitted to 2011-03-03 by eye: means are lognormal, and the smaller the mean, the wilder the VM.
+# An informal fit to 2011-03-03: means are lognormal, and VMs with smaller means vary more.
 _LOG_MEAN_PCT, _LOG_MEAN_SPREAD = 1.93, 1.09
 _MEAN_PCT_RANGE = (0.5, 90.0)
 _WILD, _WILD_EXPONENT, _WILD_SPREAD = 1.65, -0.45, 0.5
@@ -22,7 +22,7 @@ _SLOW_SAMPLES = 50.0
 
 
 def read_day(path: Path) -> Floats:
-    """[V, SAMPLES] CPU in 0..1, VMs in the order of file names; raises `InputError` for what is no day."""
+    """Read a day as [V, SAMPLES] CPU in 0..1, ordered by file name. Raises `InputError` if too short."""
     load = read_planetlab(path) / 100
     if load.shape[1] < SAMPLES:
         words = f"the trace has {load.shape[1]} samples a VM, a day has {SAMPLES}"

@@ -1,7 +1,7 @@
-"""Exhaustive exploration of small worlds of production actors: every order of messages, timers and a crash.
+"""Model checking of production actors on a few hosts: every order of messages, timers and a crash.
 
-`Explorer(case).explore()` sees all states of a case within its bounds, or finds the shortest way to one that
-breaks a law; `tell` makes a story of it. `docs/reference/development.md` says what is covered.
+`Explorer(case).explore()` visits all states of a case within its bounds, or finds the shortest path to an
+invariant violation. `tell` formats that path. `docs/reference/development.md` says what is covered.
 """
 
 from typing import TYPE_CHECKING

@@ -1,4 +1,4 @@
-"""What is explored: the nodes of a case, what may happen to them, and the laws that must hold throughout."""
+"""A model-checking case: its hosts, its possible faults and its invariants."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from lucos.simulator.explore.node import Emitted, ExploredNode, Letter, Sent
 
 
 class Bounds(NamedTuple):
-    """How much may go wrong in one execution; without any of it, letters arrive before the next alarm rings.
+    """The fault budget of one execution. Without faults, messages arrive before the next timer fires.
 
-    `crashes` of agents and their `returns` (the others return in the end), `losses` of letters between nodes,
-    `overtakes`: how often time may pass while letters are under way, `waits`: the same while only things are
-    under way that take as long as they like (`Slow`, news of a death, orders from outside). `passes` is how
-    often time may pass at all before exploration ends.
+    `crashes` and `returns` count agent crashes and restarts; other crashed agents restart at the end.
+    `losses` counts lost messages between hosts. `overtakes` is how often time may advance while messages are
+    in flight. `waits` is the same while only messages with unbounded delay are in flight (`Slow`, failure
+    notices, external requests). `passes` is how often time may advance at all.
     """
 
     crashes: int = 0
@@ -27,8 +27,10 @@ class Bounds(NamedTuple):
 
 
 class Told(NamedTuple):
-    """What one step did, for laws that compare before and after; `facts` are of the node that stepped,
-    `world` those of all nodes after it."""
+    """The effects of one step, for invariants that compare the states before and after.
+
+    `facts` describe the host that took the step, and `world` all hosts after the step.
+    """
 
     node: str
     facts: Any
@@ -39,13 +41,13 @@ class Told(NamedTuple):
 
 
 class Case:
-    """A small world to explore. `name` names it in replays; subclasses say what is in it.
+    """A small system to model-check, defined by a subclass. `name` identifies it in replays.
 
-    Messages of the types in `inert` change nothing whoever gets them, and are not sent.
-    `ignored` (`Class.attribute`) and `memory_s` (how far back the past matters) shape what counts as the same
-    state, and must not hide anything that behaviour depends on. With `ends_at_rest` a story is over when the
-    world has come to rest. Exploration begins after `rings_before` alarms, when `ready`; the agents of
-    `newcomers` start for the first time later, as if they returned.
+    Messages of the types in `inert` have no effect, and are not sent. `ignored` (`Class.attribute`) and
+    `memory_s` (how far back the past matters) define state equality. They must not hide anything that
+    behaviour depends on. With `ends_at_rest`, a path ends at quiescence. Exploration starts when
+    `rings_before` timers have fired and `ready` is true. The agents of `newcomers` first start later, as if
+    restarted.
     """
 
     name = ""
@@ -66,32 +68,32 @@ class Case:
         raise NotImplementedError
 
     def renumber(self, _node: ExploredNode) -> None:
-        """Time passed: start over with numbers that only tell letters apart, if none can still come."""
+        """After time advances, reset sequence numbers if no reply can still arrive."""
 
     def orders(self) -> Iterable[tuple[str, Letter]]:
-        """Letters from outside and the nodes they are for; each comes at any time, in any order."""
+        """External requests and their target hosts. Each may arrive at any time, in any order."""
         return ()
 
     def news(self, _node: str, _up: bool) -> Iterable[tuple[str, Letter]]:
-        """Who hears of it when a node crashed or came back; each takes as long as it likes, in order."""
+        """The notices of a host's crash or restart, with their receivers. Ordered, with unbounded delay."""
         return ()
 
     def ready(self, _facts: tuple[Any, ...]) -> bool:
-        """Whether the world, left in peace, has come to where exploration begins."""
+        """Whether the fault-free startup has reached the state where exploration starts."""
         return True
 
-    # --- laws ---------------------------------------------------------------------------------------
+    # --- invariants ---------------------------------------------------------------------------------
 
     def facts(self, node: ExploredNode) -> Any:
-        """What laws need to know of a node."""
+        """The part of a host's state that the invariants read."""
         raise NotImplementedError
 
     def ledger(self) -> Hashable:
-        """What laws remember of the past at the beginning."""
+        """The initial value of the ledger: the history that invariants keep."""
         return ()
 
     def account(self, ledger: Any, _told: Told) -> tuple[Hashable, str]:
-        """The ledger after a step, and which law the step broke ("" for none)."""
+        """The ledger after a step, and the invariant that the step violated ("" for none)."""
         return ledger, ""
 
     def crashed(self, ledger: Any, _node: str, _facts: tuple[Any, ...]) -> Any:
@@ -99,14 +101,17 @@ class Case:
         return ledger
 
     def broken(self, facts: tuple[Any, ...], ledger: Any) -> str:
-        """Which law does not hold in this state, "" when all do."""
+        """The invariant violated in this state, or "" if all hold."""
         raise NotImplementedError
 
     def released(self, _facts: tuple[Any, ...]) -> bool:
-        """Whether all that must end also with crashed nodes gone for good has ended."""
+        """Whether all activity has finished that must finish even if crashed hosts never restart."""
         return True
 
     def rested(self, facts: tuple[Any, ...]) -> bool:
-        """Whether all that must come to an end has. Left in peace (nothing goes wrong any more) it must come
-        from every state: first `released`, then the crashed nodes are back, then this."""
+        """Whether the system is quiescent.
+
+        Without further faults, every state must reach `released`, and then, after crashed hosts restart,
+        quiescence.
+        """
         raise NotImplementedError

@@ -14,7 +14,7 @@ Make = Callable[[], Case]
 
 def _dvms(name: str, bounds: Bounds) -> Make:
     rooms, vms, drained = {
-        # One host must be emptied and the other has room.
+        # One host must be drained, and the other has free capacity.
         "two": ((1, 1), (1, 0), ("h1",)),
         # The next host is full: the partition must grow.
         "three": ((1, 1, 1), (1, 1, 0), ("h1",)),
@@ -31,7 +31,7 @@ def _swim(name: str, count: int, bounds: Bounds, *, joining: bool = False) -> Ma
 
 
 def _ring(name: str, bounds: Bounds, *, newcomers: tuple[str, ...] = (), exchanges: bool = True) -> Make:
-    # Who owns the key is the one node that the asker does not know.
+    # The key's owner is the one host that the requester does not know.
     asks = ("i", "k3") if bounds.waits else ("", "")
     return lambda: RingCase(name, bounds=bounds, newcomers=newcomers, asks=asks, exchanges=exchanges)
 

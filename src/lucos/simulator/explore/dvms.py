@@ -1,7 +1,7 @@
-"""Exploring DVMS: the production trackers `Dvms` and `Host` on a few hosts that must be emptied.
+"""Model-checks DVMS: the production trackers `Dvms` and `Host` on a few hosts, some of them draining.
 
-A drained host is a violation that needs no measurement. Around them: hypervisors, a solver that takes as long
-as it likes (the production solver's answers) and a membership that is told of deaths (see `hardware`).
+A draining host is a violation that needs no measurement. `hardware` has the stubs: hypervisors, the
+production solver with unbounded delay, and a membership that is notified of crashes.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class DvmsFacts(NamedTuple):
 
 
 class MoveOrder(NamedTuple):
-    """A move that an ISP ordered; `bound` are its ends whose agents have lived all along."""
+    """A migration that a DVMS partition ordered. `bound` are its hosts whose agents have not crashed."""
 
     vm: str
     partition: str
@@ -55,7 +55,7 @@ class MoveOrder(NamedTuple):
 
 
 class Ledger(NamedTuple):
-    """`forgot` pairs nodes whose agent crashed with the partitions of that time: it knows no more of them."""
+    """History for the invariants. `forgot` pairs crashed hosts with the partitions that existed then."""
 
     moves: tuple[MoveOrder, ...] = ()
     absorbed: tuple[tuple[str, str], ...] = ()
@@ -63,9 +63,9 @@ class Ledger(NamedTuple):
 
 
 class DvmsCase(Case):
-    """`rooms` is how many VMs each host holds, `vms` how many it has; those of `drained` shall have none.
+    """A DVMS case. `rooms` is each host's capacity in VMs, `vms` its VM count. `drained` must be emptied.
 
-    With `solvable` False there may be no way to do that: partitions must end, violations need not.
+    With `solvable` False there may be no solution: partitions must end, but violations need not.
     """
 
     inert = (Warm, RemindMe)
@@ -89,7 +89,7 @@ class DvmsCase(Case):
             for host, n in zip(self.nodes, vms, strict=True)
         }
         self._drained = drained
-        # Each host has looked at its VMs.
+        # Start after each host has sampled its VMs.
         self.rings_before = len(self.nodes)
         self._solvable = solvable
         # Times that are multiples of each other: else hosts drift into ever new phases, all alike.
@@ -123,7 +123,7 @@ class DvmsCase(Case):
             if other != node:
                 yield other, Letter(MEMBERSHIP, address(other, MEMBERSHIP), News(node, up))
 
-    # --- laws -----------------------------------------------------------------------------------------
+    # --- invariants -----------------------------------------------------------------------------------
 
     def facts(self, node: ExploredNode) -> DvmsFacts:
         hypervisor, dvms = node.actors.get(HYPERVISOR), node.actors.get(SCHEDULER)
@@ -162,7 +162,7 @@ class DvmsCase(Case):
         return ledger._replace(moves=tuple(sorted(moves)), absorbed=absorbed), law
 
     def _regranted(self, told: Told, absorbed: tuple[tuple[str, str], ...]) -> str:
-        """Law 1 across a step: a grant ends, or is handed over, before the next; its version only grows."""
+        """Invariant 1: a grant ends or is handed over before the next, and its version only grows."""
         before, after = told.facts_before, told.facts
         if before.granted == after.granted:
             if after.granted and after.version < before.version:
@@ -214,10 +214,10 @@ class DvmsCase(Case):
         return ""
 
     def released(self, facts: tuple[DvmsFacts, ...]) -> bool:
-        """Law 3: nobody is granted and nothing moves."""
+        """Invariant 3: no host is granted to a partition, and no VM migrates."""
         return not any(f.granted or any(how for _, how in f.domains) for f in facts)
 
     def rested(self, facts: tuple[DvmsFacts, ...]) -> bool:
-        """Laws 3 and 5: and those drained have no VM, if there is a solution."""
+        """Invariants 3 and 5: `released`, all hosts are up, and drained hosts are empty if possible."""
         left = self._solvable and any(f.domains for f in facts if f.name in self._drained)
         return self.released(facts) and all(f.up for f in facts) and not left

@@ -1,10 +1,9 @@
-"""Exhaustive exploration of production actors, as a model checker does it: every order of deliveries,
-alarms, losses and crashes within the bounds of a case.
+"""A model checker for production actors: every order of deliveries, timers, losses and crashes.
 
-Time is global and passes only when an alarm rings; alarms ring in the order they are due, those due together
-in every order. A letter may arrive at any moment, so also after alarms that rang meanwhile (`Bounds` say how
-often). Search is breadth first, so the path to a broken law is a shortest one. From each new state the
-world is also left in peace (letters first, then alarms, nothing goes wrong): it must come to rest.
+Time is global, and advances only when a timer fires. Timers fire in order of due time, and simultaneous
+timers in every order. A message may arrive at any moment, even after later timers (`Bounds` says how often).
+The search is breadth first, so a counterexample is a shortest one. Each new state is also run without faults
+(messages first, then timers), and must reach quiescence.
 """
 
 from __future__ import annotations
@@ -17,9 +16,9 @@ from lucos.simulator.explore.case import Bounds, Case, Told
 from lucos.simulator.explore.node import Emitted
 from lucos.simulator.explore.steps import CRASH, FIRE, START, Mailed, Outcome, Steps
 
-# Channels whose letters may be taken in any order; all others are first in, first out.
+# Channels that may deliver messages in any order. All others are first in, first out.
 UNORDERED = ("datagram", "slow", "orders")
-# Those on which letters take as long as they like.
+# Channels with unbounded delay.
 PATIENT = ("slow", "orders", "news")
 LOSSY = ("datagram", "stream")
 CALM_STEPS_MAX = 5000
@@ -30,7 +29,7 @@ Mail = tuple[tuple[Lane, tuple[int, ...]], ...]
 
 
 class State(NamedTuple):
-    """Of the whole world, but for what may still go wrong."""
+    """The state of the whole system, without the remaining fault budget."""
 
     nodes: tuple[int, ...]
     mail: Mail
@@ -38,7 +37,7 @@ class State(NamedTuple):
 
 
 class Move(NamedTuple):
-    """deliver or lose (letter `what` of `lane`), ring, crash or start (`node`)."""
+    """A transition: deliver or lose message `what` of `lane`; or ring (timer), crash or start at `node`."""
 
     kind: str
     node: int
@@ -47,8 +46,10 @@ class Move(NamedTuple):
 
 
 class Finding(NamedTuple):
-    """A law that does not hold: the moves that lead to it, and how many of them are exploration's (the rest
-    is what happens when the world is then left in peace)."""
+    """A counterexample: the violated invariant, and the path that leads to it.
+
+    The first `explored` transitions come from the search. The rest are the fault-free continuation.
+    """
 
     law: str
     path: tuple[Move, ...]
@@ -77,13 +78,13 @@ class Explorer:
         self._numbers: dict[State, int] = {}
         self._taken: dict[tuple[int, Move], tuple[int, str]] = {}
         self._laws: dict[tuple[object, ...], str] = {}
-        self._at_peace: set[int] = set()
+        self._quiescing: set[int] = set()
         self.initial = self._begin()
 
     def explore(self, states_max: int = 1_000_000) -> Report:
-        """All states, breadth first, until a law is broken or `states_max` are found.
+        """Search breadth first, until an invariant is violated or `states_max` states are found.
 
-        A state is left out when it was met with at least as much that may still go wrong.
+        A state is skipped if it was already visited with at least the same fault budget.
         """
         start = (self.initial, self.case.bounds)
         origin: dict[tuple[int, Bounds], tuple[tuple[int, Bounds], Move] | None] = {start: None}
@@ -100,7 +101,7 @@ class Explorer:
                 if not law and _covered(met.setdefault(after, []), bounds):
                     continue
                 calm: list[Move] = []
-                law = law or self._come_to_rest(after, calm)
+                law = law or self._check_quiescence(after, calm)
                 if law:
                     path = (*_path(origin, here), move)
                     finding = Finding(law, (*path, *calm), len(path))
@@ -115,7 +116,7 @@ class Explorer:
     # --- what can happen ----------------------------------------------------------------------------
 
     def moves(self, number: int, bounds: Bounds) -> Iterator[tuple[Move, Bounds]]:
-        """All that can happen next, in a fixed order, and what may still go wrong after it."""
+        """The enabled transitions in a fixed order, each with the fault budget that remains after it."""
         state = self.states[number]
         for move in self._deliveries(state):
             yield move, bounds
@@ -147,7 +148,7 @@ class Explorer:
     # --- what comes of it ---------------------------------------------------------------------------
 
     def take(self, number: int, move: Move) -> tuple[int, str]:
-        """The state after `move`, and the law that it breaks ("" for none)."""
+        """The state after `move`, and the invariant that it violates ("" for none)."""
         taken = self._taken.get((number, move))
         if taken is None:
             after, law = self._take(self.states[number], move)
@@ -179,7 +180,7 @@ class Explorer:
         return after, outcome.error or law or self._law(after)
 
     def _step(self, state: State, move: Move) -> tuple[list[int], Outcome]:
-        """The nodes when `move` happens, and what comes of it at its node."""
+        """The hosts' states at the time of `move`, and the outcome at its host."""
         nodes = list(state.nodes)
         if move.kind == "ring":
             passed_s = self.steps.alarm_s[nodes[move.node]] or 0.0
@@ -188,7 +189,7 @@ class Explorer:
         return nodes, self.steps.take(nodes[move.node], what)
 
     def told(self, state: State, move: Move) -> tuple[Emitted, ...]:
-        """What actors say when `move` happens."""
+        """The events that actors emit during `move`."""
         return () if move.kind == "lose" else self._step(state, move)[1].emitted
 
     def _law(self, state: State) -> str:
@@ -201,7 +202,7 @@ class Explorer:
     def _post(
         self, mail: dict[Lane, tuple[int, ...]], nodes: list[int], move: Move, outcome: Outcome
     ) -> None:
-        """Put into the mail what the step sent, and news of a crash or return; drop what nobody can get."""
+        """Queue the step's messages and any crash or restart notices. Drop undeliverable messages."""
         if move.kind == "crash":
             stays = self.steps.hardware[outcome.node]
             for lane in [lane for lane in mail if lane[0] == move.node and lane[2] != "orders"]:
@@ -222,7 +223,7 @@ class Explorer:
             letters = (*mail.get(lane, ()), mailed.letter)
             mail[lane] = tuple(sorted(letters)) if mailed.channel in UNORDERED else letters
 
-    # --- peace --------------------------------------------------------------------------------------
+    # --- fault-free runs ----------------------------------------------------------------------------
 
     def _begin(self) -> int:
         outcomes, mail = self.steps.begin(), dict[Lane, tuple[int, ...]]()
@@ -236,11 +237,11 @@ class Explorer:
             state = self.states[number]
             if not state.mail and rings >= self.case.rings_before and self.case.ready(self._facts(state)):
                 break
-            move = self._calm_move(state, returns=False)
+            move = self._fault_free_move(state, returns=False)
             rings += move.kind == "ring"
             number, _ = self.take(number, move)
         else:
-            raise ValueError(f"{self.case.name}: its world does not come to where exploration begins")
+            raise ValueError(f"{self.case.name}: startup never reaches the state where exploration starts")
         mail = dict(state.mail)
         for name, letter in self.case.orders():
             mailed = Mailed(self.case.nodes.index(name), "orders", self.steps.letter(letter))
@@ -254,8 +255,8 @@ class Explorer:
         state = self.states[number]
         return not state.mail and self.case.rested(self._facts(state))
 
-    def _calm_move(self, state: State, returns: bool = True) -> Move:
-        """What happens next when nothing goes wrong: letters arrive, the crashed return, time passes."""
+    def _fault_free_move(self, state: State, returns: bool = True) -> Move:
+        """The next fault-free transition: a delivery, else a restart, else a timer."""
         deliveries = sorted(self._deliveries(state), key=lambda m: m.lane[2] in PATIENT)
         if deliveries:
             return deliveries[0]
@@ -265,23 +266,23 @@ class Explorer:
         next_s = self._next_alarm_s(state)
         return Move("ring", [self.steps.alarm_s[node] for node in state.nodes].index(next_s))
 
-    def _come_to_rest(self, number: int, path: list[Move]) -> str:
-        """The law that breaks, or that it never rests, when left in peace; `path` is what happens then."""
+    def _check_quiescence(self, number: int, path: list[Move]) -> str:
+        """Run without faults, appending to `path`. Return a violation or failure to quiesce, else ""."""
         seen: dict[int, None] = {}
-        while number not in self._at_peace and not self._rested(number):
+        while number not in self._quiescing and not self._rested(number):
             if number in seen or len(seen) > CALM_STEPS_MAX:
                 return "left in peace, it never comes to rest"
             seen[number] = None
-            path.append(self._calm_move(self.states[number]))
+            path.append(self._fault_free_move(self.states[number]))
             number, law = self.take(number, path[-1])
             if law:
                 return law
-        self._at_peace.update(seen)
+        self._quiescing.update(seen)
         return ""
 
 
 def _charged(bounds: Bounds, mail: Mail) -> Bounds | None:
-    """What may still go wrong after time passes now; None when it may not pass."""
+    """The fault budget left after time advances now, or None if the budget forbids that."""
     channels = {lane[2] for lane, _ in mail}
     if any(channel not in PATIENT for channel in channels):
         bounds = bounds._replace(overtakes=bounds.overtakes - 1)
@@ -292,7 +293,7 @@ def _charged(bounds: Bounds, mail: Mail) -> Bounds | None:
 
 
 def _covered(met: list[Bounds], bounds: Bounds) -> bool:
-    """Whether the state was met with at least `bounds`; if not, from now on it is."""
+    """Whether the state was visited with at least the budget `bounds`. If not, record this visit."""
     if any(all(a >= b for a, b in zip(known, bounds, strict=True)) for known in met):
         return True
     met.append(bounds)

@@ -23,7 +23,7 @@ NOW_S = 1000.0
 
 
 class Instant(float):
-    """A reading of a node's clock. What is computed from it is an instant or a duration, as it should."""
+    """A clock reading. Adding a duration gives an instant, and subtracting an instant gives a duration."""
 
     def __add__(self, seconds: float) -> Instant:
         return Instant(float(self) + seconds)
@@ -97,7 +97,7 @@ def thaw(frozen: bytes) -> Any:
 
 
 class Digester:
-    """`ignored` are attributes (`Class.name`) that take no part; ages count up to `memory_s`."""
+    """Hashes states, without the `ignored` attributes (`Class.name`). Ages are capped at `memory_s`."""
 
     def __init__(self, ignored: Iterable[str] = (), memory_s: float = 0.0) -> None:
         self._ignored = frozenset(ignored)

@@ -1,7 +1,7 @@
-"""What stands around the explored trackers: hypervisors with a few VMs, a solver, a membership that is told.
+"""Stubs around the model-checked trackers: hypervisors with a few VMs, a solver and a membership.
 
-They speak the production ports' messages and take as long as they like: what they do next is a `Slow` message
-of their own. Hypervisors outlive crashes of agents.
+The stubs use the production ports' messages. Each step is a `Slow` message, so its delay is unbounded.
+Hypervisors survive agent crashes.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Carry(Slow, frozen=True):
 
 
 class Arrive(Slow, frozen=True):
-    """To oneself: all of the VM is here, and it runs here from now on."""
+    """From the destination to itself: the migration is complete, and the VM runs here."""
 
     vm: str
     source: str
@@ -132,7 +132,7 @@ class Thought(Slow, frozen=True):
 
 
 class Solver(Actor):
-    """The Solver port: production solving, ending whenever it likes."""
+    """The Solver port: the production solver, with unbounded delay."""
 
     def receive(self, message: Message, sender: str) -> None:
         match message:
@@ -153,7 +153,7 @@ class News(Slow, frozen=True):
 
 
 class Told(Actor):
-    """The overlay for trackers: everybody is there until told otherwise."""
+    """A membership stub: all hosts are alive until a `News` message says otherwise."""
 
     def __init__(self, world: World, nodes: tuple[str, ...]) -> None:
         super().__init__(world)

@@ -1,4 +1,4 @@
-"""One node of an exploration: its actors, alarms and durable state, stepped by one event at a time."""
+"""One model-checked host: its actors, timers and durable state, stepped by one event at a time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 class Slow(Message, frozen=True):
-    """A message of the model that takes as long as it likes, whatever the timers do meanwhile."""
+    """A model message with unbounded delay, regardless of timers."""
 
 
 class Letter(NamedTuple):
@@ -27,8 +27,7 @@ class Letter(NamedTuple):
 
 
 class Sent(NamedTuple):
-    """A letter that leaves an actor; `channel` says what orders it: letters of one channel keep their order
-    unless it is `datagram` or `slow`."""
+    """An outgoing message. Each `channel` keeps its order, except `datagram` and `slow`."""
 
     to: str
     channel: str
@@ -42,10 +41,10 @@ class Emitted(NamedTuple):
     data: tuple[tuple[str, str], ...]
 
 
-class _NoChance:
-    """Always the first and the middle: chance must not split what exploration already enumerates.
+class _FixedRandom:
+    """A deterministic stand-in for `Random`, so that randomness does not multiply the explored states.
 
-    `phase` of 0 to 1 is where in an interval this node draws, so that not all do everything at once.
+    `phase` (0 to 1) is the point in an interval that this host draws, so that hosts do not act in lockstep.
     """
 
     def __init__(self, birth: int, phase: float) -> None:
@@ -85,14 +84,14 @@ class Alarm:
 
 
 class ExploredWorld:
-    """World of one actor instance; deaf once that instance is gone."""
+    """The `World` of one actor instance under model checking."""
 
     def __init__(self, host: ExploredNode, name: str) -> None:
         self.node = host.name
         self.name = name
         self._host = host
         host.births += 1
-        self.random = _NoChance(host.births, host.phase)
+        self.random = _FixedRandom(host.births, host.phase)
 
     def now_s(self) -> float:
         return Instant(NOW_S)
@@ -154,7 +153,7 @@ class ExploredNode:
             self._mail.append(letter)
 
     def deliver(self, letter: Letter) -> None:
-        """Let the actor handle the letter, and what follows on this node at once."""
+        """Deliver a message, then all local messages that it causes."""
         self._mail.append(letter)
         self.settle()
 
@@ -165,11 +164,11 @@ class ExploredNode:
                 self.actors[actor].receive(message, sender)
 
     def next_alarm(self) -> Alarm | None:
-        """The one due first; of those due together the one set first."""
+        """The timer due first. Ties go to the timer set first."""
         return min(self.alarms, key=lambda alarm: alarm.due_s, default=None)
 
     def fire(self) -> Alarm:
-        """Let the next alarm ring, which is due now."""
+        """Fire the next timer, which is due now."""
         alarm = self.next_alarm()
         assert alarm is not None
         self.alarms.remove(alarm)

@@ -22,7 +22,7 @@ ASKER = "asker"
 
 
 class TinySettings(MembershipSettings, frozen=True):
-    """Room for one neighbour on each side and the fingers, none for the random sample of real views."""
+    """A view that holds one neighbour on each side and the fingers, but no random sample."""
 
     def __post_init__(self) -> None:
         pass
@@ -43,7 +43,7 @@ TINY = TinySettings(
 
 
 class Asker(Actor):
-    """Passes a lookup on, and tells when it begins and what comes of it."""
+    """Forwards a lookup, and emits events for its start and result."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -74,16 +74,17 @@ class RingFacts(NamedTuple):
 
 
 class Ledger(NamedTuple):
-    """`owners` are those that the key had since the lookup under way began."""
+    """`owners` are the hosts that have owned the key since the current lookup started."""
 
     incarnations: tuple[int, ...]
     owners: tuple[str, ...] = ()
 
 
 class RingCase(Case):
-    """The laws of `SwimCase` and of the ring. `newcomers` join during exploration; `asks` is a node and the
-    key that it looks up at any time. Without `exchanges` of views, which also mend the ring by and by, upkeep
-    must do it alone.
+    """Checks the invariants of `SwimCase` and of the ring.
+
+    `newcomers` join during exploration. `asks` is a host and the key that it looks up at any time. Without
+    `exchanges` of views, ring maintenance alone must repair the ring.
     """
 
     ends_at_rest = False
@@ -120,7 +121,7 @@ class RingCase(Case):
     def ready(self, facts: tuple[RingFacts, ...]) -> bool:
         return self.released(facts)
 
-    # --- laws -----------------------------------------------------------------------------------------
+    # --- invariants -----------------------------------------------------------------------------------
 
     def facts(self, node: ExploredNode) -> RingFacts:
         actor, asker = node.actors.get(MEMBERSHIP), node.actors.get(ASKER)
@@ -139,7 +140,7 @@ class RingCase(Case):
         if ends or any(f.waiting for f in told.world):
             owners = tuple(sorted({*ledger.owners, self._owner(told.world)}))
         for event in ends:
-            # Who has met nobody yet asks nobody, and says so.
+            # A host that has met no peer yet returns an empty result with 0 hops.
             alone = not event.subject and dict(event.data)["hops"] == "0"
             if not alone and event.subject not in owners:
                 law = f"lookups: {event.subject or 'nobody'} is named, the owner was {' or '.join(owners)}"

@@ -1,4 +1,4 @@
-"""Steps of single nodes, remembered: a node's state and what happens to it decide alone what comes of it."""
+"""Memoised transitions of single hosts. The outcome depends only on the host's state and the event."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ FIRE, CRASH, START = -1, -2, -3
 
 
 class Mailed(NamedTuple):
-    """A letter sent: by which channel, to which node, and its number."""
+    """A sent message: the target host, the channel and the message's number."""
 
     to: int
     channel: str
@@ -20,7 +20,7 @@ class Mailed(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """`said` is what fired, for transcripts; `error` what an actor raised, "" for nothing."""
+    """A step's result. `said` describes a fired timer, for transcripts. `error` is an actor's exception."""
 
     node: int
     mailed: tuple[Mailed, ...]
@@ -31,7 +31,7 @@ class Outcome(NamedTuple):
 
 
 class Steps:
-    """States of nodes and letters by number: equal ones have one number, whatever led to them."""
+    """Interns host states and messages: equal ones get the same number, whatever led to them."""
 
     def __init__(self, case: Case) -> None:
         self._case = case
@@ -57,12 +57,12 @@ class Steps:
             node = ExploredNode(name, (i + 1) / (len(self._case.nodes) + 1))
             self._case.build(node)
             started = self._outcome(node) if name in self._case.newcomers else self._start(node)
-            # Apart in phase, or all alarms of all nodes would ring together for ever.
+            # Stagger the hosts, or all their timers would always fire together.
             outcomes.append(started._replace(node=self.later(started.node, -node.phase)))
         return outcomes
 
     def take(self, state: int, what: int) -> Outcome:
-        """What comes of `state` when letter `what` is delivered, or it fires, crashes or starts."""
+        """The outcome of event `what` in `state`: a message's number, `FIRE`, `CRASH` or `START`."""
         outcome = self._outcomes.get((state, what))
         if outcome is None:
             node: ExploredNode = thaw(self._frozen[state])

@@ -14,7 +14,7 @@ NEVER_S = float("inf")
 
 
 class View(NamedTuple):
-    """One node of another's view."""
+    """One entry of a host's membership view."""
 
     node: str
     incarnation: int
@@ -34,7 +34,7 @@ class SwimCase(Case):
     """
 
     ends_at_rest = False
-    # How far away others are has no part in who is alive.
+    # Latency estimates do not affect failure detection.
     ignored = (
         "Member.rtt_s",
         "Member.coordinate",
@@ -79,7 +79,7 @@ class SwimCase(Case):
     def ready(self, facts: tuple[SwimFacts, ...]) -> bool:
         return self._joining or self._agreed(facts)
 
-    # --- laws -----------------------------------------------------------------------------------------
+    # --- invariants -----------------------------------------------------------------------------------
 
     def facts(self, node: ExploredNode) -> SwimFacts:
         actor = node.actors.get(MEMBERSHIP)
@@ -116,7 +116,7 @@ class SwimCase(Case):
         return ""
 
     def released(self, facts: tuple[SwimFacts, ...]) -> bool:
-        """Deaths are found out: nobody who is up holds a dead node for present."""
+        """Whether all crashes are detected: no running host considers a crashed host present."""
         return all(f.up or not present(other, f.name) for f in facts for other in facts if other.up)
 
     def _agreed(self, facts: tuple[SwimFacts, ...]) -> bool:
@@ -125,7 +125,7 @@ class SwimCase(Case):
         )
 
     def rested(self, facts: tuple[SwimFacts, ...]) -> bool:
-        """All are up and all hold all for alive: every suspicion was refuted, every return noticed."""
+        """Whether all hosts are up, and each considers all hosts alive."""
         return self._agreed(facts)
 
 

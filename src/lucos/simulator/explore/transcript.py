@@ -43,12 +43,12 @@ def decode(explorer: Explorer, path: str) -> list[Move]:
 
 
 def story(explorer: Explorer, path: Iterable[Move], explored: int) -> str:
-    """What happens, a line a move and a line for each thing that the actors say of it."""
+    """Format a path: one line for each transition, and one for each emitted event."""
     steps, nodes, lines = explorer.steps, explorer.case.nodes, list[str]()
     number, time_s = explorer.initial, 0.0
     for place, move in enumerate(path):
         if place == explored:
-            lines.append("         --- left in peace from here on ---")
+            lines.append("         --- no more faults from here on ---")
         state, name = explorer.states[number], nodes[move.node]
         if move.kind == "ring":
             time_s += steps.alarm_s[state.nodes[move.node]] or 0.0
@@ -65,7 +65,7 @@ def _say(explorer: Explorer, move: Move, name: str) -> str:
     if move.kind in ("crash", "start"):
         return f"{name} {move.kind}{'es' if move.kind == 'crash' else 's'}"
     if move.kind == "ring":
-        return f"{name} its next alarm rings"
+        return f"{name} fires its next timer"
     letter = explorer.steps.letters[move.what]
     source = "outside" if move.lane[1] == OUTSIDE else letter.sender
     verb = "->" if move.kind == "deliver" else "-> (lost)"
@@ -73,7 +73,7 @@ def _say(explorer: Explorer, move: Move, name: str) -> str:
 
 
 def tell(explorer: Explorer, finding: Finding) -> str:
-    """All about a broken law: which, the shortest way to it, and how to replay it."""
+    """Format a counterexample: the invariant, the shortest path, and the command to replay it."""
     law, path = finding.law, encode(explorer, finding)
     told: Sequence[str] = (
         f"{explorer.case.name}: {law}",

@@ -1,4 +1,4 @@
-"""A table of the hosts that there are, as people keep it in a spreadsheet, as kinds of hosts."""
+"""Reads a host inventory from a spreadsheet or an export, as `HostKind` entries."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from lucos.placement.exports.rvtools import is_sheet
 from lucos.simulator.inputs.platform_table import HostKind
 
 SPEED_MAX = 20.0
-"""In a table, a higher speed is a clock rate."""
+"""The largest speed factor. A higher value in a table is read as a clock rate."""
 _WANTED = ("cores", "memory")
 _OPTIONAL = ("name", "site", "number", "speed", "link", "idle_watts", "full_watts")
-# What else these columns are called, without units.
+# Alternative column titles, without units.
 _NAMES = {
     "name": ("host", "hostname", "host_name", "node", "server", "machine"),
     "site": ("location", "datacenter", "datacentre", "data_center", "data_centre", "room"),
@@ -89,7 +89,7 @@ def _exported(export: Inventory, path: Path, notes: list[str]) -> tuple[HostKind
     if absent := [host.name for host in export.hosts if host.down or host.maintenance]:
         notes.append(f"{path.name}: left out, as down or in maintenance: {listed(absent)}")
     if (clusters := len({host.cluster for host in hosts})) > 1:
-        notes.append(f"{path.name}: its {clusters} clusters are one LUC here")
+        notes.append(f"{path.name}: its {clusters} clusters are simulated as one")
     if top_mhz := max(host.speed_mhz for host in hosts):
         notes.append(f"{path.name}: loads are percent of the fastest core, {top_mhz:g} MHz")
     sited = any(host.site for host in hosts)
@@ -110,7 +110,7 @@ def _word(name: str) -> str:
 
 
 def _speeds(rows: list[_Row], path: Path, notes: list[str]) -> list[float]:
-    """Factors as they are; clock rates as parts of the highest."""
+    """Each row's speed factor. Clock rates become fractions of the highest rate."""
     speeds = [row.speed() for row in rows]
     clocks_mhz = [speed for speed in speeds if speed > SPEED_MAX]
     if not clocks_mhz:

@@ -32,11 +32,11 @@ class Site(Table, frozen=True):
 
 
 class HostKind(Table, frozen=True):
-    """[[platform.host]]: `number` equal hosts of `site`, or of all sites in equal parts.
+    """[[platform.host]]: `number` equal hosts of `site`, or spread evenly over all sites.
 
-    A core does `speed` times what the core does that loads are percent of. VMs may use `capacity_pct`; 0
-    means all cores. Other fields that are left out have the values of [platform]. With a `name` hosts are
-    called NAME1, NAME2, ..., and one alone NAME.
+    `speed` is a core's speed relative to the reference core, in which loads are measured. VMs may use
+    `capacity_pct`; 0 means all cores. Other omitted fields have the values of [platform]. With a `name`,
+    hosts are called NAME1, NAME2, ..., and a single host NAME.
     """
 
     number: AtLeastOne = 1
@@ -92,7 +92,7 @@ def sites_of(table: PlatformTable) -> tuple[Site, ...]:
 
 
 def _sites_of_kinds(table: PlatformTable) -> tuple[Site, ...]:
-    """Those of [[platform.site]]; else `sites` blocks; else those that kinds name."""
+    """The sites of [[platform.site]]; else `sites` blocks; else the sites that host kinds name."""
     named = dict.fromkeys(kind.site for kind in table.host if kind.site)
     if table.site or (named and table.sites == 1):
         return table.site or tuple(map(Site, named))
@@ -106,7 +106,7 @@ def _shares(kinds: Sequence[HostKind], sites: Sequence[Site]) -> list[list[int]]
         if kind.site:
             found.append([kind.number * (site.name == kind.site) for site in sites])
         else:
-            # The odd ones go where the kinds before it left off.
+            # Distribute the remainder starting at the site where the previous kind stopped.
             parts, begin = _parts(kind.number, len(sites)), -given % len(sites)
             found.append(parts[begin:] + parts[:begin])
             given += kind.number

@@ -27,7 +27,7 @@ class RulesTable(Table, frozen=True):
 
 
 def rules_of(table: RulesTable, hosts: Sequence[HostPlan]) -> LucRules | None:
-    """None without a script. Raises `InputError`, also for a host that the platform lacks: none joins."""
+    """Compile [rules], or return None if it is empty. Raises `InputError`, also for an unknown host."""
     if not (table.plasma or table.tags):
         return None
     facts = {

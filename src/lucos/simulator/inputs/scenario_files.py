@@ -64,7 +64,7 @@ SHORT: dict[str, dict[str, str]] = {
 
 
 class Run(msgspec.Struct, frozen=True):
-    """`keys` are what the sweep sets for it, as `--set` would."""
+    """One run of a scenario. `keys` are the sweep's values for it, as `--set` would give them."""
 
     keys: dict[str, Any]
     scenario: Scenario
@@ -112,7 +112,7 @@ def scenario_path(name: str) -> Path:
 
 
 def load_scenario(path: Path, sets: Sequence[str] = ()) -> Scenario:
-    """The scenario of a file, without its sweep; raises `InputError` at what is wrong."""
+    """Load a file's scenario, without its sweep. Raises `InputError` if it is invalid."""
     document = Document.read(path)
     _sweep(document)
     _override(document, sets, {})
@@ -122,9 +122,9 @@ def load_scenario(path: Path, sets: Sequence[str] = ()) -> Scenario:
 def load_runs(
     path: Path, sets: Sequence[str] = (), seed: int | None = None, notes: list[str] | None = None
 ) -> list[Run]:
-    """The runs of a file: one, or all of its [sweep]. What `sets` and `seed` fix is not swept.
+    """The runs of a file: one, or all of its [sweep]. Keys fixed by `sets` or `seed` are not swept.
 
-    Raises `InputError` at what is wrong in any of them. `notes` gets what has no effect in the inventory.
+    Raises `InputError` if any run is invalid. `notes` gets remarks on the inventory, such as ignored columns.
     """
     document = Document.read(path)
     sweep = _sweep(document)
@@ -145,7 +145,7 @@ def load_runs(
 
 
 def _read_loads(runs: Sequence[Run]) -> None:
-    """Raises `InputError` for a recorded load in which all runs would fail one after the other."""
+    """Raise `InputError` for an invalid load trace now, rather than in each run."""
     read = set()
     for scenario in (run.scenario for run in runs if run.scenario.kind == "luc"):
         load = (scenario.load, scenario.vm_count, scenario.duration_s)
@@ -159,7 +159,7 @@ def _read_loads(runs: Sequence[Run]) -> None:
 
 
 def _override(document: Document, sets: Sequence[str], sweep: dict[str, Any]) -> None:
-    """Apply each `--set key=value`; raises `InputError` for what is not one. What is set is not swept."""
+    """Apply each `--set key=value` and remove the key from the sweep. Raises `InputError` if malformed."""
     assigned = [text.partition("=") for text in sets]
     # The strategy first: it decides which other keys concern the scenario.
     for key, equals, value in sorted(assigned, key=lambda part: part[0] != "strategy"):
@@ -173,13 +173,13 @@ def _override(document: Document, sets: Sequence[str], sweep: dict[str, Any]) ->
 
 
 def _path(document: Document, key: str) -> str:
-    """The dotted field that a key speaks of."""
+    """Expand a short key to its dotted field name."""
     short = SHORT.get(str(document.data.get("kind", "luc")), {})
     return "seed" if key == "seeds" else short.get(key, key)
 
 
 def _resolved(document: Document, key: str, sweep: Mapping[str, Any], origin: str = "") -> str:
-    """The same; raises `InputError` when it does not concern the scenario."""
+    """Expand a key to its dotted field name. Raises `InputError` if it does not apply to the scenario."""
     kind = str(document.data.get("kind", "luc"))
     path, short = _path(document, key), SHORT.get(kind, {})
     steps = tuple(path.split("."))
@@ -313,7 +313,7 @@ def _with_trace(scenario: Scenario, document: Document, path: Path) -> Scenario:
 
 
 def _with_day(scenario: Scenario, document: Document, path: Path) -> Scenario:
-    """The same for CloudSim's; the shipped scenario runs without its trace, and its summary says so."""
+    """Resolve a CloudSim trace's path. The shipped scenario may lack its trace; the summary says so."""
     trace, field = scenario.cloudsim.trace, "cloudsim.trace"
     found: Path | str | None = trace
     if trace:

@@ -22,22 +22,22 @@ _A_MONTH = re.compile(r"\b\d{1,2}/(?:1[3-9]|2\d|3[01])/\d{4}\b")
 
 
 class Moment(NamedTuple):
-    """`kind` is number, hours, date, or date with a zone: those of one trace are of one kind."""
+    """A parsed time. `kind` is number, hours, date, or date with a zone. A trace uses only one kind."""
 
     kind: str
     at_s: float
 
 
 class Moments:
-    """Reads the times of one text that are no numbers."""
+    """Parses the non-numeric timestamps of one text."""
 
     def __init__(self, text: str) -> None:
-        # Looked for only when a date needs it.
+        # The order of day and month is detected only when a date needs it.
         self._text = text
         self._order = ""
 
     def read(self, text: str) -> Moment:
-        """Raises `ValueError` with what is wrong."""
+        """Parse a timestamp. Raises `ValueError` with the reason."""
         if found := _HOURS.fullmatch(text):
             return Moment(
                 "hours", int(found[1]) * 3600 + int(found[2]) * 60 + float(found[3].replace(",", "."))
@@ -80,7 +80,7 @@ class Moments:
 
 
 def since_first(first: float) -> tuple[float, str]:
-    """For times of which `first` is the smallest: how many are a second, and its date, if it has one."""
+    """Guess from the smallest timestamp, `first`, the units per second and the start date, if any."""
     unit = next((unit for least, unit in _UNIX_UNITS if first >= least), 0.0)
     return (unit, date_of(first / unit)) if unit else (1.0, "")
 

@@ -35,13 +35,13 @@ class UsersTable(Table, frozen=True):
 
 
 def users_problems(table: UsersTable, sites: int, largest_mib: float) -> Iterator[tuple[str, str, str]]:
-    """As `validation.problems`."""
+    """Yield (dotted field, message, hint) for each error in [users]."""
     if not table.ves:
         return
     if sites < 2:
         yield "users.ves", "users move between sites, and there is one site", "add sites = 3 to [platform]"
     if table.ves > PORTS_MAX:
-        yield "users.ves", f"{table.ves} VEs need more than the {PORTS_MAX} ports of a LUC", "lower ves"
+        yield "users.ves", f"{table.ves} VEs need more than the {PORTS_MAX} ports of a cluster", "lower ves"
     if comb(sites, min(table.vms, sites)) > PLACEMENTS_MAX:
         words = f"{table.vms} VMs on {sites} sites have too many placements to find the best one"
         yield "users.vms", words, "lower vms"

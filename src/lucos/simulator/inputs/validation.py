@@ -1,4 +1,4 @@
-"""What types cannot tell about a scenario of kind `luc`: contradictions, and names of nothing."""
+"""Semantic checks of a scenario of kind `luc`: contradictory fields and unknown names."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _WATTS = ("watts needs at least two values, at idle and at full load", "")
 
 
 def problems(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
-    """(dotted field, what is wrong, hint) for each."""
+    """Yield (dotted field, message, hint) for each error in the scenario."""
     wrong = list(_platform_problems(scenario))
     yield from wrong
     if wrong:
@@ -103,7 +103,7 @@ def _vm_problems(scenario: Scenario, hosts: int) -> Iterator[tuple[str, str, str
 
 
 def _misfits(scenario: Scenario, hosts: int) -> Iterator[tuple[str, str, str]]:
-    """VMs for which the hosts have no room."""
+    """Yield an error if the VMs exceed the hosts' capacity."""
     table, count = scenario.vms, scenario.vm_count
     field = "vms.kind" if table.kind else "vms.count" if table.count else "vms.per_host"
     sizes = sizes_of(table, count)

@@ -12,12 +12,12 @@ import numpy as np
 from lucos.simulator.inputs.fields import AtLeastOne, Count, NotNegative, Positive, Share, Table
 from lucos.simulator.platform import HostPlan
 
-# A VM fits that is too large only by rounding.
+# Tolerance for rounding errors when checking whether a VM fits.
 _SLACK = 1e-6
 
 
 class Rule(Table, frozen=True):
-    """[[vms.rules]]: the first `count` x `size` VMs, `size` by `size`, are bound by a rule that takes VMs."""
+    """[[vms.rules]]: applies `rule` to each of the first `count` groups of `size` VMs."""
 
     rule: str
     size: AtLeastOne = 2
@@ -25,9 +25,9 @@ class Rule(Table, frozen=True):
 
 
 class VmKind(Table, frozen=True):
-    """[[vms.kind]]: `number` equal VMs with `cpu` virtual CPUs; half a one wants half a core at most.
+    """[[vms.kind]]: `number` equal VMs with `cpu` virtual CPUs; 0.5 demands half a core at most.
 
-    Memory and `dirty_intensity` that are left out are those of [vms].
+    Memory and `dirty_intensity` default to the values of [vms].
     """
 
     number: AtLeastOne
@@ -62,7 +62,7 @@ class VmsTable(Table, frozen=True):
 
 
 class Size(NamedTuple):
-    """What a VM is promised: `cpu` virtual CPUs, which may be less than whole ones."""
+    """A VM's size. `cpu` is the number of virtual CPUs, which may be fractional."""
 
     cpu: float
     memory_mib: int
@@ -79,7 +79,7 @@ class Size(NamedTuple):
 
 
 class Guest(NamedTuple):
-    """A VM of a run, and when it is there."""
+    """A VM of a run, with its start and end times."""
 
     name: str
     size: Size
@@ -100,9 +100,9 @@ def size_of(table: VmsTable, kind: VmKind) -> Size:
 
 
 class Placer:
-    """Finds a host for one VM after the other, by the room that those before it left.
+    """Places VMs one by one, on the capacity that earlier VMs left.
 
-    `smallest_mib` is the memory of the smallest VM, which tells how many places a random order has.
+    `smallest_mib` is the smallest VM's memory, which sets the number of slots for random placement.
     """
 
     def __init__(self, table: VmsTable, hosts: Sequence[HostPlan], random: Random, smallest_mib: int) -> None:
@@ -119,12 +119,12 @@ class Placer:
         self._at = self._here = 0
 
     def take(self, host: int, size: Size) -> None:
-        """The VM is on `host`, whoever chose that."""
+        """Subtract a VM's size from the free capacity of `host`."""
         self._free_mib[host] -= size.memory_mib
         self._free_pct[host] -= 100.0 * size.cpu
 
     def close(self, host: int) -> None:
-        """It takes no VM."""
+        """Exclude `host` from placement."""
         self._free_mib[host] = -inf
 
     def place(self, size: Size) -> int | None:

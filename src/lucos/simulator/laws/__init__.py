@@ -1,1 +1,1 @@
-"""The laws, checked against what really is on the simulated hosts."""
+"""Invariants, checked against the true state of the simulated hosts."""

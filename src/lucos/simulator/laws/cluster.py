@@ -1,8 +1,8 @@
-"""The laws of DESIGN, checked against the physical truth of the fleet, not against claims.
+"""The cluster's invariants, checked against the hypervisors' true state rather than agents' reports.
 
-`every-event` looks at the whole LUC after each simulated event and raises at once: for tests. `light` looks
-at what each emitted event speaks of, sweeps what moves once a simulated second and what is granted once a
-minute, and collects what it finds: for runs of thousands of hosts.
+`every-event` checks the cluster after each simulated event and raises at once: for tests. `light` collects
+violations, for runs of thousands of hosts. It checks the subject of each emitted event, migrations once a
+simulated second, and grants once a minute.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ Mode = Literal["every-event", "light"]
 
 
 class LawBroken(AssertionError):
-    """A law does not hold; the message has the seed, the instant and how to replay it."""
+    """An invariant was violated. The message has its number and the simulated time."""
 
 
 class _Order(NamedTuple):
-    """Who ordered a move, and which incarnations of the agents at its ends were there when it began."""
+    """The partition that ordered a migration, its two hosts, and their agents' generations at its start."""
 
     partition: str
     ends: tuple[str, str]
@@ -37,19 +37,19 @@ class _Order(NamedTuple):
 
 
 class Laws:
-    """Watches `luc` from now on. `lost` VMs are those whose host was made to crash (told by `host_crashes`).
+    """Checks the invariants of `luc` from now on. `lost` has the VMs of hosts passed to `host_crashes`.
 
-    1. Both ends of a move that an ISP ordered are granted to that ISP until it ends (unless their agent was
-       restarted meanwhile), and two ISPs being applied share no node that follows both.
-    2. A VM is in at most one move.
-    3. No grant lasts longer than `GRANT_S_MAX` (`check_ended` asks for none at all).
-    4. Each VM runs exactly once, but those whose host crashed.
-    5. `check_relieved`: no node is in violation.
+    1. Both hosts of a migration stay granted to the DVMS partition that ordered it, unless their agent
+    restarts. No host serves two leaders that are applying plans.
+    2. A VM is in at most one migration.
+    3. No grant lasts longer than `GRANT_S_MAX` (`check_ended` requires that none is left).
+    4. Each VM runs exactly once, unless its host crashed.
+    5. `check_relieved`: no host is in violation.
     8. A data disk is attached to one VM at most.
-    11. `RulesLaw`, where hosts keep rules of the LUC.
+    11. `RulesLaw`, if the cluster has placement rules.
 
-    Laws 1 and 3 speak of grants and so of nodes whose scheduler is DVMS. In `light` mode nothing is raised:
-    `broken` holds the first `BROKEN_MAX` findings.
+    Invariants 1 and 3 apply only to hosts whose scheduler is DVMS. In `light` mode nothing is raised:
+    `broken` holds the first `BROKEN_MAX` violations.
     """
 
     def __init__(self, luc: SimulatedLuc, mode: Mode = "every-event") -> None:
@@ -84,13 +84,13 @@ class Laws:
         self.vms.discard(vm)
 
     def host_crashes(self, node: str) -> None:
-        """Call just before a host is made to crash: what runs or stands only there is lost for good."""
+        """Call just before crashing a host. Marks as lost the VMs that run only there, or run nowhere."""
         running = self._luc.fleet.running()
         self.lost |= {vm for vm, where in running.items() if where == [node]}
         self.lost |= {vm for vm in self.vms if vm not in running}
 
     def fail(self, law: int, text: str) -> None:
-        """A law does not hold now: raise, or note it."""
+        """Report a violated invariant: raise, or record it in `light` mode."""
         told = f"law {law} broken at {self._simulation.now_s:.3f} s: {text}"
         if self._mode == "light":
             if len(self.broken) < BROKEN_MAX and told not in self.broken:
@@ -149,7 +149,7 @@ class Laws:
         ]
 
     def _check_order(self, vm: str, order: _Order) -> None:
-        """Law 1 for one move: those of its ends that DVMS schedules are granted to who ordered it."""
+        """Invariant 1: a migration's DVMS hosts are granted to the partition that ordered it."""
         if not order.partition:
             return
         for node, born in zip(order.ends, order.born, strict=True):
@@ -170,7 +170,7 @@ class Laws:
                 self._check_order(vm, order)
 
     def _check_applying(self) -> None:
-        """Law 1 for plans: each member of a leader that carries out its plan follows no other such leader."""
+        """Invariant 1: no host follows two leaders that are applying plans."""
         applying: dict[str, list[Isp]] = {}
         for name in list(self._leaders):
             dvms = self._luc.dvms(name)
@@ -200,7 +200,7 @@ class Laws:
         self._broken_seen = len(broken)
 
     def check_vms(self) -> None:
-        """Laws 4 and 8."""
+        """Invariants 4 and 8: each VM runs exactly once, and no data disk is attached twice."""
         self._check_doubled()
         running = self._luc.fleet.running()
         for vm, where in running.items():
@@ -211,7 +211,7 @@ class Laws:
                 self.fail(8, f"{' and '.join(sorted(vms))} have the disk {disk}")
         # A VM in its downtime runs nowhere for an instant; it must not for longer.
         in_move = {vm for vm, _, _ in self._luc.fleet.migrations()}
-        # One that a plan suspended to make room is resumed by it, or its host is in violation (law 5).
+        # A plan resumes a VM that it suspended to free capacity, or the host violates invariant 5.
         for vm in sorted(self.vms - self.lost - in_move - self._luc.fleet.asleep() - running.keys()):
             self.fail(4, f"{vm} is lost")
 
@@ -225,7 +225,7 @@ class Laws:
         return found
 
     def check_ended(self) -> None:
-        """Law 3, once faults and violations are over."""
+        """Invariant 3: no grant is left. Call once faults and violations are over."""
         found = self.granted()
         if found:
             self.fail(3, f"still granted: {'; '.join(found)}")
@@ -240,7 +240,7 @@ class Laws:
         return found
 
     def check_relieved(self) -> None:
-        """Law 5."""
+        """Invariant 5: no host is still overloaded or breaks a rule."""
         found = self.violations()
         if found:
             self.fail(5, f"still in violation: {'; '.join(found)}")

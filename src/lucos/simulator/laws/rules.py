@@ -1,6 +1,6 @@
-"""The law of the administrator's rules: the registry's record against what the hypervisors have.
+"""Checks the admin's placement rules in the registry against the VMs on the hypervisors.
 
-It reads the rules itself, and asks no host for its terms.
+The check evaluates the rules itself, independently of the hosts.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from lucos.model.rules.terms import word_of
 from lucos.simulator.cluster import SimulatedLuc
 
 ADMITTED_S = 30.0
-"""A host that admitted a VM just before a change may need so long to begin, if it stalls."""
+"""Grace period after a rule change: a stalled host may still start a VM that it admitted earlier."""
 _ENTRIES = (EventKind.VM_BOOT, EventKind.MIGRATION_START)
 
 
 class RulesLaw:
-    """11. No VM boots on, or sets out for, a host from which the rules bar it, or whose memory they reserve.
+    """Invariant 11: no VM boots on or migrates to a host that the rules forbid, or into reserved memory.
 
     `check_kept`: once faults have stopped, no VM is left on such a host.
     """
@@ -32,7 +32,7 @@ class RulesLaw:
         self._fail = fail
         self._memory_mib = {host.name: host.capacity.memory_mib for host in luc.platform.hosts}
         self._now = luc.platform.rules or LucRules()
-        self._earlier: list[tuple[float, LucRules]] = []  # each with its end
+        self._earlier: list[tuple[float, LucRules]] = []  # each with the time of its replacement
         self.entries = 0
         luc.registry.on_write.append(self._written)
         luc.simulation.listeners.append(self._hear)

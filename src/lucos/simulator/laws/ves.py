@@ -1,7 +1,6 @@
-"""The laws of VEs, against the physical truth of hosts, their links and the registry.
+"""Invariants of VEs, checked against the true state of hosts, links and the registry.
 
-They speak of what comes to be, so a VE is judged by how long it is not so: whoever looks sees VEs that are
-being changed, or that lost a host a moment ago.
+These are liveness properties with deadlines, as a check may see a VE that is changing or just lost a host.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from lucos.simulator.cluster import SimulatedLuc
 from lucos.simulator.outputs.metrics import spread_of
 from lucos.simulator.workload.owners import Owners, Wish
 
-LOOK_S = 10.0
+CHECK_S = 10.0
 LATE_S = 300.0
 CUT_OFF_S = 60.0
 
@@ -26,10 +25,10 @@ Fail = Callable[[int, str], None]
 
 
 class VeLaws:
-    """Looks at all VEs every `LOOK_S` from now on; `fail` is called with the number of a law and what broke.
+    """Checks all VEs every `CHECK_S`. `fail` gets the number of a violated invariant and a description.
 
-    6. Each VE is what its owner last asked for, at the latest `LATE_S` after that or after it lost something.
-    7. Each VM that runs reaches all others of its VE, at the latest after `CUT_OFF_S`.
+    6. Each VE reaches the state that its owner requested, within `LATE_S` of the request or of a failure.
+    7. Each running VM reaches all other VMs of its VE, within `CUT_OFF_S`.
     """
 
     def __init__(self, luc: SimulatedLuc, owners: Owners, fail: Fail) -> None:
@@ -39,16 +38,16 @@ class VeLaws:
         self._wishes: dict[str, Wish] = {}
         self._vms: dict[str, dict[str, None]] = {}  # by VE, all that it ever had
         self._since_s: dict[tuple[int, str], float] = {}  # by law and VE
-        self._reached: dict[str, object] = {}  # by VE, how things were when law 7 last held
+        self._reached: dict[str, object] = {}  # by VE, the state when invariant 7 last held
         self._took_s = {6: array("d"), 7: array("d")}
-        luc.simulation.schedule(LOOK_S, self._look)
+        luc.simulation.schedule(CHECK_S, self._look)
 
     def summary(self) -> dict[str, Any]:
-        """For how long VEs were not as asked, and VMs not reached, each time that somebody looked."""
+        """Statistics of how long VEs differed from their requested state, and VMs were unreachable."""
         return {"not_as_asked": spread_of(self._took_s[6]), "not_reached": spread_of(self._took_s[7])}
 
     def _look(self) -> None:
-        self._luc.simulation.schedule(LOOK_S, self._look)
+        self._luc.simulation.schedule(CHECK_S, self._look)
         for name, wish in self._owners.wishes.items():
             if self._wishes.get(name) is not wish:
                 self._wishes[name] = wish
@@ -83,7 +82,7 @@ class VeLaws:
             yield f"it is {'not ' if record is None else ''}on record"
 
     def _neighbours(self, life: Domain) -> tuple[Neighbour, ...]:
-        """What the host of a VM knows of the others in its network."""
+        """The forwarding entries that a VM's host has for the VM's network."""
         link = life.spec.interface
         for segment in self._luc.segments.get(life.host.name, ()):
             if link and segment.network == link.network:

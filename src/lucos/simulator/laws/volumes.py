@@ -1,7 +1,7 @@
-"""The laws of volumes, against the data that the simulated hosts and the store really have.
+"""Invariants of volumes, checked against the data on the simulated hosts and in the store.
 
-Guests write through `VolumeLaws.write`, which numbers each write. Whoever plays the owner says what was asked
-for. The laws read the records of volumes only to learn what is on record, never to learn where data is.
+Guests write through `VolumeLaws.write`, which numbers each write. The test declares the owner's requests.
+Volume records are read only to learn what is registered, never to locate data.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ Writes = frozenset[int]
 
 
 class VolumeLaws:
-    """Looks after each event that changes a disk, an image, a volume's record, or where VMs run.
+    """Checks after each event that changes a disk, an image, a volume's record, or where VMs run.
 
-    9. What a guest has flushed is in its volume, or set aside, or its owner has deleted it, or it is on hosts
-       that are lost for good. No VM goes on without it, unless its file or a command asks for that.
+    9. Flushed data is in its volume, in the trash, deleted by its owner, or on permanently lost hosts. No VM
+    continues without that data, unless its VE file or a command allows it.
     10. A volume has one writer. So no VM runs twice, and no data disk has two VMs.
 
-    `latest` has the data of each volume's last writer, and `began` what that writer began with.
+    `latest` has the data of each volume's last writer, and `began` the data that this writer started with.
     """
 
     def __init__(self, luc: SimulatedLuc, fail: Fail) -> None:
@@ -43,18 +43,18 @@ class VolumeLaws:
         self.latest: dict[str, Disk] = {}
         self.began: dict[str, Writes] = {}
         self.troubled_s = -inf
-        """Until when something was out of order: only then may a VM that does not wait go back in time."""
+        """The end of the last fault. Only a fault lets a VM that does not wait for its host lose writes."""
         self.records_lost = False
-        """The registry has gone back in time, so images may be set aside that no record names."""
+        """The registry was rolled back, so the trash may hold images that no record names."""
         self.crowded = False
-        """Room has been short, so what `luc undo` needs may have made way."""
+        """Free space has been low, so the data for `luc undo` may have been deleted."""
         self._began_s: dict[str, float] = {}
         self._owed: dict[int, str] = {}  # write -> its volume's name
         self._given_up: set[int] = set()
         self._deleted: set[str] = set()  # ids
-        self._aside_s: dict[str, float] = {}  # id -> since when it is set aside, and known to be at rest
+        self._trashed_s: dict[str, float] = {}  # id -> when the volume entered the trash
         self._allowed: dict[str, bool] = {}  # volume -> whether only for its next writer
-        self._twice: set[str] = set()  # volumes that an unfinished command may take back, too
+        self._twice: set[str] = set()  # volumes that an unfinished command may also roll back
         self._promised: dict[str, Writes] = {}
         self._changes = -1
         luc.registry.on_write.append(self._record_changed)
@@ -78,7 +78,7 @@ class VolumeLaws:
                     yield domain, disk
 
     def allow(self, names: Iterable[str]) -> None:
-        """A command lets these volumes go back in time, once. It may take effect long after it has failed."""
+        """Allow these volumes one rollback by a command, which may take effect long after it failed."""
         for name in names:
             if self._allowed.get(name) is False:
                 self._twice.add(name)
@@ -86,7 +86,7 @@ class VolumeLaws:
             self._promised.pop(name, None)
 
     def done(self, names: Iterable[str]) -> None:
-        """That command has succeeded, so it concerns only a writer that has yet to begin."""
+        """Note that the rollback succeeded. Its allowance now covers only a writer yet to start."""
         running = {disk.volume for _, disk in self.in_use()}
         for name in self._allowed.keys() & names:
             self._allowed[name] = True
@@ -95,7 +95,7 @@ class VolumeLaws:
                 del self._allowed[name]
 
     def is_settled(self, name: str) -> bool:
-        """Whether the volume must go on with its `latest` data."""
+        """Whether the volume must continue with its `latest` data."""
         return name in self.latest and name not in self._allowed
 
     def owed(self, writes: Writes) -> Writes:
@@ -126,9 +126,9 @@ class VolumeLaws:
                 lineage = self.lineages[name] = value_of(record, Lineage)
                 for volume in lineage.volumes:
                     if volume.state is VolumeState.ASIDE:
-                        self._aside_s.setdefault(volume.id, self._luc.simulation.now_s)
+                        self._trashed_s.setdefault(volume.id, self._luc.simulation.now_s)
                     elif not volume.why and not self.records_lost:
-                        self._aside_s.pop(volume.id, None)
+                        self._trashed_s.pop(volume.id, None)
             self._changes = -1
 
     def _run_changed(self, _domain: Domain) -> None:
@@ -172,7 +172,7 @@ class VolumeLaws:
 
     def _check_kept(self) -> None:
         missing = set(self._owed)
-        for disks in self._disks.on.values():  # also of hosts that are off, or lost for good
+        for disks in self._disks.on.values():  # includes hosts that are off or permanently lost
             for disk in disks.values():
                 missing -= disk.data.writes - disk.lacking
         for replica in self._store.replicas.values():
@@ -200,23 +200,25 @@ class VolumeLaws:
         return False
 
     def _note_given_up(self) -> None:
-        """Note the writes that only volumes have which may be deleted now."""
+        """Record the writes that exist only in volumes that may now be deleted."""
         for lineage in self.lineages.values():
-            if doomed := [volume for volume in lineage.aside if self._may_go(volume)]:
+            if deletable := [volume for volume in lineage.aside if self._may_delete(volume)]:
                 others = [
-                    v for v in lineage.volumes if v not in doomed and v.state is not VolumeState.DELETED
+                    v for v in lineage.volumes if v not in deletable and v.state is not VolumeState.DELETED
                 ]
-                self._given_up |= self.writes_of(lineage, doomed) - self.writes_of(lineage, others, own=True)
+                self._given_up |= self.writes_of(lineage, deletable) - self.writes_of(
+                    lineage, others, own=True
+                )
 
-    def _may_go(self, volume: Volume) -> bool:
-        kept_s = self._luc.simulation.now_s - self._aside_s.get(volume.id, inf)
+    def _may_delete(self, volume: Volume) -> bool:
+        kept_s = self._luc.simulation.now_s - self._trashed_s.get(volume.id, inf)
         crowded = volume.undoable and self.crowded
         return volume.id in self._deleted or crowded or kept_s >= self._luc.volumes.limit_s(volume)
 
     def writes_of(self, lineage: Lineage, volumes: Iterable[Volume], *, own: bool = False) -> set[int]:
-        """What these volumes have, on hosts and in the store.
+        """The writes that these volumes hold, on hosts and in the store.
 
-        The copies that a move leaves share a name. With `own`, only what is on their own hosts counts.
+        The copies that a migration leaves share a name. With `own`, only the volumes' own hosts count.
         """
         found: set[int] = set()
         for volume in volumes:

@@ -1,7 +1,7 @@
 """The load of each host and each VM over time, as two tables: `hosts.csv` and `vms.csv`.
 
-A row tells what holds from its `time_s` on, in seconds since the run began, until the next one of the same
-host or VM. Several changes at one instant are one row.
+A row is valid from its `time_s` (seconds since the start of the run) until the next row of the same host or
+VM. Several changes at one instant are one row.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ HOSTS, VMS = "hosts.csv", "vms.csv"
 
 
 class _Steps:
-    """A table of things that change in steps."""
+    """A CSV file with a row for each change of a host's or VM's values."""
 
     def __init__(self, path: Path, columns: str) -> None:
         self._file = path.open("w", encoding="utf-8", buffering=1 << 20)
@@ -31,7 +31,7 @@ class _Steps:
         self._now[name] = values
 
     def write(self, at_s: float) -> None:
-        """What was put for `at_s`, if it differs from what was written before."""
+        """Write the pending rows for `at_s`, skipping unchanged values."""
         for name, values in self._now.items():
             if self._written.get(name) != values:
                 self._written[name] = values
@@ -45,8 +45,8 @@ class _Steps:
 class LoadTables:
     """Writes both tables of `luc` to `directory` from now on, until `close`; also a context manager.
 
-    `cpus` are the virtual CPUs of VMs that may have parts of one. `want` is to be told what VMs want, for
-    those that do not run. Raises `InputError` when it cannot write.
+    `cpus` has each VM's virtual CPUs, which may be fractional. Pass demand changes to `want`, to cover VMs
+    that are down. Raises `InputError` if the files cannot be written.
     """
 
     def __init__(
@@ -82,14 +82,14 @@ class LoadTables:
         self._vms.close()
 
     def want(self, wanted_pct: Mapping[str, float]) -> None:
-        """What VMs want from now on, in percent of a core, whether they run or not."""
+        """Record new CPU demands, in percent of a core, for VMs that are down."""
         self._look()
         for vm, cpu_pct in wanted_pct.items() if self._service.away else ():
             if vm in self._service.away:
                 self._put(vm, cpu_pct, "")
 
     def _look(self) -> None:
-        """What was put belongs to an instant that may be over."""
+        """Flush the pending rows if simulated time has advanced."""
         if self._simulation.now_s > self._at_s:
             self._write()
             self._at_s = self._simulation.now_s

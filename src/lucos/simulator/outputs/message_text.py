@@ -13,7 +13,7 @@ WORDS_MAX = 120
 
 
 def conversation(message: Message) -> str | None:
-    """DVMS's own conversation; leases and periodic samples are left out."""
+    """Describe a DVMS protocol message. None for others, such as leases and periodic samples."""
     match message:
         case m.Visit(isp=isp, version=version, members=members):
             return f"Visit {isp} v{version}: will you join {', '.join(members)} and lead?"
@@ -45,7 +45,7 @@ def conversation(message: Message) -> str | None:
 
 
 def in_words(message: Message) -> str:
-    """Any message: its conversation, or else its name and what it holds, cut to WORDS_MAX."""
+    """Describe any message, by `conversation` or by its type and fields, truncated to `WORDS_MAX`."""
     said = conversation(message)
     if isinstance(message, Execute):
         action = message.action

@@ -1,8 +1,8 @@
-"""The figures of a run, from the physical truth: what hosts were asked for, not what monitors saw of it.
+"""The metrics of a run, from the hosts' true CPU demand rather than from their monitors.
 
-A violation is the time for which a host that is on is asked for more CPU than it has. Everything is counted
-as it happens, in O(1) per event; only durations and sizes are kept, for exact percentiles. What lasts no time
-is none, and what ends and begins at one instant goes on.
+A violation is a period in which demand on a powered host exceeds its CPU capacity. Counting is O(1) per
+event; only durations and sizes are kept, for exact percentiles. Violations of zero length are ignored, and
+back-to-back violations count as one.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from lucos.model.events import EventKind
 from lucos.simulator.cluster import SimulatedLuc
 from lucos.simulator.outputs.service_levels import Integral, Service
 
-# A demand that is above a capacity only by rounding is none.
+# Tolerance, so that rounding errors do not count as overload.
 _SLACK = 1.0 + 1e-9
-# The share of its demand that a VM does without while it migrates, in CloudSim's account of SLA violations.
+# The share of its demand that a VM loses while it migrates, in CloudSim's SLA accounting.
 _MIGRATION_LOSS = 0.1
 
 
 class _Violation:
-    """A time in which a host is asked for too much; `by_arrival` if it began as a VM arrived."""
+    """A period of CPU overload on a host. `by_arrival` if it started as a VM arrived."""
 
     __slots__ = ("begin_s", "by_arrival", "end_s")
 
@@ -57,7 +57,7 @@ class Metrics:
         self._loading = False
         self.service = Service(luc)
         self._violated: dict[str, _Violation] = {}
-        self._last: dict[str, _Violation] = {}  # of each host, as it may go on at the same instant
+        self._last: dict[str, _Violation] = {}  # by host, as it may resume at the same instant
         self._violations_s = array("d")
         self._incoming = 0
         self._demanded_before_pct_s = self._demanded_pct_s()
@@ -111,7 +111,7 @@ class Metrics:
                 self._last[name] = violation
 
     def _violation(self, name: str, now_s: float) -> _Violation:
-        """One that begins now, or the last one if that ended just now."""
+        """Start a violation, or resume the host's last one if that ended at this instant."""
         last = self._last.pop(name, None)
         if last is not None:
             if last.end_s == now_s:
@@ -224,7 +224,7 @@ class Metrics:
         }
 
     def _energy_kwh(self) -> float | None:
-        """None when the power of no host is known."""
+        """The energy used during the run, or None if no host has a power model."""
         if not any(host.meter for host in self._luc.fleet.hosts):
             return None
         return (self._energy_j() - self._energy_before_j) / 3.6e6
@@ -251,7 +251,7 @@ def _mean(values: array[float]) -> float:
 
 
 def _percentile(values: array[float], percent: float) -> float:
-    """Exact, between two values linearly."""
+    """An exact percentile with linear interpolation; 0 without values."""
     return float(np.percentile(values, percent)) if values else 0.0
 
 

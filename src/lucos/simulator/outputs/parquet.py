@@ -23,7 +23,7 @@ def _pyarrow(instead: str = "") -> tuple[Any, Any]:
 
 
 def write_table(path: Path, rows: list[dict[str, Any]]) -> None:
-    """Any rows with the same keys. A column of mixed types becomes text."""
+    """Write rows with the same keys as a Parquet file. A column of mixed types becomes text."""
     pa, parquet = _pyarrow()
     columns = {}
     for name in rows[0]:

@@ -56,7 +56,7 @@ class ScheduleStates:
         self._steering: set[str] = set()
 
     def state(self, node: str) -> str:
-        """One of `trace_rows.SERVICE_STATES`; of several that hold, the one that binds the node most."""
+        """The host's state, of `trace_rows.SERVICE_STATES`. If several apply, the busiest wins."""
         if self._moving.get(node):
             return "migrate"
         if self._solving.get(node):
@@ -94,7 +94,7 @@ class ScheduleStates:
             self._changed(event.node)
 
     def node_died(self, node: str, now_s: float) -> None:
-        """What it led, held or sent is gone; the sources report migrations to it."""
+        """End a dead host's scheduling and outgoing migrations. Sources report the incoming ones."""
         self._now_s = now_s
         self._solving.pop(node, None)
         self._steering.discard(node)
@@ -105,7 +105,7 @@ class ScheduleStates:
         self._changed(node)
 
     def close(self, now_s: float) -> None:
-        """End what goes on, as unfinished."""
+        """Record all open migrations and partitions as unfinished."""
         self._now_s = now_s
         for vm in list(self._flights):
             self._land(vm, "unfinished", {})

@@ -1,4 +1,4 @@
-"""What VMs asked for and what they got: CPU time, and the time for which they did not run."""
+"""Service levels of VMs: demanded and delivered CPU time, and downtime."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ class Integral:
 
 
 class Service:
-    """Watches the VMs of `luc` from now on.
+    """Measures the service levels of the VMs of `luc` from now on.
 
-    A VM asks for CPU time from when it first runs until it is stopped, or until `asked` says that nobody
-    wants it to run. `away` are those that should run and do not, with the percent of a core that each wants.
+    A VM demands CPU time from its first start until it is stopped, or until `asked` returns False for it.
+    `away` maps the VMs that should run but are down to their demand, in percent of a core.
     """
 
     def __init__(self, luc: SimulatedLuc) -> None:
@@ -44,7 +44,7 @@ class Service:
         self._simulation = luc.simulation
         now_s = luc.simulation.now_s
         self._since_s: dict[str, float] = {}
-        self._down_s: dict[str, float] = {}  # by VM, those that never were are there with 0
+        self._down_s: dict[str, float] = {}  # downtime by VM; 0 for a VM that was never down
         self._runs, self._missed = Integral(now_s), Integral(now_s)
         self._lacks, self._lacked = dict[str, float](), Integral(now_s)
         for host in luc.fleet.hosts:
@@ -54,7 +54,7 @@ class Service:
         luc.fleet.on_end.append(self._ended)
 
     def want(self, wanted_pct: Mapping[str, float]) -> None:
-        """What VMs want from now on, in percent of a core, whether they run or not."""
+        """Record new CPU demands, in percent of a core, for VMs that are down."""
         for vm, cpu_pct in wanted_pct.items() if self.away else ():
             if vm in self.away:
                 self._wants(vm, cpu_pct)
@@ -64,12 +64,12 @@ class Service:
         self.away[vm] = cpu_pct
 
     def look(self) -> None:
-        """Somebody may have asked for other VMs: those that are away need not be missed any more."""
+        """Stop counting downtime for VMs that are no longer requested to run."""
         for vm in [vm for vm in self.away if self.asked and not self.asked(vm)]:
             self.over(vm)
 
     def loaded(self, host: Host) -> None:
-        """The CPU time that the VMs of a host ask for has changed, or what it has."""
+        """Update a host's unserved CPU demand after its load or capacity changed."""
         if host.share < 1.0 or host.name in self._lacks:
             lacks_pct = host.demand_pct * (1.0 - host.share)
             self._lacked.add(lacks_pct - self._lacks.pop(host.name, 0.0), self._simulation.now_s)
@@ -77,7 +77,7 @@ class Service:
                 self._lacks[host.name] = lacks_pct
 
     def _turned(self, domain: Domain) -> None:
-        """A VM has begun to run, or ceased."""
+        """Handle a VM that started or stopped running."""
         vm, now_s = domain.spec.id, self._simulation.now_s
         if domain.state is VmState.RUNNING:
             self._runs.add(1.0, now_s)
@@ -90,19 +90,19 @@ class Service:
                 self._wants(vm, domain.demand_pct)
 
     def _ended(self, vm: str) -> None:
-        """A VM was stopped, perhaps only what was left of it on a host that lost it to another."""
+        """Handle a stopped VM, which may only be a stale instance left after a failover."""
         if self.asked is None or not self.asked(vm):
             self.over(vm)
 
     def over(self, vm: str) -> None:
-        """Nobody wants the VM to run any more, or it runs."""
+        """End a VM's downtime: it runs again, or is no longer requested."""
         if vm in self.away:
             self._wants(vm, 0.0)
             del self.away[vm]
             self._down_s[vm] += self._simulation.now_s - self._since_s.pop(vm)
 
     def summary(self, demanded_pct_s: float) -> dict[str, Any]:
-        """`demanded_pct_s` is what VMs asked for while they ran."""
+        """The service-level figures. `demanded_pct_s` is the CPU time that VMs demanded while running."""
         now_s = self._simulation.now_s
         overloaded, missed = self._lacked.at(now_s) / _CORE_H, self._missed.at(now_s) / _CORE_H
         asked, unserved = demanded_pct_s / _CORE_H + missed, overloaded + missed

@@ -1,4 +1,4 @@
-"""Writing what a simulated LUC does: states of nodes and schedulers, variables, migrations, messages."""
+"""Writes the trace of a simulated cluster: host and scheduler states, variables, migrations, messages."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ from lucos.simulator.outputs.trace_rows import EVENTS, VIOLATIONS, JsonLines, Ro
 FORMATS = ("jsonl", "parquet", "paje")
 EVERYONE = "luc"
 UNDERLOADED_SHARE = 0.2
-# Energies are read every so many samples: each reading asks every host.
+# Samples between two energy readings, each of which queries every host.
 ENERGY_SAMPLES = 6
-# Up to so many hosts each has its own row in who talks to whom, and its own LOAD; beyond, its site has.
+# Up to this many hosts, messages are counted by host. Above, they are counted by site.
 HOSTS_APART_MAX = 64
 _CPU_SLACK = 1.0 + 1e-9
 
 
 class _States:
-    """One state of every host: what it is, and since when."""
+    """One state variable for all hosts: each host's value, and the time of its last change."""
 
     def __init__(self, name: str, count: int, value: str, now_s: float) -> None:
         self.name = name
@@ -78,7 +78,7 @@ class TraceWriter:
         self._sample_s = sample_s
         self._samples = 0
         self._next_s = now_s
-        self._talk = _Talk(luc)
+        self._talk = _MessageCounts(luc)
         for host in hosts:
             self._introduce(host)
             self._load(host)
@@ -137,7 +137,7 @@ class TraceWriter:
     # --- what is seen -------------------------------------------------------------------------------
 
     def _load(self, host: Host) -> None:
-        """The CPU that a host's VMs want has changed, or its power."""
+        """Handle a change of a host's CPU demand or power state."""
         now_s = self._simulation.now_s
         if now_s > self._next_s:
             self._sample_until(now_s)
@@ -178,7 +178,7 @@ class TraceWriter:
             self._paje.migration(event)
         self._schedules.hear(event)
         if event.kind.startswith(("partition.", "migration.")):
-            # They have rows of their own, when they end.
+            # Partitions and migrations get their own rows when they end.
             return
         i = self._index.get(event.node)
         if i is not None and event.kind in (EventKind.VIOLATION_START, EventKind.VIOLATION_END):
@@ -281,7 +281,7 @@ class TraceWriter:
             self._variable(now_s, "ENERGY", energy_j, {})
 
 
-class _Talk:
+class _MessageCounts:
     """Counts messages between nodes: by pairs of hosts or of sites, and by distance on the ring."""
 
     def __init__(self, luc: SimulatedLuc) -> None:
@@ -330,7 +330,7 @@ class _Talk:
 
 
 def _by_power(distances: list[int]) -> list[tuple[int, int]]:
-    """(at most so many places apart, messages), in powers of two. `distances[k]` went k places onwards."""
+    """Message counts by ring distance, in buckets of powers of two. `distances[k]` is for offset k."""
     sums: dict[int, int] = {}
     for ahead, count in enumerate(distances):
         if count:

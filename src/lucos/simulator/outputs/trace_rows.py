@@ -1,7 +1,7 @@
 """The rows of a trace: what each means, how they are written as JSON lines, and how they are read back.
 
 The words are those of VMPlaceS (Lebre, Pastor, Südholt, Euro-Par 2015): states of nodes under `PM` and
-of their schedulers under `SERVICE`, variables under their names. A row is written when what it tells of ends.
+of their schedulers under `SERVICE`, variables under their names. A row is written when its interval ends.
 
 | event     | origin   | state_name          | value       | data                                            |
 |-----------|----------|---------------------|-------------|-------------------------------------------------|
@@ -36,7 +36,7 @@ VIOLATIONS = ("violation", "violation-det", "violation-out")
 
 
 class Row(msgspec.Struct, frozen=True, gc=False):
-    """`time` is when it began and `duration` how long it lasted, in simulated seconds (0 for an instant)."""
+    """A trace row. `time` is its start and `duration` its length, in simulated seconds."""
 
     event: str
     origin: str

@@ -36,7 +36,7 @@ class Transcript:
         simulation.listeners.append(self._hear)
 
     def note(self, text: str) -> None:
-        """Say what the story does next."""
+        """Add a timestamped remark to the transcript."""
         self._rows.append((f"--- {self._simulation.now_s:.3f} {text}",))
 
     def _deliver(self, now_s: float, to: str, sender: str, message: Message) -> None:

@@ -1,1 +1,1 @@
-"""What is made of finished runs: pages, plots, comparisons and replays."""
+"""Reports of finished runs: HTML pages, plots, comparisons and replays."""

@@ -22,8 +22,8 @@ _T95 = (12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262, 2.228, 2
 class Spread(msgspec.Struct, frozen=True):
     """Mean and standard deviation over seeds (0 for one seed); None when no run has the figure.
 
-    `ci95` is half of the confidence interval of the mean for 95 %; None when the seeds are no sample: there
-    is one, or all gave the same.
+    `ci95` is the half-width of the mean's 95 % confidence interval. It is None for one seed, or if all seeds
+    gave the same value.
     """
 
     mean: float | None = None
@@ -118,7 +118,7 @@ class Configuration(msgspec.Struct, frozen=True):
 
     @property
     def keys(self) -> dict[str, str]:
-        """What was swept, with strategy and size in any case."""
+        """The swept settings, always including strategy and host count."""
         parts = (part.partition("=") for part in self.settings.split(",") if "=" in part)
         return {"strategy": self.strategy, "hosts": str(self.hosts)} | {key: value for key, _, value in parts}
 
@@ -139,9 +139,10 @@ def compare(folders: Sequence[Path]) -> list[Configuration]:
 
 
 def differences(folders: Sequence[Path], against: str) -> list[Configuration]:
-    """Each configuration minus the one that has `against` (`strategy=dvms`, or `dvms`) and else is the same.
+    """Subtract from each configuration its baseline: the same, but with the setting `against`.
 
-    Figures are subtracted seed by seed. Raises `InputError` when no configuration has it.
+    `against` is like `strategy=dvms` or `dvms`. Figures are subtracted seed by seed. Raises `InputError` if
+    no configuration has that setting.
     """
     key, equals, value = against.partition("=")
     if not equals:
@@ -212,7 +213,7 @@ def _configuration(key: tuple[Any, ...], runs: list[Run]) -> Configuration:
 
 
 def remarks(rows: Sequence[Configuration]) -> list[str]:
-    """What readers of the rows should know."""
+    """Warnings about rows whose seeds gave identical figures or shared one recorded load."""
     found = []
     alike = ["/".join(row.keys.values()) for row in rows if row.alike]
     if alike:

@@ -1,4 +1,4 @@
-"""What reports are made of: the summary of a run, its settings, and its trace boiled down."""
+"""The inputs of reports: a run's summary, its settings, and a digest of its trace."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ INDEX = "sweep.json"
 SUMMARY = "summary.json"
 SCENARIO = "scenario.toml"
 BUSIEST = 50
-# So many intervals a host at most are drawn in a timeline; the longest are kept.
+# Maximum number of intervals drawn for a host in a timeline. The longest are kept.
 INTERVALS_MAX = 2000
 
 
@@ -125,7 +125,7 @@ class Run(msgspec.Struct, frozen=True):
 
     @property
     def label(self) -> str:
-        """What tells its configuration from others of the same sweep; empty outside a sweep."""
+        """The swept settings that identify the run's configuration; empty outside a sweep."""
         return self.folder.parent.name if self.folder.name.startswith("seed-") else ""
 
 

@@ -53,7 +53,7 @@ _CARDS = (
     ("OTF", "otf_percent", "{:.3g} %", False),
     ("SLAV", "slav_percent", "{:.5f} %", False),
 )
-# Of a sweep: what is drawn against each setting that has several values.
+# The figures that a sweep's report plots against each varied setting.
 _DRAWN = ("violation_total_s", "unserved_percent", "migrations", "energy_kwh")
 _SETTINGS = {"hosts": "number of hosts"}
 _COLUMNS = (
@@ -106,7 +106,7 @@ def run_page(run: Run) -> str:
     parts = [_cards(run.summary)]
     broken = run.summary.get("laws_broken") or []
     if broken:
-        parts.append(section("Laws broken", f"<pre>{escape(chr(10).join(map(str, broken)))}</pre>"))
+        parts.append(section("Invariants violated", f"<pre>{escape(chr(10).join(map(str, broken)))}</pre>"))
     if (run.folder / EVENTS).exists():
         digest = Digest.of(run.folder / EVENTS)
         parts += [
@@ -179,7 +179,8 @@ def _cards(summary: dict[str, Any]) -> str:
             kind = "card bad" if bad and value > 0 else "card"
             cards.append(f'<div class="{kind}"><b>{form.format(value)}</b><small>{title}</small></div>')
     laws = len(summary.get("laws_broken") or [])
-    cards.append(f'<div class="card{" bad" if laws else ""}"><b>{laws}</b><small>laws broken</small></div>')
+    kind = "card bad" if laws else "card"
+    cards.append(f'<div class="{kind}"><b>{laws}</b><small>violated invariants</small></div>')
     return f'<div class="cards">{"".join(cards)}</div>'
 
 
@@ -261,7 +262,7 @@ def _table(rows: Sequence[Configuration]) -> str:
 
 
 def _varied(rows: Sequence[Configuration]) -> list[str]:
-    """The settings with several values, the strategy only when nothing else has; hosts when nothing has."""
+    """The settings to plot against: the varied ones except strategy; else strategy; else hosts."""
     values: dict[str, set[str]] = {}
     for row in rows:
         for key, value in row.keys.items():
@@ -271,7 +272,7 @@ def _varied(rows: Sequence[Configuration]) -> list[str]:
 
 
 def _statistics(rows: Sequence[Configuration]) -> str:
-    """Of each figure its mean with the interval around it, and its median."""
+    """An HTML table with each figure's mean, confidence interval and median."""
     names = [name for name in FIGURES if any(getattr(row, name).mean is not None for row in rows)]
     head = "".join(f"<th>{escape('/'.join(row.keys.values()))}</th>" for row in rows)
     body = "".join(

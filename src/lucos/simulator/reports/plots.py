@@ -127,7 +127,7 @@ def _violations(digest: Digest) -> str:
 
 
 def _cumulative(axes: Any, values: Sequence[float], colour: str) -> None:
-    """The share of `values` that are at most so long."""
+    """Plot the cumulative distribution of `values`."""
     ordered = np.sort(np.asarray(values, dtype=float))
     shares = np.arange(len(ordered) + 1) / max(len(ordered), 1)
     axes.step([0.0, *ordered], shares, where="post", color=colour)
@@ -140,7 +140,7 @@ def _whole(axis: Any) -> None:
 
 
 def _from_zero(axes: Any) -> None:
-    """What is plotted as part of all there is: from zero to a little above the highest."""
+    """Scale the y axis from zero to just above the highest value."""
     axes.set_ylim(0.0, 1.04 * axes.get_ylim()[1] or 1.0)
 
 
@@ -270,7 +270,7 @@ def _matrix(axes: Any, pairs: dict[tuple[str, str], int], title: str) -> None:
 
 
 def comparison(rows: Sequence[Configuration], view: View | None = None) -> str:
-    """Figures of the configurations against a setting, a line for each that else is the same.
+    """Plot figures against one setting, with a line for each combination of the other settings.
 
     Bars are 95 % confidence intervals.
     """
@@ -279,7 +279,7 @@ def comparison(rows: Sequence[Configuration], view: View | None = None) -> str:
 
 
 def save_comparison(rows: Sequence[Configuration], path: Path, view: View | None = None) -> None:
-    """The same as a file of the kind that its name ends with; raises `InputError` when it cannot be."""
+    """Save a comparison plot in the format of the file's suffix. Raises `InputError` on failure."""
     form = path.suffix.removeprefix(".").lower()
     if form not in PICTURES:
         raise InputError(f"cannot draw {path}", hint=f"its name must end with one of .{', .'.join(PICTURES)}")
@@ -292,10 +292,10 @@ def save_comparison(rows: Sequence[Configuration], path: Path, view: View | None
 
 
 class View(NamedTuple):
-    """What a comparison shows: the setting along the x axis, `figures`, and rows of pictures by `facets`.
+    """A comparison's layout: the setting on the `x` axis, `figures`, and rows of plots by `facets`.
 
-    Without `x` it is the number of hosts, or the strategy if only that differs. Differences are
-    to what is `against`.
+    `x` defaults to the number of hosts, or the strategy if only that differs. `against` names the baseline of
+    differences.
     """
 
     x: str = ""
@@ -322,7 +322,7 @@ class _Comparison:
         self.columns, self.rows = len(view.figures), len(self._parts)
 
     def paint(self, *axes: Any) -> None:
-        """Pictures of one figure have the same height on the axis, whatever their facet."""
+        """Draw all plots. The facets of one figure share their y range."""
         each, view = iter(axes), self._view
         for value, rows in self._parts.items():
             facet = f", minus {view.against}" * bool(view.against)
@@ -366,7 +366,7 @@ def draw_series(axes: Any, values: Sequence[tuple[str, str, Spread]], *, doublin
     for name, x, spread in values:
         if spread.mean is not None:
             series.setdefault(name, []).append((places[x], spread.mean, spread.ci95 or 0.0))
-    line = "-" if _are_numbers(places) else ""  # there is nothing between two words
+    line = "-" if _are_numbers(places) else ""  # no line between categories
     for (name, points), colour, marker in zip(series.items(), cycle(COLOURS), cycle(_MARKERS)):
         at, means, intervals = zip(*sorted(points), strict=True)
         look = {"color": colour, "ls": line, "marker": marker, "ms": 7, "mfc": "none"}

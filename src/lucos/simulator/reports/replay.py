@@ -84,7 +84,7 @@ def replay(
 
 
 def _nothing(*_: Any) -> None:
-    """Only the state is asked for, not its changes."""
+    """A no-op callback: a replay reads only the current state."""
 
 
 def _scenario(found: Run) -> Scenario:
@@ -106,7 +106,7 @@ def _concerns(event: Event, node: str) -> bool:
 
 
 def situation(run: LucRun, schedules: ScheduleStates, node: str) -> str:
-    """The loads that matter and the partitions there are, in a line of words."""
+    """One line with the overloaded hosts (or `node`), the DVMS partitions and the migration count."""
     fleet = run.luc.fleet
     loads = {host.name: 100.0 * host.demand_pct / host.capacity.cpu_pct for host in fleet.hosts}
     busy = [node] if node else [name for name, load in loads.items() if load > 100.0]

@@ -1,1 +1,1 @@
-"""A simulation behind the real HTTPS server and the page: `luc sim run --web`."""
+"""A simulation behind the real HTTPS server and web UI: `luc sim run --web`."""

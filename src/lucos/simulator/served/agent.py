@@ -34,12 +34,12 @@ from lucos.simulator.oracle import OracleMembership
 
 LOOPBACK = "127.0.0.1"
 EVENTS_KEPT = 500_000
-"""Of all hosts together."""
+"""Maximum number of events kept, for all hosts together."""
 _ASKER = "asker"
 
 
 class ServedAgent(SimulatedAgent):
-    """All its files are in `folder`."""
+    """A simulated agent that serves the web UI. All its files are in `folder`."""
 
     def __init__(self, luc: SimulatedLuc, folder: Path) -> None:
         super().__init__(luc, luc.names[0])
@@ -58,9 +58,9 @@ class ServedAgent(SimulatedAgent):
         luc.simulation.listeners.append(self._record)
 
     def stay_alive(self) -> None:
-        """Go on from another host when the scenario has ended this one."""
+        """Attach to another host if the scenario has stopped the current one."""
         nodes = self.luc.simulation.nodes
-        if not self._lives() and (node := next((name for name in nodes if nodes[name].up), "")):
+        if not self._is_alive() and (node := next((name for name in nodes if nodes[name].up), "")):
             self._attach(node)
 
     def members(self) -> list[Member]:
@@ -114,7 +114,7 @@ class ServedAgent(SimulatedAgent):
                 events = [event for event in self._logs[node] if event.time_s >= asked.since_s]
                 told = Events(asked.call_id, tuple(events[-asked.limit :]))
             case AskLoads():
-                # Of many hosts, those record that were looked at last.
+                # In a large cluster, only the most recently viewed hosts record a load history.
                 history = self._histories[node] = self._histories.pop(node, History())
                 if len(self._histories) > HISTORIES_MAX:
                     del self._histories[next(iter(self._histories))]

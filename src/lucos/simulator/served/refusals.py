@@ -36,7 +36,7 @@ _BUT = "adopt release store"
 
 
 async def _refuse(_context: Context, request: requests.Request[Any]) -> None:
-    why = f"this LUC is simulated, and {request.op} needs real hosts"
+    why = f"this cluster is simulated, and {request.op} needs real hosts"
     raise Refused(why, hint="luc lab up starts some on this machine, and luc lab web shows them")
 
 
@@ -47,7 +47,7 @@ async def _images(_context: Context, _request: requests.Images) -> ImageList:
 
 @contextmanager
 def only_simulated() -> Iterator[None]:
-    """Meanwhile this process refuses each operation that is not listed here."""
+    """Within this context, the process refuses all operations that need real hosts."""
     before = dict(TABLE)
     for kind, entry in before.items():
         name = kind.__name__.lower()

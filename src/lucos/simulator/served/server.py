@@ -31,13 +31,13 @@ from lucos.simulator.served.refusals import only_simulated
 TICK_S = 0.01
 RECORDED_MAX = 1000
 AFTER_S = 86400.0
-"""How long it goes on after the scenario's end, in simulated time."""
+"""How long serving continues after the scenario's end, in simulated seconds."""
 
 
 def serve(scenario: Scenario, seed: int, speed: float, port: int, tell: Callable[[str], None]) -> None:
-    """Until a signal ends it. `tell` gets the link that logs in. With the `port` 0 it takes a free one."""
+    """Serve a scenario's web UI until a signal arrives. `tell` gets the login link. `port` 0 picks one."""
     if scenario.kind != "luc":
-        why = f"the page cannot show {scenario.name}, which is of the kind {scenario.kind}"
+        why = f"the web UI cannot show {scenario.name}, which is of the kind {scenario.kind}"
         raise InputError(why, hint="leave out --web, or try luc sim run demo --web")
     require_web_ui()
     with listen_on_loopback(port) as tried:
@@ -69,7 +69,7 @@ async def _serve(run: LucRun, folder: Path, speed: float, port: int, tell: Calla
         await registry.amend(agent, SETTINGS, WebSettings, lambda _: WebSettings(port))  # type: ignore[arg-type]
         host = (await agent.call(requests.WebStatus())).hosts[0]
         if not host.url:
-            raise Refused(f"the page cannot be served: {host.trouble}")
+            raise Refused(f"the web UI cannot be served: {host.trouble}")
         agent.web.start()
         tell(login_link(host.url, token.secret))
         await agent.record_loads()
@@ -100,7 +100,7 @@ def _put_on_record(run: LucRun) -> None:
 
 
 async def _pace(run: LucRun, agent: ServedAgent, speed: float) -> None:
-    """A simulation that is too large for the pace runs slower, and still lets requests in."""
+    """Advance at `speed` times real time. A simulation that is too large lags, but still serves requests."""
     simulation, began_s = run.luc.simulation, time.monotonic()
 
     def tick_is_over() -> bool:

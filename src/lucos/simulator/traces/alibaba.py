@@ -15,7 +15,7 @@ _WRONG = "not a row of cluster-trace-v2018"
 
 @dataclass
 class _Container:
-    """Its rows come in any order: each time at which it was `started` or `stopped`, and its largest size."""
+    """A container's start times, stop times and largest size, gathered from unordered rows."""
 
     unit: str
     started_s: tuple[float, ...] = ()
@@ -30,7 +30,10 @@ class _Container:
 
 
 def alibaba(path: Path, recorder: Recorder) -> None:
-    """100 is a core, and memory is in percent of the largest machine. Owners are deploy units."""
+    """Import Alibaba's trace. CPU 100 is a core, and memory is in percent of the largest machine.
+
+    Deploy units become owners.
+    """
     recorder.listed_in = "container_meta"
     known: dict[str, _Container] = {}
     with rows_in(path, r"container_meta\.csv(\.gz)?$", _WRONG) as rows:

@@ -13,14 +13,14 @@ from lucos.simulator.traces.recorder import Recorder
 _VM_COLUMNS = 11
 # timestamp, vmid, mincpu, maxcpu, avgcpu
 _READING_COLUMNS = 5
-# What the last buckets of 2019 are open to: the next sizes.
+# The open-ended size buckets of 2019 are read as the next larger size.
 _OPEN = {">24": 32.0, ">64": 128.0}
 _OPEN_SIZES = "VMs that were read with >24 cores as 32, or with >64 GB as 128"
 STEP_S = 300.0
 
 
 def azure(path: Path, recorder: Recorder) -> None:
-    """Owners are subscriptions, loads the means of five minutes."""
+    """Import Azure's trace. Subscriptions become owners, and loads are five-minute means."""
     recorder.listed_in = "vmtable"
     for name, lines in files_in(path, r"vmtable[^/]*\.csv(\.gz)?$"):
         for line, row in enumerate(csv.reader(lines), 1):

@@ -1,4 +1,4 @@
-"""The balance of an import: what was read, less what was left out, plus what was filled in, is the trace."""
+"""Accounting for a trace import: data read, minus data dropped, plus data filled in, equals the trace."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import Any
 
 
 class Balance:
-    """VMs and used CPU time, by the reason for which they are left out or filled in.
+    """VMs and CPU time that were dropped or filled in, by reason.
 
-    `others` counts what is left out and is no VM, `assumed` where the trace says more than its source.
+    `others` counts dropped items other than VMs. `assumed` counts assumptions that go beyond the source.
     """
 
     def __init__(self) -> None:
@@ -30,7 +30,7 @@ class Balance:
         self.left_core_s[why] += core_s
 
     def left_out(self) -> list[str]:
-        """A sentence for each reason."""
+        """One line for each reason for dropping data, with its count and CPU time."""
         counts, lines = self.left_vms + self.others, []
         for why in sorted({*counts, *_sizeable(self.left_core_s)}):
             core_s = self.left_core_s.get(why, 0.0)
@@ -39,7 +39,7 @@ class Balance:
         return lines
 
     def told(self, vms: int, core_s: float) -> dict[str, Any]:
-        """For people and programs, of a trace with so many VMs and so much CPU time."""
+        """The import's summary, for a trace with `vms` VMs and `core_s` of CPU time."""
         return {
             "vms": vms,
             "core_h": core_s / 3600,
@@ -55,7 +55,7 @@ class Balance:
 
 
 def _sizeable(core_s: dict[str, float]) -> dict[str, float]:
-    """In hours, without what only rounding has left."""
+    """Convert core-seconds to core-hours, dropping amounts that are only rounding errors."""
     return {why: amount / 3600 for why, amount in sorted(core_s.items()) if amount > 1e-6}
 
 

@@ -1,12 +1,12 @@
-"""Traces that say everything of each VM: a file of numpy (`.npz`) with one array for each column.
+"""The columnar trace format: a numpy file (`.npz`) with one array for each column.
 
 | array | of | is |
 |---|---|---|
-| `vm`, `owner` | each VM | texts: what it and who has it are called |
-| `start_s`, `end_s` | each VM | when it begins and ends; infinite if it goes on |
-| `cpu`, `memory_mib` | each VM | its virtual CPUs, also parts of one, and its memory |
+| `vm`, `owner` | each VM | the names of the VM and its owner |
+| `start_s`, `end_s` | each VM | when it begins and ends; infinite if it never ends |
+| `cpu`, `memory_mib` | each VM | its virtual CPUs, which may be fractional, and its memory |
 | `sampled_s` | each VM | when its last sample is over; may be missing |
-| `time_s`, `number`, `cpu_pct` | each change of load | when which VM, counted from 0, wants how much |
+| `time_s`, `number`, `cpu_pct` | each change of load | its time, the VM (counted from 0), the new demand |
 | `notes` | the trace | sentences: what was left out |
 
 Changes are in the order of time. They are read piece by piece, so that a run needs no memory for them.
@@ -33,7 +33,7 @@ _HINT = "luc trace import writes such files; the manual has a page on traces"
 
 
 class Trace:
-    """The VMs of a file, one array for each column; raises `InputError` for what is no such trace."""
+    """The VMs of a trace file, one array for each column. Raises `InputError` for an invalid file."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -137,7 +137,7 @@ class _Column:
 def write_trace(
     path: Path, vms: dict[str, NDArray[Any]], changes: dict[str, NDArray[Any]], notes: Sequence[str]
 ) -> None:
-    """Write the columns of `VMS` and `CHANGES`; the file is there whole or not at all."""
+    """Write the columns of `VMS` and `CHANGES` atomically."""
     fresh = path.with_name(f".{path.name}.new.npz")
     columns: dict[str, Any] = {**vms, **changes, "notes": np.array(notes, "U")}
     try:

@@ -1,4 +1,4 @@
-"""Files as they were downloaded: in folders, in archives, packed or not. Nothing is unpacked to the disk."""
+"""Reads downloaded traces from folders, archives and compressed files, without extracting to disk."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ _TARS = (".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz")
 
 
 def files_in(path: Path, pattern: str) -> Iterator[tuple[str, Iterator[str]]]:
-    """The name and the lines of each file whose path matches, those with numbers in their order.
+    """Yield the name and lines of each file whose path matches, with numbered files in numeric order.
 
-    Raises `InputError` when there is none, and with the file that is damaged or cut off.
+    Raises `InputError` if no file matches, or a file is damaged or truncated.
     """
     search, found = re.compile(pattern, re.IGNORECASE).search, False
 
@@ -112,12 +112,12 @@ def _unpacked(name: str, data: IO[bytes]) -> IO[bytes]:
 
 
 def natural_order(path: Path) -> list[tuple[int, str]]:
-    """2.csv comes before 10.csv."""
+    """A sort key that puts 2.csv before 10.csv."""
     return [(int(part), "") if part.isdigit() else (-1, part) for part in re.split(r"(\d+)", path.as_posix())]
 
 
 def _plain(pattern: str) -> str:
-    """A pattern as people write it."""
+    """Show a regular expression as a glob pattern, for error messages."""
     for technical, plain in (
         (r"(\.gz)?", ""),
         ("$", ""),

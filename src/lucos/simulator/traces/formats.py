@@ -1,4 +1,4 @@
-"""The public traces, and tables of one's own, by name."""
+"""The importers of public traces and custom tables, by format name."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ FORMATS: dict[str, Callable[[Path, Recorder], None]] = {
 
 
 def import_trace(form: str, source: Path, into: Path, wishes: ImportOptions) -> dict[str, Any]:
-    """Read a trace as it was downloaded, write its columns, and say what they are."""
+    """Convert a downloaded trace to the columnar format. Return the import's summary."""
     if form not in FORMATS:
         words = f"there is no format {form}{suggestion(form, FORMATS)}"
         raise InputError(words, hint=f"formats are {', '.join(FORMATS)}")

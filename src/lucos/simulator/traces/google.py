@@ -1,6 +1,6 @@
-"""The traces of Google's clusters: tasks with what they ask for, and what they use every five minutes.
+"""Google's cluster traces: tasks with their resource requests, and their usage every five minutes.
 
-Times are in microseconds, CPU and memory are parts of the largest machine.
+Times are in microseconds. CPU and memory are fractions of the largest machine.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class _InstanceUsage(msgspec.Struct):
 
 
 def google_2019(path: Path, recorder: Recorder) -> None:
-    """instance_events and instance_usage of one cell, as JSON lines. Alloc sets only reserve room."""
+    """Import a cell's instance_events and instance_usage (JSON lines). Alloc sets only reserve capacity."""
     recorder.listed_in = "instance_events"
     _tasks(_events_2019(path), recorder)
     decoder = msgspec.json.Decoder(_InstanceUsage, strict=False)
@@ -106,7 +106,7 @@ def _events_2019(path: Path) -> Iterator[_Event]:
 
 @dataclass(slots=True)
 class _Task:
-    """`events` has the time of each, and whether it is a start. Files have them in any order."""
+    """A task of the trace. `events` are unordered pairs of (time, whether it is a start)."""
 
     job: str
     cpu: float = 0.0
@@ -114,14 +114,14 @@ class _Task:
     events: list[tuple[float, bool]] = field(default_factory=list)
 
     def runs(self) -> list[list[float]]:
-        """The start and the end of each, in seconds."""
+        """The start and end of each run of the task, in seconds."""
         runs: list[list[float]] = []
         for time_us, events in groupby(sorted(self.events), key=lambda event: event[0]):
             at_s, kinds = time_us / _US if time_us < _AFTER_US else inf, {begins for _, begins in events}
             if not runs:
                 runs.append([at_s if True in kinds else WITH_ITS_SAMPLES, at_s if False in kinds else inf])
             elif runs[-1][1] == inf:
-                # What ends and starts at one instant goes on.
+                # A task that ends and starts at the same instant keeps running.
                 runs[-1][1] = inf if True in kinds else at_s
             elif True in kinds:
                 runs.append([at_s, at_s if False in kinds else inf])
@@ -129,7 +129,7 @@ class _Task:
 
 
 def _tasks(events: Iterator[_Event], recorder: Recorder) -> None:
-    """A VM for each task, from its first start to its last end. Between two runs it wants nothing."""
+    """Record a VM for each task, from its first start to its last end. It idles between runs."""
     tasks: dict[str, _Task] = {}
     for event in events:
         task = tasks.get(event.task) or tasks.setdefault(event.task, _Task(event.job))

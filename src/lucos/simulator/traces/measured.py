@@ -19,7 +19,7 @@ _MONTH = re.compile(r"(?:^|(?<=/))\d{4}-\d\d?/")
 
 
 def planetlab(path: Path, recorder: Recorder) -> None:
-    """A percentage a line, every five minutes; nothing else is known of a VM."""
+    """Import PlanetLab's trace: only one CPU percentage per line, every five minutes."""
     files = [(name, samples_of("".join(lines), name, path)) for name, lines in files_in(path, r"[^/]+$")]
     # In the order of names, as CloudSim reads them.
     for name in sorted(name for name, _ in files):
@@ -41,9 +41,9 @@ class _Extent:
 
 
 def bitbrains(path: Path, recorder: Recorder) -> None:
-    """Times are seconds, though the header says ms. Memory is in KB, CPU in MHz of the capacity.
+    """Import Bitbrains' trace. Times are seconds, though the header says ms; memory is KB, CPU is MHz.
 
-    A VM has a file for each month. If it was resized, it has its largest size and the cores it used.
+    A VM has a file for each month. A resized VM gets its largest size, and keeps its usage in cores.
     """
     known: dict[str, _Extent] = {}
     for name, rows in _bitbrains(path):

@@ -19,7 +19,7 @@ from lucos.simulator.traces.columns import VMS_MAX, write_trace
 
 CHANGES_MAX = 100_000_000
 WITH_ITS_SAMPLES = -inf
-"""The start of a VM of which only its first sample tells."""
+"""Marks an unknown start time: the VM starts with its first sample."""
 OTHER_TIME, TWICE = "VMs that run at another time", "VMs that were there twice"
 _NOT_DRAWN, _NO_SAMPLES = "VMs that were not drawn", "VMs without samples"
 _UNLISTED = "samples of VMs that the trace does not list"
@@ -29,11 +29,10 @@ Floats = NDArray[np.float64]
 
 
 class ImportOptions(msgspec.Struct, frozen=True):
-    """What is wanted of a trace: the time from `begin_s` for `duration_s` (0: all), and `vms` of it (0: all).
+    """The part of a trace to import: from `begin_s` for `duration_s` (0: all), and `vms` VMs (0: all).
 
-    `cpu` and `memory_mib` are for VMs of which the trace does not say them, `machine_cores` and
-    `machine_memory_mib` for those that tell parts of the largest machine. With `idle_ends` a VM ends when it
-    wants nothing at two samples in a row.
+    `cpu` and `memory_mib` are defaults for VMs without a size. `machine_cores` and `machine_memory_mib` scale
+    sizes given as fractions of the largest machine. With `idle_ends`, two idle samples in a row end a VM.
     """
 
     begin_s: float = 0.0
@@ -52,7 +51,7 @@ class ImportOptions(msgspec.Struct, frozen=True):
 
 
 class _Samples(NamedTuple):
-    """By VM, then by time: from `from_s` to `to_s` it used so many `cores`."""
+    """Samples sorted by VM, then time. Each says that a VM used `cores` from `from_s` to `to_s`."""
 
     vms: NDArray[np.uint32]
     from_s: Floats
@@ -77,9 +76,9 @@ class _Samples(NamedTuple):
 
 
 class Recorder:
-    """First all VMs, then `choose`, then their samples in any order. Times are the trace's own, in seconds.
+    """Collects a trace. Add all VMs, call `choose`, then add samples in any order.
 
-    `listed_in` names the file that says which VMs there are.
+    Times are the trace's own, in seconds. `listed_in` names the file that lists the VMs.
     """
 
     def __init__(self, wishes: ImportOptions) -> None:
@@ -110,7 +109,7 @@ class Recorder:
     def vm(
         self, name: str, owner: str, start_s: float, end_s: float, cpu: float = 0.0, memory_mib: float = 0.0
     ) -> None:
-        """A VM; 0 for what the trace does not say. Those that live outside the window are left out."""
+        """Add a VM. Unknown sizes are 0. VMs outside the time window are dropped."""
         if name in self._numbers:
             self.balance.pass_over(TWICE, 1)
             return
@@ -129,7 +128,7 @@ class Recorder:
         self._memory_mib.append(max(memory_mib, 0.0))
 
     def choose(self) -> None:
-        """Forget all VMs but as many as are wanted, drawn by the seed: only their samples are kept."""
+        """Draw the requested number of VMs with the seed. Only their samples are kept."""
         within = [n for n, why in enumerate(self._why_not) if not why]
         if 0 < self.wishes.vms < len(within):
             for n in within:
@@ -140,7 +139,7 @@ class Recorder:
     # --- Their loads ----------------------------------------------------------------------------------------
 
     def sample(self, name: str, time_s: float, lasts_s: float, value_pct: float) -> None:
-        """From `time_s` on, for `lasts_s`, the VM used so many percent of its virtual CPUs."""
+        """Record that the VM used `value_pct` of its virtual CPUs, from `time_s` for `lasts_s`."""
         vm = self._numbers.get(name)
         if vm is None:
             self._unlisted(name)
@@ -148,7 +147,7 @@ class Recorder:
             self._add(vm, time_s, lasts_s, value_pct * (self._cpu[vm] or self.wishes.cpu) / 100)
 
     def usage(self, name: str, time_s: float, lasts_s: float, cores: float, memory_mib: float) -> None:
-        """The same in cores. A VM is as large as it is promised or, if that is more, as what it used."""
+        """Record a sample in cores. The VM's size grows if its usage exceeds its request."""
         vm = self._numbers.get(name)
         if vm is None:
             self._unlisted(name)
@@ -202,12 +201,12 @@ class Recorder:
     # --- The file -------------------------------------------------------------------------------------------
 
     def write(self, path: Path) -> dict[str, Any]:
-        """Write what was gathered, and return its balance; raises `InputError` for nothing."""
+        """Write the trace file and return the import's summary. Raises `InputError` if it has no load."""
         begin_s, until_s = self.wishes.begin_s, min(self.wishes.end_s, self._last_s)
         cpu, memory_mib = np.array(self._cpu), np.array(self._memory_mib)
         unsized = cpu == 0, memory_mib == 0
         cpu[unsized[0]], memory_mib[unsized[1]] = self.wishes.cpu, self.wishes.memory_mib
-        samples, start_s, end_s = self._lives(self._samples())
+        samples, start_s, end_s = self._lifetimes(self._samples())
         if not len(samples.vms) or self._last_s <= begin_s > self._first_s:
             raise self._nothing()
         samples = self._at_most(samples, cpu)
@@ -245,7 +244,7 @@ class Recorder:
         }
 
     def _samples(self) -> _Samples:
-        """A window begins with the loads that VMs had before it."""
+        """All samples, sorted, including pauses and each VM's last load before the window."""
         for vm, (time_s, used) in self._before.items():
             self._keep(vm, time_s, time_s, used)
         sampled = set(self._vms) if self._pauses else set()
@@ -257,13 +256,13 @@ class Recorder:
         # Of two samples at one time the higher counts, in whichever order they came.
         return _Samples(vms, from_s, to_s, cores).only(np.lexsort((cores, from_s, vms)))
 
-    def _lives(self, samples: _Samples) -> tuple[_Samples, Floats, Floats]:
+    def _lifetimes(self, samples: _Samples) -> tuple[_Samples, Floats, Floats]:
         """The samples of the VMs that live in the window, and when each VM begins and ends there."""
         start_s, end_s, first = np.array(self._start_s), np.array(self._end_s), samples.firsts()
         unknown = first & (start_s[samples.vms] == WITH_ITS_SAMPLES)
         start_s[samples.vms[unknown]] = np.minimum(samples.from_s[unknown], end_s[samples.vms[unknown]])
         if self.wishes.idle_ends:
-            # CloudSim lets go of VMs that want nothing twice in a row.
+            # CloudSim removes VMs that are idle twice in a row.
             idle = (samples.cores == 0) & (np.roll(samples.cores, 1) == 0) & ~first
             np.minimum.at(end_s, samples.vms[idle], samples.from_s[idle])
             end_s = np.maximum(end_s, start_s)
@@ -277,7 +276,7 @@ class Recorder:
         return samples, np.maximum(start_s, begin_s), end_s
 
     def _at_most(self, samples: _Samples, cpu: Floats) -> _Samples:
-        """No VM wants more than its virtual CPUs."""
+        """Cap each sample at its VM's virtual CPUs."""
         most = cpu[samples.vms]
         excess = samples._replace(cores=np.maximum(samples.cores - most, 0.0))
         why = "samples above 100 %, which count as 100 %"
@@ -286,7 +285,7 @@ class Recorder:
         return samples._replace(cores=np.minimum(samples.cores, most))
 
     def _account(self, samples: _Samples, start_s: Floats, end_s: Floats, until_s: float) -> None:
-        """Enter which parts of samples the trace lacks, and where it has loads that no sample says."""
+        """Add to the balance the CPU time that was dropped from samples or filled into gaps."""
         born_s, gone_s, next_s = (
             start_s[samples.vms],
             np.minimum(end_s, until_s)[samples.vms],
@@ -317,7 +316,7 @@ class Recorder:
         }
 
     def _count(self, kept: NDArray[Any], no_cpu: NDArray[np.bool_], no_memory: NDArray[np.bool_]) -> None:
-        """Enter the VMs that are left out, and what is assumed of the others."""
+        """Add to the balance the dropped VMs, and the assumptions about the kept VMs."""
         balance, there = self.balance, set(kept.tolist())
         balance.left_vms.update(why or _NO_SAMPLES for n, why in enumerate(self._why_not) if n not in there)
         balance.assumed["VMs that are as large as what they used"] = len(self._grown & there)
@@ -334,7 +333,7 @@ class Recorder:
         return f"such as {self._stranger!r}" + (f"; it has {alike!r}, spelt otherwise" if alike else "")
 
     def _nothing(self) -> InputError:
-        """Why no VM has a load."""
+        """The error that explains why the import found no load."""
         wishes, hint = self.wishes, "are the files all of the same trace?"
         if self._first_s == inf and self._stranger:
             words = f"the samples are all of VMs that {self.listed_in} does not have, {self._such_as()}"

@@ -17,7 +17,7 @@ def there(trace: Trace, until_s: float) -> list[int]:
 
 
 def drawn(trace: Trace, count: int, until_s: float, seed: int) -> list[int]:
-    """`count` of them in the trace's order; if there are fewer, some are there several times."""
+    """Draw `count` VM numbers, in trace order. If the trace has too few VMs, some repeat."""
     known, random = there(trace, until_s), Random(f"{seed}/trace")
     if count == len(known) or not known:
         return known
@@ -25,7 +25,7 @@ def drawn(trace: Trace, count: int, until_s: float, seed: int) -> list[int]:
 
 
 def guests_in(trace: Trace, count: int, until_s: float, seed: int) -> list[Guest]:
-    """The VM n of the trace's owner m is called om.vmn; at its second time om.vmn-2."""
+    """The VMs drawn from a trace. VM n of owner m is named om.vmn, and its second copy om.vmn-2."""
     chosen = drawn(trace, count, until_s, seed)
     _, owners = np.unique(trace.owner, return_inverse=True)
     guests, before, times = [], -1, 1

@@ -11,14 +11,14 @@ from lucos.simulator.traces.downloads import files_in
 from lucos.simulator.traces.recorder import OTHER_TIME, TWICE, Recorder
 
 _FIELDS = 18
-# Of a job that was suspended. Another line has the whole job.
+# Status codes for parts of a suspended job. Another line has the whole job.
 _PARTS = (2, 3, 4)
-# What rounding leaves of a job's processors is no VM.
+# Tolerance, so that a rounding error in a job's processors adds no VM.
 _SLACK = 1e-9
 
 
 def swf(path: Path, recorder: Recorder) -> None:
-    """A job is the owner of VMs with its processors. They begin when it was submitted."""
+    """Import an SWF log. Each job owns VMs that cover its processors and start at its submission."""
     loads: list[tuple[str, float, float, float]] = []
     seen: set[str] = set()
     for job, numbers in _jobs(path):
@@ -33,7 +33,7 @@ def swf(path: Path, recorder: Recorder) -> None:
 
 
 def _jobs(path: Path) -> Iterator[tuple[str, list[float]]]:
-    """Each log counts its jobs from 1: those of all but the first have its name, too."""
+    """Yield each job's name and fields. Logs count from 1, so jobs of later logs get the log's name too."""
     first = ""
     for name, lines in files_in(path, r"\.swf(\.gz)?$"):
         log = PurePath(name).name.removesuffix(".gz")

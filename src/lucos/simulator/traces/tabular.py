@@ -1,4 +1,4 @@
-"""Tables of one's own: `time_s,vm,cpu_pct`, with VMs of any names."""
+"""Imports custom tables of `time_s,vm,cpu_pct`, with arbitrary VM names."""
 
 from __future__ import annotations
 
@@ -17,13 +17,16 @@ from lucos.simulator.workload.recorded_loads import COLUMNS, Rows
 from lucos.simulator.workload.trace_gaps import usual_step_s
 
 _OPTIONAL = ("owner", "cpus", "memory_mib")
-# Of a table whose rows all have one time.
+# The sample interval assumed if all rows have the same time.
 _STEP_S = 300.0
 _WARNINGS_MAX = 10
 
 
 def table(path: Path, recorder: Recorder) -> None:
-    """A VM begins at its earliest row and goes on. It has its largest size, and the cores it used."""
+    """Import a table. A VM starts at its earliest row and never ends.
+
+    A resized VM gets its largest size, and keeps its usage in cores.
+    """
     found = read_table(path, COLUMNS, _OPTIONAL)
     rows = Rows(path, None, found.numbers, Moments(found.text))
     owners: dict[str, str] = {}
@@ -70,7 +73,7 @@ def _alike(names: Iterable[str]) -> Iterator[str]:
 
 
 def _size(rows: Rows, path: Path, line: int, column: str, text: str) -> float:
-    """0 for what the table does not say."""
+    """Parse a size cell; 0 if it is empty."""
     size = rows.number(line, column, text) if text else 0.0
     if text and not 0 < size < np.inf:
         raise InputError(f"{column}: {text} is not possible: it must be above 0", file=str(path), line=line)

@@ -1,4 +1,4 @@
-"""Vjobs of a trace: what one owner has is submitted together, runs as long as it did, and ends."""
+"""Builds vjobs from a trace: each owner's VMs are submitted together, and run for their recorded time."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from lucos.simulator.vjobs import Job, Task, VjobsSettings
 
 
 def recorded_jobs(settings: VjobsSettings) -> list[Job]:
-    """The first `vjobs` of the trace, in order of submission; raises `InputError` for one without room."""
+    """The trace's first `vjobs`, in order of submission. Raises `InputError` if one cannot fit the hosts."""
     trace = Trace(Path(settings.trace))
     load_pct = _mean_loads(trace)
     members: dict[str, list[int]] = {}
@@ -29,7 +29,7 @@ def recorded_jobs(settings: VjobsSettings) -> list[Job]:
 
 
 def _mean_loads(trace: Trace) -> np.ndarray:
-    """Of each VM that ends, over its life; 100 % until its first change."""
+    """The lifetime mean load of each VM that ends. A VM counts as 100 % until its first change."""
     ends_s = np.where(trace.end_s < inf, trace.end_s, trace.start_s)
     lives_s = np.maximum(ends_s - trace.start_s, 1e-9)
     mean_pct, last_pct = np.full(len(trace), 100.0), np.full(len(trace), 100.0)
@@ -44,7 +44,7 @@ def _mean_loads(trace: Trace) -> np.ndarray:
 def _job(
     name: str, vms: list[int], trace: Trace, load_pct: np.ndarray, begin_s: float, settings: VjobsSettings
 ) -> Job:
-    """VMs want their mean load for their whole time."""
+    """Build one vjob. Each VM demands its mean load throughout."""
     owner, room = trace.owner[vms[0]], settings.capacity
     if max(trace.cpu[vms]) * 100 > room.cpu_pct or max(trace.memory_mib[vms]) > room.memory_mib:
         size = f"{max(trace.cpu[vms]):g} CPUs and {max(trace.memory_mib[vms]):.0f} MiB"

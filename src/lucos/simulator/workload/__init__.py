@@ -1,1 +1,1 @@
-"""What happens to a simulated LUC: loads, users, owners and faults."""
+"""The workload of a simulated cluster: loads, users, owners and faults."""

@@ -20,9 +20,9 @@ from lucos.simulator.workload.injectors import demands, generator
 
 NODE, ACTOR = "clients", "clients"
 _ANSWER_S = 120.0
-_AGAIN_S = 10.0
-# So often those who place VMs look at the hosts again.
-_LOOK_S = 10.0
+_RETRY_S = 10.0
+# Maximum age of the placer's snapshot of free capacity.
+_REFRESH_S = 10.0
 
 
 class _Asker(Actor):
@@ -78,7 +78,7 @@ class Clients:
     # --- VMs of a trace -----------------------------------------------------------------------------------
 
     def expect(self, guests: Sequence[Guest]) -> None:
-        """Let them come and go at their times; those of the beginning are there if they had room."""
+        """Schedule the arrivals and departures of a trace's VMs. Unplaced initial VMs count as refused."""
         self._visits = sorted((g for g in guests if g.start_s > 0), key=lambda g: g.start_s, reverse=True)
         for guest in guests:
             if guest.start_s <= 0:
@@ -94,7 +94,7 @@ class Clients:
             self._simulation.schedule(at_s - self._simulation.now_s, self._visit)
 
     def _visit(self) -> None:
-        """Have all boot that come at this instant."""
+        """Boot all VMs that arrive at this instant."""
         start_s = self._visits[-1].start_s
         while self._visits and self._visits[-1].start_s <= start_s:
             guest = self._visits.pop()
@@ -111,11 +111,11 @@ class Clients:
             self._simulation.schedule(max(left_s, 0.0), lambda: self._depart(guest.name))
 
     def _offer(self, spec: VmSpec, tries: int, runs: Callable[[], None]) -> None:
-        """Offer the VM to a host, as the first placement of VMs says."""
+        """Choose a host by the scenario's placement strategy, and boot the VM there."""
         if self._scenario.vms.placement not in ("first-fit", "best-fit"):
             self._boot(spec, self._random.choice(self._luc.names), tries, runs)
             return
-        if self._placer is None or self._simulation.now_s > self._looked_s + _LOOK_S:
+        if self._placer is None or self._simulation.now_s > self._looked_s + _REFRESH_S:
             self._placer, self._looked_s = self._look(), self._simulation.now_s
         host = self._placer.place(self._size_of(spec))
         if host is None:
@@ -127,7 +127,7 @@ class Clients:
         return self.sizes.get(spec.id) or Size(spec.cpu, spec.memory_mib)
 
     def _look(self) -> Placer:
-        """What hosts have free now."""
+        """A placer with the hosts' current free capacity."""
         placer = Placer(self._scenario.vms, self._luc.platform.hosts, self._random, 1)
         for number, host in enumerate(map(self._luc.fleet.host, self._luc.names)):
             for domain in host.domains.values():
@@ -159,7 +159,7 @@ class Clients:
         self._wait()
 
     def _size(self) -> Size:
-        """Of the next newcomer: kinds come as often as there are VMs of them."""
+        """The size of the next arriving VM. Kinds are weighted by their number of VMs."""
         table = self._scenario.vms
         if not table.kind:
             return sizes_of(table, 1)[0]
@@ -178,15 +178,15 @@ class Clients:
             if answer is not None and answer.ok:
                 self.counts["departed"] += 1
             else:
-                # It is being moved, say.
-                self._simulation.schedule(_AGAIN_S, lambda: self._depart(vm))
+                # Retry later: the VM may be migrating.
+                self._simulation.schedule(_RETRY_S, lambda: self._depart(vm))
 
         self._ask(where, lambda call: Execute(call, Kill(vm, where), "its life is over"), answered)
 
     # --- Boots --------------------------------------------------------------------------------------------
 
     def _boot(self, spec: VmSpec, host: str, tries: int, runs: Callable[[], None]) -> None:
-        """Have `host` start the VM, or else others."""
+        """Boot the VM on `host`. On failure choose a host again, up to `tries` attempts in all."""
 
         def answered(answer: Executed | None) -> None:
             if answer is not None and answer.ok:

@@ -12,7 +12,7 @@ from lucos.simulator.cluster import SimulatedLuc
 from lucos.simulator.scenario import Fault, Scenario
 from lucos.simulator.workload.clients import Clients
 
-# From the word to an agent that it is to end until the next one begins.
+# The time from an agent's stop request to its restart.
 UPGRADE_S = 3.0
 
 
@@ -51,7 +51,7 @@ class FaultPlan:
                 self._draw(kind, period_s / len(luc.names), duration_s, random)
 
     def _draw(self, kind: str, mean_s: float, duration_s: float, random: Random) -> None:
-        """Have the next random fault of a kind come, and the one after it."""
+        """Schedule the next random fault of a kind. Each fault schedules its successor."""
         delay_s, host = random.expovariate(1.0 / mean_s), random.choice(self._luc.names)
 
         def strike() -> None:
@@ -125,14 +125,14 @@ class FaultPlan:
             self._simulation.schedule(duration_s, partial(self._end_cut, number))
 
     def _end_cut(self, number: int) -> None:
-        """The network heals as a whole, so that cuts that still last are made again."""
+        """End one network partition: heal the whole network, then reapply the remaining partitions."""
         if self._cuts.pop(number, None) is not None:
             self._luc.heal()
             for hosts, oneway in self._cuts.values():
                 self._luc.cut(hosts, oneway=oneway)
 
     def _restart(self, host: str) -> None:
-        """Its agent ends as for an upgrade, and the next one begins."""
+        """Restart a host's agent gracefully, as for an upgrade."""
         if self._simulation.nodes[host].up:
             self._luc.stop_agent(host)
             self._simulation.schedule(UPGRADE_S, partial(self._luc.start_agent, host))

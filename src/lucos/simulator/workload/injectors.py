@@ -1,7 +1,7 @@
-"""What changes the load of a simulated LUC: streams of demands, VMs that come and go.
+"""Load injection for a simulated cluster: streams of changes in the VMs' CPU demand.
 
-A stream is an iterator of `Changes` in the order of time, made chunk by chunk from the seed alone, so that
-all strategies meet the same load. A `Driver` feeds it to the fleet with one pending event at a time.
+A stream is an iterator of `Changes` in time order. It is generated chunk by chunk from the seed alone, so all
+strategies get the same load. A `Driver` feeds it to the fleet with one pending event at a time.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from random import Random
 
 import numpy as np
 
-# Now, not at its first use: what interrupts this import is lost in native code.
+# Imported eagerly: an interrupt during this import would be lost in native code.
 from numpy.random import Generator, default_rng
 from numpy.typing import NDArray
 
@@ -95,13 +95,11 @@ def gaussian(load: LoadTable, vms: int, seed: int, until_s: float) -> Stream:
 
 
 class Driver:
-    """Sets the demands of `names` in `fleet` as a stream says, times counted from now.
+    """Applies a stream's demands to the VMs `names` in `fleet`, with times counted from now.
 
-    Each has so many virtual `cpus`.
-
-    `around` is called with True before and with False after each batch of changes, so that an observer can
-    tell them from what migrations change. `wanted_pct` is the last demand of each VM, whether it runs or not;
-    `hears` are called with the changes of each instant.
+    `cpus` has each VM's virtual CPUs. `around` is called with True before and False after each batch of
+    changes, so that an observer can distinguish them from the effects of migrations. `wanted_pct` is each
+    VM's last demand, whether it runs or not. `hears` are called with the changes of each instant.
     """
 
     def __init__(

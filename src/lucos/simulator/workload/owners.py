@@ -1,7 +1,7 @@
-"""Those who own VEs: each has one started, changed, suspended and resumed, stopped and started again.
+"""Simulated VE owners: each starts, changes, suspends, resumes, stops and restarts one VE.
 
-They are on a machine of their own and ask any host's agent, as `luc` does. What is refused, or not answered,
-they ask for again elsewhere until it is so.
+Owners run on a separate machine and call any host's agent, as `luc` does. They retry a refused or unanswered
+request on a random host until it succeeds.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ from lucos.simulator.cluster import SimulatedLuc
 from lucos.simulator.scenario import Scenario, ve_sizes
 
 NODE = "owners"
-# No request takes longer, but one whose host is lost: that shows sooner.
+# Request timeout. The loss of the called host is detected sooner.
 ANSWER_S = 900.0
-LOOK_S = 2.0
-AGAIN_S = 10.0
-# An owner does without so many VMs of a VE at most.
+POLL_S = 2.0
+RETRY_S = 10.0
+# The largest share by which an owner shrinks a VE.
 _LESS = 0.25
-# What is asked for while a VE runs, and how often.
+# The weights of an owner's requests while the VE runs.
 _CHOICES = {"change": 8, "suspend": 1, "stop": 1}
 
 
@@ -61,13 +61,13 @@ class Wish(msgspec.Struct, frozen=True):
 
 
 class OwnersLook(Reminder, frozen=True):
-    """To the owners: see whether the hosts that were asked are there."""
+    """Timer: check whether the agents with pending requests are still up."""
 
 
 class Owners(Actor):
-    """`wishes` are by VE; `counts` says what was asked for and how often again.
+    """Simulates all owners. `wishes` has each VE's last request. `counts` counts requests and retries.
 
-    `wishing` are called after each new wish.
+    The callbacks in `wishing` run after each new request.
     """
 
     def __init__(self, world: World, luc: SimulatedLuc, scenario: Scenario, seed: int) -> None:
@@ -78,8 +78,8 @@ class Owners(Actor):
         self._luc = luc
         self._scenario = scenario
         self._calls = Calls(world)
-        self._asked: dict[int, tuple[str, int]] = {}  # by call: the host, and which life of its agent
-        world.after(LOOK_S, OwnersLook())
+        self._asked: dict[int, tuple[str, int]] = {}  # by call: the host, and its agent's generation
+        world.after(POLL_S, OwnersLook())
         for ve, size in ve_sizes(scenario).items():
             perform(self._own(ve, size, Random(f"{seed}/owners/{ve}")))
 
@@ -90,14 +90,14 @@ class Owners(Actor):
 
     def receive(self, message: Message, _sender: str) -> None:
         if isinstance(message, OwnersLook):
-            self.world.after(LOOK_S, OwnersLook())
+            self.world.after(POLL_S, OwnersLook())
             for call_id, (node, life) in [*self._asked.items()]:
-                if not self._lives(node, life):
+                if not self._is_alive(node, life):
                     self._calls.give_up(call_id)
         else:
             self._calls.settle(message)
 
-    def _lives(self, node: str, life: int) -> bool:
+    def _is_alive(self, node: str, life: int) -> bool:
         agent = self._luc.simulation.nodes[node]
         return agent.up and agent.generation == life
 
@@ -135,7 +135,7 @@ class Owners(Actor):
         return Wish(what, self._described(wish.ve.name, size, random), VeState.RUNNING)
 
     def _described(self, name: str, size: int, random: Random) -> VirtualEnvironment:
-        """The VE as a file might describe it: nearly as large as it can be, some of its VMs apart."""
+        """A random VE definition: near its maximum size, and sometimes with a `spread` rule."""
         table = self._scenario.vms
         count = size - random.randint(0, int(_LESS * size))
         vms = tuple(f"{name}.vm{n + 1}" for n in range(count))
@@ -150,10 +150,10 @@ class Owners(Actor):
     # --- How they ask for it ----------------------------------------------------------------------------
 
     async def _have(self, wish: Wish, random: Random) -> None:
-        """Ask until somebody says that it is done, or it is on record: then a guardian has it done."""
+        """Retry a request until it succeeds, or is in the registry, from where the agents complete it."""
         done = await self._ask(wish, self._some_host(random))
         while not done:
-            await self._calls.pause(AGAIN_S)
+            await self._calls.pause(RETRY_S)
             self.counts["again"] += 1
             done = self._recorded(wish) or await self._ask(wish, self._some_host(random), again=True)
 
@@ -169,7 +169,7 @@ class Owners(Actor):
         return random.choice([name for name in self._luc.names if nodes[name].up])
 
     async def _ask(self, wish: Wish, node: str, *, again: bool = False) -> bool:
-        """Whether all is done."""
+        """Send the owner's request to `node`. Return whether it succeeded."""
         name = wish.ve.name
         question: Callable[[int], Message]
         match wish.what:
@@ -195,7 +195,7 @@ class Owners(Actor):
         return False
 
     def _answer(self, node: str, question: Callable[[int], Message]) -> Reply[Any]:
-        """What the agent of `node` says; None as soon as that is gone."""
+        """The reply of the agent of `node`, or None as soon as that agent is down."""
         life = self._luc.simulation.nodes[node].generation
 
         def begin(then: Callable[[Any], None]) -> None:
@@ -214,8 +214,8 @@ def _rules(vms: tuple[str, ...], random: Random) -> Iterator[Constraint]:
         yield Constraint("spread", vms[:2])
 
 
-def hire(luc: SimulatedLuc, scenario: Scenario, seed: int) -> Owners:
-    """Have the owners of `scenario` live beside `luc` from now on."""
+def add_owners(luc: SimulatedLuc, scenario: Scenario, seed: int) -> Owners:
+    """Add the owners of `scenario` to the simulation."""
     owners: list[Owners] = []
 
     def employ(world: World) -> Owners:

@@ -53,10 +53,10 @@ def planetlab(
     notes: list[str] | None = None,
     after: str = "last",
 ) -> Stream:
-    """A file per VM, in the order of names, with a percentage per line, one for each `interval_s`.
+    """Stream a PlanetLab trace: a file per VM, ordered by name, with a percentage for each `interval_s`.
 
-    `path` is a folder or a tar. VMs beyond the number of files begin again at the first; what they want when
-    their samples are over is said by `after`.
+    `path` is a folder or a tar. Files are reused if there are more VMs than files. `after` sets the load
+    after the last sample.
     """
     samples = read_planetlab(path)
     which = np.arange(vms, dtype=np.int64)
@@ -82,7 +82,7 @@ def filled_note(over: int, vms: int, share: float, after: str) -> str:
 
 
 def read_planetlab(path: Path) -> NDArray[np.float64]:
-    """Percentages by file (sorted by name) and by sample; raises `InputError` for what is no such trace."""
+    """Percentages by file (sorted by name) and by sample. Raises `InputError` for an invalid trace."""
     texts = _files(path)
     rows: list[list[float]] = []
     for name in sorted(texts):
@@ -127,7 +127,7 @@ def _files(path: Path) -> dict[str, bytes]:
 
 
 def is_clutter(name: str) -> bool:
-    """Whether a path within a folder or an archive is hidden, or only tells of the trace."""
+    """Whether a path in a folder or archive is a hidden file, OS metadata, a README or a licence."""
     return bool(_CLUTTER.search(name))
 
 
@@ -184,7 +184,7 @@ def _notes(rows: int, kept: int, until_s: float, begin: str, first_s: float) -> 
 
 
 class Rows:
-    """The columns of a trace, checked row by row. Its VMs are `names`, or whoever it names."""
+    """The columns of a trace, validated row by row. VMs must be in `names`, unless that is None."""
 
     def __init__(self, path: Path, names: Sequence[str] | None, numbers: Numbers, moments: Moments) -> None:
         self.vms, self.values_pct = array("q"), array("d")
@@ -245,7 +245,7 @@ class Rows:
         return InputError(f"{column}: {what}", file=str(self._path), line=line, hint=hint)
 
     def _check_days(self, times: NDArray[np.float64]) -> None:
-        """Refuse what is no date to us and one to Excel: parts of days have many digits."""
+        """Refuse times that look like Excel serial dates, whose fractions of a day have many digits."""
         parts = times[np.abs(times * 1000 - np.rint(times * 1000)) > 1e-3]
         if len(parts):
             words = f"time_s: {parts[0]:.10g} may be a date as Excel counts them, in days, or seconds"
@@ -253,7 +253,7 @@ class Rows:
             raise InputError(words, file=str(self._path), hint=hint)
 
     def times(self) -> tuple[NDArray[np.float64], str]:
-        """In seconds since the beginning, and the date of the beginning if the trace has one."""
+        """The rows' times in seconds since the start, and the start date if the trace has one."""
         times = np.array(self._times)
         if not len(times):
             return times, ""

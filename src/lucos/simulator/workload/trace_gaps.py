@@ -1,4 +1,4 @@
-"""What VMs want when a recorded load says no more of them."""
+"""Fills in the load of VMs after their recorded samples end."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ _CHUNK = 4096
 
 
 def usual_step_s(times_s: NDArray[np.float64], otherwise_s: float) -> float:
-    """How long it usually takes until the next samples."""
+    """The median interval between sample times, or `otherwise_s` if there is only one time."""
     instants_s = np.unique(times_s)
     return float(np.median(np.diff(instants_s))) if len(instants_s) > 1 else otherwise_s
 
 
 def fill(changes: Changes, vms: int, until_s: float, after: After, notes: list[str]) -> Stream:
-    """The changes of `vms` VMs up to `until_s`, and those that `after` has them make after their last ones.
+    """The load changes of `vms` VMs up to `until_s`, extended past their last samples as `after` says.
 
-    Samples last as long as it usually takes until the next ones. What was filled is added to `notes`.
+    A last sample lasts for the median sample interval. `notes` gets a description of the filled time.
     """
     there = len(np.unique(changes.vms[changes.times_s < until_s]))
     if there < vms:
@@ -35,7 +35,7 @@ def fill(changes: Changes, vms: int, until_s: float, after: After, notes: list[s
 def trace_loads(
     trace: Trace, chosen: Sequence[int], until_s: float, after: After, notes: list[str]
 ) -> Stream:
-    """The same for the VMs `chosen` of a trace. Only what `after` changes needs the changes in memory."""
+    """Like `fill`, for the VMs `chosen` of a trace. Loads all changes into memory unless `after` is last."""
     if after == "last" or not len(chosen):
         return trace.changes(chosen, until_s, notes)
     parts = list(trace.changes(chosen, np.inf if trace.sampled_s is None else until_s))

@@ -53,7 +53,7 @@ class _Report(Reminder, frozen=True):
 
 
 class _Crowd:
-    """The users of one VE. Their ways depend on the seed alone, so that all rules meet the same."""
+    """The users of one VE. Their movements depend only on the seed, so all rules face the same users."""
 
     def __init__(self, number: int, table: UsersTable, sites: int, seed: int) -> None:
         self.name, self.port = f"app{number + 1}", FIRST_PORT + number
@@ -64,7 +64,7 @@ class _Crowd:
         self._left_s, self._leaves_s = 0.0, table.stay_s * self._random.random()
 
     def shares(self, at_s: float) -> list[float]:
-        """Which part of them is at each site."""
+        """The share of the users at each site."""
         table = self._table
         if at_s >= self._leaves_s:
             self._before = self._site
@@ -113,7 +113,7 @@ class Users(Actor):
             self._calls.settle(message)
 
     def summary(self) -> dict[str, Any]:
-        """Mean round trips: as they were, with free moves to the best sites, and the best without any."""
+        """Mean round trips: actual, optimal with free migrations, and optimal with a fixed placement."""
         if not self._trips:
             return {"unserved_percent": 100.0}
         mean_ms, best_ms, fixed_ms = (
@@ -148,7 +148,7 @@ class Users(Actor):
                 life.disk.written += self._table.disk_gib << 10
 
     def _running(self, crowd: _Crowd) -> list[int]:
-        """The sites of its VMs."""
+        """The sites of the VE's running VMs."""
         lives = (life for vm in crowd.vms for life in self._luc.fleet.lives(vm))
         hosts = (life.host for life in lives if life.state is VmState.RUNNING and not life.incoming)
         return [self._site_of[host.name] for host in hosts if host.up]
@@ -183,8 +183,8 @@ class Users(Actor):
         return next((host for host in turn if nodes[host].up), "")
 
 
-def invite(luc: SimulatedLuc, table: UsersTable, seed: int) -> Users:
-    """Have these users live beside `luc` from now on."""
+def add_users(luc: SimulatedLuc, table: UsersTable, seed: int) -> Users:
+    """Add the users of `table` to the simulation."""
     node = luc.simulation.add_node(NODE, lambda node: node.spawn(NODE, lambda w: Users(w, luc, table, seed)))
     node.start()
     users = node.actor(NODE)
