@@ -19,7 +19,7 @@ from lucos.resources.schedulers.queue.vjob import VjobRecord
 SAMPLE_S = 60
 METER = "usage-meter"
 
-log = logging.getLogger("lucos.common.memory_usage")
+log = logging.getLogger("lucos.usage")
 
 
 async def keep_metering(agent: AgentContext) -> None:
