@@ -1,4 +1,4 @@
-"""In a LUC of more hosts than a host's view holds, VMs are found and changed wherever they are."""
+"""In a cluster of more hosts than a host's view holds, VMs are found and changed wherever they are."""
 
 from __future__ import annotations
 

@@ -76,7 +76,7 @@ def test_a_host_counts_the_disks_that_are_still_on_their_way_to_it(
     for wait_s in (0.0, 2 * QUIET_S):
         story.pass_time(wait_s)
         error = story.move("more.b", there).outcomes[0].error
-        assert error == f"the drive of {there} has room for 1.0 TiB, and the disks of more.b need 1.1 TiB"
+        assert error == f"the drive of {there} has space for 1.0 TiB, and the disks of more.b need 1.1 TiB"
 
 
 def test_new_vms_avoid_full_drives_and_are_refused_until_one_has_room(story: Story) -> None:

@@ -146,7 +146,7 @@ mac = "0050.56aa.bb02"
         ("bb02", "bb01", "16:1: edge.router already has 00:50:56:aa:bb:01"),
         ('"router"', '"router"\ncount = 2', "13:1: 2 VMs cannot share a MAC address"),
         ("[network]", "", "12:1: vm.mac needs a network"),
-        ('lan = "office"', 'address = "192.0.2.9/24"', "14:1: a card without a LAN has no address"),
+        ('lan = "office"', 'address = "192.0.2.9/24"', "14:1: a NIC without a LAN has no address"),
         ('lan = "office"', 'lam = "office"', "14:1: .* did you mean lan"),
     ],
 )

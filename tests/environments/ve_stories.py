@@ -1,4 +1,4 @@
-"""A small simulated LUC and what people ask of its environments trackers in the stories."""
+"""A small simulated cluster and what people ask of its environments trackers in the stories."""
 
 from __future__ import annotations
 

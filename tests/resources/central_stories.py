@@ -1,4 +1,4 @@
-"""A small LUC under a scheduler that plans for many nodes at one of them, and checks of who obeys whom."""
+"""A small cluster with a central scheduler, and checks of which controller each host obeys."""
 
 from __future__ import annotations
 

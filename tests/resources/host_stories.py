@@ -1,4 +1,4 @@
-"""A small simulated LUC and the orders that stories about host actors give in it."""
+"""A small simulated cluster and the orders that stories about host actors give in it."""
 
 from __future__ import annotations
 

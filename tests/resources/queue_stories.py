@@ -1,4 +1,4 @@
-"""A small LUC whose scheduler is the queue, with guests that do as they are told."""
+"""A small cluster whose scheduler is the queue, with guests that do as they are told."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the protocols of VEs share: surveys of hosts and records, locks, and orders to hosts."""
+"""Shared context of VE workflows: surveys of hosts and records, locks, and requests to hosts."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from lucos.overlay.members import Member, Status
 from lucos.overlay.messages import MEMBERSHIP, Attend, MembersChanged
 from lucos.resources.messages import HOST, Execute, Executed
 from lucos.resources.ownership import HOSTS, VMS, Claim
-from lucos.resources.plan_execution import AGAIN_S, Execution
+from lucos.resources.plan_execution import RESEND_S, Execution
 from lucos.resources.records import decode as records_of
 from lucos.resources.records import read_each, record_of
 
 # Leaves part of membership's `attended_max` to this host's scheduler.
 ATTENDED_MAX = 32
 ACTION_TIMEOUT_S = 300.0
-"""How long a host or a tracker may say nothing of an action. The action itself may take any time."""
+"""Timeout for silence from a host or tracker during an action. The action itself has no time limit."""
 LOST = "lost"
 
 
@@ -46,7 +46,7 @@ class _Others(Container[str]):
 
 @dataclass
 class _Hosts:
-    """What all copies of a `Luc` know of hosts."""
+    """Host membership state, shared by all copies of a `Luc`."""
 
     gone: set[str] = field(default_factory=set)
     left: set[str] = field(default_factory=set)
@@ -70,7 +70,7 @@ class Luc:
         self._executions: list[Execution] = []
 
     def for_user(self, user: str, *, confined: bool = False) -> Luc:
-        """The same state, for one request: its events and orders name the user, who owns what it makes."""
+        """A context for one user's request. Events and orders name the user, who owns all new objects."""
         mine = copy(self)
         mine.user, mine.world = user, on_behalf(self.world, user)
         mine.confined = confined
@@ -92,7 +92,7 @@ class Luc:
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """The present hosts in this node's view."""
+        """The live hosts in this host's membership view."""
         return tuple(m for m in self.surveyor.members.values() if m.present)
 
     def members_changed(self, message: MembersChanged) -> None:
@@ -129,8 +129,8 @@ class Luc:
     ) -> Surveyed:
         """Survey the hosts and the records. The result's `error` says why records could not be read.
 
-        With `ve`, in a LUC larger than the view, it asks only that VE's hosts and `nodes`. `room` adds the
-        hosts in the view. This needs a VE on record, or a `new` one whose VMs are all leased.
+        With `ve`, in a cluster larger than the membership view, only that VE's hosts and `nodes` are asked.
+        `room` adds the hosts in the view. This needs a recorded VE, or a `new` one whose VMs are all leased.
         """
         if ve and not self.surveyor.whole and (part := await self._look_at(ve, nodes, room=room, new=new)):
             return part
@@ -238,7 +238,7 @@ class Luc:
             )
             for vm, action in actions.items()
         }
-        return await self.ask_hosts(orders, where, ACTION_TIMEOUT_S, AGAIN_S)
+        return await self.ask_hosts(orders, where, ACTION_TIMEOUT_S, RESEND_S)
 
     async def ask_hosts(
         self,

@@ -1,7 +1,7 @@
-"""Moves VMs off this host while its drive is almost full, one at a time and no more than it takes.
+"""Migrates VMs off this host while its drive is almost full, one at a time and as few as necessary.
 
-It is no drain: it leaves that mark to the administrator. A VM goes only to a host that has no warning for its
-own drive and keeps its spare room afterwards, so hosts that are all nearly full pass nothing around.
+The host is not marked as draining: only the administrator does that. A destination must have no drive warning
+and must keep its reserve of free space, so VMs do not circulate among nearly full hosts.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from lucos.resources.messages import Snapshot
 from lucos.resources.repair_problem import why_not
 
 PAUSE_S = 20.0
-"""After a move, until the drive shows what it has freed."""
+"""Delay after a migration, until the drive reports the freed space."""
 STUCK_S = 60.0
 FAILED_S = 600.0
-"""A VM whose move has failed is left alone for so long, or for as long as that move took."""
+"""Back-off for a VM after a failed migration. The migration's duration applies if that is longer."""
 VMS_MAX, HOSTS_MAX = 16, 16
 
 
 class DriveRelief:
-    """Part of the environments tracker."""
+    """Frees drive space by live migration. Runs in the environments tracker."""
 
     def __init__(self, luc: Luc) -> None:
         self._luc = luc
@@ -66,7 +66,7 @@ class DriveRelief:
             return
         self._spared = {vm: spared for vm, spared in self._spared.items() if spared[0] > luc.world.now_s()}
         vms = sorted(_movable(survey, here), key=lambda pair: _rank(pair[0], lack_mib))
-        takers = ((vm, ve, _takers(survey, vm)) for vm, ve in vms if vm.spec.id not in self._spared)
+        takers = ((vm, ve, _destinations(survey, vm)) for vm, ve in vms if vm.spec.id not in self._spared)
         for vm, ve, hosts in [each for each in takers if each[2]][:VMS_MAX]:
             try:
                 move = await self._plan(survey, ve, vm, hosts)
@@ -76,12 +76,15 @@ class DriveRelief:
             began_s, cause = luc.world.now_s(), f"the drive of {me} is almost full"
             answer = (await luc.act({move.vm: move}, {move.vm: me}, cause, overbook=True))[move.vm]
             if not (answer and answer.ok):
-                now_s, why = luc.world.now_s(), answer.error if answer else "its move got no answer"
+                now_s, why = (
+                    luc.world.now_s(),
+                    answer.error if answer else "the migration request got no answer",
+                )
                 self._spared[move.vm] = now_s + max(FAILED_S, now_s - began_s), why
             return
         if vms:
             reasons = (f"{vm}: {why}" for vm, (_, why) in self._spared.items())
-            raise Refused(next(reasons, "no other host has room for one"))
+            raise Refused(next(reasons, "no other host has enough free space"))
 
     async def _plan(
         self, survey: Surveyed, ve: VirtualEnvironment, vm: Instance, hosts: list[str]
@@ -94,12 +97,12 @@ class DriveRelief:
         ).answer
         actions = [step.action for step in answer.solution.plan.actions] if answer and answer.solution else []
         if why_not(answer) or len(actions) != 1 or not isinstance(actions[0], Migrate):
-            raise Refused(why_not(answer) or "no single move takes it away")
+            raise Refused(why_not(answer) or "no single migration takes the VM off this host")
         return actions[0]
 
 
 def _movable(survey: Surveyed, here: Snapshot) -> list[tuple[Instance, VirtualEnvironment]]:
-    """Batch jobs are the queue's to move, and adopted VMs have their disks elsewhere."""
+    """The VMs that may migrate. The queue manages batch jobs, and adopted VMs have their disks elsewhere."""
     found = []
     for view in here.vms:
         vm = view.instance
@@ -111,12 +114,12 @@ def _movable(survey: Surveyed, here: Snapshot) -> list[tuple[Instance, VirtualEn
 
 
 def _rank(vm: Instance, lack_mib: int) -> tuple[bool, int]:
-    """First the smallest disk that frees enough, as it leaves soonest. Of the others, the largest."""
+    """Sort key: disks that free enough space, smallest (fastest) first; then the others, largest first."""
     return (False, vm.disk_mib) if vm.disk_mib >= lack_mib else (True, -vm.disk_mib)
 
 
-def _takers(survey: Surveyed, vm: Instance) -> list[str]:
-    """The hosts whose drives take the VM, first that of its replica, then those with most room."""
+def _destinations(survey: Surveyed, vm: Instance) -> list[str]:
+    """The hosts with drive space for the VM: its replica host first, then by most free space."""
     nodes = [
         node
         for node in (snapshot.node for snapshot in survey.snapshots.values())

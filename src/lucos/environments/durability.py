@@ -1,4 +1,4 @@
-"""What a VM may lose with its host: the default durability, and which VMs wait for a host instead."""
+"""Data loss on host failure: the default durability, and which VMs wait for their host to return."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from lucos.model.vm.durability import HOST, REPLICATED
 from lucos.volumes.lineage import Lineage, said
 
 REPLICATING_HOSTS = 2
-"""With fewer, a replicated VM would be at risk all the time."""
+"""Minimum number of hosts for default replication. With fewer, the VM would always be degraded."""
 
 
 def volumes_of(vms: Iterable[VmSpec]) -> list[str]:
@@ -29,7 +29,7 @@ def has_kept_disks(vm: VmSpec) -> bool:
 
 
 def with_durability(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
-    """The VE of a file. VMs for which that names no durability are replicated, if there are hosts for it."""
+    """Default to replication for VMs whose VE file sets no durability, if there are enough hosts."""
     record = find_ve(survey, ve.name)
     already = {vm.id for vm in record.vms if vm.durability == REPLICATED} if record else set()
     # On a host of an earlier release, a replicated VM pauses while no other host answers.
@@ -41,7 +41,7 @@ def with_durability(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironm
 
     def chosen(vm: VmSpec) -> VmSpec:
         unnamed = vm.waits_for_host and vm.durability == HOST and has_kept_disks(vm)
-        # Membership forgets a host that is away for long. That must not take the replicas away.
+        # Membership forgets a host after a long outage. That must not turn replication off.
         return replace(vm, durability=REPLICATED) if unnamed and (enough or vm.id in already) else vm
 
     return replace(ve, vms=tuple(map(chosen, ve.vms)))
@@ -67,7 +67,7 @@ def holder(vm: VmSpec, lineages: Mapping[str, Lineage], absent: Container[str]) 
 
 
 def copies_of(vm: VmSpec, lineages: Mapping[str, Lineage]) -> tuple[tuple[str, ...], ...]:
-    """For each volume of a VM that needs it, the hosts of which one must answer for its newest data."""
+    """For each volume that depends on a host, the hosts with its newest data. One of them must be up."""
     volumes = (lineages[name].current for name in volumes_of([vm]) if name in lineages)
     return tuple(
         (*volume.hosts, *[volume.replica] * bool(volume.replicated and volume.replica))
@@ -77,9 +77,9 @@ def copies_of(vm: VmSpec, lineages: Mapping[str, Lineage]) -> tuple[tuple[str, .
 
 
 def out_of_reach(vm: VmSpec, lineages: Mapping[str, Lineage], absent: Container[str]) -> str:
-    """Why the newest data of a VM that runs nowhere cannot be had while these hosts are `absent`; or "".
+    """Why a stopped VM's newest data is unavailable while these hosts are `absent`; "" if it is available.
 
-    The `lineages` are `with_replicas`.
+    `lineages` must come from `with_replicas`.
     """
     for name in volumes_of([vm]):
         volume = lineages[name].current if name in lineages else None
@@ -87,7 +87,7 @@ def out_of_reach(vm: VmSpec, lineages: Mapping[str, Lineage], absent: Container[
             continue
         if volume.replicated and volume.replica and volume.replica not in absent:
             continue
-        risk = "; it had no replica in step" if volume.replicated else ""
+        risk = "; it had no replica in sync" if volume.replicated else ""
         if volume.replicated and volume.replica:
             risk = f"; its replica is on {volume.replica}, which does not answer"
         data = f"the newest data of {said(name)}"

@@ -1,4 +1,4 @@
-"""A survey as the question of which hosts can be lost. It follows what `workflows.restart` does."""
+"""Builds the input of the host failure analysis from a survey. Mirrors `workflows.restart`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from lucos.volumes.lineage import Lineage
 
 
 def exposure_of(survey: Surveyed, lineages: Mapping[str, Lineage], keepers: tuple[str, ...]) -> Exposure:
-    """VMs restart also where that overloads CPUs, and their disks fill later: memory and rules count."""
+    """Build the failover problem. Only memory and rules count: CPUs may be overloaded, and disks are thin."""
     nodes, snapshots = {}, survey.snapshots
     for name, snapshot in sorted(snapshots.items()):
         room = snapshot.node.capacity - snapshot.reserved
@@ -34,7 +34,7 @@ def exposure_of(survey: Surveyed, lineages: Mapping[str, Lineage], keepers: tupl
         name: replace(vm, spec=cold(vm.spec), node=None, state=VmState.READY, disk_mib=0)
         for name, vm in instances.items()
     }
-    # Only one that moves needs room for its whole disks.
+    # Only a migrating VM needs free space for its whole disks.
     moving, at_boot = (_unfit(problem_of(Configuration(nodes, vms), ())) for vms in (instances, booting))
     others = (rule for rule in problem.constraints if not _is_unfit(rule))
     at_boot = tuple(

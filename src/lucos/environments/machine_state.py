@@ -1,4 +1,4 @@
-"""What a VM's machine keeps from one start to the next, and what only its saved memory ties it to."""
+"""Virtual hardware settings: which persist across boots, and which are fixed only by saved memory."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ _WAITS_S = (1.0, 4.0, 15.0, 60.0, 240.0, 0.0)
 
 
 def with_board(vm: VmSpec, seed: int) -> VmSpec:
-    """The VM with a mainboard UUID, a new one if it has none. `seed` is random, and used once for a VM."""
+    """Give the VM an SMBIOS UUID if it has none. `seed` is random, and is used once per VM."""
     return vm if vm.uuid or vm.adopted else replace(vm, uuid=str(uuid5(NAMESPACE_OID, f"{seed} {vm.id}")))
 
 
 def with_boards(survey: Surveyed, ve: VirtualEnvironment, seed: int) -> VirtualEnvironment:
-    """The VE of a file, with the UUIDs that its VMs have, and new ones for new VMs."""
+    """Fill in the SMBIOS UUIDs of a parsed VE file. Existing VMs keep theirs."""
     running, recorded = _running(survey, ve), _recorded(survey, ve)
 
     def given(vm: VmSpec) -> VmSpec:
         vm = replace(vm, uuid=vm.uuid or recorded.get(vm.id, vm).uuid or running.get(vm.id, vm).uuid)
-        # A host of an earlier release does not tell the UUID. It will once it is upgraded.
+        # A host of an earlier release reports the UUID only after its upgrade.
         return vm if vm.id in running else with_board(vm, seed)
 
     return replace(ve, vms=tuple(map(given, ve.vms)))
 
 
 def keep_sizes(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
-    """The VE of a file. Where that names no size, a VM that exists keeps what it has."""
+    """Where the VE file sets no size, keep the current size of an existing VM."""
     running = _running(survey, ve)
     known = _recorded(survey, ve) | running
 
@@ -56,7 +56,7 @@ def keep_sizes(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
 
 
 def with_machines(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
-    """The VE with the machines that its VMs run with. Saved memory needs the same."""
+    """Copy the running VMs' CPU models and machine types into the VE. Saved memory depends on them."""
     running, where = _running(survey, ve), locations(survey)
 
     def as_it_runs(vm: VmSpec) -> VmSpec:
@@ -67,7 +67,7 @@ def with_machines(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironmen
 
 
 def with_machine_of(saved: VmSpec, vm: VmSpec) -> VmSpec:
-    """`vm` as it must be to go on from the memory of `saved`."""
+    """`vm` with the CPU model, vendor and machine type needed to resume the memory of `saved`."""
     unset = ("cpu_model",) if saved.cpu_model and not cold(vm).cpu_model else ()
     vendor = saved.vendor or vm.vendor  # checkpoints of earlier releases name none
     return replace(vm, cpu_model=saved.cpu_model, machine=saved.machine, vendor=vendor, unset=unset)
@@ -96,7 +96,7 @@ def for_drivers(
     return replace(ve, vms=tuple(vms))
 
 
-async def record_boards(calls: Calls, here: Iterable[VmSpec]) -> None:
+async def record_uuids(calls: Calls, here: Iterable[VmSpec]) -> None:
     """Write the UUIDs of VMs that an earlier release started into their records, which have none."""
     boards: dict[str, dict[str, str]] = {}
     for vm in here:
@@ -112,17 +112,17 @@ async def record_boards(calls: Calls, here: Iterable[VmSpec]) -> None:
         await calls.pause(wait_s)
 
 
-async def keep_boards(calls: Calls, survey: Surveyed, ve: VirtualEnvironment) -> None:
+async def keep_uuids(calls: Calls, survey: Surveyed, ve: VirtualEnvironment) -> None:
     """Record the UUIDs of VMs that are about to stop. `luc apply` on an earlier release drops them."""
     running = _running(survey, ve)
     boards = {vm.id: running[vm.id].uuid for vm in ve.vms if vm.id in running and not vm.uuid}
     if any(boards.values()):
-        with suppress(RegistryFailed):  # that is no reason to let them run
+        with suppress(RegistryFailed):  # stop the VMs anyway
             await _record(calls, ve.name, boards)
 
 
 async def _record(calls: Calls, name: str, boards: dict[str, str]) -> None:
-    """This needs no lock: its holder takes the same UUIDs from a survey."""
+    """Record missing UUIDs. No lock is needed: a lock holder gets the same UUIDs from its survey."""
 
     def filled(ve: VirtualEnvironment) -> VirtualEnvironment:
         return replace(ve, vms=tuple(replace(vm, uuid=vm.uuid or boards.get(vm.id, "")) for vm in ve.vms))

@@ -59,11 +59,11 @@ class InterruptFleet(Message, frozen=True):
 class ManageVms(Message, frozen=True):
     """pause, unpause, shutdown, kill or remove a VM or all VMs of a VE; answered by `Managed`.
 
-    VMs that are shut down or killed stay on record, with their disks. Removing sets the disks aside. With
-    `keep` the disks become images; all VMs must then be off already. `shutdown_s` replaces the VMs' own times
-    to shut down. The verb finish completes a stop: it shuts down the VMs that run, and kills the others.
-    The verb note-off records that a guest has switched itself off, unless its VM runs again.
-    With `store`, a stop ends when the store has the disks. With `tags`, the target is a VE that has them.
+    VMs that are shut down or killed keep their records and disks. Removal moves the disks to the trash. With
+    `keep` the disks become images; all VMs must then be off already. `shutdown_s` overrides the VMs' shutdown
+    timeouts. The verb finish completes a stop: it shuts down the running VMs, and kills the others. The verb
+    note-off records that a guest has powered off, unless its VM runs again. With `store`, a stop waits until
+    the disks are uploaded. With `tags`, the target must be a VE with these tags.
     """
 
     call_id: int
@@ -76,14 +76,14 @@ class ManageVms(Message, frozen=True):
 
 
 class StoreImages(Message, frozen=True):
-    """Bring those of these images up to date that are the disks of stopped VMs; answered by `Managed`."""
+    """Update each of the `images` that is the disk of a stopped VM; answered by `Managed`."""
 
     call_id: int
     images: tuple[str, ...]
 
 
 class MoveVm(Message, frozen=True):
-    """Migrate one VM to a named node; answered by `Managed`."""
+    """Migrate one VM to a named host; answered by `Managed`."""
 
     call_id: int
     vm: str
@@ -114,7 +114,7 @@ class SwitchVe(Message, frozen=True):
     """Suspend, resume or start a VE (`event`). Without an event, bring it to the goal in its record.
 
     VMs in `restart` are booted if they run nowhere. VMs in `gone` may be absent. VMs in `lost` ran on a
-    dead host. With the event start, they may go on from the store's copy. Answered by `Managed`.
+    dead host. With the event start, they may continue from the store's copy. Answered by `Managed`.
     """
 
     call_id: int
@@ -128,8 +128,8 @@ class SwitchVe(Message, frozen=True):
 class CheckpointVe(Message, frozen=True):
     """Checkpoint all VMs of a VE at one instant, or none; answered by `Managed`.
 
-    `memory` saves their memory too. A checkpoint with a `note` stays until a user removes it.
-    With the Unix `time_s`, which hosts tell otherwise, the VE may have no VM that runs.
+    `memory` saves their memory too. A checkpoint with a `note` stays until a user removes it. The hosts
+    normally supply the timestamp. If the Unix time `time_s` is given, no VM needs to be running.
     """
 
     call_id: int
@@ -213,7 +213,7 @@ class TagVe(Message, frozen=True):
 
 
 class TagDisk(Message, frozen=True):
-    """The same for a data disk."""
+    """Add and remove tags of a data disk; answered by `Managed`."""
 
     call_id: int
     disk: str
@@ -222,10 +222,10 @@ class TagDisk(Message, frozen=True):
 
 
 class ManageAside(Message, frozen=True):
-    """recover or rm the volume `id`, or purge all that are set aside; answered by `Managed`.
+    """recover or rm the volume `id`, or purge the whole trash; answered by `Managed`.
 
-    It is recovered as the new data `disk`, or without one under its former name. With `restart`, a VM that
-    runs with the volume of that name is shut down for it, and started again.
+    The volume is recovered as the new data `disk`, or by default under its former name. With `restart`, a VM
+    that uses the volume of that name is shut down and restarted.
     """
 
     call_id: int
@@ -243,9 +243,9 @@ class UndoVe(Message, frozen=True):
 
 
 class EmptyHost(Message, frozen=True):
-    """Wait while a host gives away the disks that no VM of it has; answered by `Managed`.
+    """Wait until a host has handed over the disks that none of its VMs uses; answered by `Managed`.
 
-    There is an outcome for each that must stay. With `evacuate`, disks that are set aside go, too.
+    Each disk that must stay gets an outcome. `evacuate` includes the disks in the trash.
     """
 
     call_id: int
@@ -307,7 +307,7 @@ class Managed(Message, frozen=True):
 
 
 class Survey(Message, frozen=True):
-    """Ask for the state of the whole LUC, as its live hosts report it; answered by `Surveyed`."""
+    """Ask for the state of the whole cluster, as its live hosts report it; answered by `Surveyed`."""
 
     call_id: int
     ve: str = ""  # a partial survey with this VE is enough

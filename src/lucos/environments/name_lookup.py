@@ -124,7 +124,7 @@ def check_seen(silent: Sequence[str], missing: Iterable[str], then: str = "try a
     """Raise `Refused` when one of the `missing` VMs may be on one of the hosts that do not answer."""
     if silent and (vm := min(missing, default="")):
         remove = " and ".join(f"luc node remove {node}" for node in silent)
-        hint = f"wait until it is back; if it is off for good: {remove}, then {then}"
+        hint = f"wait until it is back; if it is off permanently: {remove}, then {then}"
         raise Refused(f"{vm} may run on {' or '.join(silent)}, which does not answer", hint=hint)
 
 
@@ -158,7 +158,7 @@ def check_still(survey: Surveyed, ve: str) -> None:
     for view in (view for snapshot in survey.snapshots.values() for view in snapshot.vms):
         if view.instance.spec.ve == ve and view.migrating_to:
             raise Refused(
-                f"{view.instance.spec.id} is on its way to {view.migrating_to}",
+                f"{view.instance.spec.id} is migrating to {view.migrating_to}",
                 hint="try again when it has arrived",
             )
     for vm in doing(survey, ve, "resume"):
@@ -189,13 +189,13 @@ def host_of(survey: Surveyed, vm: str) -> str:
 
 
 def check_move(survey: Surveyed, vm: str, node: str) -> None:
-    """Raise if the VM cannot move to `node` for a reason other than room."""
+    """Raise if the VM cannot migrate to `node` for a reason other than capacity."""
     if node in survey.silent:
         raise Unreachable(f"{node} does not answer", hint="luc node ls shows which hosts are alive")
     if node not in survey.snapshots:
         if any(member.node == node for member in survey.members):
             hint = "luc node ls shows which hosts are alive"
-            raise UnknownObject(f"{node} is down, or has left the LUC", hint=hint)
+            raise UnknownObject(f"{node} is down, or has left the cluster", hint=hint)
         raise unknown("node", node, survey.snapshots)
     here, there = survey.snapshots[host_of(survey, vm)], survey.snapshots[node].node
     spec = next(instance.spec for instance in here.instances if instance.spec.id == vm)
@@ -229,7 +229,8 @@ def check_placeable(survey: Surveyed, ve: VirtualEnvironment) -> None:
             raise AlreadyExists(f"a VM called {vm.id} runs on {where[vm.id]} already", hint=hint)
     nodes = {name: snap.node for name, snap in survey.snapshots.items()}
     for rule in ve.constraints:
-        for node in () if uses_names(rule) else rule.nodes:  # a set of the LUC has hosts that are down
+        # A cluster host set may include hosts that are down.
+        for node in () if uses_names(rule) else rule.nodes:
             if node not in nodes and node not in survey.silent:
                 raise unknown(f"node (in {rule})", node, nodes)
     check_sites(survey, ve.vms)
@@ -244,15 +245,11 @@ def check_placeable(survey: Surveyed, ve: VirtualEnvironment) -> None:
 
 
 def check_sites(survey: Surveyed, vms: Iterable[VmSpec]) -> None:
-    """Raise `UnknownObject` if a VM is to be near a site that no host is of."""
+    """Raise `UnknownObject` if a VM's `near` rule names a site without hosts."""
     named = {site: vm.id for vm in vms if (site := site_in(vm.near_to))}
     sites = {member.site.lower() for member in survey.members} - {""} if named else set()
     for site in sorted(named.keys() - sites):
-        hint = (
-            unknown("site", site, sites).hint
-            if sites
-            else "site in [agent] of a host's configuration names it"
-        )
+        hint = unknown("site", site, sites).hint if sites else "set site in [agent] of a host's configuration"
         raise UnknownObject(f"{named[site]} is to be near the site {site}, which has no host", hint=hint)
 
 

@@ -21,7 +21,7 @@ from lucos.resources.records import amended
 
 
 def check_own(luc: Luc, ve: VirtualEnvironment | None, name: str) -> None:
-    """A name can come to mean another owner's VE or VM after the API has checked it, as by a deletion."""
+    """Check a confined user's ownership again: the name may have been reused since the API's check."""
     if luc.confined and (ve is None or ve.owner != luc.user):
         raise UnknownObject(f"{name} is not of a VE of {luc.user}", hint="luc ve ls lists your VEs")
 
@@ -36,7 +36,7 @@ async def give_away(luc: Luc, request: GiveAway) -> tuple[Outcome, ...]:
 
 
 def with_owner(luc: Luc, ve: VirtualEnvironment, known: VirtualEnvironment | None) -> VirtualEnvironment:
-    """The VE of a file. It keeps the owner that it has, and its tags unless the file names some."""
+    """Set the owner of a parsed VE. An existing VE keeps its owner, and its tags unless the file sets any."""
     if known:
         check_own(luc, known, ve.name)
     tags = known.tags if known and ve.tags is None else ve.tags
@@ -44,7 +44,7 @@ def with_owner(luc: Luc, ve: VirtualEnvironment, known: VirtualEnvironment | Non
 
 
 def owned_as(now: VirtualEnvironment | None, earlier: VirtualEnvironment) -> VirtualEnvironment:
-    """An earlier record that comes back. Owner, tags, `after` and [backup] do not go back in time."""
+    """A restored VE record with the current owner, tags, `after` and [backup], which are not rolled back."""
     if now is None:
         return earlier
     tags = earlier.tags if now.tags is None else now.tags
@@ -76,11 +76,11 @@ async def tag_ve(luc: Luc, request: TagVe) -> tuple[Outcome, ...]:
         tags = changed_tags(ve.tags or (), request.add, request.remove)
         return replace(ve, tags=tags)
 
-    # Who holds the lock may write the whole record as it read it.
+    # Lock, because another lock holder could overwrite the whole record with its older copy.
     async with luc.lock(name):
         await amend(luc.calls, name, tagged, f"{name}: ")
-    luc.world.emit(EventKind.VE_TAGGED, name, _said(tags))
-    return (Outcome(name, True, note=_said(tags)),)
+    luc.world.emit(EventKind.VE_TAGGED, name, _format(tags))
+    return (Outcome(name, True, note=_format(tags)),)
 
 
 async def tag_disk(luc: Luc, request: TagDisk) -> tuple[Outcome, ...]:
@@ -92,9 +92,9 @@ async def tag_disk(luc: Luc, request: TagDisk) -> tuple[Outcome, ...]:
     record = await amended(luc.calls, DISKS + name, DiskRecord, tagged)
     if record is None:
         raise unknown("disk", name, await read_disks(luc))
-    luc.world.emit(EventKind.VOLUME_TAGGED, name, _said(record.tags))
-    return (Outcome(name, True, note=_said(record.tags)),)
+    luc.world.emit(EventKind.VOLUME_TAGGED, name, _format(record.tags))
+    return (Outcome(name, True, note=_format(record.tags)),)
 
 
-def _said(tags: Sequence[str]) -> str:
+def _format(tags: Sequence[str]) -> str:
     return f"has the tag{'s' * (len(tags) > 1)} {', '.join(tags)}" if tags else "has no tags"

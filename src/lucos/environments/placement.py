@@ -88,14 +88,14 @@ async def _ask(
     few = few_hosts(survey, ve) if ve else survey
     many = few is not survey
     posed = await _solve(calls, pose(few), 0.0 if many else work)
-    if many and work and not _does(posed):
+    if many and work and not _is_optimal(posed):
         posed = await _solve(calls, posed.problem, work)
     if why_not(posed.answer) and (many or work < SOLVE_WORK):
         return await _solve(calls, pose(survey), SOLVE_WORK)
     return posed
 
 
-def _does(posed: Posed) -> bool:
+def _is_optimal(posed: Posed) -> bool:
     """Whether the plan is optimal, ignoring load balance, for which a proof takes seconds."""
     solution = posed.answer.solution if posed.answer else None
     if solution is None or not solution.solved:
@@ -117,7 +117,7 @@ def hosts_named(ve: VirtualEnvironment) -> set[str]:
 
 
 def few_hosts(survey: Surveyed, ve: VirtualEnvironment) -> Surveyed:
-    """Narrow the survey to the VE's hosts, the hosts in its rules, and those with the most room."""
+    """Narrow the survey to the VE's hosts, the hosts in its rules, and those with the most free capacity."""
     count = max(HOSTS_MIN, HOSTS_PER_VM * len(ve.vms))
     if len(survey.snapshots) <= count:
         return survey
@@ -273,14 +273,14 @@ def wake_problem(
 
 
 def _closed_as_full(node: Node) -> Node:
-    """A condition keeps new VMs away. One that starts again may have no other host."""
+    """Treat a host closed by a health condition as merely full: a restarting VM may have no other host."""
     return replace(node, conditions=UNSET, drive_mib=0) if node.closure else node
 
 
 def change_problem(
     survey: Surveyed, ve: VirtualEnvironment, removed: Sequence[str], *, overload: bool = False
 ) -> Problem:
-    """Make `ve` match its file. Other VMs move only to make room; their violations are not repaired."""
+    """Make `ve` match its file. Other VMs move only to free capacity; their violations are not repaired."""
     configuration, rules = _known(survey, ve, any_trouble=False, overload=overload)
     instances = dict(configuration.instances)
     for vm in ve.vms:
@@ -294,9 +294,9 @@ def change_problem(
 def move_problem(
     survey: Surveyed, ve: VirtualEnvironment, vm: str, hosts: tuple[str, ...], *, overload: bool = False
 ) -> Problem:
-    """Bring `vm` to one of `hosts`, which keeps so much CPU free that no scheduler has to relieve it.
+    """Migrate `vm` to one of `hosts`, leaving enough CPU headroom that no scheduler has to intervene.
 
-    With `overload`, its CPU may be short.
+    With `overload`, the destination may lack CPU.
     """
     configuration, rules = _known(survey, replace(ve, vms=()), any_trouble=True, overload=overload)
     rules.append(Constraint("fence", (vm,), hosts, continuous=False, label="near"))
@@ -309,7 +309,7 @@ def move_problem(
 def _off_full_drives(
     configuration: Configuration, exempt: Container[str] = (), *, soft: bool = False
 ) -> list[Constraint]:
-    """Rules for the VMs that start. Their disks fill only as they are used, so any room will do."""
+    """Rules that keep starting VMs off full drives. Disks are thin, so any free space is enough."""
     full = tuple(name for name, node in configuration.nodes.items() if not node.drive_room_mib)
     if not full:
         return []
@@ -321,7 +321,7 @@ def _off_full_drives(
 
 
 def _objective(overload: bool) -> tuple[Objective, ...]:
-    """Balance goes by capacities, which an overload has lifted. The solver spreads that by itself."""
+    """With `overload`, omit load balance, which needs capacity limits. The solver spreads overload itself."""
     return STARTING[:1] if overload else STARTING
 
 

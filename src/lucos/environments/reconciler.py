@@ -5,8 +5,8 @@ unlocked VE differs from its goal, it asks an environments tracker to repair tha
 ownership record says that it runs nowhere. Two hosts may act as reconciler for a while without harm: locks
 and ownership records decide.
 
-What several VEs lost with one host is started again by one tracker, of the node after that host's name on
-the ring. It spreads the VMs; trackers that do not know of each other would all choose the emptiest host.
+One tracker handles the failover of all VMs of a failed host: the tracker of that host's successor on the
+ring. It spreads the VMs, whereas independent trackers would all choose the emptiest host.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from lucos.actors.ports import (
 )
 from lucos.common.errors import RegistryFailed
 from lucos.environments.context import ACTION_TIMEOUT_S
-from lucos.environments.machine_state import record_boards
+from lucos.environments.machine_state import record_uuids
 from lucos.environments.messages import (
     ENVIRONMENTS,
     CheckpointVe,
@@ -62,10 +62,10 @@ from lucos.volumes.messages import TendVolumes
 from lucos.volumes.records import VOLUMES
 
 RECONCILER = "guardian"  # the address that earlier releases use
-LOOK_S = 2.0
-IDLE_LOOK_S = 10.0
-# In a LUC larger than a view, the successor of a lost host on the ring notifies the reconcilers concerned.
-# As a fallback, reconcilers list all VEs and read leases periodically; they list less often above MANY_VES.
+POLL_S = 2.0
+IDLE_POLL_S = 10.0
+# In a cluster larger than a view, a failed host's successor on the ring notifies the affected reconcilers. As
+# a fallback, reconcilers list all VEs and read leases periodically; they list less often above MANY_VES.
 LOST_S, LEASES_S, LIST_S, MANY_VES = 60.0, 60.0, 60.0, 250
 # Below WATCH_FROM_VES, polling is cheaper than a watch. Above WATCHED_VES_MAX own VEs, a host watches all.
 WATCH_FROM_VES, WATCHED_VES_MAX = 20, 16
@@ -94,15 +94,16 @@ class VmEnded(Message, frozen=True):
 
 
 class HostLost(Message, frozen=True):
-    """To the reconciler of a VE: `node` died with VMs of it. The sender's host places them again."""
+    """To the reconciler of a VE: `node` failed while running VMs of the VE. The sender places them again."""
 
     node: str
 
 
 class Reconciler(Actor):
-    """With `in_turn`, it wakes the VMs of its host a few at a time: the host has `boots_at_once`.
+    """Reconciles the VEs that the ring assigns to this host.
 
-    With a `clock` for Unix time, it counts the interval of checkpoints from the newest one on record.
+    With `in_turn` (the host sets `boots_at_once`), this host's VMs are resumed a few at a time. With a
+    `clock` for Unix time, the checkpoint interval counts from the newest recorded checkpoint.
     """
 
     def __init__(
@@ -117,7 +118,7 @@ class Reconciler(Actor):
         self._busy: dict[str, tuple[str, int]] = {}  # task -> host whose tracker was asked, call id
         self._vm_starts = _Backoff(VM_WAIT_MAX_S)
         self._ve_tries = _Backoff(VE_WAIT_MAX_S)
-        self._said: dict[str, str] = {}  # task -> last reported reason for waiting
+        self._reported: dict[str, str] = {}  # task -> last reported reason for waiting
         self._checkpoint_due_s: dict[str, float] = {}
         self._leases_due_s = 0.0
         self._tend_due_s = world.now_s() + TEND_S
@@ -131,7 +132,7 @@ class Reconciler(Actor):
         perform(resume_own_vms(world, self._calls, in_turn=in_turn))
         self._due_s = inf
         self._timer: Timer | None = None
-        self._look_in(LOOK_S)
+        self._poll_in(POLL_S)
         world.send(MEMBERSHIP, Watch())
         world.send(HYPERVISOR, Subscribe())
 
@@ -148,12 +149,12 @@ class Reconciler(Actor):
                     off = partial(ManageVms, verb="note-off", target=vm)
                     self._calls.ask(ENVIRONMENTS, off, ACTION_TIMEOUT_S, lambda _answer: None)
             case DomainChanged(change="arrived", spec=spec) if spec:
-                perform(record_boards(self._calls, [spec]))
+                perform(record_uuids(self._calls, [spec]))
             case VmEnded():
-                self._look_in(ATTEND_S, new=True)
+                self._poll_in(ATTEND_S, new=True)
             case HostLost(node=node):
                 self._lost[node] = node_of(sender), self.world.now_s() + LOST_S
-                self._look_in(ATTEND_S, new=True)
+                self._poll_in(ATTEND_S, new=True)
             case _Round():
                 due_s, self._due_s = self._due_s, inf
                 perform(self._look(due_s))
@@ -173,7 +174,7 @@ class Reconciler(Actor):
         for node in here.difference(self._ring.names):
             self._ring.add(node)
         if any(self._reconciler_of(node) == self.world.node for node in gone):
-            self._look_in(0.0, new=True)  # this host inherits that host's VEs
+            self._poll_in(0.0, new=True)  # this host inherits that host's VEs
         departed = {member.node: member.status for member in message.members if not member.present}
         if self._whole or any({change.before, change.after} & _DEPARTED for change in message.changed):
             # A change of membership may let failed repairs succeed.
@@ -214,16 +215,16 @@ class Reconciler(Actor):
     # --- reading the records ----------------------------------------------------------------------------
 
     async def _look(self, at_s: float) -> None:
-        """Read the records of this node's VEs, and reconcile each."""
+        """Read the records of this host's VEs, and reconcile each."""
         if self.world.now_s() >= self._tend_due_s:
             self._tend_due_s = self.world.now_s() + TEND_S
             if self._reconciler_of(VOLUMES) == self.world.node:
                 self.world.send(ENVIRONMENTS, TendVolumes())
         if (self._whole or self.world.now_s() >= self._list_due_s) and not await self._list():
-            self._look_in(LOOK_S)
+            self._poll_in(POLL_S)
             return
         mine = self._mine
-        self._wake_at(self.world.now_s() + (LOOK_S if mine and self._whole else IDLE_LOOK_S))
+        self._wake_at(self.world.now_s() + (POLL_S if mine and self._whole else IDLE_POLL_S))
         self._checkpoint_due_s = {ve: due_s for ve, due_s in self._checkpoint_due_s.items() if ve in mine}
         if not mine:
             self._follow([])
@@ -243,18 +244,18 @@ class Reconciler(Actor):
         self._claimants = {node for claim in known.values() for node in claim.nodes}
         leases = self._holders = await self._leases(self._claimants)
         if leases is None or any(failure(reply) for reply in replies.values()):
-            self._look_in(LOOK_S)
+            self._poll_in(POLL_S)
             return
         self._follow([replace(ve, settled=False) if holders[ve.name] else ve for ve in ves])
         # The largest first: their rules leave them the fewest places.
         for ve in sorted(ves, key=lambda ve: -len(ve.vms)):
             if holders[ve.name] or ve.name in self._busy:
-                self._look_in(LOOK_S)
+                self._poll_in(POLL_S)
             else:
                 self._reconcile(ve, known, leases)
 
     def _follow(self, ves: list[VirtualEnvironment]) -> None:
-        """Pass the VEs with the rule `near` on. It moves no VM of a VE that is not settled."""
+        """Send the VEs with a `near` rule to the near tracker, which migrates VMs of settled VEs only."""
         ruled = tuple(ve for ve in ves if any(vm.near_to for vm in ve.vms))
         if ruled or self._following:
             self.world.send(NEAR, FollowVes(ruled))
@@ -272,7 +273,9 @@ class Reconciler(Actor):
         self._list_due_s = self.world.now_s() + LIST_S * max(1.0, len(names) / MANY_VES)
         reach = ring_distance(start, end) or POSITIONS
         self._mine = [ve for ve in names if 0 < ring_distance(start, ring_position(ve)) <= reach]
-        self._said = {task: why for task, why in self._said.items() if task.partition("/")[0] in self._mine}
+        self._reported = {
+            task: why for task, why in self._reported.items() if task.partition("/")[0] in self._mine
+        }
         watched = _prefixes(self._mine) if len(self._mine) <= WATCHED_VES_MAX else (PREFIX, VMS)
         watched = watched if len(names) >= WATCH_FROM_VES else ()
         if watched != self._watched:
@@ -283,7 +286,8 @@ class Reconciler(Actor):
     async def _leases(self, claimants: set[str]) -> set[str] | None:
         """The `claimants` that hold their lease; None if the registry read fails.
 
-        In a LUC larger than the view, `HostLost` reports deaths, so all leases are read only periodically.
+        In a cluster larger than the view, `HostLost` reports failures, so all leases are read only
+        periodically.
         """
         now_s = self.world.now_s()
         self._lost = {node: lost for node, lost in self._lost.items() if lost[1] > now_s}
@@ -304,11 +308,11 @@ class Reconciler(Actor):
             gone = node not in self._ring if self._whole else node in self._lost
             if gone and not records[node].value:
                 # Its VMs need placing when its lease ends, so start the solver now.
-                self._look_in(SOON_S)
+                self._poll_in(SOON_S)
                 self.world.send(address(self._reconciler_of(node), SOLVER), Warm())
         return holding
 
-    def _look_in(self, delay_s: float, *, new: bool = False) -> None:
+    def _poll_in(self, delay_s: float, *, new: bool = False) -> None:
         """Read the records within `delay_s`. With `new`, list this host's VEs again too."""
         self._list_due_s = 0.0 if new else self._list_due_s
         due_s = self.world.now_s() + delay_s
@@ -365,7 +369,7 @@ class Reconciler(Actor):
             elif self._vm_starts.may(vm, self.world.now_s()):
                 ended.append(vm)
             else:
-                self._look_in(LOOK_S)
+                self._poll_in(POLL_S)
         if begun or restart or ended or ve.ending:
             first = min(lost_with, default="")
             at = self._lost[first][0] if first in self._lost else self._reconciler_of(first) if first else ""
@@ -389,13 +393,13 @@ class Reconciler(Actor):
         def kept() -> None:
             self._checkpoint_due_s[ve.name] = now_s + every_s
 
-        self._look_in(max(due_s - now_s, LOOK_S))
+        self._poll_in(max(due_s - now_s, POLL_S))
         if now_s >= due_s:
             take = partial(CheckpointVe, ve=ve.name, memory=ve.reliability.checkpoint_memory)
             self._request(ve, take, kept, task=f"{ve.name}/checkpoint")
 
     async def _recall_checkpoint(self, ve: str, every_s: float, clock: Callable[[], float]) -> None:
-        """Go on with the schedule that an earlier agent, or another host, has kept."""
+        """Continue the checkpoint schedule of an earlier agent or another host."""
         try:
             made = [each for each in await checkpoints.read(self._calls, ve) if not (each.void or each.note)]
         except RegistryFailed:
@@ -404,7 +408,7 @@ class Reconciler(Actor):
             left_s = min(made[-1].time_s + every_s - clock(), every_s) if made else 0.0
             soon_s = min(every_s, OVERDUE_S) * self.world.random.random()
             self._checkpoint_due_s[ve] = self.world.now_s() + (left_s if left_s > 0 else soon_s)
-        self._look_in(LOOK_S)
+        self._poll_in(POLL_S)
 
     def _request(
         self,
@@ -422,22 +426,22 @@ class Reconciler(Actor):
         and has its own backoff.
         """
         here, now_s, task = self.world.node, self.world.now_s(), task or ve.name
-        self._look_in(LOOK_S)
+        self._poll_in(POLL_S)
         if task in self._busy or not self._ve_tries.may(task, now_s):
             return
         node = here if self._ve_tries.failed(task) else at or here
 
         def done(answer: Managed | None) -> None:
             del self._busy[task]
-            self._look_in(LOOK_S)
+            self._poll_in(POLL_S)
             waits = (o for o in answer.outcomes if o.state in (WAITING, UNCONFIRMED)) if answer else ()
             why = answer.error if answer else f"{node} did not answer"
             if not (
                 why := why or next((f"{o.vm}: {o.error}".removeprefix(f"{ve.name}: ") for o in waits), "")
             ):
-                self._said.pop(task, None)
-            elif self._said.get(task) != why:
-                self._said[task] = why
+                self._reported.pop(task, None)
+            elif self._reported.get(task) != why:
+                self._reported[task] = why
                 self.world.emit(EventKind.VE_WAITS, ve.name, why)
             if answer is None or answer.error:
                 return

@@ -23,7 +23,7 @@ from lucos.model.vm.near import USERS, checked_near
 from lucos.model.vm.workload import check_workload
 from lucos.placement.constraints import KINDS
 
-# The types that these fields have in a file. The second ones may be empty.
+# The types of these fields in a VE file. The optional fields may be empty.
 _NEEDED = {"cpu": Cpu, "memory_mib": MemoryMib, "durability": Durability}
 _OPTIONAL = {
     "image": Image,
@@ -36,7 +36,7 @@ _OPTIONAL = {
 
 
 def checked_ve(ve: VirtualEnvironment) -> VirtualEnvironment:
-    """Only what a file could say of the VE, without the registry's state. Raises `InputError`."""
+    """Validate a VE, and strip the runtime state that a VE file cannot express. Raises `InputError`."""
     vms = _checked_vms(ve.name, ve.vms)
     ids = {vm.id for vm in vms}
     # Hosts keep the rules that VMs carry, so a program may have named a rule only there.
@@ -124,7 +124,7 @@ def _check(what: str, field: str, value: object, kind: Any) -> None:
 
 
 def _without_state(vm: VmSpec) -> VmSpec:
-    """`adopted` stays: placement refuses it, and says what to do."""
+    """Strip runtime state from a spec. `adopted` stays, so that placement can refuse it with a hint."""
     return replace(
         vm,
         interface=None,

@@ -27,18 +27,18 @@ class Platforms:
         self._here = node.platform
         self._mine = Node(node.name, Resources(), platform=node.platform)
         self._key = PREFIX + node.name
-        self._told = not node.platform.machine
+        self._reported = not node.platform.machine
         self._others: tuple[Platform, ...] = ()
 
     def tell(self) -> None:
         """Write this host's platform to the registry, once per agent start."""
-        if self._told:
+        if self._reported:
             return
 
         def told(error: LucError | None, _node: Node | None) -> None:
-            self._told = error is None
+            self._reported = error is None
 
-        self._told = True
+        self._reported = True
         amend(self._calls, self._key, Node, lambda _: self._mine, told)
 
     def trace(self, spec: VmSpec, source: str, then: Callable[[VmSpec], None]) -> None:

@@ -1,9 +1,9 @@
-"""Keeps this host's lease and ownership records, and limits how long the hypervisor runs leased VMs.
+"""Self-fencing: keeps this host's lease and ownership records, and limits how long leased VMs may run.
 
 The host renews the lease four times per `ttl_s`. A stopping agent takes a long lease, so that the next agent
 finds the VMs running. The hypervisor freezes leased VMs `ttl_s` after the last renewal was *requested* (the
-registry starts counting later), less the clock drift and a margin for freezing. Each beat compares the local
-VMs with the held ownership records, which repairs missed events and failed writes.
+registry starts counting later), less the clock drift and a margin for freezing. Each renewal compares the
+local VMs with the held ownership records, which repairs missed events and failed writes.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ _Done = Callable[[LucError | None], None]
 
 
 class LeaseSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """[lease]: when other hosts take over the VMs and published addresses of a host that does not answer.
+    """[lease]: fencing and failover of the VMs and published addresses of an unreachable host.
 
-    `ttl_s`: they take over when the host has not renewed its lease for this long.
-    `drift`: by how much the clocks of two machines may differ in pace.
-    `margin_s`: the host freezes its VMs this much, and `drift` x `ttl_s`, before the lease ends.
+    `ttl_s`: failover starts when the host has not renewed its lease for this long.
+    `drift`: the maximum relative clock drift between two hosts.
+    `margin_s`: self-fencing freezes the VMs this long, plus `drift` x `ttl_s`, before the lease ends.
     `stopped_s`: replaces `ttl_s` when the agent was stopped, or the host shuts down.
     """
 
@@ -73,9 +73,9 @@ def end_here(world: World, calls: Calls, vm: str) -> None:
 
 
 class Leases:
-    """Part of the host actor, which forwards `Beat`. Without leased VMs it does not poll the registry.
+    """Renews the host's lease on each `Beat`. Without leased VMs it does not poll the registry.
 
-    `flights` are the VMs that have an action under way.
+    `flights` are the VMs that have an action in progress.
     """
 
     def __init__(
@@ -172,13 +172,13 @@ class Leases:
         self._beating = bool(self._has_leased or self._held or self._leaving or self._fenced)
         if self._beating:
             self._world.after(self._settings.ttl_s / 4, Beat())
-            self._renew(lambda error: self._mend() if self._seen and not error else None)
+            self._renew(lambda error: self._reconcile() if self._seen and not error else None)
 
     def lengthen(self) -> None:
-        """Take the long lease now. The registry's hosts may shut down before the VMs here are saved."""
+        """Take the long lease now. The voters may shut down before the local VMs are saved."""
         if self._held and self._ttl_s < self._settings.stopped_s:
             self._ttl_s = self._settings.stopped_s
-            self._renew(lambda error: None if error else self._mend())
+            self._renew(lambda error: None if error else self._reconcile())
 
     def step_aside(self, then: Callable[[float, str], None]) -> None:
         """Take a long lease before the agent stops. `then` gets its duration and an error text."""
@@ -189,7 +189,7 @@ class Leases:
                     error.message if error else f"{self._world.node} has not read its VMs yet"
                 )
             else:
-                self._mend()
+                self._reconcile()
 
         def noted() -> None:
             if self._has_leased or self._held:
@@ -288,7 +288,7 @@ class Leases:
             self._world.emit(
                 EventKind.LEASE_REGAINED,
                 self._world.node,
-                "its VMs go on, except those that other hosts took over",
+                "its VMs continue, except those that other hosts took over",
             )
         self._until_s = max(self._until_s, until_s)
 
@@ -329,7 +329,7 @@ class Leases:
         self._leaving.pop(vm, None)
         amend(self._calls, VMS + vm, Claim, change, written)
 
-    def _mend(self) -> None:
+    def _reconcile(self) -> None:
         """Take ownership of local VMs that lack it. Release VMs that were missing at two beats in a row."""
         traits = self._inventory.traits
         pending = self._leaving or self._fenced or self._shared or self._missed or self._unread
@@ -368,7 +368,7 @@ class Leases:
             if here not in before.nodes:
                 raise _TakenOver(f"taken over by {' or '.join(before.nodes) or 'others'}: it ends here")
             if here in before.fenced:
-                raise _TakenOver(f"it was stopped while {here} was away")
+                raise _TakenOver(f"it was stopped while {here} was unreachable")
             return msgspec.structs.replace(before, nodes=(here,)) if alone else before
 
         def kept(error: LucError | None, _claim: Claim | None) -> None:

@@ -23,17 +23,17 @@ ENVIRONMENTS = "environments"
 RULES = "rules"
 
 
-# --- the host actor: everything that touches this node's VMs goes through it -----------------------
+# --- the host actor: everything that touches this host's VMs goes through it -----------------------
 
 
 class Execute(Message, frozen=True):
-    """Do `action` on the receiving node; answered by `Executed`.
+    """Run `action` on the receiving host; answered by `Executed`.
 
-    `cause` appears in events. `partition` is the asking ISP, "" for users and the environments tracker. A VM
-    suspended with `rest` stays suspended until it is resumed; without, a long suspension is a violation.
-    `image` is as in `Perform`. `overbook` admits a VM although CPU is short, unless a rule forbids
-    that. `returns` marks a VM that continues on its host after that host was down. `shutdown_s`
-    replaces the VM's own time to shut down.
+    `cause` appears in events. `partition` is the requesting scheduler partition, "" for users and the
+    environments tracker. A VM suspended with `rest` stays suspended until it is resumed; without, a long
+    suspension is a violation. `image` is as in `Perform`. `overbook` admits a VM although CPU is short,
+    unless a rule forbids that. `returns` marks a VM that continues on its host after that host was down.
+    `shutdown_s` overrides the VM's shutdown timeout.
     """
 
     call_id: int
@@ -51,7 +51,7 @@ class Execute(Message, frozen=True):
 
     @property
     def brings(self) -> bool:
-        """Whether the VM is new to the node."""
+        """Whether the VM is new to the host."""
         return isinstance(self.action, Boot) or (isinstance(self.action, Resume) and bool(self.image))
 
 
@@ -81,7 +81,7 @@ class Reserve(Message, frozen=True):
     """The source of a migration asks the destination to admit the VM; answered by `Reserved`.
 
     The reservation lasts `lease_s`, or until the VM arrives or `Unreserve`. `overbook` is as in `Execute`.
-    `disk_mib` is what the move copies of disks, if the source knows of any.
+    `disk_mib` is what the migration copies of disks, if the source knows of any.
     """
 
     call_id: int
@@ -102,7 +102,7 @@ class Reserved(Message, frozen=True):
     post_copy: bool = False
     prolongs: bool = False  # the host knows `Prolong`
     tracks: bool = False  # the host keeps the records of volumes
-    keeps_rules: bool | UnsetType = UNSET  # the host keeps the rules of the LUC
+    keeps_rules: bool | UnsetType = UNSET  # the host enforces the cluster rules
 
 
 class Prolong(Message, frozen=True):
@@ -137,7 +137,7 @@ class CheckBoots(Message, frozen=True):
 
 
 class AskTurn(Message, frozen=True):
-    """Answered by `Turn` as soon as the host may start more guests."""
+    """Request boot slots; answered by `Turn` as soon as the host may start more guests."""
 
     call_id: int
 
@@ -148,7 +148,7 @@ class Turn(Message, frozen=True):
 
 
 class TakeSnapshot(Message, frozen=True):
-    """Ask the host actor for its node's state; answered by `Snapshot`."""
+    """Ask the host actor for its host's state; answered by `Snapshot`."""
 
     call_id: int
 
@@ -158,7 +158,7 @@ class VmView(msgspec.Struct, frozen=True):
 
     `parked`: a plan suspended the VM, and this plan or the next must resume it. `frozen`: the host may not
     run the VM now, since another host may have taken it over. `doing`: the action under way, if any.
-    `replicas`: the hosts that have a replica of one of its disks in step.
+    `replicas`: the hosts that have a replica of one of its disks in sync.
     """
 
     instance: Instance
@@ -176,18 +176,18 @@ class VmView(msgspec.Struct, frozen=True):
 
     @property
     def disk_failed(self) -> bool:
-        """Whether the VM is paused for its disk."""
+        """Whether the VM is paused because its disk failed."""
         return bool(self.trouble) and cause_of(self.cause, self.trouble) is ErrorKind.DISK_FAILED
 
 
 class Snapshot(Message, frozen=True):
-    """The state of a host. `reserved` is set aside for the `incoming` VMs.
+    """The state of a host. `reserved` is the capacity reserved for the `incoming` VMs.
 
     `busy` counts actions in flight and reservations. `violation` says what is wrong, and `partition` names
-    the ISP whose plan runs here; both may be "". `others` is the use by work outside the LUC, already
-    subtracted from the node's capacity. It includes the `strangers`: the hypervisor's other VMs.
-    `starting` are the VMs that the host was told to start, and has not started yet. `booting` are those that
-    it has just started, and whose guests have not answered yet. It `recovers` for a while after it came back.
+    the scheduler partition whose plan runs here; both may be "". `others` is the unmanaged load, already
+    subtracted from the host's capacity. It includes the `strangers`: the hypervisor's other VMs. `starting`
+    has the VMs whose start is pending. `booting` has the started VMs whose guests have not answered yet.
+    `recovers` is set for a while after a host restart.
     """
 
     call_id: int
@@ -212,7 +212,7 @@ class Snapshot(Message, frozen=True):
 
 
 class SetDraining(Message, frozen=True):
-    """Set whether all VMs must leave the node; answered by `Executed`.
+    """Set whether all VMs must leave the host; answered by `Executed`.
 
     With `closing`, the mark ends with the agent, and the sender moves the VMs itself.
     """
@@ -241,11 +241,15 @@ class SteppedAside(Message, frozen=True):
     error: str = ""
 
 
-# --- from the host actor to the keeper of its node's volumes -----------------------------------------
+# --- from the host actor to the volume manager of its host -------------------------------------------
 
 
 class Purpose(StrEnum):
-    """The VM starts or gets data disks; resumes; moves here; moves to a host of an earlier release."""
+    """Why volumes are prepared.
+
+    `OPEN`: the VM starts or gets data disks. `RESUME`: it resumes. `EXPECT`: it migrates here. `UNTRACK`: it
+    migrates to a host of an earlier release.
+    """
 
     OPEN = "open"
     RESUME = "resume"
@@ -275,7 +279,7 @@ class VolumesPrepared(Message, frozen=True):
 
 
 class VolumesChanged(Message, frozen=True):
-    """A VM of the node has another spec."""
+    """The spec of a VM on this host has changed."""
 
 
 class VolumesDone(Message, frozen=True):
@@ -286,10 +290,11 @@ class VolumesDone(Message, frozen=True):
 
 
 class DriveMeasured(Message, frozen=True):
-    """From the keeper: `Instance.disk_mib` of each VM whose disks this host has taken over.
+    """From the volume manager: `Instance.disk_mib` of each VM whose disks this host has taken over.
 
-    `room_mib` is what the drive takes besides, once these disks are whole; None if that is not known.
-    `replica_mib`: by VM and host, how much of that is in step there. `at_risk`: by VM, as in `LocalDisk`.
+    `room_mib`: the drive's free space once these disks are fully copied; None if unknown.
+    `replica_mib`: by VM and replica host, the amount that is in sync.
+    `at_risk`: by VM, why its replication is degraded, as in `LocalDisk`.
     `stopped_at_risk`: the same by volume, for disks without a VM.
     """
 
@@ -300,37 +305,37 @@ class DriveMeasured(Message, frozen=True):
     stopped_at_risk: dict[str, str] = {}
 
 
-# --- between the host actor and the keeper of the LUC's rules -----------------------------------------
+# --- between the host actor and the watcher of the cluster rules -------------------------------------
 
 
 class ReadRules(Message, frozen=True):
-    """Look whether the rules of the LUC have changed; answered by `RulesRead`, after any `NewTerms`."""
+    """Check whether the cluster rules have changed; answered by `RulesRead`, after any `NewTerms`."""
 
     call_id: int
 
 
 class RulesRead(Message, frozen=True):
-    """`error`: the registry did not answer, so the host keeps the terms that it had."""
+    """The answer to `ReadRules`. With an `error` from the registry, the host keeps its previous rules."""
 
     call_id: int
     error: str = ""
 
 
 class TellTerms(Reminder, frozen=True):
-    """The host actor has started; answered by `NewTerms` as soon as the keeper knows any."""
+    """A starting host actor requests its part of the cluster rules; answered by `NewTerms` once known."""
 
 
 class NewTerms(Reminder, frozen=True):
     terms: Terms
 
 
-# --- from the host actor to the scheduler of its node ----------------------------------------------
+# --- from the host actor to the scheduler of its host ----------------------------------------------
 
 
 class Violation(Message, frozen=True):
-    """The node is in violation (sent at each monitoring period while it lasts).
+    """The host is in violation (sent at each monitoring period while it lasts).
 
-    `measured` says that it rests on measured loads, which take a while to settle after a move.
+    `measured` says that it rests on measured loads, which take a while to settle after a migration.
     """
 
     reason: str
@@ -344,7 +349,7 @@ class Relief(Message, frozen=True):
 
 
 class Rising(Message, frozen=True):
-    """The load of a node with rules has just gone above its capacity: a solver may soon be needed."""
+    """The load of a host with rules has just gone above its capacity: a solver may soon be needed."""
 
 
 class InFlight(Message, frozen=True):
@@ -354,7 +359,7 @@ class InFlight(Message, frozen=True):
 
 
 class Underload(Message, frozen=True):
-    """The node is a candidate for emptying: its load is low and its VMs might fit elsewhere.
+    """The host is a candidate for emptying: its load is low and its VMs might fit elsewhere.
 
     Sent at each monitoring period while it lasts, and never while there is a violation.
     """
@@ -362,7 +367,7 @@ class Underload(Message, frozen=True):
     reason: str
 
 
-# --- from the scheduler to the host actor of its node -------------------------------------------------
+# --- from the scheduler to the host actor of its host -------------------------------------------------
 
 
 class RemindMe(Message, frozen=True):
@@ -372,6 +377,6 @@ class RemindMe(Message, frozen=True):
 
 
 class Granted(Message, frozen=True):
-    """The ISP whose plan is being applied here, "" when none: actions of any other ISP are refused."""
+    """The scheduler partition whose plan runs here, or "". Actions of any other partition are refused."""
 
     partition: str

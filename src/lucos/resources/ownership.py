@@ -26,8 +26,8 @@ HOSTS = "host/"
 class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
     """An ownership record: the VM runs on one of `nodes`, or nowhere. Each start increments `epoch`.
 
-    With no nodes, `ended` says how the VM ended: crashed, stopped (by its guest), or lost (with its host).
-    `fenced` hosts were away when the VM was taken from them. The record stays until they have killed their
+    With no hosts, `ended` says how the VM ended: crashed, stopped (by its guest), or lost (with its host).
+    `fenced` hosts lost the VM while they were unreachable. The record stays until they have killed their
     copies, because a host that finds no record keeps its copy running.
     """
 
@@ -125,7 +125,7 @@ async def free(calls: Calls, vm: str, ended: str = "lost") -> None:
 
 
 async def forget_host(calls: Calls, node: str) -> None:
-    """A removed host will never say that it has ended its copies."""
+    """Drop a removed host from all `fenced` lists: it will never confirm that it killed its copies."""
 
     def unfenced(claim: Claim | None) -> Claim | None:
         return without(claim, node, claim.ended) if claim and node in claim.fenced else claim

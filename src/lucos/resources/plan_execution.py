@@ -13,11 +13,11 @@ from lucos.resources.messages import HOST, Execute, Executed
 
 PER_NODE_MAX = 2
 # The interval for repeating an unanswered order, in case the answer was lost.
-AGAIN_S = 15.0
+RESEND_S = 15.0
 
 
 def nodes_of(step: PlannedAction) -> tuple[str, ...]:
-    """The nodes an action touches, the one that carries it out first."""
+    """The hosts an action touches, the one that carries it out first."""
     action = step.action
     return (action.source, action.destination) if isinstance(action, Migrate) else (action.node,)
 
@@ -36,7 +36,7 @@ def beyond_hosts(plan: Plan) -> str:
 
 
 class Execution:
-    """Starts each action when its dependencies have ended, at most `PER_NODE_MAX` at once on a node.
+    """Starts each action when its dependencies have ended, at most `PER_NODE_MAX` at once on a host.
 
     After a failure nothing new starts. `finished(failures)` is called once nothing is in flight. `specs`
     describe the VMs to boot, and `images` overrides the images that they boot from.
@@ -79,7 +79,7 @@ class Execution:
 
     @property
     def nodes(self) -> set[str]:
-        """The nodes that carry out the plan's actions."""
+        """The hosts that carry out the plan's actions."""
         return {nodes_of(step)[0] for step in self._plan.actions}
 
     @property
@@ -108,7 +108,7 @@ class Execution:
             self._calls.forget(call_id)
 
     def nodes_died(self, nodes: set[str]) -> None:
-        """Fail the actions in flight on these dead nodes. The state of their VMs is unknown."""
+        """Fail the actions in flight on these dead hosts. The state of their VMs is unknown."""
         for step in self.in_flight:
             if nodes_of(step)[0] in nodes:
                 self._settle(step, Executed(0, False, f"{nodes_of(step)[0]} is gone", unsure=True))
@@ -136,7 +136,7 @@ class Execution:
             ),
             self._timeout_s,
             lambda answer: self._settle(step, answer),
-            again_s=AGAIN_S,
+            again_s=RESEND_S,
         )
 
     def _settle(self, step: PlannedAction, answer: Executed | None) -> None:

@@ -25,8 +25,8 @@ class RepairPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """How much CPU stays free after a repair, as shares of a host's capacity.
 
     `relief`: an overloaded host is relieved down to this share. With 1 the next change may overload it again.
-    `headroom`: what hosts keep free that receive VMs.
-    `packing`: what hosts keep free onto which others are emptied.
+    `headroom`: the share kept free on hosts that receive VMs.
+    `packing`: the share kept free on hosts that receive VMs during consolidation.
     """
 
     relief: float = RELIEF
@@ -59,11 +59,11 @@ def repair_problem(
     *,
     partly: bool = False,
 ) -> Problem:
-    """The problem of ending these nodes' violations. Overloaded nodes are relieved below capacity.
+    """The problem of ending these hosts' violations. Overloaded hosts are relieved below capacity.
 
-    A VM that wants more CPU than any node can give it gets a node to itself. All VMs leave `emptied` and
-    draining nodes; with `partly`, as many as can. Anchored VMs stay, unless memory is short or a rule is
-    broken: then any VM may move for that, and the overloads of their nodes are left for a later plan.
+    A VM that wants more CPU than any host can give it gets a host to itself. All VMs leave `emptied` and
+    draining hosts; with `partly`, as many as can. Anchored VMs stay, unless memory is short or a rule is
+    broken: then any VM may move for that, and the overloads of their hosts are left for a later plan.
     """
     headroom = policy.packing if emptied else policy.headroom
     nodes: dict[str, Node] = {}
@@ -111,14 +111,14 @@ def repair_problem(
 
 
 def unwanted(snapshot: Snapshot) -> list[str]:
-    """The VMs that the rules of the LUC bar from the node that they hold."""
+    """The running or paused VMs that the cluster rules ban from their current host."""
     terms = snapshot.node.kept_terms
     vms = snapshot.instances if terms.bars else ()
     return [vm.spec.id for vm in vms if vm.state in HOLDING and terms.bar(vm.spec.ve)]
 
 
 def _at_their_sites(configuration: Configuration) -> Iterable[Constraint]:
-    """The wish that VMs with the rule `near` stay at the sites where they are."""
+    """Soft rules that keep VMs with a `near` rule at their current sites."""
     nodes = configuration.nodes
     for vm, instance in configuration.instances.items():
         if instance.spec.near_to and instance.node:
@@ -129,7 +129,7 @@ def _at_their_sites(configuration: Configuration) -> Iterable[Constraint]:
 
 
 def _urgent(configuration: Configuration, rules: Collection[Constraint]) -> bool:
-    """Whether memory is short on a node, or a rule is broken."""
+    """Whether memory is short on a host, or a rule is broken."""
     used_mib = dict.fromkeys(configuration.nodes, 0.0)
     for vm in configuration.instances.values():
         if vm.node and vm.state in HOLDING:
@@ -143,33 +143,33 @@ def _urgent(configuration: Configuration, rules: Collection[Constraint]) -> bool
 
 
 def evacuees(snapshots: Mapping[str, Snapshot]) -> bool:
-    """Whether a draining node still has VMs that hold its resources."""
+    """Whether a draining host still has VMs that hold its resources."""
     return any(s.node.draining and any(i.state in HOLDING for i in s.instances) for s in snapshots.values())
 
 
 def parked(snapshots: Mapping[str, Snapshot]) -> list[str]:
-    """The VMs that a plan has left suspended on nodes that can resume them."""
+    """The VMs that a plan has left suspended on hosts that can resume them."""
     views = (view for _, s in sorted(snapshots.items()) if not s.node.draining for view in s.vms)
     return [v.instance.spec.id for v in views if v.parked and v.instance.state is VmState.SLEEPING]
 
 
 def may_overload(snapshots: Mapping[str, Snapshot]) -> bool:
-    """Whether something is to be done that must not wait for CPU. `drain_problem` poses it."""
+    """Whether a drain or a resume is pending, which may overload CPUs. See `drain_problem`."""
     return evacuees(snapshots) or bool(parked(snapshots))
 
 
 def solve_deadline_s(snapshots: Mapping[str, Snapshot], usual_s: float) -> float:
-    """How long to wait for the solver's plan for these nodes."""
+    """How long to wait for the solver's plan for these hosts."""
     return max(usual_s, STARVED_SOLVE_S) if evacuees(snapshots) else usual_s
 
 
 def drain_problem(
     snapshots: Mapping[str, Snapshot], rules: tuple[Constraint, ...] = (), *, partly: bool = False
 ) -> Problem:
-    """The problem of emptying draining nodes, with `partly` as far as can be, however short CPU is.
+    """The problem of emptying draining hosts, with `partly` as far as can be, however short CPU is.
 
-    It is for when `repair_problem` has no plan. It keeps memory and rules, and relieves no overloaded node.
-    Its plan needs `overbook`. Once draining nodes are empty, it resumes the VMs that plans left suspended.
+    It is for when `repair_problem` has no plan. It keeps memory and rules, and relieves no overloaded host.
+    Its plan needs `overbook`. Once draining hosts are empty, it resumes the VMs that plans left suspended.
     """
     ordered = sorted(snapshots.items())
     nodes = {n: msgspec.structs.replace(s.node, capacity=s.node.capacity - s.reserved) for n, s in ordered}
@@ -180,7 +180,7 @@ def drain_problem(
 
 
 def room_of(snapshot: Snapshot, policy: RepairPolicy) -> Resources:
-    """What the node's VMs may use after a repair. That includes an overload by anchored VMs."""
+    """What the host's VMs may use after a repair. That includes an overload by anchored VMs."""
     room = snapshot.node.capacity - snapshot.reserved
     if snapshot.violation:
         room = Resources(room.cpu_pct * policy.relief, room.memory_mib)
@@ -188,14 +188,14 @@ def room_of(snapshot: Snapshot, policy: RepairPolicy) -> Resources:
 
 
 def deferred(snapshot: Snapshot) -> bool:
-    """Whether the node's overload is left alone for now, as only anchored VMs could end it."""
+    """Whether the host's overload is left alone for now, as only anchored VMs could end it."""
     return _anchors(snapshot) and anchors.deferred(
         snapshot.instances, _offered_pct(snapshot, snapshot.node.capacity)
     )
 
 
 def breaks_rule(snapshot: Snapshot) -> bool:
-    """Whether the node's VMs break a rule among themselves, or one of the LUC."""
+    """Whether the host's VMs violate a cluster rule, or a rule among themselves."""
     if unwanted(snapshot):
         return True
     instances = {vm.spec.id: vm for vm in snapshot.instances}
@@ -229,7 +229,7 @@ def _offered_pct(snapshot: Snapshot, room: Resources) -> float:
 
 
 def short_of(snapshots: Mapping[str, Snapshot], policy: RepairPolicy = POLICY) -> str:
-    """Describe what these nodes lack in total, which makes solving pointless; "" if nothing."""
+    """Describe what these hosts lack in total, which makes solving pointless; "" if nothing."""
     if any(map(ruled, snapshots.values())):
         return ""
     wanted = sum((holding(s.instances) + s.reserved for s in snapshots.values()), Resources())
@@ -245,7 +245,7 @@ def short_of(snapshots: Mapping[str, Snapshot], policy: RepairPolicy = POLICY) -
 
 
 def lack_pct(snapshots: Mapping[str, Snapshot], policy: RepairPolicy) -> float:
-    """The CPU that must leave these nodes at least, however they exchange VMs."""
+    """The CPU that must leave these hosts at least, however they exchange VMs."""
     return -sum(_spare_pct(snapshot, policy) for snapshot in snapshots.values())
 
 
@@ -256,21 +256,21 @@ def searchable(snapshots: Mapping[str, Snapshot]) -> bool:
 
 
 def ruled(snapshot: Snapshot) -> bool:
-    """Whether its VMs have rules. Rules may overbook a node, so sums of loads then prove nothing."""
+    """Whether its VMs have rules. Rules may overbook a host, so sums of loads then prove nothing."""
     return any(view.instance.spec.constraints for view in snapshot.vms)
 
 
 def _spare_pct(snapshot: Snapshot, policy: RepairPolicy = POLICY) -> float:
-    """The most CPU that the node can take in any exchange of VMs; if negative, what must leave it.
+    """The most CPU that the host can take in any exchange of VMs; if negative, what must leave it.
 
-    A node either ends with no more load, or receives VMs and keeps its headroom. Infinite with rules or in
+    A host either ends with no more load, or receives VMs and keeps its headroom. Infinite with rules or in
     standby.
     """
     if ruled(snapshot) or not snapshot.node.online:
         return inf
     room_pct = room_of(snapshot, policy).cpu_pct
     least_pct = room_pct * (1.0 - policy.headroom)
-    # Cap each demand at what a node can give, and allow 0.1 for the precision of measurement.
+    # Cap each demand at what a host can give, and allow 0.1 for the precision of measurement.
     load_pct = sum(
         max(min(instance.demand.cpu_pct, least_pct) - 0.1, 0.0)
         for instance in snapshot.instances
@@ -280,7 +280,7 @@ def _spare_pct(snapshot: Snapshot, policy: RepairPolicy = POLICY) -> float:
 
 
 def overloaded(snapshot: Snapshot) -> bool:
-    """Whether the node's VMs want more CPU than it has."""
+    """Whether the host's VMs want more CPU than it has."""
     return holding(snapshot.instances).cpu_pct > snapshot.node.capacity.cpu_pct
 
 
@@ -291,18 +291,18 @@ def holding(instances: Iterable[Instance]) -> Resources:
 
 
 def tell_unresolved(world: World, snapshots: Mapping[str, Snapshot], why: str) -> None:
-    """Emit `violation.unresolved` for each node in violation."""
+    """Emit `violation.unresolved` for each host in violation."""
     for name, snapshot in snapshots.items():
         if snapshot.violation and (not deferred(snapshot) or breaks_rule(snapshot)):
             world.emit(EventKind.VIOLATION_UNRESOLVED, name, why)
 
 
 NO_ANSWER = "the solver: "
-"""Begins the reasons that do not show that there is no plan."""
+"""Prefix of solver errors, which do not prove that no plan exists."""
 
 
 def disk_causes(rules: Iterable[Constraint]) -> list[str]:
-    """The causes of those rules that are there because of disks or conditions, which nobody wrote."""
+    """The labels of the implicit rules that come from disks or host conditions."""
     labels = (rule.label for rule in rules)
     causes = dict.fromkeys(
         each for each in labels if NO_DRIVE in each or NO_NEW_VMS in each or each == ANCHORED

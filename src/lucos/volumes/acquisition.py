@@ -29,8 +29,8 @@ TRIES_MAX = 5
 NO_IMAGE = "@empty"
 
 
-class _Way(NamedTuple):
-    """How a volume that is as `seen` is opened: as the `former` disk, or without what its hosts have."""
+class _OpenPlan(NamedTuple):
+    """How to open a volume whose record is `seen`: reuse the `former` disk, or ignore its hosts' data."""
 
     seen: Volume | None
     former: str = ""
@@ -45,20 +45,20 @@ class _Changed(Refused):
 
 
 def sources_of(spec: VmSpec, image: str) -> dict[str, str]:
-    """What each volume of a VM begins as: an image or a version, else `LEFT` or `LAST`."""
+    """The data source of each volume of a VM: an image or a version, else `LEFT` or `LAST`."""
     sources = {spec.id: image or spec.image or NO_IMAGE}
     return sources | {disk.kept: disk.life if "@" in disk.life else LEFT for disk in spec.disks}
 
 
-def way_back(name: str, vm: str) -> str:
-    """The command that goes on without what a lost host had."""
+def from_store_hint(name: str, vm: str) -> str:
+    """A hint with the command that starts the VM without the data on a lost host."""
     if name.endswith(OF_DISK):
-        return f"luc start {vm} --from-store, or luc disk attach --from-store, goes on with older data"
-    return f"luc start {vm} --from-store goes on with older data"
+        return f"luc start {vm} --from-store, or luc disk attach --from-store, continues with older data"
+    return f"luc start {vm} --from-store continues with older data"
 
 
 class Acquisition:
-    """One start. `open` raises `Refused` if it would lose data that its source does not give up."""
+    """Acquires the volumes for one VM start. `open` raises `Refused` on data loss that was not requested."""
 
     def __init__(self, world: World, calls: Calls, spec: VmSpec, tell: Tell) -> None:
         self._world = world
@@ -70,27 +70,27 @@ class Acquisition:
         """The new disks of the volumes that were `asleep`."""
 
     async def open(self, sources: Mapping[str, str]) -> dict[str, Attachment]:
-        # All volumes first, so that none goes back in time for a VM that cannot start.
-        ways = {name: await self._find_way(name, source) for name, source in sources.items()}
+        # Check all volumes first, so that none is rolled back for a VM that cannot start.
+        ways = {name: await self._plan_open(name, source) for name, source in sources.items()}
         bases = {self._base(name, source, ways[name].seen) for name, source in sources.items()}
         await store_images(self._calls, bases - sources.keys(), self._tell)
         return {name: await self._open(name, source, ways[name]) for name, source in sources.items()}
 
     def _base(self, name: str, source: str, volume: Volume | None) -> str:
-        """The image that a volume begins as, unless it goes on with its own data."""
+        """The base image of a volume; "" if the volume keeps its own data."""
         if source not in (LEFT, LAST):
             return source
         if volume and volume.begun and not self._is_fresh(name):
             return ""
         return next((disk.image for disk in self._spec.disks if disk.kept == name), self._spec.image)
 
-    async def _open(self, name: str, source: str, way: _Way) -> Attachment:
+    async def _open(self, name: str, source: str, way: _OpenPlan) -> Attachment:
         for _ in range(TRIES_MAX):
             salt = self._world.random.randrange(2**40)
             try:
                 lineage = await change(self._calls, name, partial(self._opened, source, way, salt))
             except _Changed:
-                way = await self._find_way(name, source)
+                way = await self._plan_open(name, source)
                 continue
             volume = lineage.current
             assert volume
@@ -102,7 +102,7 @@ class Acquisition:
             return Attachment(volume.disk, way.former, way.force, volume.version, way.source)
         raise Refused(f"other hosts keep changing {said(name)}", hint="try again")
 
-    def _opened(self, source: str, way: _Way, salt: int, lineage: Lineage) -> Lineage:
+    def _opened(self, source: str, way: _OpenPlan, salt: int, lineage: Lineage) -> Lineage:
         before, spec, name, here = lineage.current, self._spec, lineage.name, self._world.node
         if _holding(before) != _holding(way.seen) or lineage.busy:
             raise _Changed("")
@@ -147,10 +147,10 @@ class Acquisition:
         return self._spec.fresh and name == self._spec.id
 
     def _turns_fresh(self, name: str, volume: Volume | None) -> bool:
-        """Whether the VM's file says `fresh` by now, so that what the volume has would go with the VM."""
+        """Whether the VE file has changed a kept volume to `fresh`, which would discard its data."""
         return volume is not None and not volume.fresh and self._is_fresh(name)
 
-    async def _find_way(self, name: str, source: str) -> _Way:
+    async def _plan_open(self, name: str, source: str) -> _OpenPlan:
         for _ in range(TRIES_MAX):
             lineage = await change(self._calls, name, lambda unchanged: unchanged)
             if lineage.busy:
@@ -159,16 +159,18 @@ class Acquisition:
                 return way
         raise Refused(f"other hosts keep changing {said(name)}", hint="try again")
 
-    async def _way(self, lineage: Lineage, source: str) -> _Way | None:
-        """None when the record has changed meanwhile."""
+    async def _way(self, lineage: Lineage, source: str) -> _OpenPlan | None:
+        """Decide how to open the volume. Returns None if the record has changed meanwhile."""
         volume, name, here = lineage.current, lineage.name, self._world.node
         if volume is None:
             found = False
             if not (self._is_fresh(name) or source in (LEFT, LAST)):
                 with suppress(Unreachable):  # then its versions stay in its image
                     found = bool((await look_up(self._calls, [name])).images[name].version)
-            return await self._without_hosts(lineage, source) if source == LAST else _Way(None, found=found)
-        if await self._is_called_off(lineage):
+            return (
+                await self._without_hosts(lineage, source) if source == LAST else _OpenPlan(None, found=found)
+            )
+        if await self._cancel_takeover(lineage):
             return None
         if here in volume.hosts:
             disk = await self._local_disk(volume)
@@ -176,23 +178,23 @@ class Acquisition:
                 await change(self._calls, name, partial(_left_by, here))
                 return None
             if disk.ended and not (disk.left or disk.whole) and volume.removed and source in (LEFT, LAST):
-                return await self._without_hosts(lineage, source)  # the rest of it went with its former host
+                return await self._without_hosts(lineage, source)  # its former host had the rest
             if disk.ended and not disk.left:
                 if self._turns_fresh(name, volume):
-                    return _Way(volume, force=True)
-                return _Way(volume, disk.disk if source in (LEFT, LAST) else "")
+                    return _OpenPlan(volume, force=True)
+                return _OpenPlan(volume, disk.disk if source in (LEFT, LAST) else "")
             if not disk.left or volume.hosts == (here,):
                 raise Refused(f"{said(name)} is still open on {here}", hint="try again in a moment")
         if not volume.hosts:
             if source in (LEFT, LAST) and not self._is_fresh(name) and await self._spare_is_here(lineage):
-                return _Way(volume, volume.spare)
+                return _OpenPlan(volume, volume.spare)
             promoting = volume.heir and self._spec.durability == REPLICATED
             if volume.state is VolumeState.LOST or source == LAST or promoting:
                 return await self._without_hosts(lineage, source)
-            return _Way(volume)
+            return _OpenPlan(volume)
         return await self._way_from_others(lineage, volume, source)
 
-    async def _way_from_others(self, lineage: Lineage, volume: Volume, source: str) -> _Way | None:
+    async def _way_from_others(self, lineage: Lineage, volume: Volume, source: str) -> _OpenPlan | None:
         name, here = lineage.name, self._world.node
         others = [host for host in volume.hosts if host != here]
         # With a `former` name the start may have failed, and then its host has no lease although it is well.
@@ -205,7 +207,7 @@ class Acquisition:
         if (obstacle := obstacles.get(name)) is None:
             now = (await change(self._calls, name, lambda unchanged: unchanged)).current
             if takes_over and now and now.is_closed and here not in now.hosts:
-                return _Way(now, now.former or now.disk, source=now.hosts[0])
+                return _OpenPlan(now, now.former or now.disk, source=now.hosts[0])
             return None
         if obstacle.vm:
             raise Refused(obstacle.text, hint="luc ps shows its state")
@@ -213,12 +215,12 @@ class Acquisition:
             self._silent.update(obstacle.hosts)
         doubted = [host for host in obstacle.hosts if host != here] if obstacle.silent else others
         if volume.state is VolumeState.OPEN and not await self._is_frozen(volume, doubted or others):
-            hint = f"if it is off for good: luc node remove {others[-1]}"
+            hint = f"if it is off permanently: luc node remove {others[-1]}"
             raise Refused(f"{said(name)} may be in use on {listed(others)}: {obstacle.text}", hint=hint)
         return await self._without_hosts(lineage, source, obstacle.text)
 
-    async def _is_called_off(self, lineage: Lineage) -> bool:
-        """Take a start off the record that was to take the disk over, and has not. Raises if it still may."""
+    async def _cancel_takeover(self, lineage: Lineage) -> bool:
+        """Cancel another host's unfinished takeover of the disk. Raises `Refused` if it may still finish."""
         volume, name = lineage.current, lineage.name
         if not (volume and volume.former and volume.hosts[1:] and volume.hosts[-1] != self._world.node):
             return False
@@ -232,18 +234,18 @@ class Acquisition:
             if _holding(now.current) != _holding(volume):
                 return now
             if not frozen:
-                hint = f"try again in a moment; if it is off for good: luc node remove {taker}"
+                hint = f"try again in a moment; if it is off permanently: luc node remove {taker}"
                 raise Refused(f"{taker} is about to take {said(name)} over from {giver}", hint=hint)
             return _left_by(taker, now)
 
         await change(self._calls, name, step)
         return True
 
-    async def _without_hosts(self, lineage: Lineage, source: str, why: str = "") -> _Way | None:
-        """Go on with the replica if there is one, else with what the store has."""
+    async def _without_hosts(self, lineage: Lineage, source: str, why: str = "") -> _OpenPlan | None:
+        """Open the volume without its hosts: from the replica if there is one, else from the store."""
         volume, name = lineage.current, lineage.name
         if volume and (volume.fresh or volume.asleep):
-            return _Way(volume, force=True)
+            return _OpenPlan(volume, force=True)
         untracked = volume is None or not (volume.hosts or volume.state is VolumeState.LOST)
         replicated = volume.replicated if volume and not untracked else self._spec.durability == REPLICATED
         if replicated and source in (LEFT, LAST):
@@ -259,26 +261,26 @@ class Acquisition:
                     hosts = (await change_image(self._calls, task)).images
                 except LucError as error:
                     if source == LEFT:
-                        raise Refused(error.message, hint=way_back(name, self._spec.id)) from None
+                        raise Refused(error.message, hint=from_store_hint(name, self._spec.id)) from None
                 else:
                     return await self._promoted(name, volume, hosts, behind=bool(how))
         if source == LEFT and volume:
             lost = f"the newest data of {said(name)} was on {listed(volume.removed) or 'a host that is gone'}"
-            raise Refused(why or lost, hint=way_back(name, self._spec.id))
-        return _Way(volume, force=True, behind=not untracked)
+            raise Refused(why or lost, hint=from_store_hint(name, self._spec.id))
+        return _OpenPlan(volume, force=True, behind=not untracked)
 
     async def _promoted(
         self, name: str, volume: Volume, hosts: tuple[str, ...], *, behind: bool
-    ) -> _Way | None:
-        """Put a promoted replica on record. Without `hosts`, the store has all that it had."""
+    ) -> _OpenPlan | None:
+        """Record a promoted replica. Empty `hosts` means that the store has all of the volume's data."""
         if not hosts:
             if (await look_up(self._calls, [name])).images[name].writer != volume.heir:
                 raise Refused(f"{said(name)} began again elsewhere", hint="luc disk ls shows where it is")
-            return _Way(volume, force=True)
+            return _OpenPlan(volume, force=True)
         lineage = await change(self._calls, name, partial(Lineage.promoted, heir=volume.heir, node=hosts[0]))
         if behind:
             lacks = f"all that was written since its replica on {hosts[0]} fell behind"
-            self._say_behind(lineage, replace(volume, unsaved_bytes=0), lacks)
+            self._report_rollback(lineage, replace(volume, unsaved_bytes=0), lacks)
         return None
 
     async def _spare_is_here(self, lineage: Lineage) -> bool:
@@ -293,7 +295,7 @@ class Acquisition:
         return False
 
     async def _is_frozen(self, volume: Volume, hosts: list[str]) -> bool:
-        """Whether its VM is known to stand still on these hosts."""
+        """Whether the volume's VM is known to be fenced on these hosts."""
         return volume.state is VolumeState.OPEN and volume.leased and not await self._leases(hosts)
 
     async def _leases(self, hosts: list[str]) -> bool:
@@ -309,8 +311,8 @@ class Acquisition:
             raise Unreachable(report.error if report else "the disk service does not answer")
         return next((disk for disk in report.disks if disk.disk in (volume.disk, volume.former)), None)
 
-    async def _report(self, lineage: Lineage, source: str, way: _Way) -> None:
-        """Say what a volume lacks that goes back in time, and where that is."""
+    async def _report(self, lineage: Lineage, source: str, way: _OpenPlan) -> None:
+        """Emit an event if the volume was rolled back: which writes it lacks, and where they are."""
         before, name = way.seen, lineage.name
         if before is None or not way.behind:
             return
@@ -320,16 +322,16 @@ class Acquisition:
         else:
             with suppress(Unreachable):
                 image = (await look_up(self._calls, [name])).images[name]
-                since = f"in the last {lasted(image.age_s)}" if image.version else "since it began"
+                since = f"in the last {lasted(image.age_s)}" if image.version else "since its creation"
                 lacks = f"all that was written {since}"
         if before.unsaved_bytes:
             lacks += f", about {amount(before.unsaved_bytes)}"
-        self._say_behind(lineage, before, lacks)
+        self._report_rollback(lineage, before, lacks)
 
-    def _say_behind(self, lineage: Lineage, before: Volume, lacks: str) -> None:
+    def _report_rollback(self, lineage: Lineage, before: Volume, lacks: str) -> None:
         kept = next((volume.id for volume in lineage.aside if volume.disk == before.disk), "")
         rest = (
-            f"; the newer disk on {listed(before.hosts or before.removed)} is set aside as {kept}"
+            f"; the newer disk on {listed(before.hosts or before.removed)} is in the trash as {kept}"
             if kept
             else ""
         )
@@ -340,7 +342,7 @@ class Acquisition:
 
 
 def _holding(volume: Volume | None) -> object:
-    """What a way depends on."""
+    """The fields of a volume that determine how it is opened."""
     if volume is None:
         return None
     return volume.id, volume.state, volume.disk, volume.hosts, volume.origin, volume.asleep, volume.spare

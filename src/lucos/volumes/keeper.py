@@ -1,7 +1,7 @@
-"""The keeper of a host's volumes: it compares the host's disks with their records, and acts on the result.
+"""The volume manager of a host: reconciles the host's disks with their records.
 
-No other actor orders a disk to be stored or deleted. It leaves a volume alone while the host actor has an
-action under way with it.
+No other actor requests the upload or deletion of a disk. A volume is skipped while the host actor runs an
+action on it.
 """
 
 from __future__ import annotations
@@ -48,15 +48,15 @@ from lucos.volumes.messages import CheckVolumes, StopKeeping, TendVolumes, Volum
 from lucos.volumes.records import AT_ONCE, STORE_S, change, finish_tasks, look_up
 from lucos.volumes.reports import Duty, duty, is_doubtful, needs_store, reported
 
-# Between two looks at the disks: while something is under way, and else.
+# Intervals between disk scans: while work is in progress, and when idle.
 SOON_S, QUIET_S = 5.0, 60.0
-# The records of disks that have not changed are read so often, in case a `CheckVolumes` was lost.
+# Interval for rereading the records of unchanged disks, in case a `CheckVolumes` was lost.
 REREAD_S = 900.0
-# The disk of a stopped VM stays so long for its next start, and then goes to the store.
+# Delay before a stopped VM's disk is uploaded to the store, in case the VM starts again.
 REST_S = 600.0
 UNDER_WAY_S = 10.0
 VOLUMES_TAG = "volumes"
-"""The tag of members that have a keeper."""
+"""The membership tag of hosts that run a volume manager."""
 _CHANGES = ("stopped", "crashed", "left", "arrived", "suspended", "resumed", "migration-failed")
 
 
@@ -76,12 +76,15 @@ class _Outdated(LucError):
 
 
 class VolumeKeeper(Actor):
-    """Disks rest only while `may_rest`: hosts of earlier releases read the store without asking for them."""
+    """The volume manager. It delays the upload of stopped VMs' disks only while `may_rest` returns True.
+
+    Hosts of earlier releases read the store without first requesting an upload.
+    """
 
     def __init__(self, world: World, may_rest: Callable[[], bool] = lambda: True) -> None:
         super().__init__(world)
         self._may_rest = may_rest
-        self._rest_s: dict[str, float] = {}  # disk without a VM -> until when it rests; 0: it has rested
+        self._rest_s: dict[str, float] = {}  # unused disk -> time of its upload; 0: due
         self._calls = Calls(world)
         self._pinned: dict[str, set[str]] = {}  # VM -> the volumes of its action
         self._touched: set[str] = set()  # volumes whose action began or ended since the disks were listed
@@ -92,10 +95,10 @@ class VolumeKeeper(Actor):
         self._due: set[str] = set()
         self._doubts: dict[str, tuple[object, float]] = {}  # disk -> how it was, since when
         self._storing: dict[str, str] = {}  # disk -> image
-        self._aborted: set[str] = set()  # those of these disks whose upload this keeper has ended
-        self._wanted: set[str] = set()  # ids of volumes that are set aside, and must go to the store
-        self._evacuating: set[str] = set()  # disks likewise
-        self._undoable: set[str] = set()  # volumes with disks here that may make room
+        self._aborted: set[str] = set()  # disks in `_storing` whose upload this actor aborted
+        self._wanted: set[str] = set()  # ids of volumes in the trash that must be uploaded
+        self._evacuating: set[str] = set()  # disks that an evacuation must upload
+        self._undoable: set[str] = set()  # volumes whose local trash may be purged for space
         self._current: set[str] = set()  # the disks here that are not in the trash
         self._failed: dict[str, str] = {}
         self._again_s: dict[str, float] = {}  # disk -> when to try to store it again
@@ -105,10 +108,10 @@ class VolumeKeeper(Actor):
         self._look_s = inf
         self._timer: Timer | None = None
         world.send(HYPERVISOR, Subscribe())
-        self._look_in(0.0)
+        self._poll_in(0.0)
 
     def receive(self, message: Message, sender: str) -> None:
-        # An opening may ask this very keeper, and its question is no answer.
+        # An acquisition may send a request to this same actor. Do not mistake that request for its answer.
         if self._stopped or (not isinstance(message, CheckVolumes) and self._calls.settle(message)):
             return
         match message:
@@ -119,16 +122,16 @@ class VolumeKeeper(Actor):
                 else:
                     self._look_s = 0.0
             case DomainChanged(change=how) if how in _CHANGES:
-                self._look_in(0.0)
+                self._poll_in(0.0)
             case StopKeeping():
                 self._stopped = True
             case VolumesChanged():
-                self._look_in(0.0)
+                self._poll_in(0.0)
             case CheckVolumes():
                 self._asking.append((sender, message))
                 if message.call_id:
                     self._keep_waiting(_StillAtWork(sender, message.call_id))
-                self._look_in(0.0)
+                self._poll_in(0.0)
             case PrepareVolumes():
                 perform(self._prepare(message, sender))
             case _StillAtWork() if message in self._at_work:
@@ -182,9 +185,9 @@ class VolumeKeeper(Actor):
         self._touched |= names
         if failed:
             self._due |= names
-        self._look_in(0.0 if failed else SOON_S)
+        self._poll_in(0.0 if failed else SOON_S)
         givers = self._givers.pop(vm, {})
-        for name, giver in givers.items() if failed else ():  # then the way through the store remains
+        for name, giver in givers.items() if failed else ():  # fall back to the store
             self.world.send(address(giver, KEEPER), CheckVolumes(0, (name,), store=(name,)))
         for name, disk in slept.items() if failed else ():
             with suppress(LucError):  # then its VM boots
@@ -192,7 +195,7 @@ class VolumeKeeper(Actor):
 
     # --- Comparing disks and records --------------------------------------------------------------------
 
-    def _look_in(self, delay_s: float) -> None:
+    def _poll_in(self, delay_s: float) -> None:
         if (due_s := self.world.now_s() + delay_s) < self._look_s:
             self._look_s = due_s
             if self._timer:
@@ -212,7 +215,7 @@ class VolumeKeeper(Actor):
         )
         self.world.send(HOST, self._drive)
         if report and not error:
-            self._time_rests(report, [question for _, question in asking])
+            self._schedule_uploads(report, [question for _, question in asking])
         for _, question in asking:
             self._due.update(question.names, (disk.volume for disk in disks if question.evacuate))
             self._wanted.update({*question.store} - {*question.names})
@@ -231,9 +234,9 @@ class VolumeKeeper(Actor):
         self._look_s = inf if again else self._look_s
         if again or error or self._due or disks or self._drive.room_mib is not None:
             moving = error or self._due or self._doubts or any(map(_is_changing, disks))
-            self._look_in(0.0 if again else SOON_S if moving else QUIET_S)
+            self._poll_in(0.0 if again else SOON_S if moving else QUIET_S)
 
-    def _time_rests(self, report: DisksListed, questions: list[CheckVolumes]) -> None:
+    def _schedule_uploads(self, report: DisksListed, questions: list[CheckVolumes]) -> None:
         now_s, idle = self.world.now_s(), [disk for disk in report.disks if not disk.vm]
         self._rest_s = {disk.disk: self._rest_s.get(disk.disk, now_s + REST_S) for disk in idle}
         if report.full and not self._full:
@@ -293,7 +296,7 @@ class VolumeKeeper(Actor):
                 self._failed.pop(name, None)
 
     async def _try_tasks(self, lineage: Lineage) -> None:
-        """Whoever queued them may have failed. Their failure must not keep a disk from being dropped."""
+        """Run pending store tasks, whose initiator may have failed. Errors must not block dropping a disk."""
         self._due.add(lineage.name)
         try:
             await finish_tasks(self._calls, lineage)
@@ -322,7 +325,7 @@ class VolumeKeeper(Actor):
             known = was and was.state is volume.state and node in was.hosts
             new = volume.state is VolumeState.ASIDE and not known
             if new and not volume.undoable:
-                text = f"{said(name)} on {node} is set aside; luc disk recover {volume.id} brings it back"
+                text = f"{said(name)} on {node} is in the trash; luc disk recover {volume.id} brings it back"
                 self.world.emit(EventKind.VOLUME_SET_ASIDE, name, text, id=volume.id)
         self._undoable.discard(name)
         self._undoable.update(name for volume in mine if volume.undoable)
@@ -352,7 +355,9 @@ class VolumeKeeper(Actor):
         match task:
             case Duty.END_VM:
                 self.world.emit(
-                    EventKind.VM_FENCED, disk.vm, f"{said(name)} was set aside meanwhile: it ends here"
+                    EventKind.VM_FENCED,
+                    disk.vm,
+                    f"{said(name)} was moved to the trash meanwhile: the VM stops here",
                 )
                 end_here(self.world, self._calls, disk.vm)
                 self._due.add(name)
@@ -379,7 +384,7 @@ class VolumeKeeper(Actor):
         answer: Performed | None = await self._calls.reply(HYPERVISOR, order, STORE_S)
         if answer is None or not answer.ok:
             raise OperationFailed(answer.error if answer else "its disk service does not answer")
-        self._look_in(0.0)
+        self._poll_in(0.0)
 
     async def _store(self, name: str, volume: Volume, disk: str, image: str) -> None:
         node = self.world.node
@@ -423,11 +428,11 @@ class VolumeKeeper(Actor):
         self._aborted.discard(disk)
         self._touched.add(name)
         self._due.add(name)
-        self._look_in(0.0)
+        self._poll_in(0.0)
 
 
 def _state(disk: LocalDisk) -> object:
-    """What a record depends on."""
+    """The part of a disk's state that affects its volume record."""
     return replace(
         disk, progress="", at_risk="", unsaved_bytes=disk.unsaved_bytes.bit_length(), local_bytes=0
     )
@@ -459,7 +464,7 @@ def _measured(report: DisksListed, current: Container[str]) -> DriveMeasured:
 
 
 def _prepared(request: PrepareVolumes, node: str, lineage: Lineage) -> Lineage:
-    """The record before its VM resumes here, or moves."""
+    """Update a volume's record before its VM resumes on this host or migrates."""
     volume = lineage.current
     if request.purpose is Purpose.RESUME and volume and volume.hosts and node not in volume.hosts:
         raise Refused(f"{said(lineage.name)} is on {volume.hosts[-1]} by now", hint="luc disk ls shows it")

@@ -1,6 +1,6 @@
-"""The record of a volume's name: the volume that has the name, and those that were set aside.
+"""The record of a volume name: the current volume with that name, and its predecessors in the trash.
 
-They share a record because the registry swaps only one at a time. All changes here are pure functions.
+They share one record, because a compare-and-swap covers only one record. All changes are pure functions.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from lucos.model.vm.volume import OF_ASIDE, Token
 
 
 class Why(StrEnum):
-    """Why a volume is set aside."""
+    """Why a volume is in the trash."""
 
     RM = "rm"
     RESTORE = "restore"
@@ -30,21 +30,23 @@ class Why(StrEnum):
 
 
 class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A volume. `hosts` may have bytes that nobody else has, in the `disk` of that name; the last one writes.
+    """A volume. `hosts` may hold the only copy of some data, in the local `disk`. The last host writes.
 
-    `former`: the disk's name before its VM started again, until the host has renamed it.
-    `partial`: a host that is not named may have a part of it. `removed`: hosts that had it, and were removed.
-    While a volume names a host there, the store keeps what the disks of that host are based on.
-    `version`: the latest of its image that is known to have all of a disk.
-    `origin`: the image or version that it last went back to. `begun`: a VM has started with it since.
-    `fresh`, `leased`, `replicated`: as its VM is. `asleep`: its VM is suspended, and the store has all of it.
-    `replica`: the host whose copy was in step when its host last reported; it outlasts that host's removal.
-    `heir`: the name that this copy gets when it is promoted, once a start has tried that.
-    `spare`: the disk that was stored last. Its host keeps it for the next start, while there is room.
-    `unsaved_bytes`: about what the store lacked when its host last reported.
-    Of one that is set aside: `why`, the key of the command's `undo` record, and for how long it was `kept_s`.
-    `stored`: it has an image. `warned`: an event has said that it goes soon.
-    `wanted`: a command has lately waited to bring it back.
+    `former`: the disk's name before its VM restarted, until the host has renamed the disk.
+    `partial`: an unlisted host may hold part of the data.
+    `removed`: removed hosts that held the volume. The store keeps the base images of their disks.
+    `version`: the latest image version known to contain a complete disk.
+    `origin`: the image or version that the volume was last reset to. `begun`: a VM has used it since.
+    `fresh`, `leased`, `replicated`: the settings of its VM.
+    `asleep`: the VM is suspended, and the store has all of the data.
+    `replica`: the host whose copy was in sync at the writer's last report. Kept if the writer is removed.
+    `heir`: the disk name reserved for the replica, once a start has tried to promote it.
+    `spare`: the disk uploaded last. Its host caches it for the next start, while there is free space.
+    `unsaved_bytes`: the approximate amount not yet uploaded at the last report.
+
+    In the trash: `why` is the reason, `undo` the key of the undo record, and `kept_s` the time spent there.
+    `stored`: the volume has an image. `warned`: an event has announced its expiry.
+    `wanted`: a command has recently waited to recover it.
     """
 
     id: str
@@ -74,7 +76,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def image(self) -> str:
-        """The name of its image while it is set aside."""
+        """The name of the volume's image while the volume is in the trash."""
         return self.id + OF_ASIDE
 
     @property
@@ -95,7 +97,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
         return replace(self, state=after_volume_event(self.state, event), **fields)
 
     def off_hosts(self, event: str, **fields: Any) -> Volume:
-        """After an event by which no host has it any more."""
+        """The volume after an event that leaves it on no host."""
         gone: dict[str, Any] = {"disk": "", "former": "", "hosts": (), "partial": False, "unsaved_bytes": 0}
         # A replica outlasts a host that is lost, and may have been promoted meanwhile.
         gone["replica"] = self.replica if event == "lose" else ""
@@ -103,19 +105,20 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.after(event, **gone | {"spare": ""} | fields)
 
     def is_offered(self, node: str, disk: LocalDisk) -> bool:
-        """Whether a start on another host is on record with this disk, and has yet to take it over.
+        """Whether another host has recorded a VM start with this disk, but has not taken the disk over yet.
 
-        That host has it renamed first, and takes it in a second request.
+        The takeover takes two requests: one renames the disk, and one takes it.
         """
         untaken = bool(self.former) and disk.disk in (self.former, self.disk) and disk.ended and not disk.left
         return untaken and self.state is VolumeState.OPEN and node in self.hosts[:-1]
 
 
 class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
-    """`name` is a VM's id, or `NAME+disk`. `seed` is random; with `epoch` it makes ids and names of disks.
+    """All volumes of one `name`, which is a VM's id or `NAME+disk`.
 
-    `aside` also has deleted volumes, until their hosts have dropped them. `tasks` are changes that the store
-    has yet to make, in order. Any host may carry them out.
+    Volume ids and disk names derive from the random `seed` and `epoch`. `aside` is the trash. It also lists
+    deleted volumes until their hosts have dropped them. `tasks` is the queue of pending changes to the store.
+    Any host may run them.
     """
 
     name: str
@@ -131,7 +134,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def busy(self) -> bool:
-        """Whether the image of this name has yet to be changed or copied, so that nobody may write to it."""
+        """Whether a pending task changes or copies the image of this name. The image is then not writable."""
         return any(
             task.verb is not Verb.REMOVE and not (task.verb is Verb.COPY and "@" in task.source)
             for task in self.tasks
@@ -157,19 +160,19 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         return volume.image if volume.why else self.name
 
     def disk_name(self, salt: int = 0) -> str:
-        """The name of the disk that begins next."""
+        """The name for the next new disk."""
         return Token(self.seed, self.epoch + 1).name(salt)
 
     # --- Building blocks ----------------------------------------------------------------------------
 
     def put(self, volume: Volume) -> Lineage:
-        """With this volume in place of the one of its id."""
+        """Replace the volume that has the same id."""
         if self.current and self.current.id == volume.id:
             return replace(self, current=volume)
         return replace(self, aside=tuple(volume if each.id == volume.id else each for each in self.aside))
 
     def add(self, state: VolumeState, **fields: Any) -> Lineage:
-        """With a new volume. One that has a `why` is set aside."""
+        """Add a new volume: to the trash if it has a `why`, else as the current volume."""
         epoch = self.epoch + 1
         volume_id = blake2b(f"{self.seed} {epoch}".encode(), digest_size=6).hexdigest()
         volume = Volume(volume_id, state, **fields)
@@ -187,7 +190,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         return replace(self, tasks=tuple(each for each in self.tasks if each != task))
 
     def tidy(self) -> Lineage:
-        """Without the volumes of which nothing is left."""
+        """Drop the trash entries that have no data left."""
         awaited = {task.image for task in self.tasks}
         aside = tuple(v for v in self.aside if v.hosts or v.stored or v.removed or v.image in awaited)
         return self if len(aside) == len(self.aside) else replace(self, aside=aside)
@@ -197,9 +200,9 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
     def fork(
         self, why: Why, source: str = "", undo: str = "", unless: str = "", held: Container[str] = ()
     ) -> Lineage:
-        """Set aside what the volume holds now: the disk on its hosts, and a copy of the image `source`.
+        """Put the volume's current data in the trash: its hosts' disk, and a copy of the image `source`.
 
-        The `held` disks were just seen whole on their hosts, so the store need not take their replicas.
+        The `held` disks were just seen complete on their hosts, so their replicas need no upload.
         """
         volume = self.current
         if volume is None or volume.fresh:
@@ -212,7 +215,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         return lineage.queue(Verb.COPY, lineage.aside[-1].image, source, unless, volume.is_among(held))
 
     def revert(self, source: str, why: Why, undo: str = "", held: Container[str] = ()) -> Lineage:
-        """Make `source` the volume's content, and set aside what it was. No VM may run with it."""
+        """Revert the volume to `source`, and move its old data to the trash. No VM may be using it."""
         lineage = self.fork(why, self.name, undo, held=held) if self.current else self.add(VolumeState.STORED)
         assert lineage.current
         changes = {"origin": source, "begun": False, "asleep": False, "removed": (), "version": 0}
@@ -220,7 +223,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         return lineage.put(volume).queue(Verb.REVERT, self.name, source)
 
     def with_heir(self) -> Lineage:
-        """Reserve a name for the replica before it is promoted. By it the replica's host knows that disk."""
+        """Reserve a disk name for the replica before promotion, so that its host can recognise the disk."""
         lineage = self if self.current else self.add(VolumeState.UNTRACKED)
         assert lineage.current
         if lineage.current.heir:
@@ -230,7 +233,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         )
 
     def promoted(self, heir: str, node: str) -> Lineage:
-        """The replica on `node` is the volume's disk now. The former one is set aside."""
+        """Make the replica on `node` the volume's disk. The former disk moves to the trash."""
         volume = self.current
         if volume is None or volume.heir != heir:
             return self
@@ -240,11 +243,11 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         return lineage.put(volume.after("close", unsaved_bytes=unsaved_bytes))
 
     def without_version(self) -> Lineage:
-        """Its image is about to change, so no host's copy of it will do while the store is away."""
+        """Invalidate cached copies before the image changes, so that none is used during a store outage."""
         return self.put(replace(self.current, version=0, spare="")) if self.current else self
 
     def retire(self, why: Why, undo: str = "", held: Container[str] = ()) -> Lineage:
-        """Set the volume aside with all its versions, which frees the name. No VM may run with it."""
+        """Move the volume and its versions to the trash, which frees the name. No VM may be using it."""
         if (volume := self.current) is None:
             return self
         if volume.fresh:
@@ -256,26 +259,26 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
     # --- Events of any volume ---------------------------------------------------------------------------
 
     def recover(self, volume: Volume, why: Why) -> Lineage:
-        """Give a volume that is set aside, and in the store, the name again."""
-        if self.current or volume.removed:  # it stays set aside for the disk on a removed host
+        """Recover a volume from the trash as the current volume. It must be in the store."""
+        if self.current or volume.removed:  # keep the trash entry for the disk on a removed host
             return self.revert(volume.image, why)
         back = volume.off_hosts("recover", why=None, undo="", stored=False, begun=True)
         others = tuple(each for each in self.aside if each.id != volume.id)
         return replace(self, current=back, aside=others).queue(Verb.RENAME, self.name, volume.image)
 
     def stored(self, volume: Volume, disk: str, version: int) -> Lineage:
-        """The store has all of a volume's disk. Its hosts may drop that."""
+        """Record that a volume's disk is fully uploaded. Its hosts may then drop the disk."""
         spare = disk if volume.is_closed else ""
         safe = volume.off_hosts("store", version=version, stored=bool(volume.why), removed=(), spare=spare)
         return self.put(safe).add(VolumeState.DELETED, disk=disk, hosts=volume.hosts, why=Why.REPLACED)
 
     def delete(self, volume: Volume) -> Lineage:
-        """The one door to deletion, for a volume that is set aside."""
+        """Delete a volume from the trash. This is the only way to delete a volume."""
         lineage = self.put(volume.after("delete", stored=False, removed=()))
         return lineage.queue(Verb.REMOVE, volume.image)
 
     def left_by(self, volume: Volume, node: str) -> Lineage:
-        """The host has no disk of the volume: it never came, has moved on, or was dropped."""
+        """Record that `node` has no disk of the volume: the disk never arrived, migrated, or was dropped."""
         hosts = tuple(host for host in volume.hosts if host != node)
         if hosts or volume.state in (VolumeState.DELETED, VolumeState.UNTRACKED):
             return self.put(replace(volume, hosts=hosts))
@@ -283,7 +286,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.put(volume.off_hosts("lose" if volume.removed else "store", disk=volume.disk))
 
     def without_host(self, node: str) -> Lineage:
-        """The host was removed. If it joins again with a disk, that disk is known by its name."""
+        """Record the removal of a host. If the host rejoins with a disk, the disk is recognised by name."""
         lineage = self
         if self.current and self.current.replica == node:
             lineage = self.put(replace(self.current, replica=""))
@@ -307,7 +310,10 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         return lineage
 
     def failed(self, task: ImageTask) -> Lineage:
-        """The source of a revert is gone. No VM goes on unasked with what the image has instead."""
+        """Record that a revert's source is missing.
+
+        The volume is marked lost, so no VM uses it by accident.
+        """
         if task not in self.tasks:
             return self
         lineage, volume = self._without(task), self.current
@@ -317,5 +323,5 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def said(name: str) -> str:
-    """A volume's name in a sentence."""
+    """Format a volume's name for a message."""
     return f"the disk {name.removesuffix(OF_DISK)}" if name.endswith(OF_DISK) else f"the disk of {name}"

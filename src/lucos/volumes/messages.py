@@ -1,4 +1,4 @@
-"""Messages to the keeper of a host's volumes. `resources.messages` has those of the host actor."""
+"""Messages to a host's volume manager. The host actor's requests are in `resources.messages`."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from lucos.actors.keeping import LocalDisk
 class CheckVolumes(Message, frozen=True):
     """Compare these volumes' records with this host's disks now. With a `call_id`, `VolumesChecked` answers.
 
-    With `everything` the answer has all disks of the host. The host brings the ended disks to the store
-    now whose volumes are in `store`: by name, or by id if they are set aside. `stopped` means all that are
-    not set aside, and `evacuate` all.
+    With `everything`, the answer lists all disks of the host. The host uploads the closed disks of the
+    volumes in `store`, given by name, or by id if they are in the trash. `stopped` uploads all closed disks
+    outside the trash. `evacuate` includes the trash.
     """
 
     call_id: int
@@ -23,7 +23,7 @@ class CheckVolumes(Message, frozen=True):
 
 
 class StopKeeping(Message, frozen=True):
-    """This host has left its LUC. Its disks stay as they are."""
+    """Stop the volume manager, because this host has left its cluster. Its disks stay unchanged."""
 
 
 class VolumesChecked(Message, frozen=True):
@@ -36,7 +36,7 @@ class VolumesChecked(Message, frozen=True):
 
 
 class TendVolumes(Message, frozen=True):
-    """To an environments tracker: drop what has been set aside for long enough. No answer.
+    """To an environments tracker: delete expired volumes from the trash. No answer.
 
     `full` names a host whose drive is nearly full.
     """

@@ -21,7 +21,7 @@ from lucos.volumes.lineage import Lineage
 
 VOLUMES = "volume/"
 STORE_S = 60.0
-"""How long the store may say nothing."""
+"""Timeout for an answer or a progress report from the store."""
 AT_ONCE = 8
 
 
@@ -36,7 +36,7 @@ async def read_lineages(calls: Calls, prefix: str = "") -> dict[str, Lineage]:
 
 
 async def read_named(calls: Calls, names: Collection[str]) -> dict[str, Lineage]:
-    """The records of these names. Those of one VE take one request."""
+    """Read the records of these volume names, with one request per VE."""
     ves = Counter(name.partition(".")[0] for name in names)
     prefixes = {f"{ve}." if ves[ve] > 1 else f"{name}/" for name in names for ve in name.split(".")[:1]}
     parts = await together([partial(read_lineages, calls, each) for each in sorted(prefixes)], AT_ONCE)
@@ -69,7 +69,7 @@ def _seed(name: str, number: int) -> str:
 
 
 async def finish_tasks(calls: Calls, lineage: Lineage) -> Lineage:
-    """Have the store carry out the record's tasks. Raises if one fails; it stays unless it is hopeless."""
+    """Run the record's store tasks. A failed task raises, and stays queued unless it can never succeed."""
     while lineage.tasks:
         task = lineage.tasks[0]
         try:
@@ -92,7 +92,7 @@ async def change_image(calls: Calls, task: ImageTask) -> Performed:
 
 
 async def release_pins(calls: Calls) -> None:
-    """Have the store give up the bases of the disks of each removed host that no volume waits for."""
+    """Unpin the base images of each removed host that no volume refers to any more."""
     # In this order: the records name a host as removed before the store does.
     if hosts := (await change_image(calls, ImageTask(Verb.UNPIN))).images:
         lineages = (await read_lineages(calls)).values()
@@ -102,7 +102,7 @@ async def release_pins(calls: Calls) -> None:
 
 
 async def look_up(calls: Calls, names: Collection[str]) -> ImagesFound:
-    """What the store has of these volumes. Raises `Unreachable` while it is away."""
+    """Look up these volumes' images in the store. Raises `Unreachable` if the store does not answer."""
     question = partial(LookUpImages, names=tuple(names))
     found: ImagesFound | None = await calls.reply(HYPERVISOR, question, STORE_S)
     if found is None or found.error:
@@ -113,9 +113,9 @@ async def look_up(calls: Calls, names: Collection[str]) -> ImagesFound:
 async def with_replicas(
     calls: Calls, lineages: Mapping[str, Lineage], absent: Container[str]
 ) -> dict[str, Lineage]:
-    """These records, with the store's word on the replicas of volumes whose host is `absent` or removed.
+    """These records, with the store's replica information for volumes whose host is `absent` or removed.
 
-    A record is only as new as its host's last report. The result is for reading, and never written back.
+    A record is only as new as its host's last report. The result must never be written back.
     """
     found = dict(lineages)
     volumes = {

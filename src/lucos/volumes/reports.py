@@ -1,4 +1,4 @@
-"""What a host's report of its disks means for their records, and what the records ask of the host."""
+"""Updates volume records from a host's disk report, and derives the host's action for each disk."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ class Duty(Enum):
 
 
 def is_doubtful(disk: LocalDisk) -> bool:
-    """Whether one report cannot tell what this disk is. It may be in the middle of a move or a start."""
+    """Whether one report cannot classify this disk: a migration or a VM start may be in progress."""
     return disk.left or disk.untold or not (disk.ended or disk.vm)
 
 
 def needs_store(lineage: Lineage, node: str, disks: Sequence[LocalDisk]) -> bool:
-    """Whether only the store can tell if one of these disks is its volume's."""
+    """Whether a store lookup is needed to tell if one of these disks belongs to the current volume."""
     return any(
         not (disk.fresh or disk.arriving or lineage.of_disk(disk.disk, node) or _epoch(lineage, disk))
         for disk in disks
@@ -48,10 +48,10 @@ def reported(
 ) -> Lineage:
     """The record after `node` has reported all its `disks` of that name.
 
-    The `lasting` ones were as doubtful in an earlier report. `image` is given if `needs_store`.
+    The `lasting` disks had the same ambiguous state in an earlier report. `image` is given if `needs_store`.
     """
     names = {disk.disk for disk in disks}
-    if lineage.current and lineage.current.heir in names:  # whoever promoted it has not written that down
+    if lineage.current and lineage.current.heir in names:  # the promotion is not recorded yet
         lineage = lineage.promoted(lineage.current.heir, node)
     for volume in lineage.volumes:
         if node in volume.hosts and names.isdisjoint((volume.disk, volume.former)):
@@ -81,7 +81,7 @@ def reported(
 
 
 def duty(lineage: Lineage, node: str, disk: LocalDisk, *, lasting: bool, wanted: bool) -> Duty:
-    """What the record asks of a disk. An idle one leaves the host only if that is `wanted`."""
+    """The action that the record requires for a disk. An unused disk leaves the host only if `wanted`."""
     volume = lineage.of_disk(disk.disk, node)
     if disk.arriving:
         return Duty.DROP if lasting and not disk.vm else Duty.NOTHING
@@ -113,19 +113,19 @@ def duty(lineage: Lineage, node: str, disk: LocalDisk, *, lasting: bool, wanted:
 
 
 def _held(volume: Volume, node: str, disk: LocalDisk) -> Volume:
-    """The volume of a disk that `node` has, and no other host has taken over."""
+    """Update a volume from the report of a disk that `node` holds and no other host has taken over."""
     hosts = volume.hosts if node in volume.hosts else (*volume.hosts, node)
     if volume.state is VolumeState.DELETED:
         return replace(volume, hosts=hosts)
     partial = not disk.whole and (volume.partial or node not in volume.hosts)
-    if node in volume.removed and node not in volume.hosts:  # its time begins when its host is back
+    if node in volume.removed and node not in volume.hosts:  # retention restarts when its host returns
         volume = replace(volume, kept_s=0.0, warned=False)
     if disk.whole:
         volume, hosts = replace(volume, removed=()), hosts[hosts.index(node) :]
     # Only its order of magnitude is kept up to date, which takes few writes.
     if disk.unsaved_bytes.bit_length() != volume.unsaved_bytes.bit_length():
         volume = replace(volume, unsaved_bytes=disk.unsaved_bytes)
-    # The copies that a move has left on other hosts keep the former name.
+    # The copies that a migration has left on other hosts keep the former name.
     former = volume.former if volume.former == disk.disk or not disk.whole else ""
     volume = replace(
         volume, hosts=hosts, partial=partial, former=former, replica="" if volume.why else disk.replica
@@ -142,7 +142,7 @@ def _held(volume: Volume, node: str, disk: LocalDisk) -> Volume:
 
 
 def _epoch(lineage: Lineage, disk: LocalDisk) -> int:
-    """When the disk began in this lineage; 0 for a disk of an earlier release or of another LUC."""
+    """The epoch in which the disk was created; 0 for a disk of an earlier release or another cluster."""
     token = token_of(disk.disk)
     return token.epoch if token and token.seed == lineage.seed else 0
 
@@ -150,7 +150,7 @@ def _epoch(lineage: Lineage, disk: LocalDisk) -> int:
 def _unknown(
     lineage: Lineage, node: str, disk: LocalDisk, lasting: bool, image: StoredImage | None
 ) -> Lineage:
-    """Put a disk on record: as its volume's if it began last, else set aside."""
+    """Record an unknown disk: as the current volume's disk if it is the newest, else in the trash."""
     epoch, holder = _epoch(lineage, disk), lineage.current.hosts if lineage.current else ()
     if disk.fresh or (not epoch and image is None):
         return lineage
@@ -167,7 +167,7 @@ def _unknown(
     if latest:
         return _adopted(lineage, node, disk)
     if disk.vm and not epoch and not (token_of(disk.disk) and holder and node not in holder):
-        return lineage  # nothing proves that its VM must end. It is set aside when that has ended
+        return lineage  # nothing proves that its VM must stop; the disk goes to the trash afterwards
     why = Why.LOST if epoch else Why.ORPHAN
     lineage = lineage.add(VolumeState.STRANDED, disk=disk.disk, hosts=(node,), why=why)
     return lineage.put(_held(lineage.aside[-1], node, replace(disk, ended=disk.ended or disk.left)))

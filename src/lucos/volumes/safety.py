@@ -1,4 +1,4 @@
-"""Says in words how safe a volume is, and what would be lost with a host."""
+"""Describes where a volume's data is stored, and which data the loss of a host would destroy."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ UNTRACKED = "unknown: a host of an earlier release had it last"
 REASONS = {
     Why.RM: "removed",
     Why.RESTORE: "before luc restore",
-    Why.LOST: "its VM went on without it",
+    Why.LOST: "its VM continued without it",
     Why.REPLACED: "replaced by other data",
     Why.ORPHAN: "no VM has it",
 }
 
 
 def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str], risk: str = "") -> str:
-    """`disk` is what the volume's last host has just reported, if it answers.
+    """Describe where the volume's data is. `disk` is the latest report from its host, if that answers.
 
-    `risk` is the last verdict about the volume, for when no running VM replicates it.
+    `risk` is the last known reason why the volume is degraded. It applies while no running VM replicates it.
     """
     if disk and (disk.replicated or disk.at_risk) and not disk.ended:
         risk = disk.at_risk
@@ -43,7 +43,7 @@ def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str], risk:
         return f"in the store{risk}"
     *former, host = volume.hosts
     if volume.fresh:
-        return "fresh: it goes with its VM"
+        return "fresh: deleted when its VM stops"
     if host in absent:
         copy = f"; it has a replica on {volume.replica}" if volume.replica and not volume.why else ""
         return f"on {host}, which does not answer{copy}"
@@ -61,7 +61,7 @@ def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str], risk:
 
 
 def losses(lineages: Iterable[Lineage], node: str, absent: Container[str] = ()) -> dict[str, str]:
-    """What would be out of reach without `node`, by the ids of the volumes. `absent` hosts do not answer."""
+    """The data that would be unavailable without `node`, by volume id. `absent` hosts are unreachable."""
     found = {}
     for lineage in lineages:
         for volume in lineage.volumes:
@@ -73,11 +73,11 @@ def losses(lineages: Iterable[Lineage], node: str, absent: Container[str] = ()) 
             if node not in volume.hosts:
                 if volume.replica == node and not volume.why and all(host in absent for host in volume.hosts):
                     away = listed(volume.hosts or volume.removed) or "its host"
-                    found[volume.id] = f"{unsaved}; {node} has its replica, and {away} is away"
+                    found[volume.id] = f"{unsaved}; {node} has its replica, and {away} is unreachable"
             elif volume.why:
-                found[volume.id] = f"{volume.id}, once {name}, which is set aside{about}"
+                found[volume.id] = f"{volume.id}, once {name}, which is in the trash{about}"
             elif not volume.replica:
-                found[volume.id] = unsaved + ("; it has no replica in step" if volume.replicated else "")
+                found[volume.id] = unsaved + ("; it has no replica in sync" if volume.replicated else "")
             elif volume.replica in absent:
                 found[volume.id] = f"{unsaved}, unless {volume.replica} comes back with its replica"
     return found

@@ -13,10 +13,10 @@ HOUR_S = 3600.0
 
 
 class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """[volumes]: how long disks stay set aside. The same on all hosts.
+    """[volumes]: the retention of disks in the trash. The same on all hosts.
 
-    `set_aside_days`: for a disk that lost against another, from when its host is back.
-    `undo_hours`: for the disks that `luc rm`, `luc disk rm` and `luc restore` took away.
+    `set_aside_days`: retention of a disk superseded by another copy, counted from its host's return.
+    `undo_hours`: retention of the disks removed by `luc rm`, `luc disk rm` and `luc restore`.
     """
 
     set_aside_days: Annotated[int, msgspec.Meta(ge=1, le=36_500)] = 14
@@ -27,7 +27,7 @@ class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return HOUR_S * self.undo_hours
 
     def limit_s(self, volume: Volume) -> float:
-        """How long a volume stays set aside."""
+        """The retention of a volume in the trash, in seconds."""
         if volume.why is Why.ORPHAN:
             return inf
         return self.undo_s if volume.undoable else 24 * HOUR_S * self.set_aside_days

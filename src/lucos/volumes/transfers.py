@@ -1,4 +1,4 @@
-"""Has hosts bring volumes to the store, and waits for that."""
+"""Asks hosts to upload volumes to the store, and waits for the uploads."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from lucos.volumes.records import read_named
 
 ANSWER_S = 15.0
 PAUSE_FIRST_S, PAUSE_MAX_S = 0.05, 1.0
-# A host that is being emptied waits this long for a service that restarts, or a registry that elects.
+# How long an evacuation tolerates an outage, such as a service restart or a registry leader election.
 OUTAGE_S = 30.0
 
 Tell = Callable[[str, str], None]
-"""Gets a volume's name and its progress."""
+"""Progress callback: receives a volume's name and a progress text."""
 
 
 class Obstacle(NamedTuple):
-    """Why a volume is not in the store. `vm` has it still; else its `hosts` are `silent`, or have failed."""
+    """Why a volume cannot be uploaded: `vm` still uses it, or its `hosts` are `silent` or report an error."""
 
     text: str
     hosts: tuple[str, ...]
@@ -67,7 +67,7 @@ async def check(
 
 
 async def held_disks(calls: Calls, lineages: Iterable[Lineage], gone: Container[str]) -> set[str]:
-    """The disks of the replicated ones of these volumes that no VM has, and their hosts have whole now."""
+    """The disks of replicated volumes that are unused and currently complete on their hosts."""
     asked = [each for each in lineages if each.current and each.current.replicated and each.current.hosts]
     answers, held = await check(calls, asked, gone), set()
     for volume in (each.current for each in asked if each.current):
@@ -88,11 +88,10 @@ async def wait_stored(
     or_closed: bool = False,
     patience_s: float = inf,
 ) -> dict[str, Obstacle]:
-    """Have hosts bring these volumes to the store, and wait for it. Returns what keeps others from it.
+    """Upload these volumes to the store, and wait. Returns the obstacle of each volume that fails.
 
-    With the ids in `aside`, it concerns those volumes instead of the ones that have the names.
-    With `or_closed`, it is enough if one host answers that it has all of the ended disk.
-    Raises `StillCopying` after about `patience_s`.
+    `aside` selects volumes in the trash by id, instead of the current volumes. With `or_closed`, it is enough
+    that one host reports the complete, closed disk. Raises `StillCopying` after about `patience_s`.
     """
     obstacles: dict[str, Obstacle] = {}
     silent, pause_s = set(gone), 0.0
@@ -123,9 +122,9 @@ async def wait_stored(
 
 
 async def store_images(calls: Calls, images: Iterable[str], tell: Tell, gone: Iterable[str] = ()) -> None:
-    """Before images are read: have those brought up to date that are the disks of stopped VMs.
+    """Update each image that is the disk of a stopped VM, before the image is read.
 
-    Raises `Refused` if that cannot be. The image of a VM that runs is as it was last stored.
+    Raises `Refused` if that is impossible. A running VM's image stays at its last uploaded version.
     """
     if not (names := sorted(set(filter(may_be_volume, images)))):
         return
@@ -133,7 +132,7 @@ async def store_images(calls: Calls, images: Iterable[str], tell: Tell, gone: It
     for name, lineage in (await read_named(calls, names)).items():
         volume, older = lineage.current, f"{name}@VERSION is older data, and luc image log {name} lists them"
         if volume and volume.state is VolumeState.CLOSED and name in obstacles:
-            raise Refused(obstacles[name].text, hint=f"try again when that is mended; {older}")
+            raise Refused(obstacles[name].text, hint=f"try again when that is fixed; {older}")
         if volume and volume.state is VolumeState.LOST and volume.removed:
             raise Refused(f"the newest data of {said(name)} was on {listed(volume.removed)}", hint=older)
 
@@ -141,7 +140,7 @@ async def store_images(calls: Calls, images: Iterable[str], tell: Tell, gone: It
 def _obstacle(
     name: str, volume: Volume, answers: dict[str, VolumesChecked | None], silent: Container[str], tell: Tell
 ) -> Obstacle | None:
-    """None while a host works on the volume, or has yet to be asked."""
+    """What blocks the volume's upload; None while a host is working on it or has not been asked yet."""
     quiet = tuple(host for host in volume.hosts if host in silent)
     working = False
     for host in (host for host in volume.hosts if host not in quiet):
@@ -152,7 +151,7 @@ def _obstacle(
             return Obstacle(f"{disk.vm} has {said(name)}, on {host}", (host,), vm=disk.vm)
         if why := answer.error or answer.failed.get(name):
             return Obstacle(f"{said(name)} is only on {host}, which cannot store it now: {why}", (host,))
-        # A disk that is not ended waits for word from the host to which it may have moved.
+        # A disk that is not closed waits for confirmation from its possible migration destination.
         working |= not quiet or bool(disk and disk.ended and not (disk.left or volume.is_offered(host, disk)))
         if disk and disk.progress:
             tell(name, disk.progress)
@@ -166,9 +165,9 @@ def _disk_of(volume: Volume, disks: Iterable[LocalDisk]) -> LocalDisk | None:
 
 
 async def wait_empty(world: World, calls: Calls, node: str, tell: Tell, *, evacuate: bool) -> dict[str, str]:
-    """Wait while `node` gives away the disks that no VM of it has. Returns by volume why some stay.
+    """Wait until `node` has handed over its unused disks. Returns, by volume, why a disk remains.
 
-    Disks that are set aside stay there without a reason, unless the host must `evacuate`.
+    Disks in the trash remain and are not reported, unless `evacuate` is set.
     """
     pause_s, until_s = 0.0, world.now_s() + OUTAGE_S
     since_s: dict[str, float] = {}  # by volume, when it was first stuck

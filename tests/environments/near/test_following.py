@@ -204,7 +204,7 @@ def test_a_full_site_gets_the_vm_once_it_has_room(sites: Sites) -> None:
         sites.started(f"on{host}", "vm", memory_mib=900)
         assert sites.move(f"on{host}.vm", host).outcomes[0].ok or sites.where(f"on{host}.vm") in ("h2", "h5")
     sites.use(120.0, h2=100)
-    assert sites.told(EventKind.NEAR_REFUSED) == ["cannot move to s2: no host there has room for it"]
+    assert sites.told(EventKind.NEAR_REFUSED) == ["cannot move to s2: no host there has capacity for it"]
     sites.manage("remove", "onh5")
     sites.use(120.0, h2=100)
     assert sites.site() == "s2"

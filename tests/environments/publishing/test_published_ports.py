@@ -12,7 +12,7 @@ from ve_stories import Story
 
 from lucos.actors import Message, node_of
 from lucos.actors.links import Arrange, Check, Checked, FindListeners, KnowNames, Listeners, Passing
-from lucos.environments.publishing.publisher import LOOK_S
+from lucos.environments.publishing.publisher import POLL_S
 from lucos.hypervisors.simulated.links import SimulatedLinks
 from lucos.model import DataDisk, Network, Publish, VirtualEnvironment
 from lucos.networks.host_addresses import HostAddresses
@@ -153,7 +153,7 @@ def test_a_host_whose_agent_starts_again_keeps_its_address_and_its_ports(story: 
         story.luc.simulation.nodes[name].crash()
         story.luc.simulation.nodes[name].start()
         story.taken.clear()
-        story.pass_time(LOOK_S)
+        story.pass_time(POLL_S)
         assert story.luc.segments[name][0].host == before[name]
         assert story.taken.get(name, (both,)) == (both,)
 

@@ -93,7 +93,7 @@ def test_every_form_of_cloud_init_is_passed_on(tmp_path: Path, data: str) -> Non
         (PARTS.partition("\n")[2], "has parts, and no line MIME-Version", "add it above"),
         (PARTS.replace("--cut", "--gone"), "the multipart data has no parts", "boundary"),
         (PARTS.replace("[git]", "[git"), "part 1, its line 1 is not valid YAML", ""),
-        ("#cloud-config\na: " + "[" * 5000, "too many lists in each other", ""),
+        ("#cloud-config\na: " + "[" * 5000, "nested too deeply", ""),
     ],
 )
 def test_what_cloud_init_would_overlook_is_refused(tmp_path: Path, data: str, said: str, hint: str) -> None:

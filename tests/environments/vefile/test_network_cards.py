@@ -16,7 +16,7 @@ ON_LAN = f'{VE}image = "debian"\nlan = "office"\n'
 def test_all_cards_count() -> None:
     nine = ON_LAN + "[[vm.card]]\n" * 9
     assert len(parse_ve(nine).vms[0].links) == 10
-    with pytest.raises(InputError, match=r"edge\.a has 11 network cards, and a VM may have 10"):
+    with pytest.raises(InputError, match=r"edge\.a has 11 NICs, and a VM may have 10"):
         parse_ve(f"{nine}[network]")
 
 

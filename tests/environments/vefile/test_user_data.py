@@ -76,7 +76,7 @@ WARNED = {
     f"{C}users: {{default: false, kim: true}}\n": "no account for cloud-init.ssh_keys",
     f"{C}user: root\n": "root needs disable_root: false",
     f"{C}allow_public_ssh_keys: false\n": "open no account",
-    f"{C}runcmd:\n- ls\n- echo a: b\n": "none of runcmd runs, as YAML takes its command 2",
+    f"{C}runcmd:\n- ls\n- echo a: b\n": "none of runcmd runs, as its command 2 is not a YAML string",
     f"{C}bootcmd: [true]\n": "none of bootcmd runs",
     f"{C}runcmd: ls\n": "runcmd must be a list",
     "  #!/bin/sh\n  true\n": "white space before its #!",

@@ -202,7 +202,7 @@ def test_a_plan_that_no_longer_holds_is_refused_and_nothing_is_done(story: Story
     story.client.ask("h1", address(boot.action.node, HOST), lambda c: SetDraining(c, True))
     answer = apply(story, ve, proposal.plan)
     assert answer.kind == "Refused"
-    assert answer.error.startswith("the LUC has changed since the plan was made: ")
+    assert answer.error.startswith("the cluster has changed since the plan was made: ")
     assert story.nothing_remains()
     applied(story, ve)
     assert story.where("shop.a") != boot.action.node

@@ -1,4 +1,4 @@
-"""How long disks stay set aside, in a LUC whose hosts let hours pass."""
+"""How long disks stay in the trash, in a cluster whose hosts let hours pass."""
 
 from __future__ import annotations
 

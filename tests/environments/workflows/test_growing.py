@@ -47,7 +47,7 @@ def test_what_needs_a_restart_is_refused_with_the_reason(story: Story) -> None:
         FILE.replace("256", "300"): "grows in steps of 128 MiB",
         FILE.replace("256", "1024").replace("896", "1024"): "it started with memory_max_mib 896",
         FILE.replace("896", "1024"): "runs with memory_max_mib 896, and the file says 1024",
-        FILE + "[[vm.card]]": "runs with the cards [], and the file says [no LAN]",
+        FILE + "[[vm.card]]": "runs with the NICs [], and the file says [no LAN]",
     }.items():
         refused = plan(story, parse_ve(text))
         assert said in f"{refused.error} {refused.hint}"

@@ -9,7 +9,7 @@ from ve_stories import Story
 
 from lucos.environments.messages import ENVIRONMENTS, ManageVms
 from lucos.model import VeState, VmState
-from lucos.resources.plan_execution import AGAIN_S
+from lucos.resources.plan_execution import RESEND_S
 
 
 def test_a_ve_is_paused_and_unpaused_as_a_whole(story: Story) -> None:
@@ -102,7 +102,7 @@ def test_a_move_to_a_node_nobody_knows_or_that_died_is_refused(story: Story) -> 
     assert (silent.kind, silent.error) == ("Unreachable", f"{dead} does not answer")
     story.pass_time(15.0)
     gone = story.move("web", dead)
-    assert gone.error == f"{dead} is down, or has left the LUC"
+    assert gone.error == f"{dead} is down, or has left the cluster"
     assert story.where("shop.web") not in ("", dead)
 
 
@@ -216,5 +216,5 @@ def test_a_lost_answer_is_asked_for_again(story: Story) -> None:
     story.pass_time(simulation.network.hold_s + 2.0)
     simulation.network.heal()
     assert not story.wait(call).error
-    assert simulation.now_s - began_s < 2 * AGAIN_S
+    assert simulation.now_s - began_s < 2 * RESEND_S
     assert story.is_stopped()

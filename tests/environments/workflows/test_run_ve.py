@@ -126,7 +126,7 @@ def test_a_host_that_promised_its_room_meanwhile_is_replaced_by_another(story: S
 SPREAD = (Constraint("spread", ("shop.a", "shop.b", "shop.c")),)
 
 
-GOES_WITH_H2 = "shop goes once h2 answers; luc ve ls shows it until then"
+GOES_WITH_H2 = "shop is removed once h2 answers; luc ve ls shows it until then"
 
 
 def boots_begun(story: Story) -> int:

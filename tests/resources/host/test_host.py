@@ -224,7 +224,7 @@ def test_a_workload_is_changed_where_the_vm_is(story: Story) -> None:
 
 
 def test_an_overload_is_told_when_it_begins_and_when_it_ends() -> None:
-    """Alone in its LUC, a node can only wait for the load to go away."""
+    """Alone in its cluster, a host can only wait for the load to go away."""
     story = Story(nodes=1)
     vms = [story.boot(name, "h1") for name in "abc"]
     story.pass_time(30.0)

@@ -6,7 +6,7 @@ from lucos.actors import Calls, Message, World
 from lucos.actors.world import Actor
 from lucos.model import AnyAction, Boot, Migrate, Plan, PlannedAction, Resources, VmSpec
 from lucos.resources.host.settings import HostSettings
-from lucos.resources.plan_execution import AGAIN_S, Execution
+from lucos.resources.plan_execution import RESEND_S, Execution
 from lucos.simulator import SimulatedLuc
 
 SPEC = VmSpec("shop.a", "shop", "mini", memory_mib=256)
@@ -37,7 +37,7 @@ def test_a_lost_answer_is_asked_for_again() -> None:
     simulation.run(simulation.now_s + simulation.network.hold_s + 2.0)
     simulation.network.heal()
     assert not failures
-    assert simulation.run(began_s + 2 * AGAIN_S, stop=lambda: bool(failures))
+    assert simulation.run(began_s + 2 * RESEND_S, stop=lambda: bool(failures))
     assert failures == [{}]
     assert [e.kind for e in simulation.events if e.subject == "shop.a"] == ["vm.boot"]
 

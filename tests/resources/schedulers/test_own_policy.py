@@ -63,7 +63,7 @@ def test_rules_and_drains_win_and_the_rest_follows(story: Story) -> None:
     assert hosts(story) == {"banned": "h1"} | dict.fromkeys(("h1a", "h1b", "h2a", "h2b"), "h3")
     assert max(event.data["actions"] for event in story.events("round.planned")) == 2
     (unmet,) = story.events("policy.unmet")
-    assert unmet.text == "ve.banned stays: rules or a lack of room keep it from h3"
+    assert unmet.text == "ve.banned stays: rules or a lack of capacity keep it from h3"
     assert not story.events("violation.start")
     story.simulation.transmit("h3", "test", address("h3", HOST), SetDraining(0, True))
     story.pass_time(100.0)

@@ -14,9 +14,9 @@ from lucos.model import LanLink, VirtualEnvironment, VmSpec, lan_mac
 
 
 def with_lans(survey: Surveyed, ve: VirtualEnvironment, random: Random | None = None) -> VirtualEnvironment:
-    """Give the VMs' cards their recorded MAC addresses. New cards get one only if `random` is given.
+    """Give the VMs' NICs their recorded MAC addresses. New NICs get one only if `random` is given.
 
-    Raises `Refused` when a VM of another VE, or a host, has an address that the file gives.
+    Raises `Refused` if a host or a VM of another VE already uses an address from the VE file.
     """
     if not any(vm.links for vm in ve.vms) and not (ve.network and ve.network.macs):
         return ve
@@ -32,7 +32,7 @@ def with_lans(survey: Surveyed, ve: VirtualEnvironment, random: Random | None = 
         def with_mac(link: LanLink) -> LanLink:
             if link.mac:
                 return link
-            # A card that moves to another LAN keeps its MAC, unless another card is on its old LAN.
+            # A NIC that moves to another LAN keeps its MAC, unless another NIC is on its old LAN.
             others = {other.lan for other in vm.links} - {link.lan}
             fitting = (old for old in spare if old.lan not in others)
             if old := min(fitting, key=lambda old: old.lan != link.lan, default=None):
@@ -55,7 +55,7 @@ def _check_free(survey: Surveyed, ve: VirtualEnvironment) -> None:
             address = _plain(link)
             if address and (other := hosts.get(address) or taken.get((link.lan, address))):
                 raise Refused(f"{vm.id} cannot have {address}: {other} has it", hint="choose another address")
-    # Compare only the last five bytes: a host names its end of a card after them.
+    # Compare only the last five bytes: they name the NIC's device on the host.
     owners = {mac[3:]: f"{owner} has {mac}" for record in others for mac, owner in _macs(record)}
     for mac, owner in _macs(ve):
         if mac[3:] in owners:

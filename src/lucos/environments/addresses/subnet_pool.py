@@ -27,7 +27,7 @@ def is_routed(ve: VirtualEnvironment) -> bool:
 
 
 class SubnetPool:
-    """Counts in blocks of 256 addresses, the smallest automatic subnet."""
+    """Allocates subnets in blocks of 256 addresses, the smallest automatic subnet."""
 
     def __init__(
         self, settings: NetworkSettings, hosts: Sequence[HostNetworks], ves: Sequence[VirtualEnvironment]
@@ -70,7 +70,7 @@ async def read_pool(luc: Luc, ves: Iterable[VirtualEnvironment]) -> SubnetPool:
 
 
 def _free(pool: range, number: int, prefix: int, real: set[int], used: set[int]) -> str:
-    """Networks that are created at the same time have different numbers, so their searches start apart."""
+    """Find a free subnet, or "". The search starts at `number`, so concurrent searches start apart."""
     size = 2 ** (24 - prefix)
     hidden = {block - block % size for block in real}
     firsts = [first for first in pool[::size] if first not in hidden]

@@ -179,9 +179,9 @@ async def give_addresses(
 
 
 async def keep_network(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
-    """A VE from a backup, with the addresses that its guests know.
+    """Give a VE restored from a backup its original addresses.
 
-    If its network gets another number, their cards keep their MAC addresses, too.
+    The NICs keep their MAC addresses even if the network gets another number.
     """
     network, held = ve.network, {vm.id: vm.interface for vm in ve.vms if vm.interface}
     assert network is not None
@@ -215,7 +215,7 @@ def _range6(network: int) -> str:
 
 
 def check_subnet6(luc: Luc, ve: VirtualEnvironment) -> None:
-    """Raise `Refused` if hosts cannot route the VE's IPv6 range without losing the way to somebody else."""
+    """Raise `Refused` if routing the VE's IPv6 range could hide other addresses, or the MTU is too small."""
     subnet6 = IPv6Network(ve.network.subnet6 if ve.network and ve.network.subnet6 else "::/0")
     if not subnet6.subnet_of(_UNIQUE_LOCAL) or subnet6.prefixlen < 48:
         hint = "leave network.subnet6 out, or give a /48 or less of fc00::/7, such as fd01::/64"

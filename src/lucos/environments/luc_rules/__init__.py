@@ -1,1 +1,1 @@
-"""The administrator's rules for the whole LUC: how they change, and how hosts and VEs follow them."""
+"""Cluster-wide placement rules: how they change, and how changes reach hosts and VEs."""

@@ -1,6 +1,6 @@
-"""`luc rules apply` and `luc node tag`: plans a change of the LUC's rules, and carries it out.
+"""`luc rules apply` and `luc node tag`: plans and applies a change of the cluster rules.
 
-The rules bind from the instant at which their record is written. VMs that are against them then move.
+The rules take effect when their record is written. VMs that violate them are then migrated.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ from lucos.resources.plan_execution import beyond_hosts
 from lucos.resources.records import TIMEOUT_S, amended
 from lucos.resources.repair_problem import NO_ANSWER, why_not
 
-# For so many VEs the solver says why each cannot keep the rules.
+# Maximum number of VEs whose conflicts with the rules are explained individually.
 EXPLAINED_MAX = 10
 PLANS_MAX = 5
-LOOK_S = 2.0
-_WAY_OUT = "change the script, or these VEs (luc apply, luc stop, luc rm); nothing has changed"
-_IN_FORCE = "the rules are in force; luc rules show names what is against them, luc rules apply goes on"
+POLL_S = 2.0
+_CONFLICT_HINT = "change the script, or these VEs (luc apply, luc stop, luc rm); nothing has changed"
+_IN_FORCE = "the rules are in force; luc rules show lists violations, luc rules apply continues"
 
 
 class _Draft(NamedTuple):
@@ -91,7 +91,7 @@ def _changed_names(before: LucRules, after: LucRules) -> Iterator[str]:
 
 
 async def _draft(luc: Luc, change: RulesChange, removed: Collection[str]) -> _Draft:
-    """Raises `Refused` with the VEs that could keep the changed rules on no hosts."""
+    """Compile the change. Raises `Refused` with the VEs for which no placement satisfies the new rules."""
     before, survey = await read_rules(luc.calls), await luc.survey()
     if survey.silent:
         text = f"no answer from {listed(survey.silent, 5)}, whose VMs may be against the rules"
@@ -122,13 +122,13 @@ async def _draft(luc: Luc, change: RulesChange, removed: Collection[str]) -> _Dr
         if why := next(never_holds(changed, terms), ""):
             against[ve.name] = why
     if against:
-        raise _refusal(against, _WAY_OUT.replace("luc stop, ", ""))  # these bind stopped VEs, too
+        raise _refusal(against, _CONFLICT_HINT.replace("luc stop, ", ""))  # these bind stopped VEs, too
     _check_present(survey, followers)
     return _Draft(survey, before, after, followers, tuple(not_there(after, ves, hosts, survey)))
 
 
 def _check_present(survey: Surveyed, followers: Collection[VirtualEnvironment]) -> None:
-    """A VM keeps its rules on its host, so one whose host is shut down can get no new ones."""
+    """Raise `Unreachable` if an affected VM's agent is stopped: a VM's rules are stored on its host."""
     away = {vm.id: survey.away[vm.id][0] for ve in followers for vm in ve.on if vm.id in survey.away}
     if away:
         hosts = listed(sorted({*away.values()}), 5)
@@ -137,14 +137,17 @@ def _check_present(survey: Surveyed, followers: Collection[VirtualEnvironment]) 
 
 
 def first_rules(survey: Surveyed) -> LucRules:
-    """What an empty script gives a LUC that never had rules: the names of its sites."""
+    """The initial rules of a cluster: an empty script, which defines only the site names."""
     return LucRules(hosts=_hosts(LucRules(), survey, RulesChange(), ()), revision=1)
 
 
 def _hosts(
     before: LucRules, survey: Surveyed, change: RulesChange, removed: Collection[str]
 ) -> dict[str, HostFacts]:
-    """Hosts that are down stay. New ones come last, so that parts such as `$ALL_NODES % 40` stay, too."""
+    """The hosts after a change, including those that are down.
+
+    New hosts come last, so that subsets such as `$ALL_NODES % 40` stay stable.
+    """
     hosts = {
         name: facts for name, facts in before.hosts.items() if name in survey.snapshots or name not in removed
     }
@@ -160,9 +163,9 @@ def _hosts(
 def not_there(
     rules: LucRules, ves: Collection[str], hosts: Collection[str], survey: Surveyed
 ) -> Iterator[str]:
-    """Notes on the `ves` and `hosts` that a script names and the LUC lacks: each may be a typing error."""
+    """Warnings about unknown `ves` and `hosts` in a script, which may be typing errors."""
     if absent := [host for host in hosts if host not in rules.hosts]:
-        yield f"the LUC has no host called {listed(absent)} yet"
+        yield f"the cluster has no host called {listed(absent)} yet"
     running = (vm.spec.ve for host in survey.snapshots.values() for vm in host.instances)
     known = {*map(word_of, (*(ve.name for ve in survey.ves), *running))}
     for ve in ves:
@@ -170,7 +173,7 @@ def not_there(
             yield f"no line assigns ${ve}, so it means the VMs of a VE called {ve}; there is none yet"
 
 
-def _refusal(against: dict[str, str], hint: str = _WAY_OUT) -> Refused:
+def _refusal(against: dict[str, str], hint: str = _CONFLICT_HINT) -> Refused:
     lines = [f"  {ve}: {why}" for ve, why in against.items()][:EXPLAINED_MAX]
     return Refused("\n".join([f"these rules cannot hold for {listed(against, 50)}", *lines]), hint=hint)
 
@@ -186,7 +189,7 @@ async def _solve(luc: Luc, survey: Surveyed, standing: Standing, ves: Collection
 
 
 async def _solved(luc: Luc, survey: Surveyed, standing: Standing) -> Posed:
-    """A plan after which no VM is against the rules. Raises `Refused` with the VEs that have none."""
+    """Solve for a plan that ends all violations. Raises `Refused` with the VEs that have no such plan."""
     ves = standing.ves
     posed = await _solve(luc, survey, standing, ves)
     why = why_not(posed.answer)
@@ -198,13 +201,13 @@ async def _solved(luc: Luc, survey: Surveyed, standing: Standing) -> Posed:
             alone[ve] = own
     if alone or len(ves) == 1:
         raise _refusal(alone or {ves[0]: why})
-    raise Refused(f"these rules cannot hold for {listed(ves, 50)} together: {why}", hint=_WAY_OUT)
+    raise Refused(f"these rules cannot hold for {listed(ves, 50)} together: {why}", hint=_CONFLICT_HINT)
 
 
 def _plan_of(posed: Posed) -> Plan:
     plan = solution_of(*posed, "no plan keeps these rules").plan
     if beyond := beyond_hosts(plan):
-        hint = "make room with luc migrate or luc stop, then try again"
+        hint = "free capacity with luc migrate or luc stop, then try again"
         raise Refused(f"hosts cannot carry out the plan, in which {beyond}", hint=hint)
     return plan
 
@@ -236,7 +239,7 @@ async def apply_rules(luc: Luc, request: ApplyRules) -> tuple[Outcome, ...]:
     failures = []
     try:
         await settle(luc)
-    except LucError as error:  # that is no reason for the VMs of other VEs to stay
+    except LucError as error:  # still migrate the VMs of the other VEs
         failures.append(f"{error.message}; hosts try again by themselves")
     try:
         outcomes = await _move(luc, request.plan)
@@ -276,7 +279,7 @@ async def _move(luc: Luc, plan: Plan) -> tuple[Outcome, ...]:
 
 
 async def _after_moves(luc: Luc) -> tuple[Surveyed, Standing]:
-    """How the LUC stands once no VM that is against the rules is on its way, and none to a barred host."""
+    """Wait for migrations of violating VMs and migrations to banned hosts, then return the cluster state."""
     while True:
         rules, survey = await read_rules(luc.calls), await luc.survey()
         standing = Standing(survey, rules)
@@ -287,4 +290,4 @@ async def _after_moves(luc: Luc) -> tuple[Surveyed, Standing]:
             for view in moving
         ):
             return survey, standing
-        await luc.calls.pause(LOOK_S)
+        await luc.calls.pause(POLL_S)

@@ -1,4 +1,4 @@
-"""What stands against the LUC's rules, and the placement problem of ending that. Pure."""
+"""Finds violations of the cluster rules, and builds the placement problem that repairs them. Pure."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from lucos.resources.repair_problem import holding
 
 
 class Standing:
-    """The surveyed LUC under `rules`, with the `changed` VEs in place of those on record.
+    """The surveyed cluster evaluated against `rules`, with the `changed` VEs replacing the recorded ones.
 
-    `against` has the VMs that break a rule of the LUC, or one of their VE that uses its names.
+    `against` has the VMs that violate a cluster rule, or a VE rule that uses cluster variables.
     """
 
     def __init__(
@@ -60,7 +60,10 @@ class Standing:
         return sorted({self._instances[vm].spec.ve for vm in self.against})
 
     def problem(self, ves: Collection[str], *, overload: bool = False) -> Problem:
-        """Move as few VMs as can be, so that none of these VEs is against the rules. Other ills stay."""
+        """The problem of repairing these VEs' violations with the fewest migrations.
+
+        Other violations stay.
+        """
         nodes = {}
         for name, node in self._nodes.items():
             snapshot = self._survey.snapshots[name]
@@ -85,7 +88,7 @@ class Standing:
 
 
 def hosts_under(rules: LucRules) -> dict[str, Node]:
-    """All hosts of the rules with their terms, also those that are down."""
+    """Every host in the rules, even if it is down, with the restrictions that apply to it."""
     return {
         name: Node(name, Resources(), terms=replace(rules.terms_of(name, facts.site), closed=""))
         for name, facts in rules.hosts.items()
@@ -93,7 +96,7 @@ def hosts_under(rules: LucRules) -> dict[str, Node]:
 
 
 def never_holds(ve: VirtualEnvironment, hosts: Mapping[str, Node]) -> Iterator[str]:
-    """Why no placement on these hosts can keep their terms and the VE's own rules, even if they are empty."""
+    """Contradictions between the hosts' restrictions and the VE's rules, even if all hosts are empty."""
     vms = ve.vms if ve.constraints else ve.vms[:1]
     bans = [*barred(hosts, (Instance(vm, None, VmState.READY, Resources()) for vm in vms))]
     if bans or any(map(uses_names, ve.constraints)):

@@ -1,4 +1,4 @@
-"""A VE whose script uses names of the LUC's follows them: its rules are compiled again when they change."""
+"""Recompiles a VE's rules when the cluster variables that its script uses change."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from lucos.environments.own_rules import own_rules
 from lucos.environments.placement import with_rules
 from lucos.environments.records import ves
 from lucos.environments.vefile.reader import rules_in
-from lucos.environments.workflows.change import TELLING_TIMEOUT_S
+from lucos.environments.workflows.change import ORDER_TIMEOUT_S
 from lucos.model import Outcome, VirtualEnvironment
 from lucos.model.events import EventKind
 from lucos.model.rules.script import HostFacts, LucRules, uses_names
@@ -37,7 +37,7 @@ def follows(ve: VirtualEnvironment) -> bool:
 
 
 def rebound(ve: VirtualEnvironment, names: dict[str, Any]) -> VirtualEnvironment:
-    """The VE with the rules that its script has with these names. Raises `InputError`."""
+    """Recompile the VE's rules with the cluster variables `names`. Raises `InputError`."""
     if not follows(ve):
         return ve
     ids = [vm.id for vm in ve.vms if vm.id not in ve.leaving]
@@ -50,14 +50,14 @@ def rebound(ve: VirtualEnvironment, names: dict[str, Any]) -> VirtualEnvironment
 
 
 async def renewed(luc: Luc, ve: VirtualEnvironment) -> VirtualEnvironment:
-    """A VE of an earlier time, with today's names. If one is gone, it keeps its rules."""
+    """Recompile an old VE record with the current cluster variables. Keep its rules if one is undefined."""
     with suppress(InputError):
         return rebound(ve, names_of(await read_rules(luc.calls))) if follows(ve) else ve
     return ve
 
 
 async def follow(luc: Luc, request: FollowRules) -> tuple[Outcome, ...]:
-    """Enter this host in the sets if it is new there, and finish the change that is on record."""
+    """Add this host to the host sets if it is new, and finish the recorded rule change."""
     here = luc.world.node
 
     def with_me(rules: LucRules | None) -> LucRules | None:
@@ -69,7 +69,7 @@ async def follow(luc: Luc, request: FollowRules) -> tuple[Outcome, ...]:
         try:
             return compiled(replace(more, revision=rules.revision + 1))[0]
         except InputError as error:
-            text = f"{here} takes no VM until luc rules apply has mended this: {error.message}"
+            text = f"{here} takes no VM until luc rules apply has fixed this: {error.message}"
             raise Refused(text) from None
 
     if not (await read_rules(luc.calls)).knows(here, request.site):
@@ -79,7 +79,7 @@ async def follow(luc: Luc, request: FollowRules) -> tuple[Outcome, ...]:
 
 
 async def catch_up(luc: Luc, _request: CatchUp) -> tuple[Outcome, ...]:
-    """`settle` passes over the VMs of a host that is held for dead, and these may run on."""
+    """Update the rules of this host's VMs. `settle` skips a host presumed dead, whose VMs may still run."""
     here = luc.world.node
     if (snapshot := (await luc.surveyor.some_hosts([here])).get(here)) is None:
         raise Unreachable(f"{here} does not say which VMs it has")
@@ -101,11 +101,11 @@ async def catch_up(luc: Luc, _request: CatchUp) -> tuple[Outcome, ...]:
 
 
 def _not_yet(ve: str, error: LucError) -> Refused:
-    return Refused(f"{ve} does not follow the LUC's names yet: {error.message}")
+    return Refused(f"{ve} does not follow the cluster's names yet: {error.message}")
 
 
 async def settle(luc: Luc) -> None:
-    """Have all VEs follow the rules on record. Raises the first failure, after it has tried all."""
+    """Update all VEs to the recorded cluster rules. Tries every VE, then raises the first failure."""
     rules = await read_rules(luc.calls)
     names, failures = names_of(rules), dict[str, LucError]()
     for record in await records(luc.calls, ves.PREFIX):
@@ -135,7 +135,7 @@ async def settle(luc: Luc) -> None:
 
 
 async def _rebind(luc: Luc, name: str) -> None:
-    """The VMs first: as long as the record is the old one, somebody tries again."""
+    """Update a VE's rules: first its VMs, then its record, because an outdated record triggers a retry."""
     async with luc.lock(name):
         names = names_of(await read_rules(luc.calls))
         survey = await luc.survey(name)
@@ -150,7 +150,7 @@ async def _rebind(luc: Luc, name: str) -> None:
             for vm in ve.vms
             if vm.id in running and running[vm.id].spec.constraints != vm.constraints
         }
-        answers = await luc.ask_hosts(orders, where, TELLING_TIMEOUT_S)
+        answers = await luc.ask_hosts(orders, where, ORDER_TIMEOUT_S)
         check_answers(answers, where, "{vm} was not given its rules: {why}", "")
         await ves.amend(luc.calls, name, partial(rebound, names=names))
 

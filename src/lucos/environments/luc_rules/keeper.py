@@ -1,6 +1,6 @@
-"""Learns the LUC's rules from the registry, and gives the host actor its terms.
+"""Reads the cluster rules from the registry, and sends the host actor the restrictions for this host.
 
-It saves them, so an agent that restarts while the registry is away keeps them.
+The restrictions are saved locally, so they survive an agent restart while the registry is unreachable.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from lucos.resources.host.terms import READ_S
 from lucos.resources.messages import ENVIRONMENTS, HOST, NewTerms, ReadRules, RulesRead, TellTerms
 from lucos.resources.records import TIMEOUT_S, failure, record_of, value_of
 
-FIRST_LOOK_S, LOOK_S = 2.0, 20.0
-# A change that is not finished after so long may have lost its host. Hosts then try at different times.
+FIRST_POLL_S, POLL_S = 2.0, 20.0
+# Range of the random delay before a host takes over an unfinished change, whose host may have failed.
 TAKE_OVER_S = (60.0, 300.0)
 
 
@@ -43,7 +43,7 @@ class RulesKeeper(Actor):
         self._taken = 0  # the number of that reading
         self._follow_s = inf
         self._following = False
-        self._told = ""
+        self._reported = ""
         self._settled = 0  # the latest revision that all VEs follow
         self._caught_up = 0  # the one by which this host's VMs were checked
         world.after(0.0, _Look())
@@ -57,7 +57,7 @@ class RulesKeeper(Actor):
             case ReadRules(call_id=call_id):
                 perform(self._answer(call_id, sender))
             case _Look():
-                self.world.after(FIRST_LOOK_S if self._terms is None else LOOK_S, message)
+                self.world.after(FIRST_POLL_S if self._terms is None else POLL_S, message)
                 perform(self._look())
             case _:
                 pass
@@ -79,7 +79,7 @@ class RulesKeeper(Actor):
             self._tell(answer.error if answer else "")
 
     async def _read(self, timeout_s: float) -> str:
-        """Returns why the registry could not be read."""
+        """Read the rules if they have changed. Returns the registry's error, or ""."""
         if self._version is not None:
             question = partial(RegistryGet, prefix=KEY, keys_only=True)
             reply = await self._calls.reply(REGISTRY, question, timeout_s)
@@ -131,6 +131,6 @@ class RulesKeeper(Actor):
         await self._read(TIMEOUT_S)
 
     def _tell(self, why: str) -> None:
-        if why and why != self._told:
+        if why and why != self._reported:
             self.world.emit(EventKind.RULES_UNFINISHED, self.world.node, why)
-        self._told = why
+        self._reported = why

@@ -1,4 +1,4 @@
-"""Requests about the LUC's rules, to the environments tracker of the same host."""
+"""Requests about the cluster rules, to the environments tracker of the same host."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from lucos.model.rules.script import RulesChange, RulesProposal
 
 
 class PlanRules(Reminder, frozen=True):
-    """Answered by `RulesPlanned`. The hosts in `removed` are no longer part of the LUC."""
+    """Plan a rule change; answered by `RulesPlanned`. `removed` has the hosts removed from the cluster."""
 
     call_id: int
     change: RulesChange
@@ -35,13 +35,13 @@ class ApplyRules(Reminder, frozen=True):
 
 
 class FollowRules(Reminder, frozen=True):
-    """Enter this host in the sets, and have the rules of VEs follow them; answered by `Managed`."""
+    """Add this host to the host sets, and recompile the rules of VEs; answered by `Managed`."""
 
     call_id: int
     site: str
 
 
 class CatchUp(Reminder, frozen=True):
-    """Give this host's VMs the rules that their VEs got while it was away; answered by `Managed`."""
+    """Apply the rule changes that this host's VMs missed while it was unreachable; answered by `Managed`."""
 
     call_id: int

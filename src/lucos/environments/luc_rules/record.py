@@ -1,4 +1,4 @@
-"""The registry's one record of the LUC's rules."""
+"""The registry record of the cluster rules."""
 
 from __future__ import annotations
 

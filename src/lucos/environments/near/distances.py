@@ -62,7 +62,7 @@ def _middle(places: list[Coordinate]) -> Coordinate:
 async def round_trips_s(
     calls: Calls, members: Iterable[Member], addresses: Iterable[str]
 ) -> dict[str, dict[str, float]]:
-    """What these hosts have measured, by address and host. A host that has the address itself is at 0."""
+    """The round-trip times that these hosts measured, by address and host; 0 for a host's own address."""
     hosts, wanted = list(members), tuple(sorted(addresses))
     if not wanted:
         return {}

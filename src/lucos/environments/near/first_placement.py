@@ -1,4 +1,4 @@
-"""Where VMs with the rule should start. Nothing is known yet of the users of a VM that does not run."""
+"""Initial placement of VMs with a `near` rule. A VM's users are unknown until it runs."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def wished_sites(calls: Calls, survey: Surveyed, ve: VirtualEnvironment) -
 def wishes(
     configuration: Configuration, sites: Mapping[str, str], shut: Container[str]
 ) -> Iterator[Constraint]:
-    """Soft rules for as many of these VMs as fit into their sites. So no VM moves to make room for a wish."""
+    """Soft rules for the VMs that fit into their preferred sites. A preference never displaces another VM."""
     for site in dict.fromkeys(sites.values()):
         free: dict[str, Resources] = {
             name: node.capacity - configuration.load(name)

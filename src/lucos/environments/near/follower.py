@@ -1,4 +1,4 @@
-"""Follows the users of one VE: keeps the accounts of its VMs, and moves one VM at a time."""
+"""Keeps one VE near its users: tracks the latency that each site would save, and migrates its VMs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from lucos.model.vm.near import USERS, range_in, site_in
 from lucos.overlay.members import Member
 from lucos.resources.messages import Snapshot
 
-LOOK_S = 30.0
+POLL_S = 30.0
 WAIT_MAX_S = 600.0
 ENTRY_S, ENTRIES_MAX, HOSTS_MAX = 60.0, 1024, 32
 
@@ -35,14 +35,14 @@ class _Place(msgspec.Struct, frozen=True):
 
 
 class _Retry(msgspec.Struct, frozen=True):
-    """Something failed for the reason `why`. It is tried again at `at_s`, after ever longer waits."""
+    """Exponential back-off after a failure with the reason `why`. The next attempt is at `at_s`."""
 
     why: str = ""
     at_s: float = 0.0
     wait_s: float = 0.0
 
     def failed(self, why: str, now_s: float) -> _Retry:
-        wait_s = min(WAIT_MAX_S, max(LOOK_S, 2 * self.wait_s))
+        wait_s = min(WAIT_MAX_S, max(POLL_S, 2 * self.wait_s))
         return _Retry(why, now_s + wait_s, wait_s)
 
 
@@ -50,14 +50,14 @@ class _Vm(msgspec.Struct):
     account: Account = msgspec.field(default_factory=Account)
     site: str = ""  # where it was when its leads began
     waits: Waits | None = None
-    trips: float = 1.0  # that `waits` are the sum of
+    trips: float = 1.0  # number of round trips summed in `waits`
     refusals: dict[str, _Retry] = {}  # by site
     last_move: str = ""
     moved_s: float = 0.0
 
 
 class Follower:
-    """Its owner calls `take` with each report, `weigh` periodically, and `act` after that."""
+    """Applies one VE's `near` rules. Call `take` with each report, and periodically `weigh`, then `act`."""
 
     def __init__(self, luc: Luc, ve: VirtualEnvironment) -> None:
         self._luc = luc
@@ -74,7 +74,7 @@ class Follower:
         self.describe(ve)
 
     def describe(self, ve: VirtualEnvironment) -> None:
-        """The VE's record as it is now. Accounts last as long as their rules."""
+        """Update the VE's record. A VM's latency account is reset when its `near` rule changes."""
         before = {vm.id: vm.near for vm in self._ve.vms}
         kept = {vm.id for vm in ve.vms if vm.id in self._vms and vm.near == before[vm.id]}
         self._vms = {vm.id: self._vms[vm.id] if vm.id in kept else _Vm() for vm in ve.vms if vm.near_to}
@@ -83,7 +83,7 @@ class Follower:
         self._ve = ve
 
     def end(self) -> None:
-        """Begin no more moves."""
+        """Start no more migrations."""
         self._vms = {}
 
     def take(self, seen: UsersSeen) -> None:
@@ -106,7 +106,7 @@ class Follower:
         self._sites = Sites((*view.of.values(), *others)) if others else view
         demand, self._demand = self._demand, {}
         servers = {port: (vms, self._sites_of(vms)) for port, vms in self._served().items()}
-        # Where VMs take turns, each has its share of all users.
+        # With round-robin balancing, each VM serves a share of all users.
         turns = {entry.port for entry in self._ve.published if not entry.nearest}
         alike: dict[object, tuple[Waits | None, float]] = {}
         for spec, vm, place in self._running():
@@ -174,9 +174,9 @@ class Follower:
             self._moving = False
 
     async def _look(self) -> None:
-        """Ask the hosts that had the VMs. Search all hosts, ever more rarely, for those that are missing."""
+        """Locate the VMs on their last known hosts. Search all hosts for missing VMs, with back-off."""
         luc = self._luc
-        self._look_s = luc.world.now_s() + LOOK_S
+        self._look_s = luc.world.now_s() + POLL_S
         hosts = {node for place in self._places.values() for node in (place.node, place.moving_to) if node}
         snapshots = await luc.surveyor.some_hosts(sorted(hosts))
         wanted = {vm.id for vm in self._ve.on}
@@ -204,7 +204,7 @@ class Follower:
         return list((self._sites.of | {member.node: member for member in self._luc.members}).values())
 
     def _forget_leads(self, moved: str) -> None:
-        """What was gathered for a VM, and for those that share its users, was for its former site."""
+        """Reset the latency savings of a VM that changed site, and of the VMs that share its users."""
         fellows = {vm for vms in self._served().values() if moved in vms for vm in vms}
         for spec in self._ve.vms:
             if spec.id in self._vms and (spec.id == moved or (spec.id in fellows and spec.near_to == USERS)):
@@ -212,7 +212,7 @@ class Follower:
                 self._vms[spec.id].waits = None
 
     def _choice(self) -> tuple[VmSpec, str] | None:
-        """Of the moves that are due, the one with the greatest lead for its duration."""
+        """Choose the due migration with the highest ratio of saved latency to migration time."""
         now_s, best = self._luc.world.now_s(), list[tuple[float, VmSpec, str]]()
         for spec, vm, place in self._running():
             move_s = {site: self._move_s(place, site) for site in vm.account.leads}
@@ -250,7 +250,7 @@ class Follower:
             vm.last_move, vm.moved_s = f"{move.source} -> {move.destination}: {cause}", now_s
         else:
             self._refused(spec.id, vm, site, outcome.error)
-            if outcome.duration_s or answer is None:  # it has cost as much as a move
+            if outcome.duration_s or answer is None:  # it has cost as much as a migration
                 vm.account.moved(now_s)
         await self._look()
 

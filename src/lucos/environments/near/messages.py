@@ -14,13 +14,13 @@ from lucos.overlay.members import Member
 
 
 class FollowVes(Reminder, frozen=True):
-    """From the reconciler of the same host: all of its VEs that have the rule."""
+    """From the local reconciler: all of its VEs that have a `near` rule."""
 
     ves: tuple[VirtualEnvironment, ...]
 
 
 class PortUse(msgspec.Struct, frozen=True, array_like=True):
-    """So often users waited for a round trip through a port. `rtt_s` is its part outside; 0 if unknown."""
+    """The number of user round trips through a port. `rtt_s`: the time outside the cluster; 0 if unknown."""
 
     port: int
     trips: Annotated[float, msgspec.Meta(ge=0, le=1e12)]
@@ -28,7 +28,7 @@ class PortUse(msgspec.Struct, frozen=True, array_like=True):
 
 
 class UsersSeen(Message, frozen=True):
-    """To the follower of `ve`: what entered at the host `entry`. Only `NotFollowed` answers it."""
+    """To the follower of `ve`: the traffic that entered at the host `entry`. May get `NotFollowed`."""
 
     ve: str
     entry: Member
@@ -41,7 +41,7 @@ class NotFollowed(Message, frozen=True):
 
 
 class FindRoundTrips(Message, frozen=True):
-    """Has this host measured the way to these addresses or ranges? Answered by `RoundTripsFound`."""
+    """Ask for a host's round-trip times to these addresses or ranges; answered by `RoundTripsFound`."""
 
     call_id: int
     addresses: tuple[str, ...]

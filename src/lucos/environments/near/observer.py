@@ -1,4 +1,4 @@
-"""What one host does with its own reports of traffic: it keeps round trips, and tells followers of users."""
+"""Processes a host's traffic reports: stores round-trip times, and reports usage to each VE's follower."""
 
 from __future__ import annotations
 

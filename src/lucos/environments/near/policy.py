@@ -1,8 +1,8 @@
-"""When a move to another site is worth its cost. Pure.
+"""Decides when a migration to another site is worth its cost. Pure.
 
-Each other site gathers a lead: the waiting that it would have saved. A VM moves once that is as long as the
-move takes, as in the counter algorithm for page migration (Black and Sleator, 1989). The lead must also have
-lasted, so that a burst moves nothing.
+Each other site accumulates a lead: the latency that it would have saved. A VM migrates once the lead equals
+the migration time, as in the counter algorithm for page migration (Black and Sleator, 1989). The lead must
+also have lasted for a minimum time, so that a burst causes no migration.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ import msgspec
 from lucos.environments.near.distances import Sites
 
 MARGIN = 0.1
-"""A site gains only what it saves beyond this share of the waiting."""
+"""Only savings above this fraction of the current latency count for a site."""
 PATIENCE_S = 30.0
 RECENT_S = 6 * 3600.0
-"""Each move within this time doubles the patience. So there are at most nine."""
+"""Each migration within this window doubles the minimum wait, so the window has at most nine."""
 
 
 class Waits(msgspec.Struct, frozen=True):
@@ -36,7 +36,10 @@ class Demand(msgspec.Struct):
 
 
 def users_waits(sites: Sites, here: str, ports: Sequence[tuple[Demand, set[str]]]) -> Waits:
-    """For a VM at the site `here`. Each port comes with the sites of its other VMs: the nearest answers."""
+    """Total user latency by site, for a VM that is now at the site `here`.
+
+    Each port comes with the sites of its other VMs. The nearest VM serves a user.
+    """
     at_s = dict.fromkeys((here, *sites.names), sum(demand.outside_s for demand, _ in ports))
     for demand, others in ports:
         for entry, trips in demand.trips.items():
@@ -47,7 +50,7 @@ def users_waits(sites: Sites, here: str, ports: Sequence[tuple[Demand, set[str]]
 
 
 class Lead(msgspec.Struct):
-    """A site would have `saved_s` of waiting. It was better for `lasted_s`, and of late by `gain_s`."""
+    """A site would have saved `saved_s` of latency over `lasted_s`, `gain_s` of it in the last interval."""
 
     saved_s: float = 0.0
     lasted_s: float = 0.0
@@ -55,14 +58,14 @@ class Lead(msgspec.Struct):
 
 
 class Account:
-    """The leads of other sites for one VM."""
+    """The latency that each other site would have saved for one VM."""
 
     def __init__(self) -> None:
         self.leads: dict[str, Lead] = {}
         self._moves_s: list[float] = []
 
     def note(self, waits: Waits | None, span_s: float) -> None:
-        """Add the last `span_s`. None says that nothing is known of it."""
+        """Account for the last interval of `span_s`. `waits` is None if nothing was measured."""
         for lead in self.leads.values():
             lead.gain_s = 0.0
         for site, there_s in waits.at_s.items() if waits else ():
@@ -77,7 +80,7 @@ class Account:
         self.leads.clear()
 
     def patience_s(self, move_s: float, now_s: float) -> float:
-        """How long a lead must have lasted. It will then probably outlast the move."""
+        """How long a lead must have lasted. It will then probably outlast the migration."""
         return max(move_s, PATIENCE_S * 2.0 ** sum(at_s > now_s - RECENT_S for at_s in self._moves_s))
 
     def ranked(self) -> list[str]:
@@ -86,7 +89,7 @@ class Account:
         return sorted(better, key=lambda site: (-self.leads[site].saved_s, site))
 
     def due(self, move_s: Mapping[str, float], now_s: float, *, counted: bool) -> list[str]:
-        """The sites that are worth a move now, the best first. Only `counted` waiting must pay for it."""
+        """The sites worth a migration now, best first. With `counted`, savings must cover its duration."""
         return [
             site
             for site in self.ranked()

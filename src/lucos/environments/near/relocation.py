@@ -1,4 +1,4 @@
-"""Moves one VM to a site, if a host there has room and all hard rules allow it."""
+"""Plans one VM's migration to a site, if a host there has capacity and all hard rules allow it."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def _plan(luc: Luc, survey: Surveyed, ve: VirtualEnvironment, vm: str, sit
         raise _NoRoom(there[0].node.refusal(ve.name))
     takers = [s for s in there if _spare_pct(s, instance) >= 0 and s.node.name != where[vm]]
     if not takers:
-        raise _NoRoom("no host there has room for it" if there else "no host there answers")
+        raise _NoRoom("no host there has capacity for it" if there else "no host there answers")
     takers.sort(key=lambda s: (s.node.name != instance.replica, s.busy, -_spare_pct(s, instance)))
     # Rules may allow only hosts that are far down this order.
     hosts = [s.node.name for s in (takers if instance.spec.constraints else takers[:HOSTS_MAX])]
@@ -65,12 +65,12 @@ async def _plan(luc: Luc, survey: Surveyed, ve: VirtualEnvironment, vm: str, sit
         raise Refused("no single migration brings it there")
     for node in (actions[0].source, actions[0].destination):
         if survey.snapshots[node].busy >= BUSY_MAX:
-            raise Busy(f"{node} is busy with other moves")
+            raise Busy(f"{node} is busy with other migrations")
     return actions[0]
 
 
 class Busy(Refused):
-    """It may work in a moment."""
+    """A temporary refusal: the migration can be retried soon."""
 
 
 def _spare_pct(host: Snapshot, vm: Instance) -> float:

@@ -1,4 +1,7 @@
-"""The actor `NEAR` of each host. It does nothing until the host carries traffic or reconciles such a VE."""
+"""The `NEAR` actor of each host.
+
+Idle until the host carries traffic or reconciles a VE with a `near` rule.
+"""
 
 from __future__ import annotations
 

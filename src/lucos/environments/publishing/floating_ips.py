@@ -23,7 +23,7 @@ from lucos.resources.records import TIMEOUT_S
 
 ADDRESSES = "address/"
 """Prefix of the addresses' records. `ports` creates and deletes them."""
-LOOK_S, AGAIN_S = 30.0, 0.7
+POLL_S, RETRY_S = 30.0, 0.7
 # Time for another host to take an address that this host offers.
 OFFER_S = 3.0
 # Longer than the links port needs to probe for another machine with the address.
@@ -35,7 +35,7 @@ class AddressDue(Reminder, frozen=True):
 
 
 class FloatingIps:
-    """Part of the publisher, which passes on `AddressDue` and `MembersChanged`."""
+    """Manages this host's floating IPs. The publisher forwards `AddressDue` and `MembersChanged` to it."""
 
     def __init__(self, world: World, calls: Calls, lease: LeaseSettings) -> None:
         self._world = world
@@ -47,7 +47,7 @@ class FloatingIps:
         self._gone: set[str] = set()  # hosts that have died or left
         self._timers: dict[str, Timer] = {}
         self._busy: set[str] = set()
-        self._said: dict[str, str] = {}  # address -> last reported reason for refusal
+        self._reported: dict[str, str] = {}  # address -> last reported reason for refusal
         self._watching = False
         self._others: list[str] = []
         self._back = False
@@ -61,12 +61,12 @@ class FloatingIps:
             self._world.send(MEMBERSHIP, Watch())
         for address in sorted(before.keys() - addresses.keys()):
             self._timers.pop(address).cancel()
-            self._said.pop(address, None)
+            self._reported.pop(address, None)
             self._holders.pop(address, None)
             self._let_go(address)
         for address in sorted(addresses.keys() - before.keys()):
             # A random delay spreads the addresses over hosts that learn of them at the same time.
-            self._look_in(address, AGAIN_S * self._world.random.random())
+            self._poll_in(address, RETRY_S * self._world.random.random())
 
     def receive(self, message: Message) -> bool:
         """Handle the message. Returns False if it is not for this class."""
@@ -78,12 +78,12 @@ class FloatingIps:
                 self._members_changed(message)
             case AddressFree(address=address):
                 if address in self._wanted and not self._back:
-                    self._look_in(address, AGAIN_S * self._world.random.random())
+                    self._poll_in(address, RETRY_S * self._world.random.random())
             case StandBack(back=back):
                 self._back = back
                 self._offered.clear()
                 for address in sorted(self._held) if back else ():
-                    self._look_in(address, 0.0)
+                    self._poll_in(address, 0.0)
             case _:
                 return False
         return True
@@ -97,9 +97,9 @@ class FloatingIps:
         before, self._gone = self._gone, outside | {node for node, present in view.items() if not present}
         for address, holder in self._holders.items():
             if address in self._wanted and holder in self._gone - before:
-                self._look_in(address, AGAIN_S * self._world.random.random())
+                self._poll_in(address, RETRY_S * self._world.random.random())
 
-    def _look_in(self, address: str, delay_s: float) -> None:
+    def _poll_in(self, address: str, delay_s: float) -> None:
         if address in self._timers:
             self._timers[address].cancel()
         self._timers[address] = self._world.after(delay_s, AddressDue(address))
@@ -112,10 +112,10 @@ class FloatingIps:
         elif await self._has_place(address):
             wait_s = await self._keep(address)
         else:
-            wait_s = self._seldom_s()
+            wait_s = self._idle_interval_s()
         self._busy.discard(address)
         if address in self._wanted:
-            self._look_in(address, wait_s)
+            self._poll_in(address, wait_s)
         else:
             self._let_go(address)
 
@@ -142,7 +142,7 @@ class FloatingIps:
                 self._let_go(address)
         if reply is None or not reply.ok:
             free_soon = address in self._held or self._holders.get(address) in self._gone
-            return AGAIN_S if free_soon else self._seldom_s()
+            return RETRY_S if free_soon else self._idle_interval_s()
         lasts_s = asked_s + self._lease.safe_s - self._world.now_s()
         have = partial(HaveAddress, address=address, lasts_s=lasts_s)
         place: Place | None = await self._calls.reply(LINKS, have, PLACE_S)
@@ -150,22 +150,22 @@ class FloatingIps:
             self._say(address, why)
             # If another machine has the address, other hosts would fail too, so do not notify them.
             await self._give_up(address, tell=not place.device)
-            return self._seldom_s()
+            return self._idle_interval_s()
         if place is None or not place.ours:  # so slow that the lease may have expired
             self._held.discard(address)
-            return AGAIN_S
+            return RETRY_S
         if address not in self._held:
             self._held.add(address)
             self._holders.pop(address, None)
-            self._said.pop(address, None)
+            self._reported.pop(address, None)
             if ve := self._wanted.get(address):  # else it was unpublished; `_look` drops it
                 text = f"{self._world.node} has {address} now, at which {ve} publishes"
                 self._world.emit(EventKind.ADDRESS_HELD, self._world.node, text)
         return ttl_s / 4
 
     def _say(self, address: str, why: str) -> None:
-        if self._said.get(address) != why:
-            self._said[address] = why
+        if self._reported.get(address) != why:
+            self._reported[address] = why
             text = f"{self._world.node} cannot have {address} for {self._wanted.get(address)}: {why}"
             self._world.emit(EventKind.ADDRESS_REFUSED, self._world.node, text)
 
@@ -181,8 +181,8 @@ class FloatingIps:
         for node in self._others if tell else ():
             self._world.send(at_node(node, PORTS), AddressFree(address))
 
-    def _seldom_s(self) -> float:
-        return LOOK_S * (0.5 + self._world.random.random())
+    def _idle_interval_s(self) -> float:
+        return POLL_S * (0.5 + self._world.random.random())
 
 
 def _why_not(place: Place) -> str:

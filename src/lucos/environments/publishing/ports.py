@@ -27,7 +27,7 @@ from lucos.resources.records import amended, find_record, put, value_of
 
 PUBLISHED = "published"
 NUMBERS = "network/hosts"
-# Per LUC, because every host reads the whole record after each change.
+# Per cluster, because every host reads the whole record after each change.
 PORTS_MAX = 2000
 # Each address costs a lease that its host must renew.
 ADDRESSES_MAX = 64
@@ -37,10 +37,10 @@ PROGRAMS_S = 3.0
 
 
 class Published(msgspec.Struct, frozen=True):
-    """`ports` is by port. `at` is by `ADDRESS:PORT`, for ports that are published at one address only.
+    """All published ports. `ports` is keyed by port; `at` by `ADDRESS:PORT`, for ports on a single address.
 
     `vms` has the names and addresses of the publishing VEs' VMs, by VE.
-    `udp` is by `ADDRESS:PORT` or `:PORT`. It is apart, as hosts of 0.2.0 would take it for TCP.
+    `udp` is keyed by `ADDRESS:PORT` or `:PORT`. It is separate, as 0.2.0 hosts would treat it as TCP.
     """
 
     ports: dict[int, Entrance] = {}
@@ -78,7 +78,7 @@ class Published(msgspec.Struct, frozen=True):
 
     @property
     def addresses(self) -> dict[str, str]:
-        """The addresses that ports have of their own, each with a VE that publishes there."""
+        """The floating IPs of published ports, each with a VE that publishes there."""
         places = (*self.udp.items(), *self.at.items())
         return {place.rpartition(":")[0]: e.ve for place, e in places if not place.startswith(":")}
 
@@ -91,7 +91,7 @@ def _of(entrances: Mapping[K, Entrance], ve: str) -> dict[K, Entrance]:
 
 
 class Numbers(msgspec.Struct, frozen=True):
-    """Each host's numbers, which are valid in all VE networks. No two hosts share a number."""
+    """Each host's address indexes, which are valid in all VE networks. No two hosts share an index."""
 
     hosts: dict[str, tuple[int, ...]] = {}
 
@@ -207,7 +207,7 @@ async def _claim(calls: Calls, ve: str, wanted: Published) -> None:
 
 
 def _ranges(entrances: Iterable[Entrance]) -> list[tuple[str, str]]:
-    """The ranges that hosts route for these ports, each after its VE."""
+    """The subnets that hosts route for these ports, as (VE, subnet) pairs."""
     return sorted({(e.ve, subnet) for e in entrances for subnet in (e.subnet, e.subnet6) if subnet})
 
 
@@ -220,9 +220,9 @@ async def _free(calls: Calls, addresses: set[str]) -> None:
 
 def _check_room(after: Published, others: int) -> None:
     if len(after.entrances) > PORTS_MAX:
-        raise Refused(f"VEs of this LUC publish {others} ports; the limit is {PORTS_MAX}")
+        raise Refused(f"VEs of this cluster publish {others} ports; the limit is {PORTS_MAX}")
     if len(after.addresses) > ADDRESSES_MAX:
-        raise Refused(f"VEs of this LUC can publish ports at {ADDRESSES_MAX} addresses at most")
+        raise Refused(f"VEs of this cluster can publish ports at {ADDRESSES_MAX} addresses at most")
 
 
 async def _check_programs(
@@ -249,7 +249,7 @@ async def _check_address(calls: Calls, place: str, nodes: Iterable[str]) -> None
         if answer.taken:
             raise Refused(f"{place} is taken ({node}: {answer.taken})", hint="choose another address")
     if found and not any(answer.device for answer in found.values()):
-        hint = "choose one of a network that hosts are on; ip address shows these"
+        hint = "choose an address in a subnet of the hosts; ip address shows these"
         raise Refused(f"no host is on the subnet of {place}", hint=hint)
 
 

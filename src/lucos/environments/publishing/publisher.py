@@ -33,7 +33,7 @@ from lucos.resources.leases import LeaseSettings
 from lucos.resources.records import amended, failure, read_each, read_keys, record_of, value_of
 
 # Periodic reads cover hosts that miss the notice of a change.
-LOOK_S, RETRY_S = 60.0, 3.0
+POLL_S, RETRY_S = 60.0, 3.0
 
 
 class _LookDue(Reminder, frozen=True):
@@ -48,7 +48,7 @@ class Publisher(Actor):
         self._version = 0
         self._looking = self._again = self._counting = False
         self._timer: Timer | None = None
-        self._said: dict[Protocol, dict[int, str]] = {}  # port -> local program that occupies it
+        self._reported: dict[Protocol, dict[int, str]] = {}  # port -> local program that occupies it
         self._names: dict[str, str] = {}  # VM name -> address
         perform(self._look())
 
@@ -72,7 +72,7 @@ class Publisher(Actor):
         self._again = True
         if self._looking:
             return
-        self._looking, wait_s, done = True, LOOK_S, False
+        self._looking, wait_s, done = True, POLL_S, False
         while self._again:
             self._again = False
             reply = await read_keys(self._calls, PUBLISHED)
@@ -80,7 +80,7 @@ class Publisher(Actor):
             version = record.version if record else 0
             done = not failure(reply) and (version == self._version or await self._follow())
             self._version = version if done else self._version
-            wait_s = LOOK_S * (0.5 + self.world.random.random()) if done else RETRY_S
+            wait_s = POLL_S * (0.5 + self.world.random.random()) if done else RETRY_S
         self._looking = False
         if done and self._version:  # every time, as other programs also write the hosts file
             self.world.send(LINKS, KnowNames(self._names))
@@ -107,14 +107,14 @@ class Publisher(Actor):
         return True
 
     async def _left_to_programs(self, record: Published, protocol: Protocol) -> Collection[int]:
-        """The published ports at which a program of this host listens. An event tells each once."""
+        """The published ports on which a local program listens. Emits one event for each conflict."""
         ports = record.everywhere(protocol)
         programs = await self._programs(tuple(ports), protocol) if ports else {}
-        for port, program in programs.items() - self._said.get(protocol, {}).items():
+        for port, program in programs.items() - self._reported.get(protocol, {}).items():
             name = port_name(port, protocol)
             text = f"port {name} stays with {program}; {ports[port].ve} publishes it on other hosts only"
             self.world.emit(EventKind.PORT_TAKEN, self.world.node, text)
-        self._said[protocol] = programs
+        self._reported[protocol] = programs
         return programs
 
     async def _count(self, numbers: tuple[int, ...]) -> None:

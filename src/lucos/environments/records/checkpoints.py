@@ -23,7 +23,7 @@ from lucos.volumes.records import finish_tasks, read_named
 PREFIX = "checkpoint/"
 FORGET_TIMEOUT_S = 60.0
 FOR_BACKUP = "for the backup to "
-"""With the name of a target: the note of the checkpoint that a backup has made."""
+"""Prefix of the note of a checkpoint made by a backup. The backup target's name follows."""
 
 
 async def read(calls: Calls, ve: str) -> tuple[VeCheckpoint, ...]:
@@ -46,7 +46,7 @@ def choose(found: Sequence[VeCheckpoint], ve: str, number: int = 0) -> VeCheckpo
     counted = {checkpoint.number: checkpoint for checkpoint in found if not checkpoint.void}
     if not counted:
         raise UnknownObject(f"{ve} has no checkpoint", hint=f"luc checkpoint {ve} makes one while it runs")
-    # Who made a checkpoint before a change means that, and not the one of last night's backup.
+    # Prefer a checkpoint that the user made before a change to the one made by last night's backup.
     own = [n for n, checkpoint in counted.items() if not checkpoint.note.startswith(FOR_BACKUP)]
     number = number or max(own or counted)
     if number not in counted:
@@ -74,13 +74,13 @@ def locate(checkpoint: VeCheckpoint, lineages: Mapping[str, Lineage]) -> dict[st
 
 
 async def located(calls: Calls, checkpoint: VeCheckpoint) -> dict[str, str]:
-    """As `locate`, once the store has done what the volumes' records ask."""
+    """As `locate`, after the store has finished the volumes' pending tasks."""
     lineages = await read_named(calls, checkpoint.volumes)
     return locate(checkpoint, {name: await finish_tasks(calls, each) for name, each in lineages.items()})
 
 
 async def with_ids(calls: Calls, checkpoint: VeCheckpoint) -> VeCheckpoint:
-    """The checkpoint with the ids of the volumes that have its names now, where it has none."""
+    """Fill in the checkpoint's missing volume ids from the volumes that currently have those names."""
     lineages = await read_named(calls, checkpoint.disks.keys() - checkpoint.volumes.keys())
     return _with_ids({name: it.current.id for name, it in lineages.items() if it.current}, checkpoint)
 
@@ -103,7 +103,7 @@ async def needed_volumes(calls: Calls) -> dict[str, VeCheckpoint]:
 
 
 def naming(found: Iterable[VeCheckpoint]) -> dict[str, VeCheckpoint]:
-    """The ids of the volumes that checkpoints need, each with the last of these."""
+    """The ids of the volumes that checkpoints need, each with the last checkpoint that needs it."""
     counted = (each for each in found if not each.void)
     return {each.volumes[name]: each for each in counted for name in each.disks if name in each.volumes}
 
@@ -111,8 +111,8 @@ def naming(found: Iterable[VeCheckpoint]) -> dict[str, VeCheckpoint]:
 class Origins(NamedTuple):
     """The image from which each VM restarts. VMs in `memory` resume from saved memory.
 
-    Those in `asleep` were suspended and have not run since. `data` has the versions of the data disks, and
-    `saved` each VM as it ran then.
+    VMs in `asleep` were suspended and have not run since. `data` has the versions of the data disks. `saved`
+    has each VM's spec at the time of its checkpoint.
     """
 
     images: dict[str, str]
@@ -207,12 +207,12 @@ def surplus(found: Sequence[VeCheckpoint], ve: VirtualEnvironment) -> list[VeChe
     return [c for c in found[:-1] if c.void or c.number in old]
 
 
-async def forget(calls: Calls, doomed: Iterable[VeCheckpoint]) -> None:
+async def forget(calls: Calls, to_delete: Iterable[VeCheckpoint]) -> None:
     """Delete checkpoints, and the disk versions that only they need.
 
     Each is marked void first, so a later call can finish an interrupted deletion.
     """
-    for each in doomed:
+    for each in to_delete:
         await forget_at(calls, key_of(each.ve.name, each.number), each)
 
 
@@ -229,7 +229,7 @@ def _void(checkpoint: VeCheckpoint | None) -> VeCheckpoint | None:
     return checkpoint and replace(checkpoint, void=True)
 
 
-async def _drop(calls: Calls, doomed: Iterable[VeCheckpoint]) -> None:
+async def _drop(calls: Calls, to_delete: Iterable[VeCheckpoint]) -> None:
     """As `forget`, but ignores errors: a later call deletes what remains."""
     with suppress(LucError):
-        await forget(calls, doomed)
+        await forget(calls, to_delete)

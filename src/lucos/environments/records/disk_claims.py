@@ -22,9 +22,9 @@ DISKS = "disk/"
 
 
 class DiskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """`vm` has the disk ("": none). `done` names a command in progress, which blocks attaching.
+    """A data disk, attached to `vm` ("": detached). `done` names a running command that blocks attaching.
 
-    `owner` is the user who made it; "" if an earlier release wrote the record.
+    `owner` is the user who created the disk; "" if an earlier release wrote the record.
     """
 
     disk: DataDisk
@@ -70,7 +70,7 @@ async def create(
 ) -> bool:
     """Record a new disk. Returns False if the name is taken.
 
-    Data of that name which an earlier LUC has left is the disk's: only `luc disk rm` takes data away.
+    The disk inherits any data that an earlier cluster left under its name: only `luc disk rm` removes data.
     """
     record = DiskRecord(replace(disk, life=""), done=doing, owner=owner or luc.user, tags=tags)
     return await put(luc.calls, DISKS + disk.name, record)
@@ -129,7 +129,7 @@ def has_disks(ve: VirtualEnvironment | None) -> bool:
 
 def _claimed(disk: DataDisk, vm: str, before: DiskRecord | None) -> DiskRecord:
     if before is None:
-        hint = f"luc disk create {disk.name} --size GIB makes it; luc disk ls shows those there are"
+        hint = f"luc disk create {disk.name} --size GIB makes it; luc disk ls lists all disks"
         raise UnknownObject(f"there is no disk {disk.name}", hint=hint)
     if before.vm not in ("", vm):
         raise _Taken(disk.name, before.vm)

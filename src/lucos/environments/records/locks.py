@@ -34,7 +34,7 @@ class LocksBeat(Reminder, frozen=True):
 
 
 class Locks:
-    """The locks of one node. Its owner passes `LocksBeat` on."""
+    """The VE locks held by one host. The owning actor must call `beat` on each `LocksBeat`."""
 
     def __init__(self, world: World, calls: Calls) -> None:
         self._world = world

@@ -17,9 +17,9 @@ _PARKED = "undo-checkpoint/"
 
 
 class Undo(msgspec.Struct, frozen=True):
-    """The `ve` before a command, which took away these `volumes`, and so has been on record for `kept_s`.
+    """Undo record: the `ve` before a command that removed these `volumes`. `kept_s` is the record's age.
 
-    The volumes that it set aside name the record's key.
+    The volumes that the command moved to the trash refer to this record's key.
     """
 
     command: Why
@@ -45,7 +45,7 @@ async def note_undo(calls: Calls, undo: Undo) -> str:
 async def undo_key_of(
     calls: Calls, ve: str, volumes: Collection[str], command: Why = Why.RM
 ) -> dict[str, str]:
-    """For each of these volumes, the key of the last such `command` that took it away."""
+    """For each of these volumes, the key of the undo record of the last `command` that removed it."""
     undos, wanted = await read_undos(calls, ve), {*volumes}
     return {
         n: key for key, undo in undos.items() if undo.command is command for n in undo.volumes if n in wanted
@@ -53,7 +53,7 @@ async def undo_key_of(
 
 
 async def drop_undo(calls: Calls, key: str) -> None:
-    """The command can no longer be taken back. The checkpoints that it removed go."""
+    """Delete an undo record, and the checkpoints that were kept for it."""
     for record in await records(calls, f"{_PARKED}{key}/"):
         await checkpoints.forget_at(calls, record.key, value_of(record, VeCheckpoint))
     await amended(calls, key, Undo, lambda _: None)
@@ -69,7 +69,7 @@ async def park_checkpoints(calls: Calls, ve: str, key: str) -> None:
 
 
 async def unpark_checkpoints(calls: Calls, key: str) -> None:
-    """Give a VE the checkpoints back that the record `key` has."""
+    """Restore the checkpoints kept under the undo record `key` to their VE."""
     for record in await records(calls, f"{_PARKED}{key}/"):
         await checkpoints.write(calls, value_of(record, VeCheckpoint))
         await amended(calls, record.key, VeCheckpoint, lambda _: None)

@@ -1,4 +1,4 @@
-"""Finds the settings of a #cloud-config that load, and have no effect in a guest."""
+"""Finds #cloud-config settings that parse but have no effect in a guest."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from lucos.model import CloudInit
 
-# The keys of cloud-init's schema, and those of old that it still reads.
+# The keys of cloud-init's schema, and the legacy keys that it still reads.
 _KEYS = """
     allow_public_ssh_keys ansible apk_repos apt apt_ftp_proxy apt_http_proxy apt_https_proxy apt_mirror
     apt_mirror_search apt_pipelining apt_preserve_sources_list apt_proxy apt_reboot_if_required apt_sources
@@ -35,7 +35,7 @@ _ELSEWHERE = {
     "ethernets": _ADDRESSES,
     "public-keys": "write them in cloud-init.ssh_keys",
     "local-hostname": "a guest has the name of its VM, unless you write hostname",
-    "instance-id": "each VM has its own",
+    "instance-id": "each VM gets its own instance-id",
     "datasource": "only the image can set it",
     "datasource_list": "only the image can set it",
 }
@@ -44,7 +44,7 @@ _TRUE = ("true", "1", "on", "yes")
 
 
 class Config(NamedTuple):
-    """One part of user-data. `written` has its keys, as often as they stand there."""
+    """One part of user-data. `written` lists its keys, including duplicates."""
 
     values: dict[Any, Any]
     written: list[str]
@@ -52,8 +52,8 @@ class Config(NamedTuple):
     merges: bool
 
 
-def config_warnings(configs: Sequence[Config], told: CloudInit) -> Iterator[str]:
-    """Of the parts together, where a key of a later part replaces that of an earlier one."""
+def config_warnings(configs: Sequence[Config], cloud_init: CloudInit) -> Iterator[str]:
+    """Warnings about the merged parts. A key in a later part replaces the same key in an earlier part."""
     merged: dict[Any, Any] = {}
     own_merging = False
     for config in configs:
@@ -65,7 +65,7 @@ def config_warnings(configs: Sequence[Config], told: CloudInit) -> Iterator[str]
                 yield f"{config.where}{key} replaces that of an earlier part; write one list, or merge_how"
         merged |= config.values
     if not own_merging:
-        yield from _of_accounts(merged, told)
+        yield from _of_accounts(merged, cloud_init)
     vendor = merged.get("vendor_data")
     if isinstance(vendor, dict) and not _is_true(vendor.get("enabled", True)):
         yield "without vendor_data, guests lack cloud-init.user, their host key and the names of other VMs"
@@ -74,7 +74,7 @@ def config_warnings(configs: Sequence[Config], told: CloudInit) -> Iterator[str]
 def _of_keys(config: Config) -> Iterator[str]:
     for key, times in Counter(config.written).items():
         if times > 1 and key != "<<":
-            yield f"{key} stands there {times} times, and only the last one counts"
+            yield f"{key} appears {times} times, and only the last one counts"
     for key in [str(key) for key in config.values if key not in KEYS][:_UNKNOWN_MAX]:
         if key in _ELSEWHERE:
             yield f"cloud-init ignores {key} there; {_ELSEWHERE[key]}"
@@ -88,21 +88,24 @@ def _of_keys(config: Config) -> Iterator[str]:
             continue
         for number, command in enumerate(commands, 1):
             if not isinstance(command, str | list | None):
-                yield f"none of {key} runs, as YAML takes its command {number} for no text; put it in quotes"
+                yield f"none of {key} runs, as its command {number} is not a YAML string; put it in quotes"
                 break
 
 
-def _of_accounts(config: Mapping[Any, Any], told: CloudInit) -> Iterator[str]:
+def _of_accounts(config: Mapping[Any, Any], cloud_init: CloudInit) -> Iterator[str]:
     """cloud-init gives keys, and `password`, to the image's default account alone."""
-    user = config.get("user", told.user)
-    name = user.get("name", told.user) if isinstance(user, dict) else user
-    if told.user and isinstance(name, str) and name != told.user:
+    user = config.get("user", cloud_init.user)
+    name = user.get("name", cloud_init.user) if isinstance(user, dict) else user
+    if cloud_init.user and isinstance(name, str) and name != cloud_init.user:
         yield f"its user {name} replaces cloud-init.user"
-    keys = {"cloud-init.ssh_keys": told.ssh_keys, "ssh_authorized_keys": config.get("ssh_authorized_keys")}
-    if told.ssh_keys and not _is_true(config.get("allow_public_ssh_keys", True)):
+    keys = {
+        "cloud-init.ssh_keys": cloud_init.ssh_keys,
+        "ssh_authorized_keys": config.get("ssh_authorized_keys"),
+    }
+    if cloud_init.ssh_keys and not _is_true(config.get("allow_public_ssh_keys", True)):
         yield "with allow_public_ssh_keys off, cloud-init.ssh_keys open no account"
     given = [key for key, value in keys.items() if value]
-    opens_root = not _is_true(config.get("disable_root", told.user != "root"))
+    opens_root = not _is_true(config.get("disable_root", cloud_init.user != "root"))
     if given and name == "root" and not opens_root:
         yield f"{' and '.join(given)} open no account: root needs disable_root: false"
     if user or _has_default(config.get("users", "default")):

@@ -94,13 +94,13 @@ def _keys(given: str, read: Callable[[str, str], str], wrong: Wrong) -> list[str
     if not keys or not all(map(_KEY.fullmatch, keys)):
         hint = "name a file like id_ed25519.pub"
         if "BEGIN SSH2 PUBLIC KEY" in lines[0]:
-            hint = f"PuTTY wrote it: ssh-keygen -i -f {given} prints it as others read it"
+            hint = f"it is in PuTTY's format: ssh-keygen -i -f {given} converts it"
         raise wrong("ssh_keys", f"{given} is not a public key", hint)
     return keys
 
 
 def _is_whole(key: str) -> bool:
-    """A key's data is a row of fields, each after its length. The first is its type (RFC 4253, 6.6)."""
+    """Whether the key's data is complete: length-prefixed fields, starting with its type (RFC 4253, 6.6)."""
     found = _KEY.fullmatch(key)
     assert found
     try:

@@ -93,7 +93,7 @@ def check_disks(known: VirtualEnvironment, ve: VirtualEnvironment, running: Cont
             raise Refused(
                 f"{vm.id} has a disk, which began with {vm.image or 'no image'}; "
                 f"the file says {wanted[vm.id].image or 'no image'}",
-                hint=f"luc rm {vm.id} deletes it, and luc apply then begins with the other image",
+                hint=f"luc rm {vm.id} deletes it, and luc apply then starts from the other image",
             )
 
 
@@ -101,16 +101,16 @@ def _settings(
     record: VirtualEnvironment, ve: VirtualEnvironment, kept: dict[str, tuple[VmSpec, VmSpec]]
 ) -> list[str]:
     changed = [
-        f"{field}: {_said(was)} -> {_said(now)}"
+        f"{field}: {_format(was)} -> {_format(now)}"
         for field in Reliability.__struct_fields__
         if (was := getattr(record.reliability, field)) != (now := getattr(ve.reliability, field))
     ]
     if ve.tags is not None and ve.tags != (record.tags or ()):
-        changed.append(f"tags: {_said(record.tags or ())} -> {_said(ve.tags)}")
+        changed.append(f"tags: {_format(record.tags or ())} -> {_format(ve.tags)}")
     if (backup := schedule_in(ve.source)) != (had := schedule_in(record.source)):
         changed.append(f"backup: {had or 'none'} -> {backup or 'none'}")
     if ve.after != record.after:
-        changed.append(f"after: {_said(record.after)} -> {_said(ve.after)}")
+        changed.append(f"after: {_format(record.after)} -> {_format(ve.after)}")
     changed += [f"unpublished: {entry}" for entry in record.published if entry not in ve.published]
     changed += [f"published: {entry}" for entry in ve.published if entry not in record.published]
     if record.network and ve.network:
@@ -132,7 +132,7 @@ def _settings(
                     changed.append(f"if its host is lost, {vm} {then}")
             elif when in (Changes.LIVE, Changes.GROWS):
                 changed.append(
-                    f"{field} of {vm}: {_said(getattr(was, field))} -> {_said(getattr(now, field))}"
+                    f"{field} of {vm}: {_format(getattr(was, field))} -> {_format(getattr(now, field))}"
                 )
             elif when is Changes.FIRST_START:
                 changed.append(f"{field} of {vm}: it reads that only when it first starts")
@@ -172,7 +172,7 @@ def _data_disks(was: VmSpec, now: VmSpec) -> list[str]:
     return changed + [f"disk {name} of {now.id}: {had[name]} -> {wants[name]} GiB" for name in larger]
 
 
-def _said(value: object) -> str:
+def _format(value: object) -> str:
     """Format a value as in a VE file."""
     if value is msgspec.UNSET:
         return "none"
@@ -187,14 +187,14 @@ def _same_size(old: VmSpec, new: VmSpec) -> None:
     if 0 < new.disk_gib < old.disk_gib and not new.fresh:
         raise Refused(
             f"{old.id} has a disk of {old.disk_gib} GiB, and the file says {new.disk_gib}: disks only grow",
-            hint=f"luc rm {old.id} deletes it, and luc apply then begins with another",
+            hint=f"luc rm {old.id} deletes it, and luc apply then creates a new disk",
         )
 
 
 def _set_at_start(old: VmSpec, new: VmSpec) -> Iterator[tuple[str, object, object]]:
     """The settings that only a restart can change: field, current value, wanted value."""
     if old.links != new.links:
-        yield "the cards", _cards(old), _cards(new)
+        yield "the NICs", _cards(old), _cards(new)
     if old.interface and new.interface:
         yield "mac", old.interface.card_mac, new.interface.card_mac
     for field, when in VM_FIELDS.items():
@@ -202,7 +202,7 @@ def _set_at_start(old: VmSpec, new: VmSpec) -> Iterator[tuple[str, object, objec
             yield field, getattr(old, field), getattr(new, field)
     for field, wanted in new.hardware.chosen().items():
         yield field, getattr(old.hardware.settled(), field), wanted
-    # No image chooses this. A guest that went on asking could be installed anew when it reboots.
+    # Images never set network boot. A guest that kept it could be reinstalled when it reboots.
     if old.hardware.boots_from_network and old.lan_names and not new.hardware.network_boot:
         yield "network_boot", old.hardware.network_boot, "never"
     if old.hardware.settled().disk_bus == "sata":
@@ -244,10 +244,10 @@ def _same_machine(old: VmSpec, new: VmSpec, emulated: bool) -> None:
     for field, was, wanted in _set_at_start(old, new):
         if was != wanted:
             delete = (
-                f"luc rm {old.id} deletes it with its disk, and luc apply then begins with the other image"
+                f"luc rm {old.id} deletes it with its disk, and luc apply then starts from the other image"
             )
             raise Refused(
-                f"{old.id} runs with {field} {_said(was)}, and the file says {_said(wanted)}",
+                f"{old.id} runs with {field} {_format(was)}, and the file says {_format(wanted)}",
                 hint=delete if field == "image" else again,
             )
 

@@ -1,4 +1,4 @@
-"""Reads the VMs' network cards from a VE file: LANs, addresses and MACs. Errors name their line."""
+"""Reads the VMs' NICs from a VE file: LANs, addresses and MACs. Errors name their line."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from lucos.model import LanLink
 from lucos.model.safe_strings import LanName
 
 CARDS_MAX = 10
-# VE networks use the first prefix for their VMs. libvirt uses the second for the host's end of a card.
+# VE networks use the first prefix for their VMs. libvirt uses the second for the host side of a NIC.
 RESERVED_MACS = ("02:00:", "fe:")
 _BROADCAST = IPv4Address("255.255.255.255")
 
@@ -31,10 +31,10 @@ class CardTable(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Cards:
-    """`groups` has the cards of each [[vm]], the main card first. `vms` maps each VM to its [[vm]]'s index.
+    """`groups` has the NICs of each [[vm]], the main NIC first. `vms` maps each VM to its [[vm]]'s index.
 
-    The results are by VM: `lan` has the main card, `further` the other cards, and `macs` the MAC address in
-    the VE's own network, if there is a `network`.
+    The results are by VM: `lan` has the main NIC, `further` the other NICs, and `macs` the MAC address in the
+    VE's own network, if there is a `network`.
     """
 
     def __init__(
@@ -54,8 +54,8 @@ class Cards:
         for number, (group, *further) in enumerate(groups):
             fault = partial(fault_at, "vm", number)
             if (cards := network + bool(group.lan) + len(further)) > CARDS_MAX:
-                why = f"{members[number][0]} has {cards} network cards, and a VM may have {CARDS_MAX}"
-                raise fault("card", why, "that in the VE's network and that on its lan count, too")
+                why = f"{members[number][0]} has {cards} NICs, and a VM may have {CARDS_MAX}"
+                raise fault("card", why, "the NICs in the VE's network and on its lan count, too")
             _check_gateway(group, fault)
             if group.lan:
                 self.lan |= self._links(group, members[number], fault)
@@ -66,7 +66,7 @@ class Cards:
             for index, card in enumerate(further):
                 fault = partial(fault_at, f"vm.{number}.card", index)
                 if card.address and not card.lan:
-                    raise fault("address", "a card without a LAN has no address", 'add lan = "office"')
+                    raise fault("address", "a NIC without a LAN has no address", 'add lan = "office"')
                 _check_gateway(card, fault)
                 for vm, link in self._links(card, members[number], fault).items():
                     self.further.setdefault(vm, []).append(link)
@@ -110,7 +110,7 @@ def parse_mac(text: str) -> str:
 
 
 def is_assignable(mac: str) -> bool:
-    """Whether a card may have it: it is unicast, not zero and not reserved."""
+    """Whether a NIC may use this MAC address: unicast, not zero and not reserved."""
     return bool(mac.strip("0:")) and not int(mac[:2], 16) & 1 and not mac.startswith(RESERVED_MACS)
 
 
@@ -129,7 +129,7 @@ def _check_gateway(card: CardTable, fault: Fault) -> None:
     if not card.gateway:
         return
     if not (card.lan and card.address):
-        hint = "DHCP, or network.uplink, gives another"
+        hint = "otherwise DHCP or network.uplink provides the gateway"
         raise fault("gateway", "gateway needs lan and address", hint)
     own = _address(card, fault)
     try:

@@ -21,10 +21,10 @@ def read_file(path: Path) -> str:
 class ReadOptions(msgspec.Struct):
     """`read` reads the files that a VE file names. With `for_all`, its rules bind other VEs too.
 
-    `texts` has those that were read, by their names in the VE file. They are not read again.
-    `files` lists the files whose contents the VMs get, `notes` the warnings about rules, and `inputs` a batch
-    job's input paths. `tables` replaces the parsed text when an experiment has filled in its parameters.
-    `names` are the variables of the LUC's rules. `warnings` name other settings that will have no effect.
+    `texts` caches the contents of those files, by their names in the VE file. `files` lists the files whose
+    contents the VMs get, `notes` the warnings about rules, and `inputs` a batch job's input paths. `tables`
+    replaces the parsed text when an experiment has filled in its parameters. `names` are the variables of the
+    cluster rules. `warnings` name other settings that will have no effect.
     """
 
     read: Callable[[Path], str] = read_file
@@ -39,7 +39,7 @@ class ReadOptions(msgspec.Struct):
 
 
 def reading_of(file: VeFile, names: dict[str, Any] | None = None) -> ReadOptions:
-    """For a file that a client sent. Nothing is read from this machine."""
+    """Options for a VE file that a client sent. No local file is read."""
     return ReadOptions(_not_sent, file.rules_for_all, texts=dict(file.files), names=names or {})
 
 

@@ -178,7 +178,7 @@ def load_ve(path: Path, reading: ReadOptions | None = None) -> VirtualEnvironmen
 
 
 def pack(path: Path, reading: ReadOptions) -> tuple[str, VeFile]:
-    """The name of the file's VE, and the file with those that it names, for an agent to check."""
+    """Bundle a VE file with the files that it references, for an agent to check. Also returns the VE name."""
     text, file = read_text(path), str(path)
     content, places = _decode(text, file)
     read_cloud_init(content.cloud_init, 1, places, path.parent, reading)
@@ -432,7 +432,7 @@ def _few(vms: Collection[str]) -> str:
 
 
 def rules_in(text: str, file: str, vms: list[str], names: dict[str, Any]) -> list[Constraint]:
-    """The rules in the text of a VE file, for these VMs. `names` are the variables of the LUC's rules."""
+    """The rules in the text of a VE file, for these VMs. `names` are the variables of the cluster rules."""
     content, places = _decode(text, file)
     order = {vm: number for number, vm in enumerate(_vm_names(content.vm, places))}
     return _rules(content, sorted(vms, key=lambda vm: order.get(vm, len(order))), file, places, names)

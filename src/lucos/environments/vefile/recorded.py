@@ -13,7 +13,7 @@ from lucos.model.vefile import VeFile
 
 
 def recorded_file(ve: VirtualEnvironment) -> VeFile:
-    """The record has the text. The files that it names, and `rules_for_all`, follow from their effects."""
+    """Rebuild the VE file from the recorded text. Referenced files and `rules_for_all` are inferred."""
     ids = [vm.id for vm in ve.vms]
     for_all = any(own_rules([rule], rule.vms or ids, []) != [rule] for rule in ve.constraints)
     return VeFile(ve.source, files=_named_files(ve), rules_for_all=for_all)
@@ -34,7 +34,7 @@ def _named_files(ve: VirtualEnvironment) -> dict[str, str]:
 
 
 def _key_files(given: list[str], keys: tuple[str, ...]) -> dict[str, str]:
-    """Empty if it is not known which key came from which file: a guess could leave a withdrawn key in."""
+    """Rebuild the SSH key files. Empty if the mapping is ambiguous: a guess could keep a revoked key."""
     named = [index for index, each in enumerate(given) if each.strip() not in keys]
     further = len(keys) - len(given)
     if further < 0 or (further and len(named) > 1):

@@ -1,6 +1,6 @@
-"""What cloud-init makes of user-data: its parts, which of them load, and which scripts run.
+"""Predicts how cloud-init handles user-data: its parts, which parts load, and which scripts run.
 
-tests/environments/vefile/test_user_data.py holds this against cloud-init's own code.
+tests/environments/vefile/test_user_data.py compares this with cloud-init's own code.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _CONFIG, _ARCHIVE, _SCRIPT, _HOOK, _JINJA = (
     "jinja2",
 )
 _UPSTART = "upstart-job"
-# How a text begins, in any letter case and after any white space, and its MIME subtype. The first one counts.
+# MIME subtypes by prefix, ignoring case and leading white space. The first match wins.
 _KINDS = {
     "#cloud-config-archive": _ARCHIVE,
     "#cloud-config-jsonp": "cloud-config-jsonp",
@@ -44,7 +44,7 @@ _MERGED_MAX = 100_000
 
 
 class _Part(NamedTuple):
-    """`where` begins a message about it. With `strict`, wrong syntax in it is an error."""
+    """One part of user-data. `where` prefixes its messages. With `strict`, invalid syntax is an error."""
 
     kind: str
     text: str
@@ -59,12 +59,12 @@ class _Unloadable(Exception):
         self.syntax = syntax
 
 
-def check_user_data(told: CloudInit, name: str) -> list[str]:
-    """The warnings about what has no effect. Raises `InputError` for a text that cloud-init cannot read.
+def check_user_data(cloud_init: CloudInit, name: str) -> list[str]:
+    """Return warnings about settings without effect. Raises `InputError` if cloud-init cannot read the text.
 
-    `name` is that of its file and a space, or "". Earlier releases took all that gets a warning.
+    `name` is the file name plus a space, or "". Earlier releases accepted all input that now gets a warning.
     """
-    parts = _parts(told.user_data, name)
+    parts = _parts(cloud_init.user_data, name)
     warnings: list[str] = []
     configs: list[Config] = []
     handled = any(part.kind == "part-handler" for part in parts)
@@ -78,7 +78,7 @@ def check_user_data(told: CloudInit, name: str) -> list[str]:
         elif not handled and (part.kind == _UPSTART or part.kind not in _KINDS.values()):
             why = f"has no use for the type {part.kind}" if part.kind else "cannot tell what it is"
             warnings.append(f"{part.where}cloud-init {why}; it must begin with #cloud-config or #!")
-    return warnings + list(config_warnings(configs, told))
+    return warnings + list(config_warnings(configs, cloud_init))
 
 
 def _kind_of(text: str) -> str:
@@ -92,7 +92,7 @@ def _parts(data: str, name: str) -> list[_Part]:
             message = message_from_string(data)
             leaves = [(number, part) for number, part in enumerate(message.walk()) if not part.is_multipart()]
         except RecursionError:
-            raise InputError("it has too many parts in each other") from None
+            raise InputError("its MIME parts are nested too deeply") from None
         if message.get_content_maintype() == "multipart" and not message.is_multipart():
             raise InputError("the multipart data has no parts", hint="each begins with -- and the boundary")
         return [_mime_part(part, number) for number, part in leaves if "zip" not in part.get_content_type()]
@@ -120,7 +120,7 @@ def _mime_part(part: Message, number: int) -> _Part:
 
 
 def _unpacked(parts: list[_Part], warnings: list[str]) -> Iterator[_Part]:
-    """With the entries of archives, and with templates as far as they are known before the guest runs."""
+    """Expand archives, and expand templates as far as is possible before the guest runs."""
     for part in parts:
         for each in _entries(part, warnings) if part.kind == _ARCHIVE else (part,):
             if each.kind != _JINJA:
@@ -143,7 +143,7 @@ def _entries(archive: _Part, warnings: list[str]) -> Iterator[_Part]:
 
 
 def _why_not_executable(part: _Part) -> str:
-    """cloud-init writes a script to a file, which the kernel must execute."""
+    """Why the kernel could not execute the script once cloud-init has written it to a file; or ""."""
     text = part.text.removeprefix("#cloud-boothook").lstrip() if part.kind == _HOOK else part.text
     if not text.startswith("#!"):
         indented = text.lstrip().startswith("#!")
@@ -154,7 +154,7 @@ def _why_not_executable(part: _Part) -> str:
 
 
 class _Loader(yaml.SafeLoader):
-    """Each level of `<<` can double the keys, so they are counted."""
+    """A YAML loader that limits merged keys, because each level of `<<` can double them."""
 
     merged = 0
 
@@ -172,7 +172,7 @@ _Loader.add_constructor("tag:yaml.org,2002:python/unicode", _Loader.construct_te
 
 
 def _load(part: _Part, shape: type, warnings: list[str], *, alone: bool) -> tuple[Any, list[str]] | None:
-    """The value, and its keys as often as they are written; None if cloud-init drops it."""
+    """Parse a part into its value and its keys, including duplicates; None if cloud-init drops the part."""
     if "!!python/unicode " in part.text:
         warnings.append(f"{part.where}remove the tag !!python/unicode: cloud-init of Debian 13 rejects it")
     try:
@@ -199,7 +199,7 @@ def _loaded(text: str, shape: type) -> tuple[Any, list[str]]:
         line = error.problem_mark.line + 1 if error.problem_mark else 1
         raise _Unloadable(f"its line {line} is not valid YAML: {error.problem}", syntax=not node) from None
     except RecursionError:
-        raise _Unloadable("not valid YAML: too many lists in each other", syntax=not node) from None
+        raise _Unloadable("not valid YAML: nested too deeply", syntax=not node) from None
     # PyYAML converts dates and tagged values without a check.
     except (yaml.YAMLError, ValueError, TypeError, LookupError, AttributeError, OverflowError) as error:
         raise _Unloadable(f"not valid YAML: {error}", syntax=not node) from None

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 Rows = dict[str, str | int | bool | list[str] | None]
 """Fields that are None are left out."""
 Table = tuple[str, Rows]
-"""Its title, such as [[vm]], and its fields."""
+"""A TOML table: its header, such as [[vm]], and its fields."""
 
 
 def toml_of(tables: Iterable[Table]) -> str:

@@ -1,1 +1,1 @@
-"""What is done to a VE, step by step: one module for each command or occasion."""
+"""Workflows on VEs: one module for each command or event."""

@@ -88,7 +88,7 @@ async def adopt(luc: Luc, request: AdoptVm) -> tuple[Outcome, ...]:
                     await amend(luc.calls, name, lambda _: None)
             raise from_wire(answer.kind, answer.error)
         await amend(
-            luc.calls, name, running, f"{spec.id} was taken over, but ", "luc adopt goes on from here"
+            luc.calls, name, running, f"{spec.id} was taken over, but ", "luc adopt continues from here"
         )
     return (Outcome(spec.id, True, VmState.RUNNING, node),)
 

@@ -25,7 +25,7 @@ _AWAKE = (VmState.RUNNING, VmState.PAUSED)
 
 
 def checked_after(ve: VirtualEnvironment, known: Iterable[VirtualEnvironment]) -> tuple[str, ...]:
-    """Its `after`, spelled as on record. Raises `InputError` for an unknown name or a cycle."""
+    """The VE's `after`, with the recorded spellings. Raises `InputError` for an unknown name or a cycle."""
     ves = {each.name: each for each in known if each.state is not VeState.TERMINATED} | {ve.name: ve}
     names: dict[str, None] = {}
     for typed in ve.after or ():
@@ -58,7 +58,10 @@ def _way(ves: Ves, start: str, goal: str) -> tuple[str, ...]:
 
 
 def _predecessors(ve: VirtualEnvironment, ves: Ves) -> list[VirtualEnvironment]:
-    """The VEs in its `after` that are to run. Two commands at one time can make a cycle, which holds none."""
+    """The VEs in `after` that should be running.
+
+    Cycles, which concurrent commands can create, are ignored.
+    """
     named = (ves[name] for name in ve.after or () if name in ves)
     running = (each for each in named if each.state in (VeState.RUNNING, VeState.WAITING))
     return [each for each in running if not _way(ves, each.name, ve.name)]
@@ -83,7 +86,8 @@ class Guests:
         """Why `ve` waits for the VE `first`; "" if it does not."""
         vms = [vm.id for vm in first.on]
         if not (self.awake & self._steady).isdisjoint(vms):
-            # It has run on, so this is no power cut. A VM that waits for its host must not hold up a restart.
+            # `first` kept running, so this is no power cut. A VM that waits for its host must not block a
+            # failover.
             vms = [vm.id for vm in first.on if vm.leased or vm.id in self._reported]
         if absent := [vm for vm in vms if vm not in self.awake]:
             why = f"{listed(absent, 3)} {'does' if len(absent) == 1 else 'do'} not run yet"

@@ -65,10 +65,10 @@ from lucos.resources.plan_execution import beyond_hosts, nodes_of
 from lucos.resources.repair_problem import drain_problem, evacuees, repair_problem, why_not
 from lucos.volumes.records import read_named
 
-TELLING_TIMEOUT_S = 35.0
+ORDER_TIMEOUT_S = 35.0
 WATCH_S = 5.0
-_MAKE_ROOM = "make room with luc migrate or luc stop, then run luc plan again"
-CHANGED = "the LUC has changed since the plan was made"
+_MAKE_ROOM = "free capacity with luc migrate or luc stop, then run luc plan again"
+CHANGED = "the cluster has changed since the plan was made"
 
 
 async def plan(luc: Luc, request: PlanVe) -> Proposal:
@@ -232,9 +232,9 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
 
 
 async def _yield_to_restarts(luc: Luc, ve: str, leased: set[str], long: set[str]) -> None:
-    """Abort the `long` moves once a `leased` VM is lost, as they hold the lock that its restart needs.
+    """Abort the `long` migrations once a `leased` VM is lost: they hold the lock that its failover needs.
 
-    It ends when the caller empties `long`.
+    Returns when the caller empties `long`.
     """
     missed: set[str] = set()
     while leased:
@@ -276,7 +276,10 @@ def _check_plan(plan: Plan, problem: Problem) -> None:
 
 
 async def _check_moves(luc: Luc, request: ApplyVe) -> None:
-    """An owner cannot migrate at will. Only the number is compared, as the solver's choice follows loads."""
+    """Refuse a confined user's plan if it has more migrations than the VE file needs.
+
+    Only the count is compared, because the solver's choice depends on the load.
+    """
     staying = {vm.id for vm in request.ve.vms}
 
     def moves(of: Plan) -> int:
@@ -354,11 +357,11 @@ def _described(specs: Mapping[str, VmSpec]) -> dict[str, Callable[[int], Message
 async def _tell(
     luc: Luc, orders: Mapping[str, Callable[[int], Message]], where: Mapping[str, str], what: str
 ) -> None:
-    answers = await luc.ask_hosts(orders, where, TELLING_TIMEOUT_S)
+    answers = await luc.ask_hosts(orders, where, ORDER_TIMEOUT_S)
     check_answers(answers, where, f"{{vm}} was not given its {what}: {{why}}", _AGAIN)
 
 
-_AGAIN = "luc apply goes on from here"
+_AGAIN = "luc apply continues from here"
 UNSURE = "unsure"
 
 

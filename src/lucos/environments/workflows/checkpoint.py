@@ -117,7 +117,7 @@ async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...
 
 
 async def _keep_stopped(luc: Luc, vms: Sequence[VmSpec]) -> dict[str, str]:
-    """Versions of those volumes of stopped VMs that their hosts can bring to the store."""
+    """Snapshot the stopped VMs' volumes that are fully in the store. Returns their versions."""
     names = [name for vm in vms for name in volumes_of([vm]) if name != vm.id or not vm.fresh]
     lineages, versions = await read_named(luc.calls, names), {}
     for name in names:

@@ -1,4 +1,4 @@
-"""Hosts that go: empties one that shuts down, and takes one that was removed out of the records."""
+"""Evacuates a host that shuts down, and deletes a removed host from the records."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from lucos.model.events import EventKind
 from lucos.placement.problem import Problem
 from lucos.resources import ownership
 from lucos.resources.messages import HOST, KEEPER, Execute, SetDraining
-from lucos.resources.plan_execution import AGAIN_S
+from lucos.resources.plan_execution import RESEND_S
 from lucos.resources.repair_problem import drain_problem
 from lucos.volumes.lineage import Lineage, said
 from lucos.volumes.messages import StopKeeping
@@ -19,7 +19,7 @@ from lucos.volumes.records import change, read_lineages, with_replicas
 from lucos.volumes.safety import losses
 from lucos.volumes.transfers import notify, wait_empty
 
-LOOK_S = 2.0
+POLL_S = 2.0
 # Each occupies one of the 20 workers of libvirtd, and all share a disk.
 SUSPENDS_AT_ONCE = 8
 _AWAKE = (VmState.RUNNING, VmState.PAUSED)
@@ -69,10 +69,10 @@ async def evacuate(luc: Luc, request: Evacuate) -> tuple[Outcome, ...]:
         if not movable or len(survey.snapshots) < 2 or luc.world.now_s() >= until_s:
             if not busy:
                 break
-            await luc.calls.pause(LOOK_S)  # each action ends, or fails when it stalls
+            await luc.calls.pause(POLL_S)  # each action ends, or fails when it stalls
             continue
         moves = await _moves(luc, survey, movable)
-        # Give up on VMs that have no room elsewhere, or must wait for other moves: that takes too long.
+        # Give up on VMs that fit nowhere else or must wait for other migrations: that takes too long.
         stuck |= movable - {move.vm for move in moves}
         steps = (PlannedAction(n, move, reason=f"{here} shuts down") for n, move in enumerate(moves))
         answers = await luc.carry_out(Plan(tuple(steps)), {})
@@ -82,13 +82,13 @@ async def evacuate(luc: Luc, request: Evacuate) -> tuple[Outcome, ...]:
                 outcomes[move.vm] = Outcome(move.vm, True, VmState.RUNNING, move.destination)
             elif number in answers:
                 stuck.add(move.vm)
-    cause = f"{here} shuts down; it goes on when {here} is back"
+    cause = f"{here} shuts down; it resumes when {here} is back"
     order, left = partial(Execute, cause=cause, rest=True), sorted(awake)
     for first in range(0, len(left), SUSPENDS_AT_ONCE):
         orders = {
             vm: partial(order, action=Suspend(vm, here)) for vm in left[first : first + SUSPENDS_AT_ONCE]
         }
-        asleep = await luc.ask_hosts(orders, dict.fromkeys(orders, here), ACTION_TIMEOUT_S, AGAIN_S)
+        asleep = await luc.ask_hosts(orders, dict.fromkeys(orders, here), ACTION_TIMEOUT_S, RESEND_S)
         outcomes |= {vm: outcome_of(vm, here, answer, VmState.SLEEPING) for vm, answer in asleep.items()}
     return tuple(outcomes.values())
 

@@ -13,7 +13,7 @@ from lucos.actors import Calls, World, perform
 from lucos.actors.ports import HYPERVISOR, Sample, Sampled
 from lucos.common.errors import Refused
 from lucos.environments.context import ACTION_TIMEOUT_S, Luc, outcome_of
-from lucos.environments.machine_state import record_boards
+from lucos.environments.machine_state import record_uuids
 from lucos.environments.messages import ENVIRONMENTS, Managed, WakeVms
 from lucos.environments.name_lookup import find_ve
 from lucos.environments.workflows.boot_order import held_back
@@ -21,7 +21,7 @@ from lucos.environments.workflows.restart import WAITING
 from lucos.model import AnyAction, Kill, Outcome, Pause, Resume, VeState, VmSpec, VmState
 from lucos.model.events import EventKind
 from lucos.resources.messages import HOST, AskTurn, Execute, Turn
-from lucos.resources.plan_execution import AGAIN_S
+from lucos.resources.plan_execution import RESEND_S
 from lucos.resources.records import TIMEOUT_S, find_record
 from lucos.resources.schedulers.queue.records import VJOBS
 
@@ -38,7 +38,7 @@ async def resume_own_vms(world: World, calls: Calls, *, in_turn: bool) -> None:
         reading: Sampled | None = await calls.reply(HYPERVISOR, Sample, TIMEOUT_S)
         if reading is None or reading.error:
             continue
-        perform(record_boards(calls, [sample.spec for sample in reading.vms]))
+        perform(record_uuids(calls, [sample.spec for sample in reading.vms]))
         asleep = [sample.spec for sample in reading.vms if sample.state is VmState.SLEEPING]
         answers = await _wake_in_turn(calls, asleep) if in_turn else [*(await _wake(calls, asleep)).values()]
         for outcome in (outcome for answer in answers if answer for outcome in answer.outcomes):
@@ -62,7 +62,7 @@ async def _wake(calls: Calls, vms: Iterable[VmSpec]) -> dict[str, Managed | None
 
 
 async def _wake_in_turn(calls: Calls, vms: list[VmSpec]) -> list[Managed | None]:
-    """Wait for each turn here, and not with a VE's lock, which its other hosts need too."""
+    """Resume VMs in batches. Waits for boot slots without the VE's lock, which other hosts need too."""
     answers: list[Managed | None] = []
     while vms:
         turn: Turn | None = await calls.reply(HOST, AskTurn, ACTION_TIMEOUT_S)
@@ -92,7 +92,7 @@ async def wake(luc: Luc, request: WakeVms) -> tuple[Outcome, ...]:
             # The queue resumes its batch jobs itself.
             if await find_record(luc.calls, VJOBS + name):
                 return ()
-            return await _end(luc, dict.fromkeys(suspended, f"{name} ended while {here} was away"))
+            return await _end(luc, dict.fromkeys(suspended, f"{name} ended while {here} was unreachable"))
         elsewhere = {
             instance.spec.id: node
             for node, snapshot in survey.snapshots.items()
@@ -101,10 +101,10 @@ async def wake(luc: Luc, request: WakeVms) -> tuple[Outcome, ...]:
         }
         known = {vm.id for vm in ve.vms}
         gone = {vm: f"it runs on {elsewhere[vm]}" for vm in suspended if vm in elsewhere}
-        gone |= {vm: f"{name} does without it" for vm in suspended if vm not in known}
+        gone |= {vm: f"{name} no longer includes it" for vm in suspended if vm not in known}
         # Ending a stopped VM sends its disk to the store.
         off = known if ve.state in (VeState.STOPPED, VeState.TERMINATED) else {*ve.off, *ve.ending}
-        gone |= {vm: f"it was stopped while {here} was away" for vm in suspended if vm in off}
+        gone |= {vm: f"it was stopped while {here} was unreachable" for vm in suspended if vm in off}
         if gone:
             return await _end(luc, gone)
         if ve.state not in (VeState.RUNNING, VeState.PAUSED):
@@ -138,5 +138,5 @@ async def _order(
         vm: partial(Execute, action=action, cause=cause, returns=True)
         for vm, (action, cause) in actions.items()
     }
-    answers = await luc.ask_hosts(orders, dict.fromkeys(orders, here), ACTION_TIMEOUT_S, AGAIN_S)
+    answers = await luc.ask_hosts(orders, dict.fromkeys(orders, here), ACTION_TIMEOUT_S, RESEND_S)
     return tuple(outcome_of(vm, here, answer, state) for vm, answer in answers.items())

@@ -13,7 +13,7 @@ from lucos.actors.ports import CutPower
 from lucos.common.errors import ErrorKind, InputError, LucError, Refused
 from lucos.environments.context import ACTION_TIMEOUT_S, LOST, Luc, outcome_of
 from lucos.environments.durability import may_go_back
-from lucos.environments.machine_state import keep_boards
+from lucos.environments.machine_state import keep_uuids
 from lucos.environments.messages import ManageVms, MoveVm, StoreImages, Surveyed
 from lucos.environments.name_lookup import (
     check_move,
@@ -30,17 +30,17 @@ from lucos.environments.name_lookup import (
 from lucos.environments.ownership import check_own
 from lucos.environments.records.undo_log import Undo, drop_undo, note_undo
 from lucos.environments.records.ves import PREFIX, Gone, amend
-from lucos.environments.workflows.remove import gather_disks, make_images, remove_vms, take_off_record
+from lucos.environments.workflows.remove import gather_disks, make_images, remove_from_record, remove_vms
 from lucos.environments.workflows.terminate import (
     AGAIN,
     UNCONFIRMED,
     Make,
     check_ended,
+    disk_locations,
     end_vms,
     has_ended,
     stop_vms,
     unstored,
-    whereabouts,
 )
 from lucos.model import (
     Kill,
@@ -63,7 +63,7 @@ from lucos.volumes.lineage import Why
 from lucos.volumes.transfers import store_images
 
 # Time for a returning host to drop VMs that other hosts have taken over.
-DROPPING_S, AGAIN_S = 15.0, 0.5
+DROPPING_S, RETRY_S = 15.0, 0.5
 _VERBS: dict[str, Make | None] = {
     "pause": Pause,
     "unpause": Unpause,
@@ -83,10 +83,10 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
     vms = resolve_target(survey, target, request.tags)
     name = ve_of(vms[0]) if vms else target
     check_own(luc, find_ve(survey, name), target)
-    if _VERBS[verb] is Kill and (cut := await _cut_short(luc, survey, vms)):
+    if _VERBS[verb] is Kill and (cut := await _cut_power(luc, survey, vms)):
         left = locations(survey).keys() & set(vms) - {outcome.vm for outcome in cut}
         if verb == "kill" and not left:
-            return cut  # who stops them has the lock, and records their end
+            return cut  # the workflow that is stopping them holds the lock, and records their end
     if request.keep:
         if (ve := find_ve(survey, name)) and {*vms} <= {*ve.off}:
             await gather_disks(luc, [vm.id for vm in ve.vms if vm.id in vms and not vm.fresh], inf)
@@ -128,7 +128,7 @@ async def _store_stopped(
     stored = [vm for vm in off if everything or (vm.durability == HOST and may_go_back(ve, vm))]
     # Without the lock: the disks may take hours, and their VMs may start again meanwhile.
     unsafe = await unstored(luc, stored)
-    notes = await whereabouts(luc, [vm for vm in off if vm not in stored])
+    notes = await disk_locations(luc, [vm for vm in off if vm not in stored])
     return tuple(
         replace(o, ok=False, error=f"it is off, but {unsafe[o.vm]}")
         if o.vm in unsafe
@@ -138,7 +138,10 @@ async def _store_stopped(
 
 
 def _is_newly_off(survey: Surveyed, ve: VirtualEnvironment | None, vm: str) -> bool:
-    """A guest that obeys a stop switches itself off, too. It is on record by now, and may run again."""
+    """Whether a guest's power-off is unrecorded.
+
+    After `luc stop` it is recorded, and the VM may run again.
+    """
     return ve is not None and vm not in ve.off and vm not in locations(survey)
 
 
@@ -201,7 +204,7 @@ async def _give_up_goal(luc: Luc, ve: VirtualEnvironment, outcomes: tuple[Outcom
 async def _stop(
     luc: Luc, survey: Surveyed, ve: VirtualEnvironment, vms: list[str], request: ManageVms
 ) -> tuple[Outcome, ...]:
-    await keep_boards(luc.calls, survey, ve)
+    await keep_uuids(luc.calls, survey, ve)
     await _record_goal(luc, ve, vms, VeState.STOPPED, "stopping")
     make, cause = _VERBS[request.verb], f"asked to {request.verb}"
     outcomes = await stop_vms(luc, survey, ve, vms, make, cause, request.shutdown_s)
@@ -235,7 +238,7 @@ async def _remove(
 async def _end_adopted(
     luc: Luc, survey: Surveyed, ve: VirtualEnvironment, request: ManageVms
 ) -> tuple[Outcome, ...]:
-    """An adopted VM that ends leaves the LUC. libvirt has its disks."""
+    """Stop an adopted VM, which removes it from the cluster. libvirt keeps its disks."""
     if request.verb == "remove":
         hint = f"luc release {request.target} leaves it to libvirt"
         raise Refused(f"{request.target} was adopted from libvirt, which has its disks", hint=hint)
@@ -243,14 +246,14 @@ async def _end_adopted(
     await _record_goal(luc, ve, vms, VeState.TERMINATED, "deleting")
     outcomes = await end_vms(luc, survey, ve.name, vms, _VERBS[request.verb], cause, request.shutdown_s)
     if all(map(has_ended, outcomes)):
-        await take_off_record(luc, ve, vms)
+        await remove_from_record(luc, ve, vms)
     else:
         await _give_up_goal(luc, ve, tuple(replace(outcome, state="") for outcome in outcomes))
     return outcomes
 
 
-async def _cut_short(luc: Luc, survey: Surveyed, vms: Collection[str]) -> tuple[Outcome, ...]:
-    """Cut the power of those VMs that shut down. It needs no lock, and frees that of their VE."""
+async def _cut_power(luc: Luc, survey: Surveyed, vms: Collection[str]) -> tuple[Outcome, ...]:
+    """Power off the VMs that are shutting down. Needs no lock, and lets the VE's lock holder finish."""
     views = (view for snapshot in survey.snapshots.values() for view in snapshot.vms)
     ending = [view.instance.spec.id for view in views if view.doing == "shutdown"]
     orders, where = {vm: partial(CutPower, vm=vm) for vm in ending if vm in vms}, locations(survey)
@@ -289,18 +292,18 @@ async def _interrupt_apply(luc: Luc, survey: Surveyed, name: str, cause: str) ->
 
 
 def moves_of(survey: Surveyed) -> dict[str, str]:
-    """The VMs that are moving, and their destinations."""
+    """The migrating VMs, with their destinations."""
     views = (view for snapshot in survey.snapshots.values() for view in snapshot.vms)
     return {view.instance.spec.id: view.migrating_to for view in views if view.migrating_to}
 
 
 async def end_moves(luc: Luc, where: Mapping[str, str], cause: str) -> None:
-    """Abort the moves of these VMs, by the order to go where they are."""
+    """Abort these VMs' migrations, by ordering a migration to their current hosts."""
     await luc.act({vm: Migrate(vm, node, node) for vm, node in where.items()}, where, cause)
 
 
 async def _move_anywhere(luc: Luc, request: MoveVm) -> tuple[Outcome]:
-    """Offer the VM to hosts, first those to which it copies the least. Each checks its room and the rules."""
+    """Migrate a VM to any host, preferring the least disk copying. Each host checks capacity and rules."""
     survey = await luc.survey(ve_of(request.vm), room=True)
     vm = resolve_vm(survey, request.vm)
     here, instance = host_of(survey, vm), instances_of(survey)[vm]
@@ -342,7 +345,7 @@ async def move(luc: Luc, request: MoveVm) -> tuple[Outcome]:
         where = locations(survey)
         if going := moves_of(survey).get(vm):
             hint = f"luc events says why; luc node undrain {node} if that host is drained"
-            raise Refused(f"{vm} is on its way to {going} all the same", hint=hint)
+            raise Refused(f"{vm} is still migrating to {going}", hint=hint)
     if where.get(vm) == node:
         return (Outcome(vm, True, VmState.RUNNING, node),)
     check_move(survey, vm, node)
@@ -357,4 +360,4 @@ async def move(luc: Luc, request: MoveVm) -> tuple[Outcome]:
         if vm not in survey.dropped.get(node, ()) or luc.world.now_s() > until_s:
             return (replace(outcome, node=where[vm]),)
         # The destination still has a stale copy from before it was lost, and will drop it soon.
-        await luc.calls.pause(AGAIN_S)
+        await luc.calls.pause(RETRY_S)

@@ -1,4 +1,4 @@
-"""Takes VMs out of their VE. Their volumes are set aside, and so stay for a while."""
+"""Removes VMs from their VE. Their volumes move to the trash."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from lucos.volumes.transfers import StillCopying, held_disks, notify, wait_store
 
 
 async def retire(luc: Luc, names: Collection[str], why: Why, undo: str = "") -> None:
-    """Set volumes aside, which frees their names. No VM may run with them."""
+    """Move volumes to the trash, which frees their names. No VM may be using them."""
     calls = luc.calls
     lineages = await read_named(calls, names)
     await together([partial(finish_tasks, calls, each) for each in lineages.values() if each.busy], AT_ONCE)
@@ -48,7 +48,7 @@ async def retire(luc: Luc, names: Collection[str], why: Why, undo: str = "") -> 
     held = await held_disks(calls, lineages.values(), luc.gone)
 
     async def identify(name: str) -> tuple[str, str]:
-        """An earlier release has left no record."""
+        """Create the record of a volume that an earlier release left untracked. Returns name and id."""
         lineage = await change(calls, name, lambda it: it if it.current else it.add(VolumeState.UNTRACKED))
         return name, lineage.current.id if lineage.current else ""
 
@@ -68,7 +68,7 @@ async def retire(luc: Luc, names: Collection[str], why: Why, undo: str = "") -> 
 
 
 def _without_current(lineage: Lineage, *, written: bool) -> Lineage:
-    """The store still names a writer of a fresh disk that ended while it was away."""
+    """Drop an empty volume. With `written`, also clear the stale writer that a store outage left behind."""
     lineage = replace(lineage, current=None)
     return lineage.queue(Verb.FORGET, lineage.name) if written else lineage
 
@@ -96,11 +96,11 @@ async def gather_disks(luc: Luc, vms: Collection[str], patience_s: float = COPY_
 
 
 async def make_images(luc: Luc, ve: VirtualEnvironment | None, vms: Collection[str]) -> dict[str, str]:
-    """Make images for the VE's owner of disks that are in the store. Returns their names."""
+    """Publish uploaded disks as images that belong to the VE's owner. Returns the image names by VM."""
     owner = ve.owner if ve else ""
     account = await find_record(luc.calls, ACCOUNTS + owner) if owner else None
     if ve and account and ve.name not in value_of(account, Account).names:
-        owner = ""  # the account is a namesake's, and would get all images with that owner
+        owner = ""  # an unrelated account has this name, and would get the images
     made = [await change_image(luc.calls, ImageTask(Verb.PUBLISH, source=vm, owner=owner)) for vm in vms]
     return {vm: "".join(answer.images) for vm, answer in zip(vms, made, strict=True)}
 
@@ -108,9 +108,9 @@ async def make_images(luc: Luc, ve: VirtualEnvironment | None, vms: Collection[s
 async def remove_vms(
     luc: Luc, survey: Surveyed, name: str, vms: Collection[str], cause: str, *, keep: bool = False
 ) -> tuple[Outcome, ...]:
-    """Kill VMs and take them off the record. The caller has the VE's lock, and has recorded the goal.
+    """Kill VMs and remove them from the record. The caller has the VE's lock, and has recorded the goal.
 
-    With `keep`, their disks become images. One that is out of reach stays set aside until a user deletes it.
+    With `keep`, their disks become images. An unreachable disk stays in the trash until a user deletes it.
     """
     ve = find_ve(survey, name)
     outcomes = await end_vms(luc, survey, name, vms, Kill, cause)
@@ -133,11 +133,11 @@ async def remove_vms(
     if ve and ended:
         if len(ended) == len(ve.vms):
             await park_checkpoints(luc.calls, name, max(keys.values(), default=""))
-        await take_off_record(luc, ve, ended)
+        await remove_from_record(luc, ve, ended)
     return tuple(_with_disks(ve, images, o) if o.ok and ve else o for o in outcomes)
 
 
-async def take_off_record(luc: Luc, ve: VirtualEnvironment, vms: Collection[str]) -> None:
+async def remove_from_record(luc: Luc, ve: VirtualEnvironment, vms: Collection[str]) -> None:
     """Remove ended VMs from the record. Removing the last one ends the VE."""
 
     def without(record: VirtualEnvironment) -> VirtualEnvironment | None:
@@ -167,14 +167,14 @@ _LISTS = ("off", "stopping", "deleting", "leaving")
 
 
 def _with_disks(ve: VirtualEnvironment, images: Mapping[str, str], outcome: Outcome) -> Outcome:
-    """Say what a VM leaves behind."""
+    """Add a removed VM's image and remaining data disks to its outcome."""
     names = [disk.name for vm in ve.vms if vm.id == outcome.vm for disk in vm.disks]
     note = f"data disks stay: {', '.join(names)}" if names else outcome.note
     return replace(outcome, note=note, image=images.get(outcome.vm, ""))
 
 
 async def finish_endings(luc: Luc, name: str) -> tuple[Outcome, ...]:
-    """End the VMs that the VE's record says are to stop or go. The caller has its lock."""
+    """Finish the pending stops and removals in the VE's record. The caller holds the VE's lock."""
     outcomes: tuple[Outcome, ...] = ()
     for field in ("deleting", "leaving", "stopping"):
         survey = await luc.survey(name)
@@ -185,6 +185,6 @@ async def finish_endings(luc: Luc, name: str) -> tuple[Outcome, ...]:
             outcomes += await stop_vms(luc, survey, ve, ve.stopping, None, "asked to shutdown")
         elif vms := getattr(ve, field):
             outcomes += await remove_vms(
-                luc, survey, name, vms, f"{name} does without it", keep=field == "leaving"
+                luc, survey, name, vms, f"{name} no longer includes it", keep=field == "leaving"
             )
     return tuple(replace(o, ok=True, error="") if has_ended(o) else o for o in outcomes)

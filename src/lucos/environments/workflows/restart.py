@@ -46,15 +46,16 @@ from lucos.volumes.records import read_named, with_replicas
 
 WAITING = "waiting"
 """The state in the outcome of a VM that waits for the host with its newest data."""
-GOES_ON = "the reconciler tries again; luc ve ls shows when it runs"
+RETRY_HINT = "the reconciler tries again; luc ve ls shows when it runs"
 _ORIGINS = {LEFT: "its disk", LAST: "what the store has of its disk", "": "its image"}
 
 
 class Restarter:
-    """One try. `images` says from which image each VM boots ("": its own), `whole` whether all have room.
+    """One attempt to start a VE's missing VMs.
 
-    `data` has the versions of data disks for VMs that restart from a checkpoint. VMs in `behind` may go on
-    with older data than they had flushed. Those `waiting` may not, and their newest data is out of reach.
+    `images` has the image that each VM boots from ("": its own). `whole` says whether all VMs fit. `data` has
+    the versions of data disks for VMs that restart from a checkpoint. VMs in `behind` may restart with older
+    data than they had flushed. VMs in `waiting` may not, and their newest data is unreachable.
     """
 
     def __init__(
@@ -76,22 +77,22 @@ class Restarter:
         self._survey = survey
         self._here = here
         self._request = request
-        self._suspended = _those(here, VmState.SLEEPING)
+        self._suspended = _vms_in_state(here, VmState.SLEEPING)
         self._with_memory: frozenset[str] = frozenset()  # VMs of `images` that resume saved memory
         self._saved: dict[str, VmSpec] = {}
         self._seed = luc.calls.number()
         self._leaving: dict[str, str] | None = None  # VMs that resume elsewhere -> present host
         self._near: dict[str, str] = {}  # VM -> the host that has not yet stored its disks
-        self._fenced = True  # else the VMs only wish to be `_near`
+        self._fenced = True  # if False, `_near` is only a preference
 
     async def plan(self, lost: Sequence[str]) -> Plan:
         """Place all VMs, free their ownership records, and return the plan that starts them."""
-        paused = _those(self._here, VmState.PAUSED)
+        paused = _vms_in_state(self._here, VmState.PAUSED)
         if not (lost or self._suspended):
-            return go_on_plan(paused)
+            return resume_plan(paused)
         await self._choose_images(lost)
         if not (self.images or self._suspended):
-            return go_on_plan(paused)
+            return resume_plan(paused)
         plan = await self._place_all()
         leaving = self._leaving or {}
         for spec in self._ve.vms:
@@ -106,15 +107,15 @@ class Restarter:
         for vm, image in self.images.items():
             if vm in leaving or self._request.event == "start":
                 continue
-            how = "goes on as it was in" if vm in self._with_memory else "starts again from"
+            how = "resumes from" if vm in self._with_memory else "starts again from"
             self._luc.world.emit(
                 EventKind.VM_LOST, vm, f"it was lost, and {how} {_ORIGINS.get(image, image)}"
             )
-        await kill_vms(self._luc, leaving, "it goes on elsewhere")
-        return go_on_plan(paused, starts)
+        await kill_vms(self._luc, leaving, "it resumes on another host")
+        return resume_plan(paused, starts)
 
     def as_placed(self) -> VirtualEnvironment:
-        """The VE with the machines that its VMs need for the way in which they start."""
+        """The VE with the virtual hardware that each VM needs to boot, or to resume its saved memory."""
 
         def fitted(vm: VmSpec) -> VmSpec:
             if vm.id not in self.images:
@@ -143,7 +144,7 @@ class Restarter:
         self._lineages = await with_replicas(self._luc.calls, lineages, self._luc.absent(self._survey))
         # A VE that has not started yet uses the checkpoint that it was restored to.
         begins = ve.state is VeState.WAITING
-        unreached = self._sort_out(specs)
+        unreached = self._classify(specs)
         asked = lost and (begins or ve.sleep or (self.behind and not self._from_image))
         origins = await newest(self._luc.calls, ve) if asked else Origins({})
         self.data |= origins.data
@@ -152,7 +153,7 @@ class Restarter:
         # The store's newest copy of a disk can be the memory checkpoint only if nothing is stored in between.
         plain = {spec.id for spec in specs if spec.durability == HOST and not spec.disks}
         whole = asleep | (frozenset() if self._from_image else origins.memory & self.behind & plain)
-        # These were running, so their disks will do. A suspended VM waits for a host that suits its memory.
+        # VMs that were running can boot from disk instead. A suspended VM waits for a compatible host.
         whole -= await self._stranded(whole - asleep)
         new = {vm for vm, image in origins.images.items() if begins and not self._has_begun(vm, image)}
         images = {vm: image for vm, image in origins.images.items() if vm in new or vm in whole}
@@ -162,11 +163,11 @@ class Restarter:
         self.whole = not waiting
         await self._find_holders(specs)
         self.waiting = tuple(
-            Outcome(vm, False, WAITING, error=f"{why}; luc start {vm} --from-store goes on with older data")
+            Outcome(vm, False, WAITING, error=f"{why}; luc start {vm} --from-store continues with older data")
             for vm, why in waiting.items()
         )
 
-    def _sort_out(self, specs: Sequence[VmSpec]) -> dict[str, str]:
+    def _classify(self, specs: Sequence[VmSpec]) -> dict[str, str]:
         """Fill `behind`. Returns the other VMs whose newest data is out of reach, with the reason."""
         absent, unreached = self._luc.absent(self._survey), {}
         started = self._request.event == "start"
@@ -196,7 +197,7 @@ class Restarter:
     def _has_slept(self, vm: str) -> bool:
         """Whether the VM has not run since its VE was suspended."""
         volume = self._volume(vm)
-        # Only a host that has reported the end of the disk has surely said whether it slept until then.
+        # `asleep` is reliable only after the host has reported the disk as closed.
         ended = volume is not None and volume.state in (VolumeState.CLOSED, VolumeState.STORED)
         if self._request.event == "resume" and not ended:
             return True
@@ -302,10 +303,10 @@ class Restarter:
         try:
             await ownership.free(self._luc.calls, vm)
         except LucError as error:
-            raise Refused(error.message, hint=GOES_ON) from None
+            raise Refused(error.message, hint=RETRY_HINT) from None
 
 
-def _those(here: Mapping[str, Instance], state: VmState) -> dict[str, str]:
+def _vms_in_state(here: Mapping[str, Instance], state: VmState) -> dict[str, str]:
     """The VMs in a state, and where they are."""
     return {vm: instance.node or "" for vm, instance in here.items() if instance.state is state}
 
@@ -319,12 +320,12 @@ def starts_of(plan: Plan, with_memory: Iterable[str]) -> list[Boot | Resume]:
 async def kill_vms(luc: Luc, where: Mapping[str, str], cause: str) -> None:
     """Kill these VMs and clear their ownership records, so that other hosts may start them."""
     answers = await luc.act({vm: Kill(vm, node) for vm, node in where.items()}, where, cause)
-    check_answers(answers, where, "{vm} did not end: {why}", GOES_ON)
+    check_answers(answers, where, "{vm} did not end: {why}", RETRY_HINT)
     for vm in answers:
         await ownership.give_up(luc.calls, vm, where[vm])
 
 
-def go_on_plan(paused: Mapping[str, str], starts: Sequence[Boot | Resume] = ()) -> Plan:
+def resume_plan(paused: Mapping[str, str], starts: Sequence[Boot | Resume] = ()) -> Plan:
     """Plan the `starts`, then unpause the resumed and the `paused` VMs (VM -> host) at one instant."""
     steps = [PlannedAction(number, action) for number, action in enumerate(starts)]
     waiting = dict(paused)

@@ -27,8 +27,8 @@ from lucos.environments.records.disk_claims import DiskRecord, claim, has_disks,
 from lucos.environments.records.undo_log import Undo, note_undo, undo_key_of
 from lucos.environments.records.ves import amend, create, overwrite
 from lucos.environments.workflows.remove import retire
-from lucos.environments.workflows.restart import GOES_ON, go_on_plan, kill_vms, starts_of
-from lucos.environments.workflows.suspend_resume import bring_about
+from lucos.environments.workflows.restart import RETRY_HINT, kill_vms, resume_plan, starts_of
+from lucos.environments.workflows.suspend_resume import execute_plan
 from lucos.environments.workflows.terminate import check_ended
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmState, after_ve_event
 from lucos.model.events import EventKind
@@ -49,7 +49,7 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
         versions = await _versions(luc, checkpoint)
         disks = await read_disks(luc) if has_disks(checkpoint.ve) else {}
         ve = owned_as(before, _as_it_was(checkpoint, versions, disks, life=luc.calls.number()))
-        # Memory goes on only with the volume that it was saved with.
+        # Saved memory can resume only with the volume that it was saved with.
         same = {vm for vm, version in versions.items() if version == checkpoint.disks[vm]}
         woken = {vm.id for vm in ve.vms if checkpoint.memory and can_resume(checkpoint, vm)} & same
         ve = replace(ve, vms=tuple(vm if vm.id in woken else cold(vm) for vm in ve.vms))
@@ -100,8 +100,8 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
         await together([partial(_revert, luc, *each, undo, held) for each in versions.items()], AT_ONCE)
         # A checkpoint of an earlier release lacks the VMs that were stopped, so their disks do not expire.
         await retire(luc, dropped, Why.ORPHAN, undo)
-        await overwrite(luc.calls, ve, GOES_ON)
-        outcomes, _ = await bring_about(luc, ve, go_on_plan({}, starts), versions, whole=True)
+        await overwrite(luc.calls, ve, RETRY_HINT)
+        outcomes, _ = await execute_plan(luc, ve, resume_plan({}, starts), versions, whole=True)
         if has_disks(before):
             await let_go(luc, name, ve.vms)
     return (*outcomes, *(Outcome(vm, True, VmState.READY, image=versions.get(vm, "")) for vm in ve.off))

@@ -80,13 +80,13 @@ def check_not_ending(ve: VirtualEnvironment) -> None:
     """Raise `Refused` while VMs of the VE wait to be deleted, or the whole VE to stop."""
     if ve.state is VeState.TERMINATED or ve.deleting or (ve.state is VeState.STOPPED and not ve.settled):
         what = "stopped" if ve.state is VeState.STOPPED and not ve.deleting else "deleted"
-        hint = "luc doctor names that host: wait for it, or remove it if it is off for good"
+        hint = "luc doctor names that host: wait for it, or remove it if it is off permanently"
         name = min(ve.deleting, default=ve.name)
         raise Refused(f"{name} is being {what}, and a host has yet to confirm that", hint=hint)
 
 
 async def new_volumes(luc: Luc, ve: VirtualEnvironment) -> list[str]:
-    """The VMs of a new VE for whose names nothing is left from before, as from an earlier LUC."""
+    """The VMs of a new VE that have no leftover volume under their names, such as from an earlier cluster."""
     lineages = await read_named(luc.calls, [vm.id for vm in ve.vms])
     names = [vm.id for vm in ve.vms if not (vm.id in lineages and lineages[vm.id].current)]
     with suppress(Unreachable):
@@ -175,7 +175,7 @@ async def _place_and_boot(luc: Luc, ve: VirtualEnvironment, survey: Surveyed, wh
                 raise from_wire(answer.kind, f"{action.vm}: {answer.error}")
             hint = "luc node ls shows whether it is alive"
             raise OperationFailed(f"{action.vm}: {action.node} did not answer", hint=hint)
-        # A host has given its room to other VMs meanwhile: survey again and place the rest.
+        # Other VMs have taken a host's capacity meanwhile: survey again and place the rest.
         survey = await luc.survey_for(ve)
         cut_off |= {action.node for action, answer in failed.items() if answer and answer.lacks_registry}
         if others := {node: each for node, each in survey.snapshots.items() if node not in cut_off}:
@@ -187,7 +187,7 @@ async def _place_and_boot(luc: Luc, ve: VirtualEnvironment, survey: Surveyed, wh
 
 
 def _closed(snapshot: Snapshot) -> Snapshot:
-    """A host that gets no VM. Without the registry it cannot record their volumes."""
+    """Exclude a host from placement. A host that cannot reach the registry cannot record volumes."""
     return replace(snapshot, node=replace(snapshot.node, draining=True))
 
 
@@ -223,7 +223,7 @@ async def undo(luc: Luc, name: str, where: Mapping[str, str], why: str, new: Col
             await unpublish(luc, name)
             await let_go(luc, name)
     when = f"once {', '.join(sorted(silent))} answers" if silent else "once its last VM has ended"
-    return f"{name} goes {when}; luc ve ls shows it until then" if left else ""
+    return f"{name} is removed {when}; luc ve ls shows it until then" if left else ""
 
 
 def running(ve: VirtualEnvironment) -> VirtualEnvironment:

@@ -34,7 +34,7 @@ from lucos.environments.workflows.boot_order import held_back
 from lucos.environments.workflows.checkpoint import make_checkpoint
 from lucos.environments.workflows.disks.origins import origins_of, store_origins
 from lucos.environments.workflows.remove import finish_endings
-from lucos.environments.workflows.restart import WAITING, Restarter, go_on_plan
+from lucos.environments.workflows.restart import WAITING, Restarter, resume_plan
 from lucos.environments.workflows.terminate import check_ended
 from lucos.model import (
     AnyAction,
@@ -121,7 +121,7 @@ async def switch(luc: Luc, request: SwitchVe) -> tuple[Outcome, ...]:
                 endings += tuple(Outcome(vm, False, WAITING, error="loading its memory") for vm in loading)
         else:
             plan = _stop_plan(ve, here)
-        outcomes, done = await bring_about(luc, ve, plan, images, whole=whole, lost=behind)
+        outcomes, done = await execute_plan(luc, ve, plan, images, whole=whole, lost=behind)
     if done and ve.state is VeState.SLEEPING and all(vm.id in here for vm in ve.on):
         return await _keep(luc, ve.name, outcomes)
     return (*outcomes, *endings)
@@ -130,7 +130,7 @@ async def switch(luc: Luc, request: SwitchVe) -> tuple[Outcome, ...]:
 async def _start_large_resumes(
     luc: Luc, ve: VirtualEnvironment, plan: Plan, images: Mapping[str, str], lost: Collection[str]
 ) -> tuple[Plan, list[str]]:
-    """Order the resumes of large VMs, which the reconciler follows up. Returns the rest, and those VMs."""
+    """Start resuming large VMs; the reconciler follows up. Returns the remaining plan, and those VMs."""
     specs = {vm.id: vm for vm in ve.vms}
     starts = [step.action for step in plan.actions if isinstance(step.action, Boot | Resume)]
     large = [each for each in starts if isinstance(each, Resume) and specs[each.vm].memory_mib > LARGE_MIB]
@@ -143,7 +143,7 @@ async def _start_large_resumes(
         order = Execute(0, action, cause, spec, rest=True, overbook=True, image=image)
         luc.world.send(address(action.node, HOST), order)
     await luc.calls.pause(COPY_S)  # for the next survey to show them
-    return go_on_plan({}, [each for each in starts if each not in large]), [each.vm for each in large]
+    return resume_plan({}, [each for each in starts if each not in large]), [each.vm for each in large]
 
 
 async def _start(
@@ -164,7 +164,11 @@ async def _start(
     for vm in missing:
         if vm.id not in request.lost and (why := out_of_reach(vm, lineages, luc.absent(survey))):
             raise Refused(
-                why, hint=f"luc start {vm.id} --from-store goes on with older data, and sets that aside"
+                why,
+                hint=(
+                    f"luc start {vm.id} --from-store continues with older data, and moves the newer "
+                    "data to the trash"
+                ),
             )
     # A stop of the whole VE that is not done yet still holds for the other VMs.
     others = (vm.id for vm in ve.vms if vm.id not in ve.off) if ve.state is VeState.STOPPED else ve.stopping
@@ -202,7 +206,7 @@ def _missing(
     return lost, all(vm.id in accounted or not (vm.leased or unsure) for vm in ve.on)
 
 
-async def bring_about(
+async def execute_plan(
     luc: Luc,
     ve: VirtualEnvironment,
     plan: Plan,
@@ -213,8 +217,8 @@ async def bring_about(
 ) -> tuple[tuple[Outcome, ...], bool]:
     """Carry out a plan toward the VE's goal. If all goes well and the plan is `whole`, mark the VE settled.
 
-    `images` has the image that each VM boots from, and the versions of data disks. VMs in `lost` may go
-    on with older data.
+    `images` has the image that each VM boots from, and the versions of data disks. VMs in `lost` may restart
+    with older data.
     """
     wanted = _WANTED[ve.state]
     plan = _explained(plan, f"{ve.name} is to be {wanted}")

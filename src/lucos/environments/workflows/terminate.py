@@ -1,4 +1,4 @@
-"""Ends VMs. One counts as ended when its host has confirmed that, has lost its lease, or was removed."""
+"""Stops VMs. A VM counts as stopped when its host has confirmed that, has lost its lease, or was removed."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ from lucos.volumes.transfers import check, wait_stored
 
 UNCONFIRMED = "unconfirmed"
 """The state in the outcome of a VM that may still run."""
-AGAIN_S = 1.0
+RETRY_S = 1.0
 AGAIN = "repeat the command when the registry answers"
 
 Make = Callable[[str, str], AnyAction]
 
 
 class Doubt(NamedTuple):
-    """`why` a VM may run on `host`, if that is known. `coming`: it is on its way there."""
+    """`why` a VM may still run, and on which `host` if known. `coming`: it is starting or migrating there."""
 
     why: str
     host: str = ""
@@ -52,16 +52,16 @@ def has_ended(outcome: Outcome) -> bool:
 async def may_run(
     luc: Luc, survey: Surveyed, ve: VirtualEnvironment, vms: Collection[str], ended: str = ""
 ) -> dict[str, Doubt]:
-    """Why those of these VMs that no host reports may run all the same.
+    """For each of these VMs that no host reports, why it may still be running.
 
-    It takes leased VMs from hosts whose leases have ended, and waits for leases that are about to end.
-    Their ownership records then say that they have `ended` so.
+    Revokes leased VMs from hosts with expired leases, and waits for leases that are about to expire. Their
+    ownership records get `ended` as the cause.
     """
     where = locations(survey)
     missing = [vm for vm in ve.vms if vm.id in vms and vm.id not in where]
     lineages = await read_named(luc.calls, [vm.id for vm in missing])
     coming = {vm: node for node, host in survey.snapshots.items() for vm in (*host.incoming, *host.starting)}
-    until_s = luc.world.now_s() + ownership.FREE_S + 2 * AGAIN_S
+    until_s = luc.world.now_s() + ownership.FREE_S + 2 * RETRY_S
 
     async def why(vm: VmSpec) -> Doubt | None:
         volume = lineages[vm.id].current if vm.id in lineages else None
@@ -81,10 +81,10 @@ async def may_run(
 async def check_ended(
     luc: Luc, survey: Surveyed, ve: VirtualEnvironment, vms: Collection[str], then: str, ended: str = ""
 ) -> None:
-    """Raise `Refused` if one of these VMs may run although no host reports it. The user may `then` go on."""
+    """Raise `Refused` if one of these VMs may run unreported. `then` is the next step, for the hint."""
     for vm, doubt in (await may_run(luc, survey, ve, vms, ended)).items():
         host = doubt.host or "HOST"
-        hint = f"wait until it is back; if it is off for good: luc node remove {host}, then {then}"
+        hint = f"wait until it is back; if it is off permanently: luc node remove {host}, then {then}"
         if doubt.coming:
             hint = f"wait until it is there, then {then}"
         raise Refused(f"{vm}{doubt.why.removeprefix('it')}", hint=hint)
@@ -103,7 +103,7 @@ async def _revoke(luc: Luc, survey: Surveyed, vm: str, until_s: float, ended: st
             if luc.world.now_s() >= until_s:
                 host = error.hosts[0] if isinstance(error, ownership.StillOwned) else ""
                 return Doubt(f"{error.message.replace(vm, 'it')}, which does not answer", host)
-            await luc.calls.pause(AGAIN_S)
+            await luc.calls.pause(RETRY_S)
         else:
             return None
 
@@ -138,7 +138,7 @@ async def end_vms(
     cause: str,
     shutdown_s: float = 0.0,
 ) -> tuple[Outcome, ...]:
-    """End VMs of the VE `name` by `make`. Without it, those that run shut down, and others are killed."""
+    """Stop VMs of the VE `name` with the action `make`. If None, running VMs shut down; others are killed."""
     ve, where, here = find_ve(survey, name), locations(survey), instances_of(survey, name)
     runs = {vm for vm, instance in here.items() if instance.state is VmState.RUNNING}
     actions = {vm: (make or (Shutdown if vm in runs else Kill))(vm, where[vm]) for vm in vms if vm in where}
@@ -206,8 +206,8 @@ def _kept_volumes(vms: Collection[VmSpec]) -> dict[str, str]:
     return {name: vm.id for vm in vms for name in volumes_of([vm]) if name != vm.id or not vm.fresh}
 
 
-async def whereabouts(luc: Luc, vms: Collection[VmSpec]) -> dict[str, str]:
-    """Have the hosts record that these VMs have ended. Returns by VM where its disks lie, unless stored."""
+async def disk_locations(luc: Luc, vms: Collection[VmSpec]) -> dict[str, str]:
+    """Have the hosts record these VMs as stopped. Returns, by VM, a note on disks that are not uploaded."""
     owners, hosts = _kept_volumes(vms), dict[str, list[str]]()
     with suppress(LucError):  # the VMs are off all the same
         lineages = await read_named(luc.calls, owners)
@@ -222,7 +222,7 @@ async def whereabouts(luc: Luc, vms: Collection[VmSpec]) -> dict[str, str]:
 
 
 async def unstored(luc: Luc, vms: Collection[VmSpec]) -> dict[str, str]:
-    """Have the volumes of ended VMs brought to the store. Returns by VM why some are not there."""
+    """Upload the volumes of stopped VMs to the store. Returns, by VM, why an upload failed."""
     owners = _kept_volumes(vms)
 
     def tell(name: str, progress: str) -> None:

@@ -22,7 +22,7 @@ from lucos.environments.ownership import owned_as
 from lucos.environments.records.disk_claims import DiskRecord, let_go, read_disks
 from lucos.environments.records.undo_log import Undo, drop_undo, read_undos, unpark_checkpoints
 from lucos.environments.records.ves import amend, create, overwrite
-from lucos.environments.workflows.disks.set_aside import bring_back, delete_volumes, fetch
+from lucos.environments.workflows.disks.set_aside import delete_volumes, fetch, recover_volume
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.start import reserve
 from lucos.environments.workflows.suspend_resume import switch
@@ -50,7 +50,7 @@ async def undo_command(luc: Luc, request: UndoVe) -> tuple[Outcome, ...]:
             await _switch_off(luc, survey, now)
             await retire(luc, sorted({vm.id for vm in now.vms} - {vm.id for vm in ve.vms}), Why.REPLACED)
         for volume_name, volume in volumes.items():
-            await bring_back(luc, volume_name, volume.id, replaces=undo.command is Why.RESTORE)
+            await recover_volume(luc, volume_name, volume.id, replaces=undo.command is Why.RESTORE)
         await unpark_checkpoints(luc.calls, key)
         await (overwrite if now else create)(luc.calls, ve)
         await drop_undo(luc.calls, key)
@@ -79,7 +79,7 @@ async def _prepare(
 
 
 async def _last(luc: Luc, name: str, now: VirtualEnvironment | None) -> tuple[str, Undo, dict[str, Volume]]:
-    """The last command that changed anything, with the volumes that it set aside."""
+    """The undo record of the last effective command, with the volumes that it moved to the trash."""
     if now and (now.state in (VeState.TERMINATED, VeState.RESTORING) or now.deleting):
         raise Refused(
             f"the last command on {name} has not ended yet", hint="luc events says what it waits for"
@@ -101,11 +101,11 @@ async def _last(luc: Luc, name: str, now: VirtualEnvironment | None) -> tuple[st
 def _as_it_was(
     undo: Undo, now: VirtualEnvironment | None, disks: Mapping[str, DiskRecord]
 ) -> tuple[VirtualEnvironment, list[str]]:
-    """The VE's record after the undo, and the VMs that come back. They are off in it."""
+    """The VE's record after the undo, and the recovered VMs, which the record marks as off."""
     was = undo.ve
 
     def fitted(vm: VmSpec) -> VmSpec:
-        """Without the data disks that were deleted since, or that others have."""
+        """The spec without data disks that have since been deleted or attached to other VMs."""
         mine = (disks[d.name] for d in vm.disks if d.name in disks)
         free = (
             each.disk for each in mine if each.vm in ("", vm.id) or (whole and ve_of(each.vm) == was.name)
@@ -158,5 +158,5 @@ async def _switch_off(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> Non
     ):
         if not has_ended(outcome):
             raise OperationFailed(
-                f"{outcome.vm}: {outcome.error}", hint=f"luc undo {ve.name} goes on from here"
+                f"{outcome.vm}: {outcome.error}", hint=f"luc undo {ve.name} continues from here"
             )

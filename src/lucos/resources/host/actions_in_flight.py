@@ -1,4 +1,4 @@
-"""The actions in flight on a node, and the partitions that ordered them."""
+"""The actions in flight on a host, and the partitions that ordered them."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ Order = tuple[str, int]
 
 
 class Flight(msgspec.Struct, frozen=True):
-    """An action under way on a VM of this node. `partition` is "" if no partition ordered it.
+    """An action in progress on a VM of this host. `partition` is "" if no partition ordered it.
 
-    `long`: a move that copies large disks, which may take hours.
+    `long`: a migration that copies large disks, which may take hours.
     """
 
     what: str
@@ -30,7 +30,8 @@ class Flight(msgspec.Struct, frozen=True):
 class Flights(dict[str, Flight]):
     """At most one action per VM. `answers` keeps recent answers, since senders repeat unanswered orders.
 
-    `reboots` and `checkpoints` have the orders under way, by VM. They leave it where and as it is.
+    `reboots` and `checkpoints` track those orders separately, as they change neither a VM's host nor its
+    state.
     """
 
     def __init__(self) -> None:
@@ -56,7 +57,7 @@ class Flights(dict[str, Flight]):
             counts[flight.partition] = counts.get(flight.partition, 0) + 1
         for reservation in reservations.values():
             counts[reservation.partition] = counts.get(reservation.partition, 0) + 1
-        # Moves begun before this agent was restarted are known only by the hypervisor.
+        # Migrations begun before this agent was restarted are known only by the hypervisor.
         for s in inventory.traits.moving:
             if (s.incoming and s.spec.id not in reservations) or (s.migrating and s.spec.id not in self):
                 counts[""] = counts.get("", 0) + 1

@@ -1,4 +1,4 @@
-"""The host actor: monitors this node's VMs, admits new ones and carries out all actions on them.
+"""The host actor: monitors this host's VMs, admits new ones and carries out all actions on them.
 
 A VM has at most one action in flight. The hypervisor is the only record of what runs here, so a restarted
 agent finds the VMs again.
@@ -133,8 +133,8 @@ class Host(Actor):
         self._calls = Calls(world)
         self._flights = Flights()
         self._reservations: dict[str, Callable[[int], Reserve]] = {}  # granted to VMs that move away
-        self._urgent: dict[str, tuple[Execute, str]] = {}  # orders that wait for the abort of a move
-        self._told: dict[str, int] | None = None
+        self._urgent: dict[str, tuple[Execute, str]] = {}  # orders that wait for the abort of a migration
+        self._reported: dict[str, int] | None = None
         node = Node(world.node, settings.capacity, settings.site, platform=settings.platform)
         self._inventory = Inventory(node, settings.room)
         self._platforms = Platforms(self._calls, node)
@@ -257,7 +257,7 @@ class Host(Actor):
 
     @property
     def violation(self) -> str:
-        """What is wrong with the node now, "" when nothing."""
+        """The host's current violation; "" if there is none."""
         return self._monitor.violation
 
     # --- monitoring ----------------------------------------------------------------------------------
@@ -322,12 +322,12 @@ class Host(Actor):
     def _tell_flights(self) -> None:
         self._volumes.settle(self._inventory.reservations)
         counts = self._flights.counts(self._inventory)
-        if counts != self._told:
-            self._told = counts
+        if counts != self._reported:
+            self._reported = counts
             self.world.send(SCHEDULER, InFlight(counts))
 
     def _in_turn(self, order: Execute, sender: str) -> bool:
-        """Admit a start again, as others have taken room while it waited. Returns whether it has begun."""
+        """Repeat admission for a queued start, as capacity may be gone. Returns whether the start began."""
         del self._flights[order.action.vm]
         self._execute(order, sender, waited=True)
         self._tell_flights()
@@ -379,7 +379,7 @@ class Host(Actor):
                 claim(order.spec)
 
     def _interrupts(self, order: Execute) -> bool:
-        """Whether the order aborts a transfer: it says that the VM is to stay, or cannot wait for hours."""
+        """Whether the order aborts a transfer, as it cancels the migration or cannot wait for hours."""
         action, flight = order.action, self._flights.get(order.action.vm)
         if flight and flight.what in ("suspend", "resume"):
             return isinstance(action, Kill) and not order.partition
@@ -460,7 +460,7 @@ class Host(Actor):
                     reason=order.cause,
                     partition=order.partition,
                 )
-                # The part of the disks that is there by then takes its room already.
+                # The disk data copied by then already counts as used space.
                 self._reservations[action.vm] = partial(reserve, disk_mib=msgspec.UNSET)
                 cap_mibps = self._settings.bandwidth_mibps
                 limit_s = migration_limit_s(sample.spec.memory_mib, cap_mibps)
@@ -483,7 +483,7 @@ class Host(Actor):
         self._calls.ask(there, reserve, self._settings.reserve_timeout_s, reserved)
 
     def _reserve_again(self, vm: str, destination: str) -> None:
-        """The VM must not arrive where nobody expects it: that host would not own it, nor its volumes."""
+        """Renew a lapsed reservation, or abort: the destination would own neither the VM nor its volumes."""
         flight = self._flights.get(vm)
         if flight is None or flight.destination != destination or vm not in self._reservations:
             return
@@ -597,7 +597,7 @@ class Host(Actor):
                 self._inventory.turned(
                     vm, VmState.SLEEPING if asleep else VmState.RUNNING, self.world.now_s()
                 )
-                # Without `rest`, a plan suspended the VM only to make room.
+                # Without `rest`, a plan suspended the VM only to free capacity.
                 self._monitor.park(vm, asleep and not order.rest)
             elif answer.ok and isinstance(action, BootNode | ShutdownNode):
                 self._monitor.switch(isinstance(action, BootNode))
@@ -626,7 +626,10 @@ class Host(Actor):
             (self._kill_after_resume if isinstance(action, Resume) else self._execute)(*urgent)
 
     def _kill_after_resume(self, order: Execute, sender: str) -> None:
-        """Only the hypervisor knows what an aborted resume has left: a process, saved memory, or nothing."""
+        """Kill a VM after an aborted resume.
+
+        Only the hypervisor knows if a process or saved memory is left.
+        """
 
         def killed(answer: Performed | None) -> None:
             gone = answer is not None and answer.kind == ErrorKind.UNKNOWN_OBJECT

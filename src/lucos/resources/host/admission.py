@@ -1,6 +1,6 @@
-"""Decides whether an action may start on this host, and whether a VM may come.
+"""Admission control: decides whether an action may start on this host, and whether a VM may arrive.
 
-Concurrent requests meet here. Capacity and rules must hold with all earlier reservations counted.
+Concurrent requests are serialised here. Capacity and rules must hold with all earlier reservations counted.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ NO_SLEEP = "was adopted and cannot be suspended: libvirt may start it from its d
 
 
 class Admission:
-    """Admits actions and incoming VMs. `granted` is the ISP whose plan runs here; "" if none."""
+    """Admits actions and incoming VMs. `granted` is the scheduler partition whose plan runs here, or ""."""
 
     def __init__(
         self,
@@ -90,7 +90,10 @@ class Admission:
         return self._inventory.no_room(spec, expected, self._world.now_s(), overbook=overbook)
 
     def confirm(self, order: Execute, then: Callable[[str], None]) -> None:
-        """Check an admitted action again if the rules of the LUC have changed. Calls `then` as `reserve`."""
+        """Check an admitted action again if the cluster rules have changed.
+
+        Calls `then` as `reserve` does.
+        """
         spec = order.spec
         if not order.brings or spec is None or spec.adopted:
             then("")
@@ -118,7 +121,7 @@ class Admission:
         return partition not in ("", self.granted)
 
     def reserve(self, request: Reserve, then: Callable[[str], None]) -> None:
-        """Reserve room for an incoming VM. Calls `then` with the reason for a refusal, or with ""."""
+        """Reserve capacity for an incoming VM. Calls `then` with the reason for a refusal, or with ""."""
         vm, inventory = request.spec.id, self._inventory
         disk_mib = 0 if request.disk_mib is UNSET else request.disk_mib
 

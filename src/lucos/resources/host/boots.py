@@ -1,6 +1,6 @@
-"""The guests that boot on a host. A host that is back from a power cut starts only a few at a time.
+"""Limits concurrent boots: after a power cut, a host starts only a few guests at a time.
 
-Guests are asked whether they are up only while somebody waits for that.
+Guests are polled only while another start waits for them.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from lucos.resources.messages import Execute, Turn
 BOOT_S = 60.0
 """A guest that does not answer, as it runs no agent, counts as up after this time."""
 RECOVERY_S = 600.0
-"""For so long after its own last VM, a host that is back also starts those of other hosts in turn."""
+"""How long after restarting its last own VM a recovered host also throttles the VMs of other hosts."""
 ASK_S = 1.0
 _ANSWER_S = 20.0
 
 
 def at_once_for(cpu_pct: float) -> int:
-    """One guest for two cores, and at least four."""
+    """The default limit on concurrent boots: one per two cores, and at least four."""
     return max(4, round(cpu_pct / 200))
 
 
 class Boots:
-    """Part of the host actor. With `at_once` 0 it does nothing."""
+    """The host actor's boot queue, which allows `at_once` concurrent boots. 0 disables it."""
 
     def __init__(self, world: World, calls: Calls, inventory: Inventory, at_once: int) -> None:
         self._world = world
@@ -47,13 +47,13 @@ class Boots:
         return tuple(self._up_by_s)
 
     def look(self) -> None:
-        """The first reading shows whether the host is back: then all of its VMs sleep."""
+        """Detect a host restart from the first reading, in which all VMs are then suspended."""
         if self._at_once and self._recovers_until_s is None:
             back = {sample.state for sample in self._inventory.samples()} == {VmState.SLEEPING}
             self._recovers_until_s = self._world.now_s() + RECOVERY_S if back else 0.0
 
     def paces(self, order: Execute) -> bool:
-        """Whether the order must take its turn. What a user or a scheduler orders never does."""
+        """Whether the order must wait in the boot queue. Orders from users and schedulers never do."""
         if not self._at_once or order.by or not isinstance(order.action, Boot | Resume):
             return False
         if order.returns:

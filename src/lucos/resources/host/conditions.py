@@ -1,4 +1,4 @@
-"""Decides when a condition of this host begins and ends. One odd measurement does neither."""
+"""Decides when a health condition of this host starts and ends. A single outlier does neither."""
 
 from __future__ import annotations
 
@@ -23,47 +23,50 @@ WORSE_READINGS = {
     ConditionKind.MEMORY: 3,
     ConditionKind.LINK: 1,
 }
-"""A condition begins, or gets worse, when so many more readings were bad than good."""
+"""By how many bad readings must outnumber good ones before a condition starts or gets worse."""
 BETTER_READINGS = 6
-"""It ends, or eases, after so many good ones in a row."""
+"""Number of consecutive good readings before a condition ends or eases."""
 EVICT_READINGS = 5
-"""So many more before VMs move: a large file may be there only for a moment."""
+"""Additional bad readings before VMs are evicted, because a large file may be temporary."""
 
 
 class MakeRoom(Reminder, frozen=True):
-    """To the environments tracker, at each reading: VMs with so much of disks should leave this host."""
+    """To the environments tracker, at each reading: migrate VMs with `lack_mib` of disks off this host."""
 
     lack_mib: int
 
 
 @dataclass
-class _Course:
+class _History:
     condition: Condition | None = None
     since_s: float = 0.0
     worse: int = 0
     better: int = 0
 
     def shown(self) -> Condition | None:
-        """Its text is of the last bad reading, so who has just repaired it would think that this failed."""
+        """The condition to display.
+
+        It notes a recent improvement, as its text is from the last bad reading.
+        """
         if self.condition and self.better > 1:
             return replace(self.condition, fix="it has just got better: run luc doctor again in 30 s")
         return self.condition
 
 
 class Conditions:
-    """Part of the host actor. Without `moves`, no VM leaves for a condition."""
+    """Tracks this host's health conditions. Without `moves`, no condition evicts a VM."""
 
     def __init__(self, world: World, *, moves: bool) -> None:
         self._world = world
         self._moves = moves
-        self._courses = {kind: _Course() for kind in ConditionKind}
+        self._histories = {kind: _History() for kind in ConditionKind}
         self._losses: deque[tuple[float, Counter[str]]] = deque()
         self._counted: dict[str, int] = {}
         self._evicting = 0
 
     def take(self, probed: Probed) -> tuple[Condition, ...]:
         """The conditions that the host has after this reading."""
-        now = {kind: course.condition for kind, course in self._courses.items()}
+        now = {kind: course.condition for kind, course in self._histories.items()}
         drive = symptoms.judge_drives(probed.drives, now[ConditionKind.DISK])
         if drive and not self._moves:
             drive = replace(drive, evicts=False)
@@ -80,7 +83,7 @@ class Conditions:
         self._evicting = self._evicting + 1 if drive and drive.evicts else 0
         if self._evicting >= WORSE_READINGS[ConditionKind.DISK] + EVICT_READINGS:
             self._world.send(ENVIRONMENTS, MakeRoom(symptoms.lack_bytes(probed.drives) >> 20))
-        return tuple(shown for course in self._courses.values() if (shown := course.shown()))
+        return tuple(shown for course in self._histories.values() if (shown := course.shown()))
 
     def _lost(self, counted: dict[str, int]) -> Counter[str]:
         """By device, how often it has lost its link in the last `FLAPS_S`."""
@@ -93,7 +96,7 @@ class Conditions:
         return sum((losses for _, losses in self._losses), Counter[str]())
 
     def _follow(self, kind: ConditionKind, seen: Condition | None) -> None:
-        course = self._courses[kind]
+        course = self._histories[kind]
         change = severity(seen) - severity(course.condition)
         course.worse = course.worse + 1 if change > 0 else max(course.worse - 1, 0)
         course.better = course.better + 1 if change < 0 else 0
@@ -103,7 +106,7 @@ class Conditions:
             self._tell(course, seen)
             course.condition, course.worse, course.better = seen, 0, 0
 
-    def _tell(self, course: _Course, new: Condition | None) -> None:
+    def _tell(self, course: _History, new: Condition | None) -> None:
         world, old = self._world, course.condition
         if new:
             course.since_s = course.since_s if old else world.now_s()

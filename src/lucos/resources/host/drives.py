@@ -1,4 +1,4 @@
-"""What the disks of VMs take of their hosts' drives, and where their replicas are."""
+"""Tracks the drive space that VM disks use on this host, and the locations of their replicas."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Drive:
         self._measured = DriveMeasured({})
         self.redundancy: Redundancy | UnsetType = UNSET
         self._arrived_mib: dict[str, int] = {}
-        self._before: tuple[dict[str, int], int | None] = {}, None  # the disks that come, and the room then
+        self._before: tuple[dict[str, int], int | None] = {}, None  # incoming disks, earlier free space
 
     def measured(self, reading: DriveMeasured, coming_mib: dict[str, int]) -> None:
         if coming_mib != self._before[0]:
@@ -43,7 +43,7 @@ class Drive:
         return None if room_mib is None else room_mib - sum(self._arrived_mib.values())
 
     def room_besides_mib(self, coming_mib: dict[str, int]) -> int | None:
-        """The room once these disks have come. What the drive has lost since they began counts as theirs."""
+        """Free space once these disks have arrived. Space used since their copy began counts as copied."""
         if (room_mib := self.room_mib) is None:
             return None
         coming, before_mib = self._before
@@ -55,7 +55,7 @@ class Drive:
         return max((0, *self._measured.disk_mib.values(), *self._arrived_mib.values())) >= LARGE_MIB
 
     def replicas_mib(self, vm: str) -> dict[str, int]:
-        """By host, how much of the VM's disks is in step there."""
+        """By replica host, the MiB of the VM's disks that are in sync there."""
         return self._measured.replica_mib.get(vm, {})
 
     def at_risk(self, vm: str) -> str:

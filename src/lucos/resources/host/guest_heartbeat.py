@@ -1,6 +1,6 @@
-"""Heartbeats of guests. The host ends a guest that has answered before and then gives no sign of life.
+"""Guest watchdog. The host kills a guest that has answered before and then stops responding.
 
-Ending a healthy guest is worse than missing a hung one. So only a ping that reached a running guest counts,
+Killing a healthy guest is worse than missing a hung one. So only a ping that reached a running guest counts,
 and only the time in which the guest could have had a CPU.
 """
 
@@ -74,7 +74,7 @@ class _Guest(msgspec.Struct):
 
 
 class Heartbeats:
-    """Part of the host actor, which passes `Pulse`s on. VMs in `flights` have an action under way."""
+    """Pings guests. The host actor forwards each `Pulse`. VMs in `flights` have an action in progress."""
 
     def __init__(self, world: World, calls: Calls, inventory: Inventory, flights: Container[str]) -> None:
         self._world = world

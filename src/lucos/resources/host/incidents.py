@@ -10,21 +10,21 @@ from lucos.resources.messages import DriveMeasured
 
 
 class Risks:
-    """Emits an event when a VM of this host comes to be at risk, and when it is safe again."""
+    """Emits an event when a local VM's replication becomes degraded, and when it recovers."""
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._told: set[str] = set()
+        self._reported: set[str] = set()
 
     def tell(self, reading: DriveMeasured, inventory: Inventory) -> None:
         # A VM that is starting may be about to get its replica.
         at_risk = {vm for vm in reading.at_risk if inventory.get(vm)}
-        for vm in sorted(at_risk - self._told):
+        for vm in sorted(at_risk - self._reported):
             self._world.emit(EventKind.VM_AT_RISK, vm, f"at risk: {reading.at_risk[vm]}")
-        for vm in sorted(self._told - at_risk):
+        for vm in sorted(self._reported - at_risk):
             if inventory.get(vm) and (hosts := reading.replica_mib.get(vm)):
                 self._world.emit(EventKind.VM_SAFE, vm, f"replicated to {', '.join(sorted(hosts))}")
-        self._told = at_risk
+        self._reported = at_risk
 
 
 def tell_change(world: World, message: DomainChanged, *, here: bool, asked: bool) -> None:

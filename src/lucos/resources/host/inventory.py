@@ -1,4 +1,4 @@
-"""A node's VMs as last read, their demands, and the reservations for incoming VMs.
+"""A host's VMs as last read, their demands, and the reservations for incoming VMs.
 
 Reading the hypervisor takes time. So an event, or the end of an action, overrides an older reading.
 """
@@ -27,7 +27,7 @@ from lucos.resources.load.demand import IDLE_CPU_PCT, DemandTracker, expected_cp
 
 
 class Reservation(msgspec.Struct, frozen=True):
-    """Room kept for a VM on its way in, until `expires_s`; `partition` is the ISP that moves it."""
+    """Capacity reserved for an incoming VM until `expires_s`. The scheduler `partition` migrates it."""
 
     spec: VmSpec
     demand: Resources
@@ -37,7 +37,7 @@ class Reservation(msgspec.Struct, frozen=True):
 
 
 class Traits(msgspec.Struct):
-    """Whether any VM of a node has rules or heartbeats, which VMs are leased, and which are moving."""
+    """Whether any VM of a host has rules or heartbeats, which VMs are leased, and which are moving."""
 
     ruled: bool = False
     leased: frozenset[str] = frozenset()
@@ -47,7 +47,7 @@ class Traits(msgspec.Struct):
 
 class Inventory:
     def __init__(self, node: Node, room: Resources | None = None) -> None:
-        """The LUC's VMs share `room` with unmanaged VMs. It defaults to the node's capacity."""
+        """The cluster's VMs share `room` with unmanaged VMs. It defaults to the host's capacity."""
         self.node = node
         self.others = Others(node, room)
         self.demands = DemandTracker()
@@ -56,7 +56,7 @@ class Inventory:
         # The forecast demand of the local VMs, as a multiple of their current demand.
         self.outlook = 1.0
         self.overloaded_s = 0.0  # infinite if memory is short: that cannot wait
-        self.evicts = False  # a VM here that the terms bar is a violation
+        self.evicts = False  # whether a local VM that the cluster rules ban is a violation
         self.reservations: dict[str, Reservation] = {}
         self.loading: dict[str, VmSpec] = {}  # VMs that boot or resume, and are not yet read as running
         self._samples: dict[str, VmSample] = {}
@@ -79,7 +79,7 @@ class Inventory:
         return [self._samples[vm] for vm in sorted(self._samples)]
 
     def here(self) -> list[VmSample]:
-        """The VMs that hold resources of this node."""
+        """The VMs that hold resources of this host."""
         return [s for s in self.samples() if not s.incoming and s.state in _HOLDING]
 
     def instance(self, sample: VmSample, now_s: float) -> Instance:
@@ -138,14 +138,14 @@ class Inventory:
         return sum((r.demand for r in self._coming().values()), Resources())
 
     def reported_node(self) -> Node:
-        """The node, with its conditions and the room that the disks of incoming VMs leave on its drive."""
+        """The host with its conditions, and its free drive space after the incoming disks have arrived."""
         node, room_mib = self.node, self.drive.room_besides_mib(self.coming_mib())
         if self.conditions:
             node = msgspec.structs.replace(node, conditions=self.conditions)
         return node if room_mib is None else msgspec.structs.replace(node, drive_mib=room_mib)
 
     def coming_mib(self) -> dict[str, int]:
-        """What the moves of incoming VMs copy of disks."""
+        """By incoming VM, the MiB of disk that its migration copies."""
         return {vm: each.disk_mib for vm, each in self.reservations.items() if each.disk_mib}
 
     def _coming(self) -> dict[str, Reservation]:
@@ -157,11 +157,11 @@ class Inventory:
         return coming
 
     def capacity(self) -> Resources:
-        """The node's capacity, with the overbooking that the rules of local and incoming VMs allow."""
+        """The host's capacity, with the overbooking that the rules of local and incoming VMs allow."""
         return overbooked(self.node.capacity, self.node.name, _rules(self._promised(0.0)))
 
     def broken_rule(self, now_s: float) -> str:
-        """The first rule that the VMs here break among themselves, or of the LUC; "" when none."""
+        """The first cluster rule or VE rule that the local VMs violate; "" if there is none."""
         if self.evicts and (why := self._unwanted()):
             return why
         here = {s.spec.id: self.instance(s, now_s) for s in self.here()}
@@ -177,7 +177,7 @@ class Inventory:
         return ""
 
     def _promised(self, now_s: float) -> Configuration:
-        """This node with the VMs that are here and those on their way in."""
+        """This host with the VMs that are here and those on their way in."""
         found = {s.spec.id: self.instance(s, now_s) for s in self.here()}
         for vm, reservation in self._coming().items():
             found[vm] = Instance(reservation.spec, self.node.name, VmState.RUNNING, reservation.demand)
@@ -216,7 +216,7 @@ class Inventory:
         }
 
     def _resize(self) -> None:
-        """Set the capacity to what unmanaged VMs and the reserves of the LUC's rules leave."""
+        """Set the capacity to what unmanaged VMs and the reserves of the cluster rules leave."""
         if self.node.kept_terms.limits:
             self.keep(self.node.kept_terms)
         elif (capacity := self.others.left) != self.node.capacity:
@@ -335,7 +335,7 @@ class Inventory:
     def no_memory(self, spec: VmSpec, *, returns: bool = False) -> str:
         """Why memory is too short to resume or grow a local VM; "" if there is enough.
 
-        One that `returns` with its host may use the reserve, as it can move only once it runs.
+        A VM that `returns` after a host restart may use the reserve, as it can migrate only once it runs.
         """
         others = (sample.spec for sample in self.here() if sample.spec.id != spec.id)
         held_mib = sum(other.memory_mib for other in others) + self.reserved().memory_mib
@@ -346,11 +346,11 @@ class Inventory:
         return f"{left}, and {spec.id} needs {spec.memory_mib}"
 
     def no_drive(self, vm: str, disk_mib: int) -> str:
-        """Why the drive cannot take so much of a VM's disks; "" if it can."""
+        """Why the drive cannot hold `disk_mib` of a VM's disks; "" if it can."""
         room_mib, needed_mib = self.reported_node().drive_room_mib, MoveCost(0.0, disk_mib).drive_mib
         if needed_mib <= room_mib:
             return ""
-        left = f"the drive of {self.node.name} has room for {amount(room_mib * 2**20)}"
+        left = f"the drive of {self.node.name} has space for {amount(room_mib * 2**20)}"
         return f"{left}, and the disks of {vm} need {amount(needed_mib << 20)}"
 
     def no_room(self, spec: VmSpec, demand: Resources, now_s: float, *, overbook: bool = False) -> str:
@@ -360,7 +360,7 @@ class Inventory:
             return f"{node.name} is draining"
         if not node.online:
             return f"{node.name} is in standby"
-        # A VM that is suspended here can go on nowhere else. It leaves once it runs.
+        # A VM that is suspended here can resume nowhere else. It migrates once it runs.
         if spec.id not in self._samples and (refusal := node.refusal(spec.ve)):
             return refusal
         if spec.adopted and node.platform.driver:  # it has no machine type that would say so
@@ -388,7 +388,7 @@ class Inventory:
                 f", and {firm[0]} forbids an overload" if firm and load.cpu_pct > capacity.cpu_pct else ""
             )
             if limits := node.kept_terms.limits:
-                because += f"; the rules of the LUC have {' and '.join(map(str, limits))}"
+                because += f"; the rules of the cluster have {' and '.join(map(str, limits))}"
             return (
                 f"{node.name} has no room: {wanted_pct:.0f} of {capacity.cpu_pct:.0f} % CPU and "
                 f"{load.memory_mib:.0f} of {capacity.memory_mib:.0f} MiB with {spec.id}{because}"

@@ -31,12 +31,12 @@ from lucos.resources.leases import Leases
 from lucos.resources.messages import Executed, Purpose, VolumesPrepared
 
 SILENCE_S = 330.0
-"""How long a host may say nothing of an order. Those of earlier releases are silent until they answer."""
+"""Timeout for a host's answer or progress report. Hosts of earlier releases report no progress."""
 FLUSH_MAX_S = 300.0
-"""A `Hold` fails after this long. Nothing measures a flush, and the VE's other VMs stand still meanwhile."""
+"""Timeout of a `Hold`. A flush has no measurable progress, and the VE's other VMs are frozen meanwhile."""
 # Time for the guest agent to answer.
 COMMAND_MARGIN_S = 30.0
-# How long the hypervisor may say nothing of an order.
+# Timeouts for the hypervisor's answer or progress report, by order.
 _TIMEOUTS_S = {SetWorkload: 20, Hold: 20, Checkpoint: 90, Reboot: 90, GiveBack: 10, SetSpec: 30, CutPower: 10}
 # The API of earlier releases asks from such an address, and would take `UnderWay` for the answer.
 _IMPATIENT = "ask-"
@@ -67,7 +67,7 @@ class Orders:
         self.closing = False
 
     def close(self) -> None:
-        """The host shuts down. A VM that is held could neither move nor be suspended."""
+        """Release all checkpoint holds at host shutdown: a held VM can neither migrate nor be suspended."""
         self.closing = True
         for vm, hold in self._holds.items():
             self._world.send(HYPERVISOR, LetGo(vm, hold))
@@ -82,7 +82,7 @@ class Orders:
             return
         if sample.spec.adopted and isinstance(order, SetWorkload | Hold | Checkpoint):
             what = "takes no workload" if isinstance(order, SetWorkload) else "has no checkpoints"
-            error = f"{vm} {what}: it was adopted from libvirt, with a disk that is no image of the LUC"
+            error = f"{vm} {what}: it was adopted from libvirt, with a disk that is no image of the cluster"
             self._world.send(sender, Executed(order.call_id, False, error, ErrorKind.REFUSED))
             return
         if self.closing and isinstance(order, Hold):

@@ -10,13 +10,13 @@ from lucos.resources.load.violations import MonitorSettings
 
 
 class HostSettings(msgspec.Struct, frozen=True):
-    """VMs may use at most `capacity`. They share `room` with work outside the LUC (None: `capacity`).
+    """VMs may use at most `capacity`. They share `room` with unmanaged workloads (None: `capacity`).
 
-    With `notices`, the hypervisor port reports changes by itself, and the host does not poll. The port may
-    be silent about an action for `action_timeout_s`, and about a host that wakes for `wake_timeout_s`.
-    With `volumes`, the node has a keeper of volumes, and with `rules` one of the LUC's rules.
-    After a power cut `boots_at_once` guests boot at a time. With 0 all do, and each counts as up at once.
-    With `evicts`, VMs leave a drive that is almost full.
+    With `notices`, the hypervisor port reports changes by itself, and the host does not poll. The port may be
+    silent about an action for `action_timeout_s`, and about a host that wakes for `wake_timeout_s`. `volumes`
+    and `rules` say whether the host runs a volume manager and a watcher of the cluster rules. After a power
+    cut, `boots_at_once` guests boot at a time. 0 means no limit; guests then count as up at once. With
+    `evicts`, VMs migrate off a drive that is almost full.
     """
 
     capacity: Resources

@@ -17,7 +17,7 @@ from lucos.resources.messages import Snapshot, VmView
 
 
 class AskRoom(Message, frozen=True):
-    """Ask the host actor for the sums of its CPU; answered by `Room`."""
+    """Ask the host actor for its CPU capacity and load; answered by `Room`."""
 
     call_id: int
 
@@ -31,13 +31,13 @@ class Room(Message, frozen=True):
 
 
 class AskLastSample(Reminder, frozen=True):
-    """Ask the host actor of this node; answered by `LastSample`. The hypervisor is not asked."""
+    """Ask the local host actor for its cached hypervisor reading; answered by `LastSample`."""
 
     call_id: int
 
 
 class LastSample(Reminder, frozen=True):
-    """`vms` has the counters of the snapshot's VMs, which the hypervisor gave `age_s` ago."""
+    """A snapshot with its VMs' counters (`vms`), read from the hypervisor `age_s` ago."""
 
     call_id: int
     snapshot: Snapshot
@@ -47,7 +47,7 @@ class LastSample(Reminder, frozen=True):
 
 
 class Snapshots:
-    """Part of the host actor."""
+    """Builds the host actor's state reports."""
 
     def __init__(
         self,

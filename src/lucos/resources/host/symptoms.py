@@ -1,7 +1,7 @@
-"""What the agent's probes measure on a host, and which condition each measurement points to.
+"""The agent's health probes, and the host condition that each measurement indicates.
 
-A `judge_` function gets the condition that the host has `now`. That ends only well beyond the mark at which
-it began, so a value that stays near the mark does not make it come and go.
+Each `judge_` function gets the current condition as `now`, and applies hysteresis. A value near a threshold
+therefore does not make a condition flap.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from lucos.model.vm.redundancy import Redundancy
 
 PROBE_S = 5.0
 RECOVERED = 1.25
-"""So many times its mark must be free again before a shortage ends."""
+"""A shortage ends when this multiple of its threshold is free again."""
 INODES_LOW = 10_000
 MEMORY_LOW_BYTES, MEMORY_OUT_BYTES = 512 << 20, 128 << 20
 SLOW_S = 0.5
@@ -28,7 +28,7 @@ FLAPS, FLAPS_S = 3, 300.0
 
 
 class Space(msgspec.Struct, frozen=True):
-    """The drive with `folder`. `size_bytes` lacks what only root may use. `guests`: it has VMs' disks."""
+    """Usage of the drive with `folder`. `size_bytes` excludes root's reserve. `guests`: it holds VM disks."""
 
     folder: str
     free_bytes: int
@@ -39,7 +39,7 @@ class Space(msgspec.Struct, frozen=True):
 
 
 class Unwritable(msgspec.Struct, frozen=True):
-    """`vital`: no VM can start while it is so. `guests`: it has VMs' disks."""
+    """A folder that rejects writes. `vital`: no VM can start without it. `guests`: it holds VM disks."""
 
     folder: str
     why: str
@@ -53,17 +53,17 @@ class Memory(msgspec.Struct, frozen=True):
 
 
 class Flush(msgspec.Struct, frozen=True):
-    """A small write to the registry's `folder` took so long to reach the drive, or has taken so far."""
+    """The latency of a small synchronous write to the registry's `folder`, or its elapsed time if pending."""
 
     folder: str
     took_s: float
 
 
 class Probed(Reminder, frozen=True):
-    """To the host actor, each `PROBE_S`.
+    """Probe results, sent to the host actor every `PROBE_S`.
 
-    `ahead_s`: by other host, how far this one's clock is ahead of its clock.
-    `link_losses`: by network device, how often it has lost its link since the boot.
+    `ahead_s`: how far the local clock is ahead of each other host's clock.
+    `link_losses`: how often each network device has lost its link since boot.
     """
 
     drives: tuple[Space, ...] = ()
@@ -102,7 +102,7 @@ def _judge_drive(drive: Space, had: int) -> Condition | None:
 
 
 def lack_bytes(drives: Iterable[Space]) -> int:
-    """What must leave the drive of the VMs' disks so that the host takes VMs again."""
+    """The bytes to free on the drive with VM disks before the host accepts VMs again."""
     lacks = (RECOVERED * spare_bytes(each.size_bytes) - each.free_bytes for each in drives if each.guests)
     return int(max((0, *lacks)))
 
@@ -138,7 +138,7 @@ def judge_flush(flush: Flush | None, now: Condition | None = None) -> Condition 
 
 
 def judge_clock(ahead_s: Mapping[str, float], now: Condition | None = None) -> Condition | None:
-    """The clock that differs from most others is the wrong one. Of two hosts, both say so."""
+    """Report a clock that differs from the majority of the other hosts. With two hosts, both report it."""
     mark_s = CLOCK_OFF_S / 2 if now else CLOCK_OFF_S
     for sign, word in ((1, "ahead of"), (-1, "behind")):
         off = sorted((sign * by_s, host) for host, by_s in ahead_s.items() if sign * by_s >= mark_s)
@@ -151,7 +151,7 @@ def judge_clock(ahead_s: Mapping[str, float], now: Condition | None = None) -> C
 
 
 def judge_links(losses: Mapping[str, int], now: Condition | None = None) -> Condition | None:
-    """`losses`: by device, those of the last `FLAPS_S`."""
+    """Detect a flapping link. `losses` counts each device's link losses in the last `FLAPS_S`."""
     count, device = max(((count, device) for device, count in losses.items()), default=(0, ""))
     if count < (1 if now else FLAPS):
         return None

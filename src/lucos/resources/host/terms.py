@@ -1,4 +1,4 @@
-"""Keeps the host to its terms: the part of the LUC's rules that concerns it."""
+"""Enforces the host's terms: the part of the cluster rules that applies to this host."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from lucos.resources.host.inventory import Inventory
 from lucos.resources.messages import RULES, NewTerms, ReadRules, RulesRead, TellTerms
 
 READ_S = 1.0
-"""How long the keeper waits for the registry. The source of a move waits 3 s for this host."""
+"""Registry timeout of the rules watcher. A migration's source waits only 3 s for this host."""
 GRACE_S = 30.0
-"""For so long after a change, schedulers leave barred VMs to the plan that the administrator has seen."""
+"""Grace period after a rule change, in which schedulers leave banned VMs to the administrator's plan."""
 
 
 class GraceOver(Reminder, frozen=True):
@@ -20,7 +20,7 @@ class GraceOver(Reminder, frozen=True):
 
 
 class HostTerms:
-    """Part of the host actor. Without a keeper (`kept`), a host has no terms."""
+    """Applies the cluster rules to this host's inventory. Inactive without a rules watcher (`kept`)."""
 
     def __init__(self, world: World, calls: Calls, inventory: Inventory, *, kept: bool) -> None:
         self._world = world
@@ -45,7 +45,7 @@ class HostTerms:
                 self._world.after(GRACE_S, GraceOver(terms))
 
     def confirm(self, objection: Callable[[], str], then: Callable[[str], None]) -> None:
-        """Before a VM comes: read the rules, as this host may have missed a change. `then` gets a refusal."""
+        """Reread the rules before a VM arrives, in case a change was missed. `then` gets a refusal, or ""."""
         if not self._kept:
             then("")
             return
@@ -54,7 +54,7 @@ class HostTerms:
         def read(answer: RulesRead | None) -> None:
             if self._terms is None:
                 why = answer.error if answer else "registry: no answer"
-                then(f"{self._world.node} has never read the rules of the LUC: {why}")
+                then(f"{self._world.node} has never read the rules of the cluster: {why}")
             else:
                 then("" if self._terms == before else objection())
 

@@ -1,4 +1,4 @@
-"""Resources used outside the LUC: by the hypervisor's other VMs, and by huge pages."""
+"""Resources used outside the cluster: by the hypervisor's other VMs, and by huge pages."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from lucos.resources.load.demand import DemandTracker
 
 
 class Others:
-    """The LUC's VMs may use the node's capacity, or what unmanaged use leaves of `room` if that is less."""
+    """Unmanaged load. Managed VMs get the host's capacity, or the unused part of `room` if that is less."""
 
     def __init__(self, node: Node, room: Resources | None = None) -> None:
         self._node = node
@@ -18,7 +18,7 @@ class Others:
         self.vms: tuple[Instance, ...] = ()
 
     def runs(self, name: str) -> bool:
-        """Whether the unmanaged VM `name` already holds resources on this node."""
+        """Whether the unmanaged VM `name` already holds resources on this host."""
         return any(vm.spec.id == name and vm.state is not VmState.READY for vm in self.vms)
 
     def read(self, reading: Sampled) -> bool:
@@ -45,7 +45,7 @@ class Others:
 
     @property
     def left(self) -> Resources:
-        """The resources that the LUC's VMs may use now."""
+        """The resources that the cluster's VMs may use now."""
         most, free = self._node.capacity, self._room - self.used
         return Resources(
             max(min(most.cpu_pct, free.cpu_pct), 0.0), max(min(most.memory_mib, free.memory_mib), 0.0)

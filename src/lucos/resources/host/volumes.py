@@ -1,4 +1,4 @@
-"""The host actor's calls to the keeper of volumes, which writes their records before each action."""
+"""The host actor's calls to the volume manager, which updates volume records before each action."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SILENCE_S = 30.0
 
 
 class Volumes:
-    """Without a keeper (`kept`), as in simulations of schedulers, every call succeeds at once."""
+    """Client of the volume manager. Without one (`kept`), as in scheduler simulations, all calls succeed."""
 
     def __init__(self, world: World, calls: Calls, *, kept: bool) -> None:
         self._world = world
@@ -43,13 +43,16 @@ class Volumes:
         source: str = "",
         asker: tuple[str, int] | None = None,
     ) -> None:
-        """`done` must follow, or `settle` for a VM that is expected. The call `asker` hears of progress."""
+        """Prepare a VM's volumes for an action. `asker` gets progress reports.
+
+        The caller must later call `done`, or `settle` for an incoming migration.
+        """
         if not self.kept or spec.adopted:
             then(VolumesPrepared(0))
             return
 
         def answered(answer: VolumesPrepared | None) -> None:
-            then(answer or VolumesPrepared(0, error="the keeper of its volumes did not answer in time"))
+            then(answer or VolumesPrepared(0, error="the volume manager did not answer in time"))
 
         def told(progress: str) -> None:
             if asker:
@@ -70,11 +73,11 @@ class Volumes:
             self._world.send(KEEPER, VolumesDone(vm, failed))
 
     def changed(self) -> None:
-        """A VM has another spec, and perhaps fewer disks."""
+        """Notify the volume manager that a VM's spec has changed, which may have detached disks."""
         if self.kept:
             self._world.send(KEEPER, VolumesChanged())
 
     def settle(self, reserved: Container[str]) -> None:
-        """VMs that are no longer `reserved` have come, or will not."""
+        """Release the volumes of incoming VMs that are no longer `reserved`, whether they arrived or not."""
         for vm in sorted(vm for vm in self._expected if vm not in reserved) if self._expected else ():
             self.done(vm, failed=True)

@@ -1,4 +1,4 @@
-"""VMs with large disks are anchored: they do not move for an overload that is shorter than their move."""
+"""VMs with large disks are anchored: they migrate only for an overload that outlasts their migration."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ TETHER_S, TETHER_EVERY_S = 60.0, 600.0
 
 
 def is_tethered(vm: Instance, overloaded_s: float) -> bool:
-    """Whether an anchored VM is offered to the host of its replica now.
+    """Whether an anchored VM may currently migrate to the host of its replica.
 
-    That host may have no room, and plans that count on this move then fail. So the offer stands only now and
-    then. In between, other VMs leave instead.
+    That host may lack capacity, and plans that rely on this migration then fail. So the option is open only
+    periodically. In between, other VMs migrate instead.
     """
     return not move_cost(vm, vm.replica).large and overloaded_s % TETHER_EVERY_S < TETHER_S
 
@@ -32,7 +32,7 @@ class OverloadClock:
         self._overloaded = False
 
     def update(self, now_s: float, *, overloaded: bool) -> float:
-        """0 while there is no overload."""
+        """Record a reading. Returns the overload's duration so far; 0 while there is no overload."""
         if self._overloaded:
             self._lasted_s += now_s - self._seen_s
         elif now_s - self._seen_s > PAUSE_S:
@@ -59,12 +59,12 @@ def deferred(vms: Sequence[Instance], capacity_pct: float) -> bool:
 
 
 def load_pct(vms: Iterable[Instance]) -> float:
-    """Not less than the solver's sum, which rounds each demand."""
+    """The VMs' total CPU demand. Never less than the solver's sum, which rounds each demand."""
     return sum(max(vm.demand.cpu_pct, round(vm.demand.cpu_pct, 1)) for vm in vms if vm.state in HOLDING)
 
 
 def why_anchored(vms: Iterable[Instance]) -> str:
-    """Of the anchored VMs that matter, names the one that may move first; "" if there is none."""
+    """Explain when the first busy anchored VM may migrate; "" if there is none."""
     anchored = [vm for vm in vms if vm.stays and _busy(vm)]
     if not anchored:
         return ""
@@ -75,7 +75,7 @@ def why_anchored(vms: Iterable[Instance]) -> str:
 
 
 def _tied(vm: Instance) -> bool:
-    """Whether a rule keeps it on its host."""
+    """Whether a hard rule pins the VM to its host."""
     own = (rule for rule in vm.spec.constraints if not rule.weight and vm.spec.id in rule.vms)
     return any(rule.kind == "root" or (rule.kind == "fence" and rule.nodes == (vm.node,)) for rule in own)
 

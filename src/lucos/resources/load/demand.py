@@ -18,7 +18,7 @@ IDLE_CPU_PCT = 2.0
 # A VM above this demand after its warm-up counts as still booting, for at most BOOT_S_MAX.
 BOOTED_CPU_PCT = 60.0
 BOOT_S_MAX = 90.0
-# An overload begins above a node's capacity and ends below the share OVERLOAD_END. Repairs aim lower, at
+# An overload begins above a host's capacity and ends below the share OVERLOAD_END. Repairs aim lower, at
 # RELIEF, so that the next small rise does not start another overload.
 OVERLOAD_END = 0.97
 RELIEF = 0.93
@@ -69,7 +69,7 @@ class DemandTracker:
         self._busy_until_s = 0.0
 
     def reported(self, loads: GuestLoads, now_s: float) -> None:
-        """While they are valid, they replace the demand that counters show."""
+        """Take the loads that guests report. While valid, they override the demand from counters."""
         self._busy, self._busy_until_s = loads.busy, now_s + loads.valid_s
 
     def assume(self, vm: str, cpu_pct: float, until_s: float) -> None:
@@ -89,7 +89,7 @@ class DemandTracker:
         self._told_pct[vm] = cpu_pct
 
     def exact(self, count: int) -> bool:
-        """Whether all `count` VMs of the node have an exact demand from `told`."""
+        """Whether all `count` VMs of the host have an exact demand from `told`."""
         return len(self._told_pct) == count
 
     def forget(self, vm: str) -> None:
@@ -98,7 +98,7 @@ class DemandTracker:
         self._assumed.pop(vm, None)
 
     def update(self, samples: tuple[VmSample, ...], time_s: float) -> None:
-        """Take one reading of all VMs of the node; those gone are forgotten."""
+        """Take one reading of all VMs of the host; those gone are forgotten."""
         self._demands = {s.spec.id: self._next(s, time_s) for s in samples if not s.incoming}
         for vm, latest_s in list(self._booting.items()):
             demand = self._demands.get(vm)

@@ -38,7 +38,7 @@ class Predictor(Protocol):
         ...
 
 
-class _Judged:
+class _ErrorTracking:
     """Base class that tracks a predictor's last `window` errors."""
 
     def __init__(self, safety: float = 3.0, window: int = 24) -> None:
@@ -69,7 +69,7 @@ class _Judged:
         raise NotImplementedError
 
 
-class LastValue(_Judged):
+class LastValue(_ErrorTracking):
     """Predicts that the last value continues."""
 
     _value = 0.0
@@ -81,7 +81,7 @@ class LastValue(_Judged):
         return self._value
 
 
-class MovingAverage(_Judged):
+class MovingAverage(_ErrorTracking):
     """The mean of the values of the last `span_s`, and of the latest one at least."""
 
     def __init__(self, span_s: float, safety: float = 3.0, window: int = 24) -> None:
@@ -103,7 +103,7 @@ class MovingAverage(_Judged):
         return self._sum / len(self._values) if self._values else 0.0
 
 
-class Smoothing(_Judged):
+class Smoothing(_ErrorTracking):
     """Exponential smoothing with trend (Holt), for uneven sampling.
 
     A value weighs half as much after `half_life_s`; `trend_half_life_s` is the same for the slope, and
@@ -141,9 +141,9 @@ class PredictionSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True
     """How loads are forecast.
 
     `kind`: `smoothing`, `average` or `last` (value).
-    `span_s`: the time of which `average` takes the mean.
-    `half_life_s`: after so long a reading counts half, for `smoothing`.
-    `trend_half_life_s`: the same for the trend; 0: no trend.
+    `span_s`: the averaging window, for `average`.
+    `half_life_s`: the half-life of a reading's weight, for `smoothing`.
+    `trend_half_life_s`: the half-life for the trend; 0: no trend.
     `safety`: margin above the forecast, in standard deviations of its errors.
     `errors`: how many errors are remembered.
     """

@@ -22,19 +22,19 @@ from lucos.resources.load.demand import OVERLOAD_END, Detector
 from lucos.resources.load.prediction import PredictionSettings, make_predictor
 from lucos.resources.messages import SCHEDULER, Relief, Rising, Underload, Violation
 
-# How long a plan may leave a VM suspended before the node asks for help.
+# How long a plan may leave a VM suspended before the host asks for help.
 PARKED_S_MAX = 60.0
 
 
 class MonitorSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """[monitor]: when a host is overloaded, or hardly used.
+    """[monitor]: when a host is overloaded or underloaded.
 
-    `samples_on`: an overload begins after so many readings above the host's capacity.
-    `overload_end`: it ends below this share of the capacity.
-    `underload`: a host is hardly used below this share of its capacity; 0: never.
-    `underload_s`: for how long, before it counts.
-    `cooldown_s`: a host that was overloaded does not count as hardly used for so long.
-    `ahead_s`: judge the load expected in so many seconds, if it is higher than now; 0: the load now.
+    `samples_on`: number of consecutive readings above the host's capacity that start an overload.
+    `overload_end`: an overload ends below this share of the capacity.
+    `underload`: a host is underloaded below this share of its capacity; 0: never.
+    `underload_s`: the minimum duration of an underload.
+    `cooldown_s`: time after an overload in which a host does not count as underloaded.
+    `ahead_s`: forecast horizon; the forecast counts if it exceeds the current load. 0: no forecast.
     `prediction`: how loads are forecast.
     """
 
@@ -140,12 +140,12 @@ class Monitor:
 
     @property
     def calm(self) -> bool:
-        """Whether time alone changes nothing in the verdict."""
+        """Whether there is no violation, and none can start while the load stays the same."""
         return not (self.violation or self.parked or self._ahead_s) and self._detector.calm
 
     @property
     def steady(self) -> bool:
-        """Whether the node is overloaded, and time alone changes nothing in that verdict."""
+        """Whether the host is overloaded, and stays so while the load stays the same."""
         return self._detector.since_s is not None and not (self._ahead_s or self._underload)
 
     @property
@@ -177,7 +177,7 @@ class Monitor:
         self._mark(draining=True)
 
     def switch(self, online: bool) -> None:
-        """The node was woken, or went into standby."""
+        """The host was woken, or went into standby."""
         self._mark(online=online)
         self._save()
 

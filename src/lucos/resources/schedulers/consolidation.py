@@ -1,12 +1,12 @@
-"""Predictive consolidation with few moves: VMs go to the fewest, most efficient hosts, and stay there. Pure.
+"""Predictive consolidation with few migrations: packs VMs onto the fewest, most efficient hosts. Pure.
 
 Each VM has a forecast with a margin. The errors of different VMs are taken as independent, so the margins of
 a host's VMs add as a root sum of squares, which is far less than their plain sum. Every threshold has
-hysteresis, and VMs and hosts have a cooldown after a move:
+hysteresis, and VMs and hosts have a cooldown after a migration:
 
 - relief: a host whose forecast leaves too little of its margin loses as few VMs as restore it;
 - emptying: a host whose forecast has been low for a while is emptied into hosts that are in use, if all of
-  its VMs fit there with their whole margin, and if the power saved over a horizon is worth the moves.
+  its VMs fit there with their whole margin, and if the power saved over a horizon is worth the migrations.
 """
 
 from __future__ import annotations
@@ -74,16 +74,15 @@ class ConsolidationSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=T
     """When hosts are relieved or emptied by forecasts of their loads.
 
     `prediction`: how loads are forecast.
-    `relief_begin`: relief begins when the forecast with this share of its margin is above the host's
-    capacity.
-    `relief_end`: it goes on until the forecast with this share of its margin fits.
-    `low_share`: a host is hardly used while its forecast is below this share of its capacity.
-    `low_s`: it is emptied after so long of that.
-    `cooldown_s`: hosts and VMs rest for so long after a move.
+    `relief_begin`: relief starts when the forecast plus this share of its margin exceeds the capacity.
+    `relief_end`: relief continues until the forecast plus this share of its margin fits.
+    `low_share`: a host is underloaded while its forecast is below this share of its capacity.
+    `low_s`: duration of an underload before the host is emptied.
+    `cooldown_s`: cooldown of hosts and VMs after a migration.
     `horizon_s`: the time within which emptying a host must save energy.
-    `move_cost_wh`: how much it must save for each VM that moves.
-    `moves_max`: moves in a round.
-    `prior_looks`: a VM seen so often counts half by its own readings, half as an average VM.
+    `move_cost_wh`: the energy that emptying must save for each migration.
+    `moves_max`: maximum number of migrations in a round.
+    `prior_looks`: number of readings at which a VM's own history weighs as much as the average VM.
     `prior_margin`: margin of an average VM, as a share of its size.
     """
 
@@ -113,7 +112,7 @@ class Consolidator:
         self._time_s = -inf
 
     def decide(self, time_s: float, hosts: Sequence[HostRoom], vms: Sequence[VmLoad]) -> list[Move]:
-        """The moves to begin now, relief first. VMs on hosts that are not among `hosts` stay there."""
+        """The migrations to begin now, relief first. VMs on hosts that are not among `hosts` stay there."""
         index = {host.name: n for n, host in enumerate(hosts)}
         vms = [vm for vm in vms if vm.host in index]
         round_ = _Round(hosts, self._settings, vms, [index[vm.host] for vm in vms])
@@ -244,7 +243,7 @@ class _Round:
         return next(enough, free[-1] if free else None)
 
     def empty(self, candidates: Bools, resting: Sequence[bool]) -> None:
-        """Empty candidates, the least efficient and least used first, as long as each is worth its moves."""
+        """Empty candidates, the least efficient and least used first, while each is worth its migrations."""
         order = np.lexsort((self.mean / self.cpu, -self._watts_per_cpu))
         for host in order[candidates[order]].tolist():
             vms = self._vms_of[host]

@@ -1,9 +1,9 @@
-"""The control loop of one controller that decides for all nodes, and the followers' side of it.
+"""The control loop of one controller that decides for all hosts, and the followers' side of it.
 
-Every `period_s` the controller takes a snapshot of all nodes registered with it, decides whether anything is
+Every `period_s` the controller takes a snapshot of all hosts registered with it, decides whether anything is
 wrong, plans, and carries the plan out; no loop begins before the one before it has ended. Hosts take orders
-of the highest epoch they know only, so of two controllers at most one can act on a node.
-A proposal's moves may take hours, so loops go on beside them. Those loops only repair.
+of the highest epoch they know only, so of two controllers at most one can act on a host.
+A proposal's migrations may take hours, so loops continue beside them. Those loops only repair.
 Source: Hermenier, Lorca, Menaud, Muller, Lawall, VEE 2009; period and time limits as in VMPlaceS.
 """
 
@@ -20,12 +20,12 @@ from lucos.resources.messages import InFlight, Snapshot, Violation
 from lucos.resources.schedulers.election import Claim, Election
 from lucos.resources.schedulers.rounds import Allegiance, Propose, Result, Round, RoundSettings
 
-# A new controller gives nodes this long to register before its first loop.
+# A new controller gives hosts this long to register before its first loop.
 GATHER_S = 3.0
-# After SILENT_MAX missed answers in a row, a node is asked only once in RARELY loops.
+# After SILENT_MAX missed answers in a row, a host is asked only once in RARELY loops.
 SILENT_MAX = 3
 RARELY = 8
-# A violation that lasts for so many periods makes its node ask whether the controller is still there.
+# Number of periods in violation after which a host checks that the controller is alive.
 PATIENCE_PERIODS = 3.0
 
 
@@ -93,7 +93,7 @@ class Controlled(Actor):
 
     @property
     def partition(self) -> str:
-        """Whose orders this node's host takes: the name and epoch of a controller."""
+        """The name and epoch of the controller whose orders this host accepts."""
         return self._allegiance.partition
 
     def _preferred(self) -> Iterable[str]:
@@ -112,7 +112,7 @@ class Controlled(Actor):
             self.world.after(min(GATHER_S, self._settings.period_s), _Loop(claim))
 
     def _still_there(self, since_s: float) -> None:
-        """Check that the controller is alive, if this node's violation has lasted long."""
+        """Check that the controller is alive, if this host's violation has lasted long."""
         now_s, patience_s = self.world.now_s(), PATIENCE_PERIODS * self._settings.period_s
         if now_s - max(since_s, self._verified_s) > patience_s:
             self._verified_s = now_s

@@ -1,9 +1,9 @@
-"""Elects one leader for all nodes, although no node knows all others.
+"""Elects one leader for all hosts, although no host knows all others.
 
-A `Claim` is an epoch and its leader. The higher epoch wins, then the lower position on the ring. A node
-without a leader asks the lowest node it knows, which does the same. The node that knows no lower one leads
-the next epoch, once another node has answered it. Claims spread by gossip, and a node that adopts one
-registers with its leader. Each node saves the highest claim it has seen, so it never follows an outdated
+A `Claim` is an epoch and its leader. The higher epoch wins, then the lower position on the ring. A host
+without a leader asks the lowest host it knows, which does the same. The host that knows no lower one leads
+the next epoch, once another host has answered it. Claims spread by gossip, and a host that adopts one
+registers with its leader. Each host saves the highest claim it has seen, so it never follows an outdated
 leader again. A leader that hears of a higher epoch whose leader is gone starts a still higher epoch.
 """
 
@@ -17,9 +17,9 @@ from lucos.actors import Message, Reminder, World, address, node_of
 from lucos.model.events import EventKind
 from lucos.overlay import MEMBERSHIP, Member, MembersChanged, Status, Watch, ring_position, successor_order
 
-# A starting node gives its membership this long to find others before it looks for a leader.
+# A starting host gives its membership this long to find others before it looks for a leader.
 START_S = 2.0
-# The wait for an answer, and the pause between rounds when no node answers.
+# The wait for an answer, and the pause between rounds when no host answers.
 TRY_S = 1.5
 RETRY_S = 5.0
 FANOUT = 8
@@ -42,7 +42,10 @@ class Claim(msgspec.Struct, frozen=True):
 
 
 class Seek(Message, frozen=True):
-    """Who leads? `seen` is the highest claim the sender knows; `lost` says that its leader is silent."""
+    """Ask for the leader.
+
+    `seen` is the sender's highest known claim; `lost` says that its leader is silent.
+    """
 
     seen: Claim | None
     lost: bool
@@ -71,10 +74,10 @@ class _Again(Reminder, frozen=True):
 
 
 class Election:
-    """One node's part. A new leader emits the event `elected`.
+    """One host's side of the leader election. A new leader emits the event `elected`.
 
-    `preferred()` names nodes to be asked, and to lead, before others. `changed()` is called whenever `claim`
-    changes. The owner passes every message it receives to `receive`.
+    `preferred()` names hosts to be asked, and to lead, before others. `changed()` is called whenever `claim`
+    changes. The owning actor passes every message to `receive`.
     """
 
     def __init__(
@@ -99,14 +102,14 @@ class Election:
         self._answered = False
         self._askers: dict[str, None] = {}
         self._turn = 0
-        # The nodes that follow this one, while it leads.
+        # The hosts that follow this one, while it leads.
         self.registered: dict[str, None] = {}
         world.send(MEMBERSHIP, Watch())
         self._arm(START_S)
 
     @property
     def claim(self) -> Claim | None:
-        """What this node follows; None while it has no leader."""
+        """The leadership claim that this host follows; None while it has no leader."""
         return self._seen if self._following else None
 
     @property
@@ -114,7 +117,7 @@ class Election:
         return self._following and self._seen is not None and self._seen.leader == self._world.node
 
     def present(self) -> list[str]:
-        """The other nodes of this node's view that run, in ring order from this one on."""
+        """The other hosts of this host's view that run, in ring order from this one on."""
         if self._others is None:
             self._others = successor_order((m.node for m in self._members if m.present), self._world.node)
         return self._others
@@ -125,7 +128,7 @@ class Election:
             case Seek():
                 self._sought(message, node_of(sender))
             case Follow(claim=claim):
-                self._told(claim, node_of(sender))
+                self._on_claim(claim, node_of(sender))
             case Register(claim=claim):
                 self._register(claim, node_of(sender))
             case Registered(claim=claim):
@@ -184,7 +187,7 @@ class Election:
         self._seek()
 
     def _seek(self) -> None:
-        """Ask the first candidate who leads. If that is this node, ask the next two."""
+        """Ask the first candidate who leads. If that is this host, ask the next two."""
         here, candidates = self._world.node, self._candidates()
         others = [name for name in candidates if name != here]
         targets = others[:2] if candidates[0] == here else others[:1]
@@ -194,39 +197,39 @@ class Election:
         self._arm(TRY_S)
 
     def _candidates(self) -> list[str]:
-        """Who may lead, the likeliest first: those preferred, then all known by their place on the ring."""
+        """The leader candidates: first the preferred hosts, then all known hosts in ring order."""
         names = sorted((*self.present(), self._world.node), key=ring_position)
         gone = {self._seen.leader} if self._lost and self._seen else set[str]()
         wanted = dict.fromkeys((*self._preferred(), *names))
         left = [name for name in wanted if name not in self._silent and name not in gone]
         return left if self._world.node in left else [*left, self._world.node]
 
-    # --- messages from other nodes ----------------------------------------------------------------------
+    # --- messages from other hosts ----------------------------------------------------------------------
 
     def _higher(self, claim: Claim) -> bool:
         return self._seen is None or claim.rank > self._seen.rank
 
-    def _told(self, claim: Claim | None, sender: str) -> None:
+    def _on_claim(self, claim: Claim | None, sender: str) -> None:
         if sender in self._asked:
             del self._asked[sender]
             self._answered = True
         if claim is None:
             return
         if claim.leader == self._world.node:
-            # Others follow this node from before its restart, which lost the list of followers.
+            # Others follow this host from before its restart, which lost the list of followers.
             if (claim == self._seen and not self.leading) or self._higher(claim):
                 self._lead(claim.epoch + 1)
         elif self._higher(claim):
             self._adopt(claim, sender)
         elif claim == self._seen:
-            self._told_again(claim, sender)
+            self._on_known_claim(claim, sender)
         elif self._following:
             self._send(sender, Follow(self._seen))
         else:
             # That leader has not heard of the higher epoch, whose own leader is gone.
             self._send(claim.leader, Seek(self._seen, self._lost))
 
-    def _told_again(self, claim: Claim, sender: str) -> None:
+    def _on_known_claim(self, claim: Claim, sender: str) -> None:
         if self._following:
             if sender == claim.leader:
                 self.verify()
@@ -257,7 +260,7 @@ class Election:
             self.registered[sender] = None
             self._send(sender, Registered(claim))
         else:
-            self._told(claim, sender)
+            self._on_claim(claim, sender)
             self._send(sender, Follow(self.claim))
 
     def _remember(self, asker: str) -> None:
@@ -309,7 +312,7 @@ class Election:
                 self._greet(change.node)
 
     def _greet(self, node: str) -> None:
-        """Send a new node the claim, if this node leads or precedes it on the ring."""
+        """Send a new host the claim, if this host leads or precedes it on the ring."""
         if node != self._world.node and (self.leading or self.present()[:1] == [node]):
             self._send(node, Follow(self._seen))
 

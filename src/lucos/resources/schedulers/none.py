@@ -10,15 +10,15 @@ from lucos.resources.messages import Relief, Violation
 from lucos.resources.schedulers.rounds import Result, Round, RoundSettings
 
 # The pause between two tries to empty this host.
-AGAIN_S = 10.0
+RETRY_S = 10.0
 
 
 class Nobody(Actor):
-    """Reports each violation once as unresolved. A drain is a move that people asked for, so it is done."""
+    """Reports each violation once as unresolved. Drains are still carried out, as a user requested them."""
 
     def __init__(self, world: World, _settings: None = None) -> None:
         super().__init__(world)
-        self._told = ""
+        self._reported = ""
         self._calls = Calls(world)
         self._hosts: list[str] | None = None  # watched from the first drain on
         self._round: Round | None = None
@@ -30,12 +30,12 @@ class Nobody(Actor):
         match message:
             case Violation(draining=True):
                 self._drain()
-            case Violation(reason=reason) if not self._told:
-                self._told = reason
+            case Violation(reason=reason) if not self._reported:
+                self._reported = reason
                 why = f"{reason}; the strategy none moves no VMs"
                 self.world.emit(EventKind.VIOLATION_UNRESOLVED, self.world.node, why)
             case Relief():
-                self._told = ""
+                self._reported = ""
             case MembersChanged(members=members):
                 self._hosts = [member.node for member in members if member.present]
                 if self._round is not None:
@@ -54,4 +54,4 @@ class Nobody(Actor):
             )
 
     def _ended(self, _result: Result) -> None:
-        self._round, self._next_s = None, self.world.now_s() + AGAIN_S
+        self._round, self._next_s = None, self.world.now_s() + RETRY_S

@@ -1,6 +1,6 @@
-"""Between a scheduler and the administrator's own policy: asks it, and turns its places into soft rules.
+"""Connects a scheduler to a custom policy: queries the policy, and turns its placement into soft rules.
 
-A policy never gives actions. The solver plans, so its checker judges each plan against all rules.
+A policy never gives actions. The solver plans, so its checker verifies each plan against all rules.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def vm_of(vm: Instance) -> policies.Vm:
 
 
 class Wishes:
-    """The places of one round. VMs in `due` are to go to these hosts, and those in `kept` to stay on them."""
+    """A policy's placement for one round. VMs in `due` should go to their hosts; those in `kept` stay."""
 
     def __init__(self, label: str) -> None:
         self._label = label
@@ -62,7 +62,10 @@ class Wishes:
         self.kept: dict[Hosts, list[str]] = {}
 
     def added_to(self, problem: Problem) -> Problem:
-        """The soft rules of owners count more, but not the wish that disks stay where they are."""
+        """Add the placement as soft rules.
+
+        Owners' soft rules outrank it; the implicit disk locality does not.
+        """
         fence = partial(Constraint, "fence", continuous=False, label=self._label)
         wishes = [fence((vm,), hosts, weight=1) for vm, hosts in self.due.items()]
         wishes += [fence(tuple(vms), hosts, weight=len(vms)) for hosts, vms in self.kept.items()]
@@ -75,7 +78,7 @@ class Wishes:
 
 
 class Adviser:
-    """One scheduler's side of the policy `name`. `fallback` says, for events, what acts when it fails."""
+    """A scheduler's client of the custom policy `name`. `fallback` names the substitute, for events."""
 
     def __init__(
         self, world: World, calls: Calls, name: str, settings: OwnPolicySettings, fallback: str
@@ -86,22 +89,22 @@ class Adviser:
         self._settings = settings
         self._fallback = fallback
         self._sites: dict[str, str] = {}
-        self._told = ("", "")  # version and error
+        self._reported = ("", "")  # version and error
         self._away_s: dict[str, float] = {}  # VM -> since when it is not at its place
         self._offered_s: dict[str, float] = {}  # VM -> when the solver last got its place
         self._rests_s: dict[str, float] = {}  # VM -> until when
         self._unmet: dict[str, str] = {}  # VM -> what an event has said of it
 
     async def ask(self, state: policies.State) -> Verdict | None:
-        """None if the fallback must act. Events tell each change between the two."""
+        """Query the policy; None if the fallback must decide. Emits an event on each failure and recovery."""
         self._sites = {host.name: host.site for host in state.hosts}
         timeout_s = self._settings.timeout_s + GRACE_S + _MARGIN_S
         answer: PolicyAnswered | None = await self._calls.reply(
             POLICY, partial(AskPolicy, state=state), timeout_s
         )
         verdict = answer.verdict if answer else Verdict(error=f"no answer within {timeout_s:g} s")
-        if self._told != (verdict.version, verdict.error):
-            self._told = verdict.version, verdict.error
+        if self._reported != (verdict.version, verdict.error):
+            self._reported = verdict.version, verdict.error
             if verdict.error:
                 text = f"{verdict.error}; {self._fallback} decides instead"
                 self._world.emit(EventKind.POLICY_FAILED, self._name, text, version=verdict.version)
@@ -111,7 +114,7 @@ class Adviser:
         return None if verdict.error else verdict
 
     def wishes(self, vms: Mapping[str, Instance], places: Mapping[str, Hosts]) -> Wishes:
-        """Those of the places of `vms` that are worth a move now."""
+        """Select the policy's placements that are worth a migration now."""
         now_s, wishes = self._world.now_s(), Wishes(self._name)
         away: dict[str, Hosts] = {}
         for name, hosts in places.items():
@@ -126,7 +129,7 @@ class Adviser:
         self._unmet = {name: why for name, why in self._unmet.items() if name in away}
         self._rests_s = {name: until_s for name, until_s in self._rests_s.items() if until_s > now_s}
         moves, large, near = 0, [], []
-        # In turns, so that places which cannot be had hold up no others.
+        # Round-robin, so that infeasible placements do not block the others.
         for name in sorted(away, key=lambda name: self._offered_s.get(name, -inf)):
             vm = vms[name]
             if not (hosts := self._allowed(vm, away[name])):
@@ -143,15 +146,15 @@ class Adviser:
         return wishes
 
     def _allowed(self, vm: Instance, hosts: Hosts) -> Hosts:
-        """The rule `near` would bring a VM back from another site, again and again."""
+        """Keep a VM with a `near` rule at its site. Otherwise the rule would keep migrating it back."""
         site = self._sites.get(vm.node or "")
         return tuple(host for host in hosts if self._sites[host] == site) if vm.spec.near_to else hosts
 
     def accepts(self, wishes: Wishes, vms: Mapping[str, Instance], plan: Plan, why: str) -> bool:
-        """Whether to carry out the plan that the solver found with the wishes; `why` it found none."""
+        """Whether to execute the solver's plan for the policy. `why` is the solver's error, if any."""
         asleep = {step.action.vm for step in plan.actions if isinstance(step.action, Suspend)}
         if any(isinstance(step.action, Resume) and step.action.vm in asleep for step in plan.actions):
-            why = "VMs would have to be suspended to make room"
+            why = "VMs would have to be suspended to free capacity"
         moves = [] if why else [step.action for step in plan.actions if isinstance(step.action, Migrate)]
         arrived = {move.vm for move in moves if move.destination in wishes.due.get(move.vm, ())}
         for name in arrived:
@@ -160,7 +163,7 @@ class Adviser:
         self._tell_unmet(
             [name for name in wishes.due if vms[name].node and name not in arrived],
             "room",
-            lambda name: why or f"rules or a lack of room keep it from {listed(wishes.due[name], 3)}",
+            lambda name: why or f"rules or a lack of capacity keep it from {listed(wishes.due[name], 3)}",
         )
         return not why
 
@@ -173,7 +176,7 @@ class Adviser:
 
 
 def _worth(vm: Instance, hosts: Hosts, wanted_s: float) -> Hosts:
-    """Large disks move only for a wish that has lasted as long as their move will."""
+    """The `hosts` worth a migration. With large disks, `wanted_s` must have reached the migration time."""
     if vm.replica in hosts and not move_cost(vm, vm.replica).large:
         return (vm.replica,) if move_cost(vm).worth_after_s > wanted_s else hosts
     return hosts if move_cost(vm).worth_after_s <= wanted_s else ()

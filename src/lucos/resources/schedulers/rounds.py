@@ -1,8 +1,8 @@
-"""One round of a scheduler that decides for many nodes: monitor, decide, plan, execute.
+"""One round of a scheduler that decides for many hosts: monitor, decide, plan, execute.
 
-The round asks all nodes for a snapshot. It plans for those that obey its partition and have nothing in
+The round asks all hosts for a snapshot. It plans for those that obey its partition and have nothing in
 flight. Every step has a timeout, so a round always ends. Where the scheduler's own decision leaves VMs on
-draining nodes, the round moves them although CPU is short: all of them, or else as many as can leave.
+draining hosts, the round moves them although CPU is short: all of them, or else as many as can leave.
 In the same way it resumes VMs that an earlier plan left suspended.
 """
 
@@ -35,19 +35,19 @@ from lucos.resources.repair_problem import (
 SOLVE_S_MIN = 0.5
 
 Decide = Callable[[dict[str, Snapshot]], Problem | Plan | None]
-"""Decides for these online nodes: a problem to solve, a plan to carry out, or nothing."""
+"""Decides for these online hosts: a problem to solve, a plan to carry out, or nothing."""
 Solving = Callable[[Problem], Reply[Solved | None]]
 Propose = Callable[[dict[str, Snapshot], Solving], Awaitable[Plan]]
-"""Comes before `Decide`, and may ask others. If its plan has actions, nothing else is decided."""
+"""An asynchronous step before `Decide`. If its plan has actions, `Decide` is skipped."""
 
 
 class RoundSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What schedulers that plan for many hosts at once have in common.
+    """Settings shared by the schedulers that plan for many hosts at once.
 
-    `snapshot_timeout_s`: wait for the hosts' loads.
-    `solve_s_max`: the most that the solver may take; in a drain two minutes at least.
-    `nodes_per_solve_s`: it may spend a second of one core for so many hosts.
-    `action_timeout_s`: how long a host may say nothing of an action, which itself may take any time.
+    `snapshot_timeout_s`: timeout for the hosts' load reports.
+    `solve_s_max`: solver timeout; at least two minutes in a drain.
+    `nodes_per_solve_s`: number of hosts for which the solver gets one second of one core.
+    `action_timeout_s`: timeout for a host's progress reports; the action itself has no time limit.
     `repair`: how much CPU stays free.
     """
 
@@ -66,7 +66,7 @@ class Outcome(StrEnum):
 
 
 class Result(msgspec.Struct, frozen=True):
-    """How a round ended. `silent` are the nodes that gave no snapshot, `text` says why it failed."""
+    """How a round ended. `silent` are the hosts that gave no snapshot, `text` says why it failed."""
 
     outcome: Outcome
     snapshots: dict[str, Snapshot]
@@ -144,7 +144,7 @@ class Round:
             self._execution.nodes_died(nodes)
 
     def stop(self) -> None:
-        """Start nothing more, because another node has taken over. `ended` is not called."""
+        """Start nothing more, because another host has taken over. `ended` is not called."""
         self._over = True
         if self._execution is not None:
             self._execution.abandon()
@@ -178,7 +178,7 @@ class Round:
             self._decided()
 
     async def _proposed(self, propose: Propose) -> None:
-        # Little work: wishes that cannot all be met would use up any budget, while violations wait.
+        # A small budget: infeasible soft rules would exhaust any budget while violations wait.
         plan = await propose(self._awake, lambda problem: Reply(partial(self._ask, problem, SOLVE_S_MIN)))
         if self._over:
             return
@@ -229,7 +229,7 @@ class Round:
             self._carry_out(solution.plan)
 
     def _without_plan(self, why: str) -> None:
-        """`why` is empty if the plan has no actions."""
+        """Fall back to a drain, or end the round. `why` is empty if the plan had no actions."""
         if self._drains == 1:
             self._stuck = why
         if self._drains < 2 and may_overload(self._awake):
@@ -279,7 +279,7 @@ class Round:
 
 
 class Allegiance:
-    """The partition that this host obeys. It changes only after that partition's moves have ended."""
+    """The partition that this host obeys. It changes only after that partition's migrations have ended."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -288,7 +288,7 @@ class Allegiance:
         self.partition = ""
 
     def pledge(self, partition: str) -> None:
-        """Obey `partition` ("": nobody) as soon as the moves of the one obeyed now have ended."""
+        """Obey `partition` ("": nobody) as soon as the migrations of the one obeyed now have ended."""
         self._wanted = partition
         if self._wanted != self.partition and not self._in_flight.get(self.partition):
             self.partition = self._wanted

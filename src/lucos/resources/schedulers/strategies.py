@@ -1,13 +1,13 @@
 """The schedulers by name, for agents and the simulator alike.
 
-A scheduler is the actor `SCHEDULER` of each node.
+A scheduler is the actor `SCHEDULER` of each host.
 `tests/resources/schedulers/test_duties.py` checks its duties:
 
-- It ends each `Violation` that its host reports, if other hosts have room: an overload, a broken rule, a
+- It ends each `Violation` that its host reports, if other hosts have capacity: an overload, a broken rule, a
   drain, or a VM that a plan left suspended.
 - It moves no VM with large disks for a load that has not lasted `MoveCost.worth_after_s`. Hosts mark the VMs
-  that their overload is too short for as `anchored`, and `repair.repair_problem` keeps those in place.
-- It empties a draining host also when the others lack CPU, with `repair.drain_problem`.
+  that their overload is too short for as `anchored`, and `repair_problem` keeps those in place.
+- It empties a draining host also when the others lack CPU, with `drain_problem`.
 - Otherwise it emits `violation.unresolved` for that host, with `nowhere` if no reachable host can help.
 - It moves VMs by sending `Execute` to host actors, as `Execution` does for a plan. A host accepts orders only
   from users and from the partition that its scheduler has `Granted`, so two plans never meet on a host.
@@ -62,13 +62,13 @@ class SchedulerSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
 
     @property
     def own_policy(self) -> str:
-        """The name of the administrator's own policy; empty if none is in use."""
+        """The name of the custom policy; empty if none is in use."""
         name = self.queue.policy.policy if self.strategy == "queue" else self.strategy
         return name if is_policy(name) else ""
 
     @property
     def view_min(self) -> int:
-        """For how many hosts each view needs room. The leader of the queue asks only those in its view."""
+        """The minimum size of the membership view. The queue's leader asks only the hosts in its view."""
         return QUEUE_HOSTS_MAX if self.strategy == "queue" else 0
 
     def membership(self, usual: MembershipSettings) -> MembershipSettings:
@@ -90,7 +90,7 @@ STRATEGIES: dict[str, Callable[[World, Any], Actor]] = {
     "threshold": Threshold,
     "none": Nobody,
 }
-"""Each takes the settings that `SchedulerSettings` has under its name, if there are any."""
+"""Scheduler factories. Each takes the field of `SchedulerSettings` with its name, if there is one."""
 
 
 def make_scheduler(world: World, settings: SchedulerSettings) -> Actor:

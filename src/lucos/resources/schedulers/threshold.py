@@ -30,12 +30,12 @@ Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
 class ThresholdSettings(LoopSettings, frozen=True, forbid_unknown_fields=True):
-    """[scheduler.threshold]: thresholds of CPU load, to compare others with.
+    """[scheduler.threshold]: static CPU thresholds, a baseline for comparisons.
 
-    `period_s`: pause between two looks at all hosts.
-    `controller`: the host that is asked first to decide; empty: any.
+    `period_s`: interval between two checks of all hosts.
+    `controller`: the preferred controller host; empty: any.
     `upper`: VMs leave a host above this share of its CPU, and no host is filled beyond it.
-    `lower`: hosts below this share are emptied; 0: none is.
+    `lower`: hosts below this share are emptied; 0: never.
     """
 
     upper: Share = 0.8
@@ -87,12 +87,12 @@ def _needs_solver(snapshot: Snapshot) -> bool:
 
 
 def _cheapest(vm: Instance) -> tuple[bool, float, str]:
-    """VMs with the rule `near` leave last."""
+    """Sort key: the least data to copy first. VMs with a `near` rule come last."""
     return bool(vm.spec.near_to), move_cost(vm, vm.replica).copied_mib, vm.spec.id
 
 
 class _Moves:
-    """The moves of one round. Room that a move frees is not reused, so all can start at once."""
+    """The migrations of one round. Freed capacity is not reused, so all can start at once."""
 
     def __init__(
         self, snapshots: dict[str, Snapshot], settings: ThresholdSettings, lasted_s: dict[str, float]
@@ -116,7 +116,7 @@ class _Moves:
         self._actions: list[PlannedAction] = []
 
     def share(self, host: str) -> float:
-        """The share of its CPU that a host uses after the planned moves."""
+        """The share of its CPU that a host uses after the planned migrations."""
         return self._cpu_pct[host] / self._capacity[host].cpu_pct
 
     def relieve(self) -> None:
@@ -150,7 +150,7 @@ class _Moves:
                 used = others
 
     def _worth(self, vm: Instance, host: str, others: set[str]) -> set[str]:
-        """Those of `others` to which the load of `host` is worth a move of this VM."""
+        """The hosts in `others` for which the load of `host` has lasted long enough to migrate `vm`."""
         if not vm.anchored:
             return set() if host in self._deferred else others
         lasted_s = self._lasted_s.get(host, 0.0)
@@ -160,7 +160,7 @@ class _Moves:
         return others & {vm.replica} if move_cost(vm, vm.replica).worth_after_s <= lasted_s else set()
 
     def _best(self, vm: Instance, hosts: Iterable[str]) -> str:
-        """Of the hosts that stay within the threshold, that of its replica, or else the fullest; or ""."""
+        """A destination that stays within the threshold: the replica host, else the fullest; "" if none."""
         fitting = []
         for host in hosts:
             if self._nodes[host].refusal(vm.spec.ve):

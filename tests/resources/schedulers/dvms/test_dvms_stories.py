@@ -23,7 +23,7 @@ Wants = dict[str, list[tuple[float, int]]]
 
 
 def quiet_luc(wants: Wants) -> tuple[SimulatedLuc, Laws]:
-    """A LUC without jitter, whose hosts ask along the ring; VMs `ve.h1a`, `ve.h1b`.. are up and calm."""
+    """A cluster without jitter, whose hosts ask along the ring; VMs `ve.h1a`, `ve.h1b`.. are up and calm."""
     network = Network(local=Link(1.0, 0.0), between=Link(20.0, 0.0))
     ring = SchedulerSettings(dvms=DvmsSettings(variant="ring"))
     size = Resources(100.0, 4096.0)

@@ -96,7 +96,7 @@ def test_one_that_never_fits_waits_and_the_others_pass_it() -> None:
     story.submit("huge", BUSY, memory_mib=5000)
     story.submit("small", BUSY)
     story.until_event("vjob.finished", "small")
-    assert story.rows()["huge"].why == "it does not fit on these nodes even when they are empty"
+    assert story.rows()["huge"].why == "it does not fit on these hosts even when they are empty"
     story.check()
 
 

@@ -1,1 +1,1 @@
-"""Workflows on data disks, CDs, and volumes that are set aside."""
+"""Workflows on data disks, CDs, and volumes in the trash."""

@@ -12,7 +12,7 @@ from lucos.environments.context import Luc
 from lucos.environments.messages import ChangeCd
 from lucos.environments.name_lookup import find_ve, instances_of, locations, resolve_vm, ve_of
 from lucos.environments.ownership import check_own
-from lucos.environments.workflows.disks.data_disks import TELLING_S, look_up, record_change
+from lucos.environments.workflows.disks.data_disks import SET_SPEC_S, look_up, record_change
 from lucos.model import Outcome
 from lucos.model.events import EventKind
 
@@ -32,7 +32,7 @@ async def change_cd(luc: Luc, request: ChangeCd) -> tuple[Outcome, ...]:
         if node := locations(survey).get(vm, ""):
             now = instances_of(survey)[vm].spec
             order = partial(SetSpec, spec=replace(now, cdroms=changed(now.cdroms)))
-            answer = await luc.ask_host(node, order, TELLING_S)
+            answer = await luc.ask_host(node, order, SET_SPEC_S)
             if not answer.ok:
                 raise from_wire(answer.kind, answer.error, f"luc info {vm} shows its CDs")
         elif vm not in ve.off:

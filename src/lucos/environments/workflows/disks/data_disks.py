@@ -61,7 +61,7 @@ from lucos.volumes.records import change, finish_tasks, read_named
 from lucos.volumes.records import look_up as look_up_images
 from lucos.volumes.transfers import wait_stored
 
-TELLING_S = 40.0
+SET_SPEC_S = 40.0
 STORE_S = 60.0
 UNSURE = (ErrorKind.OPERATION_FAILED, ErrorKind.UNREACHABLE)
 """Kinds of error after which the host may still have carried out the order."""
@@ -92,7 +92,7 @@ async def _left_over(luc: Luc, disk: DataDisk) -> str:
             if lineage
             else (await look_up_images(luc.calls, [disk.kept])).images[disk.kept].version
         ):
-            return f"it has the data that an earlier LUC left; luc disk rm {disk.name} removes that"
+            return f"it has the data that an earlier cluster left; luc disk rm {disk.name} removes that"
     return ""
 
 
@@ -235,7 +235,7 @@ async def _set_disks(
         await check_ended(luc, survey, ve, [vm], "repeat this", ended="lost")
         return "", None
     now = replace(instances_of(survey)[vm].spec, disks=disks)
-    return where[vm], await luc.ask_host(where[vm], partial(SetSpec, spec=now), TELLING_S)
+    return where[vm], await luc.ask_host(where[vm], partial(SetSpec, spec=now), SET_SPEC_S)
 
 
 # --- Commands on detached disks -------------------------------------------------------------------------
@@ -266,7 +266,7 @@ async def _remove(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
 
 
 async def _check_stored(luc: Luc, disk: DataDisk) -> None:
-    """Wait until the store has a disk that no VM runs with. Raises `Refused` if it cannot get it."""
+    """Wait until an unused disk is uploaded to the store. Raises `Refused` if the upload is impossible."""
 
     def tell(_name: str, progress: str) -> None:
         luc.world.emit(EventKind.VM_PROGRESS, disk.name, progress)

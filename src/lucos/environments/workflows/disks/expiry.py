@@ -1,7 +1,7 @@
-"""Deletes what has been set aside for long enough, after an event that says so.
+"""Deletes volumes from the trash when their retention ends, after a warning event.
 
-No clock is asked for the date. A host adds an hour to a record that it has seen unchanged for an hour. So a
-wrong clock, or several hosts that count at once, delete nothing early.
+Wall-clock time is not used. A host adds an hour to a record that it has seen unchanged for an hour. So
+neither a wrong clock nor concurrent counting on several hosts deletes a volume early.
 """
 
 from __future__ import annotations
@@ -28,25 +28,25 @@ from lucos.volumes.transfers import notify
 
 STEP_S = 3600.0
 TEND_S = 600.0
-"""How often one host of the LUC looks at all records."""
+"""Interval at which one host of the cluster scans all volume records."""
 WARNING_SHARE = 1 / 14
 
 
 class Expiry:
-    """Part of the environments tracker."""
+    """Expires volumes in the trash, and undo records. Runs in the environments tracker."""
 
     def __init__(self, luc: Luc, settings: VolumeSettings) -> None:
         self._luc = luc
         self._settings = settings
-        self._seen: dict[str, tuple[float, float]] = {}  # `_stay` or key -> its `kept_s`, since when
+        self._seen: dict[str, tuple[float, float]] = {}  # `_trash_key` or key -> its `kept_s`, since when
         self._busy = False
 
     async def tend(self, full: str) -> None:
-        """`full` names a host that needs room."""
+        """Run one expiry pass. `full` names a host that needs free space."""
         if self._busy:
             return
         self._busy = True
-        with suppress(LucError):  # the next round goes on
+        with suppress(LucError):  # the next pass retries
             await self._tend(full)
         with suppress(LucError):
             await release_pins(self._luc.calls)
@@ -58,7 +58,7 @@ class Expiry:
         aside = [
             (name, v) for name, each in lineages.items() for v in each.aside if v.state is VolumeState.ASIDE
         ]
-        known = {*undos, *(_stay(volume) for _, volume in aside)}
+        known = {*undos, *(_trash_key(volume) for _, volume in aside)}
         self._seen = {key: seen for key, seen in self._seen.items() if key in known}
         for lineage in (each for each in lineages.values() if each.tasks):
             with suppress(LucError):  # others must not wait for it
@@ -70,7 +70,7 @@ class Expiry:
             return
         needed = await checkpoints.needed_volumes(calls)
         store_full = any(v.undoable for _, v in aside) and (await look_up(calls, ())).full
-        doomed: dict[str, list[str]] = {}
+        to_delete: dict[str, list[str]] = {}
         for name, volume in aside:
             if volume.id in needed or self._settings.limit_s(volume) == inf:
                 continue
@@ -78,16 +78,19 @@ class Expiry:
                 continue
             crowded = full in volume.hosts or (store_full and volume.stored)
             if crowded and volume.undoable and not volume.wanted:
-                why = "to make room"
-            elif self._is_due(_stay(volume), volume.kept_s) and await self._age(name, volume):
+                why = "to free space"
+            elif self._is_due(_trash_key(volume), volume.kept_s) and await self._age(name, volume):
                 why = f"after {lasted(volume.kept_s + STEP_S)}"
             else:
                 continue
             self._luc.world.emit(
-                EventKind.VOLUME_DELETED, name, f"{volume.id}, once {said(name)}, goes {why}", id=volume.id
+                EventKind.VOLUME_DELETED,
+                name,
+                f"{volume.id}, once {said(name)}, is deleted {why}",
+                id=volume.id,
             )
-            doomed.setdefault(name, []).append(volume.id)
-        await delete_volumes(self._luc, doomed)
+            to_delete.setdefault(name, []).append(volume.id)
+        await delete_volumes(self._luc, to_delete)
         for lineage in lineages.values():
             if any(volume.state is not VolumeState.ASIDE for volume in lineage.aside):
                 notify(self._luc.world, lineage)
@@ -99,7 +102,7 @@ class Expiry:
         return now_s >= self._seen[key][1] + STEP_S
 
     async def _age(self, name: str, volume: Volume) -> bool:
-        """Add a step to a volume's time. Returns whether it is over."""
+        """Add `STEP_S` to a volume's time in the trash. Returns whether its retention has ended."""
         limit_s, kept_s = self._settings.limit_s(volume), volume.kept_s + STEP_S
         if volume.warned and kept_s >= limit_s:
             return True
@@ -115,12 +118,12 @@ class Expiry:
             )
 
         await change(self._luc.calls, name, older)
-        self._is_due(_stay(volume), kept_s)
+        self._is_due(_trash_key(volume), kept_s)
         if warned and not volume.warned:
             left = lasted(max(limit_s - kept_s, STEP_S))
             back = f"if {listed(volume.removed)} joins again, " if volume.removed else ""
             keep = f"{back}luc disk recover {volume.id} keeps it"
-            text = f"{volume.id}, once {said(name)}, goes in {left}; {keep}"
+            text = f"{volume.id}, once {said(name)}, expires in {left}; {keep}"
             self._luc.world.emit(EventKind.VOLUME_EXPIRING, name, text, id=volume.id)
         return False
 
@@ -134,7 +137,7 @@ class Expiry:
 
 
 def _is_needed(lineage: Lineage, volume: Volume) -> bool:
-    """Whether a disk that lost may be the best copy that is left, or have the rest of one that moved on."""
+    """Whether a superseded disk may be the best remaining copy, or hold data that a migrated disk lacks."""
     if volume.why is not Why.LOST:
         return False
     others = (v for v in lineage.volumes if v.partial and v.hosts and v.state is not VolumeState.DELETED)
@@ -146,8 +149,8 @@ def _is_needed(lineage: Lineage, volume: Volume) -> bool:
     return moved_on or (lineage.current is not None and lineage.current.state is VolumeState.LOST)
 
 
-def _stay(volume: Volume) -> str:
-    """A volume that comes back and is set aside again begins with a new count."""
+def _trash_key(volume: Volume) -> str:
+    """The key of one stay in the trash. The count restarts if a volume is recovered and trashed again."""
     return f"{volume.id} {volume.undo}"
 
 

@@ -1,4 +1,4 @@
-"""Commands on volumes that are set aside: bring one back, delete some."""
+"""Commands that recover or delete volumes in the trash."""
 
 from __future__ import annotations
 
@@ -62,12 +62,10 @@ async def manage_aside(luc: Luc, request: ManageAside) -> tuple[Outcome, ...]:
     if request.id not in kept:
         image = request.id + OF_ASIDE
         if request.verb == "rm" and (await look_up(luc.calls, [image])).images[image].version:
-            await change_image(luc.calls, ImageTask(Verb.REMOVE, image))  # an earlier LUC has set it aside
-            return (Outcome(request.id, True, note="a disk of an earlier LUC"),)
+            await change_image(luc.calls, ImageTask(Verb.REMOVE, image))  # an earlier cluster's trash
+            return (Outcome(request.id, True, note="a disk of an earlier cluster"),)
         error = unknown("disk", request.id, [*await read_disks(luc), *kept])
-        raise UnknownObject(
-            error.message, hint=f"{error.hint}; luc disk ls --set-aside lists those set aside"
-        )
+        raise UnknownObject(error.message, hint=f"{error.hint}; luc disk ls --set-aside lists the trash")
     name, volume = kept[request.id]
     if request.verb == "rm":
         if not volume.why:
@@ -77,7 +75,7 @@ async def manage_aside(luc: Luc, request: ManageAside) -> tuple[Outcome, ...]:
             await delete_volumes(luc, {name: [volume.id]})
         return (Outcome(volume.id, True, note=said(name)),)
     if not volume.why:
-        raise Refused(f"{volume.id} is {said(name)}, and is not set aside", hint="luc disk ls --set-aside")
+        raise Refused(f"{volume.id} is {said(name)}, and is not in the trash", hint="luc disk ls --set-aside")
     return (await _recover(luc, name, volume, request),)
 
 
@@ -94,7 +92,7 @@ async def _check_unused(luc: Luc, name: str) -> None:
 
 
 async def _recover(luc: Luc, name: str, volume: Volume, request: ManageAside) -> Outcome:
-    """Make a volume the new data `disk`, or without one give it its name again."""
+    """Recover a volume as the new data `disk`, or by default under its former name."""
     disk = request.disk or (name.removesuffix(OF_DISK) if name.endswith(OF_DISK) else "")
     vm, started = name, ""
     if disk:
@@ -112,7 +110,7 @@ async def _recover(luc: Luc, name: str, volume: Volume, request: ManageAside) ->
 
 
 async def _recover_for_vm(luc: Luc, vm: str, name: str, volume: Volume, *, restart: bool) -> str:
-    """Give a volume back to `vm`. Returns words on the VM, if it had to be shut down."""
+    """Recover a volume for `vm`. Returns a note on the VM's state if the VM had to be shut down."""
 
     async def is_off(*, must: bool) -> bool:
         survey = await luc.survey(ve_of(vm))
@@ -130,14 +128,14 @@ async def _recover_for_vm(luc: Luc, vm: str, name: str, volume: Volume, *, resta
         return vm in ve.off
 
     await is_off(must=not restart)
-    await fetch(luc, {name: volume})  # the VM runs on meanwhile
+    await fetch(luc, {name: volume})  # the VM keeps running meanwhile
     if ran := not await is_off(must=not restart):
         for outcome in await manage(luc, ManageVms(0, "finish", vm)):
             if not outcome.ok:
                 raise Refused(f"{vm} did not stop: {outcome.error}", hint="luc ps shows its state")
     async with luc.lock(ve_of(vm)):
         await is_off(must=True)
-        await bring_back(luc, name, volume.id, replaces=True)
+        await recover_volume(luc, name, volume.id, replaces=True)
     if not ran:
         return ""
     try:
@@ -157,7 +155,7 @@ async def _recover_as_disk(luc: Luc, name: str, volume: Volume, disk: DataDisk) 
         raise AlreadyExists(f"there is a disk {disk.name} already", hint="choose another name")
     await mark_busy(luc, disk.name, "recover")
     if disk.kept == name:
-        await bring_back(luc, name, volume.id, replaces=True)
+        await recover_volume(luc, name, volume.id, replaces=True)
     else:
         await finish_tasks(
             luc.calls, await change(luc.calls, disk.kept, lambda it: it.revert(volume.image, Why.REPLACED))
@@ -166,7 +164,7 @@ async def _recover_as_disk(luc: Luc, name: str, volume: Volume, disk: DataDisk) 
 
 
 async def fetch(luc: Luc, volumes: Mapping[str, Volume]) -> None:
-    """Wait until the store has these volumes, which are set aside. Raises `Refused` if it cannot get one."""
+    """Wait until these volumes in the trash are uploaded to the store. Raises `Refused` if one cannot be."""
 
     def tell(name: str, progress: str) -> None:
         luc.world.emit(EventKind.VM_PROGRESS, name, progress)
@@ -196,7 +194,7 @@ async def fetch(luc: Luc, volumes: Mapping[str, Volume]) -> None:
 
 
 async def _want(luc: Luc, volumes: Mapping[str, Volume]) -> None:
-    """Begin the time of these volumes again, so that they do not go while they are fetched."""
+    """Restart the retention of these volumes, so that they do not expire during the upload."""
 
     def wanted(lineage: Lineage) -> Lineage:
         volume = lineage.find(volumes[lineage.name].id)
@@ -220,8 +218,8 @@ def _stored(lineage: Lineage, volume_id: str) -> Volume:
     raise Refused(f"{volume_id}, once {said(lineage.name)}, {why}", hint="luc disk ls --set-aside")
 
 
-async def bring_back(luc: Luc, name: str, volume_id: str, *, replaces: bool) -> None:
-    """Give a volume that is set aside its name again. It `replaces` one that no VM may run with."""
+async def recover_volume(luc: Luc, name: str, volume_id: str, *, replaces: bool) -> None:
+    """Recover a volume from the trash under its name. If it `replaces` a volume, no VM may be using that."""
 
     def step(lineage: Lineage) -> Lineage:
         if lineage.current and not replaces:
@@ -233,15 +231,15 @@ async def bring_back(luc: Luc, name: str, volume_id: str, *, replaces: bool) -> 
     await finish_tasks(luc.calls, lineage)
 
 
-async def delete_volumes(luc: Luc, doomed: Mapping[str, Collection[str]], *, spare: bool = False) -> None:
-    """Delete volumes that are set aside, given by name and ids.
+async def delete_volumes(luc: Luc, to_delete: Mapping[str, Collection[str]], *, spare: bool = False) -> None:
+    """Delete volumes from the trash, given by name and ids.
 
-    `spare` those that checkpoints need, and those of which a removed host has more.
+    With `spare`, keep the volumes that checkpoints need or that have more data on a removed host.
     """
     needed = await checkpoints.needed_volumes(luc.calls) if spare else {}
-    lineages = await read_named(luc.calls, doomed)
+    lineages = await read_named(luc.calls, to_delete)
     going = {
-        n: {v.id for v in it.aside if v.id in doomed[n] and not (spare and (v.id in needed or v.removed))}
+        n: {v.id for v in it.aside if v.id in to_delete[n] and not (spare and (v.id in needed or v.removed))}
         for n, it in lineages.items()
     }
     for key in sorted(

@@ -1,4 +1,4 @@
-"""A fleet starts in rounds: all VMs are placed and tried, then those that failed, on other hosts."""
+"""Deploys a fleet in rounds: first all VMs are placed and started, then failed VMs are retried elsewhere."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ async def _deploy(luc: Luc, fleet: Fleet) -> tuple[Outcome, ...]:
 
 
 async def _place(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> dict[str, str]:
-    """Hosts for those of its VMs that run nowhere, in the order of its file."""
+    """Choose hosts for the VE's VMs that are not running, in the order of the VE file."""
     posed = await luc.placer.start(survey, ve)
     steps = solution_of(*posed, f"{ve.name} cannot be placed").plan.actions
     nodes = {step.action.vm: step.action.node for step in steps if isinstance(step.action, Boot)}
@@ -134,7 +134,7 @@ async def _rounds(
 
 
 async def _take_over(luc: Luc, ve: VirtualEnvironment, rolling: RollingStart) -> bool:
-    """Leased VMs of a lost host are known to stand still once its lease is over. Whether there were any."""
+    """Free the leased VMs of a lost host once its lease has expired. Returns whether there were any."""
     leased = [vm.id for vm in ve.vms if vm.leased and vm.id in rolling.unsure]
     if leased:
         await luc.calls.pause(ownership.FREE_S)
@@ -148,7 +148,7 @@ async def _take_over(luc: Luc, ve: VirtualEnvironment, rolling: RollingStart) ->
 async def _elsewhere(
     luc: Luc, survey: Surveyed, ve: VirtualEnvironment, rolling: RollingStart, left: Sequence[VmSpec]
 ) -> dict[str, str]:
-    """Other hosts for as many of the VMs that are `left` as have room; the same ones if there is no other."""
+    """Place as many `left` VMs as fit on hosts not tried yet; on the same hosts if there is no other."""
     hosts, running = survey.snapshots.keys(), locations(survey)
     failing = {node for node in hosts if rolling.strikes[node] >= STRIKES}
     if failing == hosts:
@@ -185,7 +185,7 @@ def _outcome(rolling: RollingStart, spec: VmSpec) -> Outcome:
     if rolling.interrupted:
         return Outcome(vm, False, error=INTERRUPTED)
     return Outcome(
-        vm, False, error=tries or "not tried: no host that works has room, or there is no VM to clone"
+        vm, False, error=tries or "not tried: no working host has capacity, or there is no VM to clone"
     )
 
 

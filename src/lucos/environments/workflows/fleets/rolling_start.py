@@ -33,7 +33,7 @@ from lucos.model.events import EventKind
 from lucos.model.ve.fleet import Fleet
 from lucos.resources import ownership
 from lucos.resources.messages import Execute, Executed
-from lucos.resources.plan_execution import AGAIN_S
+from lucos.resources.plan_execution import RESEND_S
 
 # Give up on a host after this many failures in a row, and on an image after this many without a success.
 STRIKES = 2
@@ -143,7 +143,7 @@ class RollingStart:
         order = partial(Execute, action=action, cause=CAUSE, spec=spec, image=image, overbook=True)
         exists = False
         try:
-            await self._ask(vm, order, AGAIN_S)
+            await self._ask(vm, order, RESEND_S)
             exists = True
             if not self._rollout.agent:
                 await self._luc.calls.pause(BLIND_BOOT_S)

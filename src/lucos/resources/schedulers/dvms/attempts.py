@@ -34,12 +34,15 @@ class Concession(IntEnum):
 
 
 class Attempts(msgspec.Struct):
-    """The solver only makes first tries while a partition can grow: one more host solves most problems."""
+    """The escalation state of a partition's search.
+
+    While the partition can grow, the solver makes only quick tries: one more host solves most problems.
+    """
 
     settings: DvmsSettings
     snapshots: dict[str, Snapshot] = {}
-    for_others: Plan = Plan()  # direct moves that relieve other members, but not the initiator
-    direct: bool = False  # the rules of these VMs allow direct moves
+    for_others: Plan = Plan()  # direct migrations that relieve other members, but not the initiator
+    direct: bool = False  # the rules of these VMs allow direct migrations
     woken: bool = False  # hosts in standby may be used
     thorough: bool = False
     barely: str = ""  # why the full relief failed; set once the relief margin is dropped
@@ -87,7 +90,7 @@ class Attempts(msgspec.Struct):
         return self.concede("")
 
     def concede(self, why: str) -> bool:
-        """Go on to the next concession, as the last try failed for `why`. False if there is none."""
+        """Advance to the next concession, as the last try failed for `why`. False if there is none."""
         self.stuck = self.stuck or why
         if self.concession is Concession.BOTH or not may_overload(self.snapshots):
             return False

@@ -1,4 +1,4 @@
-"""Backoff before a node starts a partition. Each costs other nodes time, and retries mostly fail."""
+"""Backoff before a host starts a partition. Each costs other hosts time, and retries mostly fail."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from lucos.resources.schedulers.dvms.settings import DvmsSettings
 _GIVES_WAY_MAX = 16
 
 
-class Pauses:
+class Backoff:
     def __init__(self, world: World, settings: DvmsSettings) -> None:
         self._world = world
         self._settings = settings
@@ -32,11 +32,11 @@ class Pauses:
         self._settled_s = self._world.now_s() + self._settings.cooldown_s
 
     def after_own(self, how: Dissolve, members: int) -> None:
-        """Set the backoff after the end of a partition that this node initiated."""
+        """Set the backoff after the end of a partition that this host initiated."""
         settings, now_s = self._settings, self._world.now_s()
         self._gave_way = 0
         if how.purpose is Purpose.EMPTY:
-            # Emptying is not urgent, so a long backoff leaves the nodes free for overloads.
+            # Emptying is not urgent, so a long backoff leaves the hosts free for overloads.
             self._not_before_s = now_s + settings.empty_backoff_s * (0.5 + self._world.random.random())
             return
         if how.solved:
@@ -50,24 +50,24 @@ class Pauses:
         self._not_before_s = now_s + wait_s
 
     def after_search(self, members: int) -> None:
-        """Wait after another node's partition has searched `members` hosts for room."""
+        """Wait after another host's partition has searched `members` hosts for capacity."""
         wait_s = min(self._least_s(members), self._settings.backoff_max_s)
         self._settled_s = max(self._settled_s, self._world.now_s() + wait_s)
 
     def after_crowd(self, *, violated: bool) -> None:
-        """Wait while many nearby hosts search for room, but not too often in a row if overloaded."""
+        """Wait while many nearby hosts search for capacity, but not too often in a row if overloaded."""
         self._gave_way = self._gave_way + 1 if violated else 0
         if self._gave_way <= _GIVES_WAY_MAX:
             self.after_search(self._settings.members_max)
 
     def after_full(self, how: Dissolve, members: int, *, violated: bool) -> None:
-        """Wait after another node's partition found no room. `violated`: this node is overloaded too."""
+        """Wait after another host's partition found no capacity. `violated`: this host is overloaded too."""
         now_s, longest_s = self._world.now_s(), self._settings.backoff_max_s
         if not violated:
-            # A search of its own would find no room either.
+            # A search of its own would find no capacity either.
             self.after_search(members)
             return
-        # That partition would have relieved this node too, so its initiator retries for both.
+        # That partition would have relieved this host too, so its initiator retries for both.
         wait_s = longest_s * (1.0 + self._world.random.random())
         paused, self._not_before_s = now_s < self._not_before_s, now_s + wait_s
         if not paused:

@@ -1,4 +1,4 @@
-"""Most overloads need no solver: VMs move straight to hosts that have room for them."""
+"""Most overloads need no solver: VMs move straight to hosts that have capacity for them."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ _RUNNING = VmState.RUNNING
 _HOLDING = (_RUNNING, VmState.PAUSED)
 # Tolerance for rounding errors in sums of loads.
 _ROUNDING_PCT = 1e-3
-# A move that leaves its host overloaded must end this share of the overload.
+# A migration that leaves its host overloaded must end this share of the overload.
 _WORTH = 0.2
 
 
 class Direct(NamedTuple):
-    """`plan` relieves each host that direct moves can relieve. All its moves can start at once.
+    """`plan` relieves each host that direct migrations can relieve. All its migrations can start at once.
 
     `needed_pct` is 0 if the initiator is among them. Otherwise a further host needs that much free CPU to
     help.
@@ -33,7 +33,7 @@ class Direct(NamedTuple):
 
 
 class _Host:
-    """A member, with the moves planned so far. It is `plain` if only its CPU can be a reason to move VMs."""
+    """A member with its planned migrations. It is `plain` if only its CPU can be a reason to move VMs."""
 
     def __init__(self, snapshot: Snapshot, policy: RepairPolicy) -> None:
         self.node: Node = snapshot.node
@@ -97,7 +97,7 @@ class _Host:
 
 
 def free_pct(room: Room, policy: RepairPolicy) -> float:
-    """The CPU that a host has for newcomers; below 0, what must leave it."""
+    """The CPU that a host has free for incoming VMs; if negative, the load that must leave the host."""
     if room.load_pct > room.capacity_pct:
         return room.capacity_pct * policy.relief - room.load_pct
     return max(room.capacity_pct * (1.0 - policy.headroom) - room.load_pct + _ROUNDING_PCT, 0.0)
@@ -135,13 +135,13 @@ def direct_moves(
 
 
 def _relieve(source: _Host, goals: list[_Host], *, partly: bool) -> list[tuple[Instance, _Host]]:
-    """Moves that end the overload, or none unless `partly`. Unplaced VMs stay in `source.vms`."""
+    """Migrations that end the overload, or none unless `partly`. Unplaced VMs stay in `source.vms`."""
     source.vms = [vm for vm in source.vms if vm.demand.cpu_pct > 0.0]
     moves: list[tuple[Instance, _Host]] = []
     lacked_pct = source.load_pct - source.room_pct
 
     def cost(move: tuple[Instance, _Host]) -> tuple[bool, float, float, float]:
-        """Whether it leaves its users, the overload left, what is copied, and the hosts' imbalance."""
+        """Sort key: whether a `near` VM leaves its site, overload left, MiB copied, load imbalance."""
         vm, goal = move
         demand = vm.demand
         left_pct = source.load_pct - demand.cpu_pct

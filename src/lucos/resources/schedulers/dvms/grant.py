@@ -1,4 +1,4 @@
-"""A node's grant: its membership in one partition."""
+"""A host's grant: its membership in one partition."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Phase(StrEnum):
 
 
 class Grant(msgspec.Struct):
-    """The partition that this node belongs to. `expires_s` applies to members, not to the leader."""
+    """The partition that this host belongs to. `expires_s` applies to members, not to the leader."""
 
     isp: Isp
     version: int
@@ -30,7 +30,7 @@ class Grant(msgspec.Struct):
 
 
 class Versions(dict[Isp, int]):
-    """The highest version of each ISP that this node has seen lately."""
+    """The highest version of each ISP that this host has seen lately."""
 
     def remember(self, isp: Isp, version: int) -> None:
         self[isp] = max(version, self.pop(isp, 0))

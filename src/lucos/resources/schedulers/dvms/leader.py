@@ -49,7 +49,7 @@ from lucos.resources.schedulers.dvms.steps import Deadline, Step, Tracker, betwe
 
 
 class Leader:
-    """One node's leadership of one ISP; dropped when a newcomer takes over or the partition ends."""
+    """One host's leadership of one ISP; dropped when a newcomer takes over or the partition ends."""
 
     def __init__(self, tracker: Tracker, visit: Visit) -> None:
         self._tracker = tracker
@@ -90,7 +90,7 @@ class Leader:
     # --- growing ------------------------------------------------------------------------------------
 
     def advance(self) -> None:
-        """Visit the next node. If none is left, wait for the blocking partitions or give up."""
+        """Visit the next host. If none is left, wait for the blocking partitions or give up."""
         if self._detour:
             self._detour = False
             self.version += 1
@@ -110,7 +110,7 @@ class Leader:
         elif self._tried.for_others.actions:
             self._agree(self._tried.for_others)
         elif self._route.full and (self._asked <= FEW or self._route.spare_pct >= self._tried.lack_pct):
-            # No direct move helps. The solver may make room on hosts that have none.
+            # No direct migration helps. The solver may free capacity on hosts that have none.
             self._route.full, self._route.everyone = (), True
             self.advance()
         elif full:
@@ -199,7 +199,7 @@ class Leader:
     # --- taking over -----------------------------------------------------------------------------------
 
     def take_over(self, before: str, *, full: bool) -> None:
-        """Take the lead. Pass it on at once if this node is `full`, or the next try needs more members."""
+        """Take the lead. Pass it on at once if this host is `full`, or the next try needs more members."""
         early = self.purpose is Purpose.RELIEVE and between_tries(len(self.members))
         if not (full if self._route.needed_pct else early):
             self.collect()
@@ -242,7 +242,7 @@ class Leader:
             self._route.visited.update(dict.fromkeys(silent))
         self.step = Step.SOLVING
         relieving = self.purpose is Purpose.RELIEVE
-        # Where room is scarce, any move that helps is better than a longer search.
+        # Where capacity is scarce, any move that helps is better than a longer search.
         scarce = self._asked >= FEW
         replicas = (
             vm.replica for vm in snapshots[initiator].instances if favours_replica(vm) and not vm.stays
@@ -275,7 +275,7 @@ class Leader:
             self._ask_solver()
 
     def _without_plan(self, why: str) -> None:
-        """No plan with these nodes: wake those in standby if there are any, else grow."""
+        """No plan with these hosts: wake those in standby if there are any, else grow."""
         self._reasons = why
         if self.purpose is Purpose.RELIEVE and self._tried.wake():
             self._ask_solver()
@@ -391,7 +391,7 @@ class Leader:
             return
         match self.step:
             case Step.VISITING:
-                # The visited node may have taken the lead unnoticed. Skip past its version to supersede it.
+                # The visited host may have taken the lead unnoticed. Skip past its version to supersede it.
                 self.version += 2
                 self._tracker.regrant(self)
                 self._route.visited[self._target] = None
@@ -411,7 +411,7 @@ class Leader:
                 pass
 
     def on_members_gone(self, gone: set[str]) -> None:
-        """Handle nodes that died, or that restarted and forgot this ISP."""
+        """Handle hosts that died, or that restarted and forgot this ISP."""
         self._gone.update(dict.fromkeys(gone))
         if self.execution is not None:
             self.execution.nodes_died(gone)

@@ -1,4 +1,4 @@
-"""Messages of DVMS. A partition is the nodes that an iterative scheduling procedure (ISP) has gathered."""
+"""Messages of DVMS. A partition is the hosts that an iterative scheduling procedure (ISP) has gathered."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from lucos.resources.messages import Snapshot
 
 
 class Isp(msgspec.Struct, frozen=True, order=True):
-    """The name of an ISP. Order decides who absorbs whom: the lower wins."""
+    """The id of an iterative scheduling procedure (ISP). In a merge, the lower id absorbs the higher."""
 
     initiator: str
     sequence: int
@@ -22,7 +22,7 @@ class Isp(msgspec.Struct, frozen=True, order=True):
 
 
 class Holder(msgspec.Struct, frozen=True):
-    """Why a visited node was not free: the ISP that holds it, or None when it has actions of its own."""
+    """Why a visited host was not free: the ISP that holds it, or None when it has actions of its own."""
 
     node: str
     isp: Isp | None
@@ -38,12 +38,12 @@ class Purpose(StrEnum):
 
 
 class Visit(Message, frozen=True):
-    """The leader asks a node to join and take over the lead.
+    """The leader asks a host to join and take over the lead.
 
-    In the locality variant it carries what the leaders so far know of the nodes around the initiator.
-    A node with less free CPU than `needed_pct` can take no VM of the initiator; 0 if that is not known.
-    Such a node joins only if `everyone` must, or if it needs help and the partition is still small.
-    `full` are those that did not join, and `spare_pct` is their free CPU less their overloads.
+    In the locality variant, `spiral` has the hosts around the initiator that earlier leaders knew. A host
+    with less free CPU than `needed_pct` can take no VM of the initiator; 0 if unknown. Such a host joins only
+    if `everyone` must, or if it needs help and the partition is still small. `full` has the hosts that did
+    not join. `spare_pct` is their free CPU minus their overloads.
     """
 
     isp: Isp
@@ -64,7 +64,7 @@ class Visit(Message, frozen=True):
 class Busy(Message, frozen=True):
     """Answer to `Visit`: not free. The leader then skips all members of that partition (the shortcut).
 
-    A node that is `full` is free, but its `spare_pct` of CPU is too little for any VM of the initiator.
+    A host that is `full` is free, but its `spare_pct` of CPU is too little for any VM of the initiator.
     """
 
     isp: Isp
@@ -75,7 +75,7 @@ class Busy(Message, frozen=True):
 
 
 class Freed(Message, frozen=True):
-    """To the leaders that found this node busy: it is free now."""
+    """To the leaders that found this host busy: it is free now."""
 
     node: str
 
@@ -132,9 +132,9 @@ class Applying(Message, frozen=True):
 class Dissolve(Message, frozen=True):
     """The partition ends. `solved` says whether the violation was resolved, `outcome` how, in words.
 
-    `nowhere`: no host that can be reached would help. `full`: the members have no room for the overloaded
+    `nowhere`: no host that can be reached would help. `full`: the members have no capacity for the overloaded
     hosts' VMs. `spared`: it ends only for the receiver, which the plan does not need. `asked`: how many hosts
-    were searched for room, members or not. `no_drain`: the initiator was not draining when it was seen last.
+    were searched for capacity, members or not. `no_drain`: the initiator was not draining when last seen.
     """
 
     isp: Isp
@@ -150,7 +150,7 @@ class Dissolve(Message, frozen=True):
 
 
 class Blocked(Message, frozen=True):
-    """To the leader of the blocking ISP `holder`: `isp`, led by `leader`, has no node left to visit."""
+    """To the leader of the blocking ISP `holder`: `isp`, led by `leader`, has no host left to visit."""
 
     isp: Isp
     leader: str
@@ -173,4 +173,4 @@ class Renewal(Reminder, frozen=True):
 
 
 class StandBy(Reminder, frozen=True):
-    """Put this emptied node into standby."""
+    """Put this emptied host into standby."""

@@ -1,6 +1,6 @@
-"""Which node a partition visits next: the next on the ring, or the nearest to its initiator.
+"""Which host a partition visits next: the next on the ring, or the nearest to its initiator.
 
-Nodes know only a part of the others. Along the ring that is enough, since each new leader knows its own
+Hosts know only a part of the others. Along the ring that is enough, since each new leader knows its own
 successors. By locality the leaders pass on what they know, so that partitions grow in a spiral around their
 initiator. Source: Pastor, Bertier, Desprez, Lebre, Quesnel, Tedeschi, Euro-Par 2014.
 """
@@ -19,7 +19,7 @@ VARIANTS = (RING, LOCALITY)
 
 
 class Neighbours:
-    """The view of `node`, in the order of visits."""
+    """The membership view of `node`, in the order in which partitions visit hosts."""
 
     def __init__(self, node: str, variant: str) -> None:
         self._node = node
@@ -29,7 +29,7 @@ class Neighbours:
         self._order: list[str] | None = []
 
     def learn(self, members: Iterable[Member]) -> set[str]:
-        """Replace the view. Returns the nodes in it that are dead or have left."""
+        """Replace the view. Returns the hosts in it that are dead or have left."""
         gone: set[str] = set()
         self._others = {}
         for member in members:
@@ -43,19 +43,19 @@ class Neighbours:
         return gone
 
     def unseen(self, nodes: Iterable[str]) -> tuple[str, ...]:
-        """Those of `nodes` that are not present in the view."""
+        """The `nodes` that are not live members of this host's view."""
         return tuple(node for node in nodes if node != self._node and node not in self._others)
 
     def spiral(self) -> Spiral | None:
-        """A new spiral around this node; None for the ring variant, or without coordinates."""
+        """A new spiral around this host; None for the ring variant, or without coordinates."""
         return Spiral(self._here) if self._local and self._here is not None else None
 
     def widened(self, spiral: Spiral | None) -> Spiral | None:
-        """The spiral merged with the nodes in this node's view."""
+        """The spiral merged with the hosts in this host's view."""
         return spiral.merged(spots(self._others.values())) if spiral is not None else None
 
     def outwards(self, spiral: Spiral | None) -> list[str]:
-        """The nodes to visit, in order: those of the spiral, then along the ring."""
+        """The hosts to visit, in order: those of the spiral, then along the ring."""
         if self._order is None:
             self._order = successor_order(self._others, self._node)
         return [*(spot.node for spot in spiral.spots), *self._order] if spiral is not None else self._order

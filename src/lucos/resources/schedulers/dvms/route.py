@@ -11,7 +11,7 @@ from lucos.resources.schedulers.dvms.neighbours import Neighbours
 
 
 class Route:
-    """The fields are those of `Visit`."""
+    """The search state of a growing partition. `Visit` describes the fields."""
 
     def __init__(self, neighbours: Neighbours, visit: Visit) -> None:
         self._neighbours = neighbours
@@ -24,7 +24,7 @@ class Route:
         self.spare_pct = visit.spare_pct
 
     def next(self, members: tuple[str, ...]) -> str | None:
-        """The next node to visit; None if none is left."""
+        """The next host to visit; None if none is left."""
         return self.first(self._neighbours.outwards(self._spiral), members)
 
     def first(self, nodes: Iterable[str], members: tuple[str, ...]) -> str | None:
@@ -54,7 +54,7 @@ class Route:
             self.holders[holder.node] = holder
 
     def freed(self, node: str) -> None:
-        """Allow new visits to a busy node that is free now, and to the members of its partition."""
+        """Allow new visits to a busy host that is free now, and to the members of its partition."""
         holder = self.holders.pop(node, None)
         for name in (node, *(holder.members if holder else ())):
             self.visited.pop(name, None)

@@ -10,31 +10,31 @@ from lucos.resources.schedulers.dvms.neighbours import VARIANTS
 
 
 class DvmsSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """[scheduler.dvms]: how hosts help each other.
+    """[scheduler.dvms]: distributed load balancing among neighbouring hosts.
 
-    `variant`: whom a host asks first: the nearest by round trips (`locality`), or the next on the `ring`.
-    `consolidate`: empty hosts that are hardly used.
-    `power_save`: put emptied hosts into standby, and wake them when there is no room.
+    `variant`: which host is asked first: the nearest by latency (`locality`), or the next on the `ring`.
+    `consolidate`: empty underloaded hosts.
+    `power_save`: put emptied hosts into standby, and wake them when capacity is short.
     `repair`: how much CPU stays free.
-    `members_max`: hosts in a partition.
-    `empty_members_max`: hosts in a partition that empties one that is hardly used.
-    `empty_backoff_s`: pause before a host that could not be emptied is tried again.
-    `standby_after_s`: pause between a host's emptying and its standby.
-    `visit_timeout_s`: wait for the answer of a host that is asked to join.
-    `state_timeout_s`: wait for the members' loads.
-    `blocked_timeout_s`: wait for hosts that belong to another partition.
-    `lease_s`: a member is free again when its leader is silent for so long.
-    `renew_s`: how often the leader renews that; less often while all members move VMs.
-    `cooldown_s`: pause after a success, in which monitors look again.
-    `backoff_s`: pause after a failure; it doubles each time.
-    `backoff_member_s`: that pause is at least so long for each host that the partition asked.
-    `backoff_max_s`: the longest such pause.
-    `action_timeout_s`: how long a host may say nothing of an action, which itself may take any time.
-    `replans_max`: new plans after failed actions.
-    `replan_s`: pause before a new plan; it grows with each.
+    `members_max`: maximum number of hosts in a partition.
+    `empty_members_max`: maximum number of hosts in a partition that empties an underloaded host.
+    `empty_backoff_s`: delay before a host that could not be emptied is tried again.
+    `standby_after_s`: delay between emptying a host and putting it into standby.
+    `visit_timeout_s`: timeout for the answer of a host that is asked to join.
+    `state_timeout_s`: timeout for the members' load reports.
+    `blocked_timeout_s`: how long to wait for hosts that belong to another partition.
+    `lease_s`: membership lease; a member leaves when its leader has been silent for this long.
+    `renew_s`: interval of lease renewals; longer while all members migrate VMs.
+    `cooldown_s`: delay after a success, in which loads are measured again.
+    `backoff_s`: back-off after a failure; it doubles each time.
+    `backoff_member_s`: minimum back-off for each host that the partition asked.
+    `backoff_max_s`: maximum back-off.
+    `action_timeout_s`: timeout for a host's progress reports; the action itself has no time limit.
+    `replans_max`: maximum number of new plans after failed actions.
+    `replan_s`: delay before a new plan; it grows with each attempt.
     `waits_max`: how often a leader waits for other partitions before it gives up.
-    `solve_timeout_s`: wait for the solver; in a drain two minutes at least.
-    `solve_work`: what the solver may spend before a partition gives up, in seconds of one core.
+    `solve_timeout_s`: solver timeout; at least two minutes in a drain.
+    `solve_work`: the solver's budget before a partition gives up, in seconds of one core.
     """
 
     variant: str = "locality"

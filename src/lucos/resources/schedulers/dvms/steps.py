@@ -1,4 +1,4 @@
-"""The leader's interface to its own node, its steps, and helpers for its messages."""
+"""The leader's interface to its own host, its steps, and helpers for its messages."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from lucos.resources.schedulers.dvms.settings import DvmsSettings
 
 
 class Led(Protocol):
-    """A partition that this node leads."""
+    """A partition that this host leads."""
 
     isp: Isp
     version: int
@@ -27,7 +27,7 @@ class Led(Protocol):
 
 
 class Tracker(Protocol):
-    """What a node's own actor does for the partition that the node leads."""
+    """What a host's own actor does for the partition that the host leads."""
 
     world: World
     settings: DvmsSettings

@@ -1,14 +1,14 @@
-"""DVMS: hypervisors that schedule among themselves. Here is one node's part: its grant, and who holds it.
+"""DVMS: hypervisors that schedule among themselves. Here is one host's part: its grant, and who holds it.
 
-A node in violation starts an ISP that visits nodes outwards until the partition it gathers can resolve the
-violation. Laws (checked by the simulator after each event):
- 1. a node grants itself to one partition at a time; the grant is a lease the leader renews, and does not end
-    while a move it covers is in flight;
+A host in violation starts an ISP that visits hosts outwards until the partition it gathers can resolve the
+violation. Invariants (checked by the simulator after each event):
+ 1. a host grants itself to one partition at a time; the grant is a lease the leader renews, and does not end
+    while a migration it covers is in flight;
  2. a VM is moved by one leader at a time;
  3. every partition ends;
  4. no VM is lost or runs twice;
  5. once faults stop and a solution exists, violations end.
-Source: Quesnel, Lebre, Südholt, CCPE 2012, and the project's seed documents; leases, versions and merging by
+Source: Quesnel, Lebre, Südholt, CCPE 2012; leases, versions and merging by
 order are ours.
 """
 
@@ -38,7 +38,7 @@ from lucos.resources.messages import (
     Violation,
 )
 from lucos.resources.schedulers.dvms.attempts import FEW
-from lucos.resources.schedulers.dvms.backoff import Pauses
+from lucos.resources.schedulers.dvms.backoff import Backoff
 from lucos.resources.schedulers.dvms.direct import free_pct
 from lucos.resources.schedulers.dvms.grant import ENDED, Grant, Phase, Versions
 from lucos.resources.schedulers.dvms.leader import Leader
@@ -82,7 +82,7 @@ class Dvms(Actor):
         self._violated = False
         self._attended: tuple[str, ...] = ()
         self._in_flight: dict[str, int] | None = None
-        self._pauses = Pauses(world, self.settings)
+        self._backoff = Backoff(world, self.settings)
         self._seen = Versions()
         self._waiters: dict[str, None] = {}
         world.send(MEMBERSHIP, Watch())
@@ -106,7 +106,7 @@ class Dvms(Actor):
                 self._violation(message)
             case Relief():
                 self._violated = False
-                self._pauses.relieved()
+                self._backoff.relieved()
             case Underload() if self.settings.consolidate:
                 self._underload(message)
             case Rising():
@@ -185,7 +185,7 @@ class Dvms(Actor):
         self.world.send(HOST, Granted(str(self.grant.isp)))
 
     def ended(self, leading: Led, how: Dissolve) -> None:
-        """The partition this node led is over."""
+        """The partition this host led is over."""
         kind = EventKind.PARTITION_DISSOLVED if how.solved else EventKind.PARTITION_FAILED
         members = list(dict.fromkeys((*leading.gathered, *leading.members)))
         self.report(kind, leading.isp, how.outcome, members=members, reason=leading.reason)
@@ -193,13 +193,13 @@ class Dvms(Actor):
         self._seen.pop(leading.isp, None)
         self._dissolved(how)
 
-    # --- this node's own violation ------------------------------------------------------------------------
+    # --- this host's own violation ------------------------------------------------------------------------
 
     def _free(self) -> bool:
         return self.grant is None and self._in_flight is not None and not self._in_flight
 
     def warm_ahead(self, count: int) -> None:
-        """Start the solvers of the next `count` nodes: they will lead, and a solver starts slowly."""
+        """Start the solvers of the next `count` hosts: they will lead, and a solver starts slowly."""
         neighbours = self.neighbours
         for node in neighbours.outwards(neighbours.widened(neighbours.spiral()))[:count]:
             self.world.send(address(node, SOLVER), Warm())
@@ -207,14 +207,14 @@ class Dvms(Actor):
     def _violation(self, message: Violation) -> None:
         if not self._free():
             self.world.send(HOST, RemindMe(self.settings.backoff_max_s))
-        elif left_s := self._pauses.left_s(measured=message.measured):
+        elif left_s := self._backoff.left_s(measured=message.measured):
             self.world.send(HOST, RemindMe(left_s))
         else:
             self.world.send(HOST, RemindMe(self.settings.backoff_max_s))
             self._begin(message.reason, Purpose.RELIEVE)
 
     def _underload(self, message: Underload) -> None:
-        if self._free() and not self._violated and not self._pauses.left_s():
+        if self._free() and not self._violated and not self._backoff.left_s():
             self._begin(message.reason, Purpose.EMPTY)
 
     def _begin(self, reason: str, purpose: Purpose) -> None:
@@ -232,7 +232,7 @@ class Dvms(Actor):
     # --- standby ------------------------------------------------------------------------------------------
 
     def _stand_by(self) -> None:
-        """Put this node, which was emptied a while ago, into standby if it still is empty and free."""
+        """Put this host, which was emptied a while ago, into standby if it still is empty and free."""
         here = self.world.node
 
         def look(snapshot: Snapshot) -> None:
@@ -247,7 +247,7 @@ class Dvms(Actor):
         if self._free():
             self.ask_snapshot(look)
 
-    # --- this node as a member ------------------------------------------------------------------------------
+    # --- this host as a member ------------------------------------------------------------------------------
 
     def _set_grant(self, grant: Grant) -> None:
         if self.grant is not None and self.grant.phase is Phase.APPLYING:
@@ -259,7 +259,7 @@ class Dvms(Actor):
             self._renew_later()
 
     def _renew_later(self) -> None:
-        """Set the timer: a leader's next renewal, a member's lease expiry, none for a free node."""
+        """Set the timer: a leader's next renewal, a member's lease expiry, none for a free host."""
         if self._renewal is not None:
             self._renewal.cancel()
             self._renewal = None
@@ -277,7 +277,7 @@ class Dvms(Actor):
     def _visit(self, message: Visit, leader: str, room: Room | None = None) -> None:
         if self._stale(message.isp, message.version + 1):
             return
-        # A node in violation does not help to empty another.
+        # A host in violation does not help to empty another.
         if not self._free() or (message.purpose is Purpose.EMPTY and self._violated):
             grant = self.grant
             holder = Holder(
@@ -298,7 +298,7 @@ class Dvms(Actor):
         full, crowded = spare_pct < message.needed_pct, len(message.members) >= FEW
         if full and not message.everyone and (crowded or not self._violated):
             if crowded:
-                self._pauses.after_crowd(violated=self._violated)
+                self._backoff.after_crowd(violated=self._violated)
             answer = Busy(message.isp, message.version, Holder(here, None, "", ()), True, spare_pct)
             self.world.send(address(leader, SCHEDULER), answer)
             return
@@ -376,16 +376,16 @@ class Dvms(Actor):
         grant = self.grant
         if grant is None or grant.isp != message.isp:
             if message.full:
-                self._pauses.after_search(message.asked)
+                self._backoff.after_search(message.asked)
             return
         if message.full and message.isp.initiator != self.world.node:
-            self._pauses.after_full(message, message.asked or len(grant.members), violated=self._violated)
+            self._backoff.after_full(message, message.asked or len(grant.members), violated=self._violated)
         if message.spared:
-            self._pauses.after_search(message.asked or len(grant.members))
+            self._backoff.after_search(message.asked or len(grant.members))
         if message.solved:
-            self._pauses.settle()
+            self._backoff.settle()
         if self._moving(grant.isp):
-            # A move is still in flight, so this node stays bound until it has ended.
+            # A migration is still in flight, so this host stays bound until it has ended.
             self.leading = None
             grant.leader = ""
             grant.expires_s = self.world.now_s()
@@ -393,11 +393,11 @@ class Dvms(Actor):
             self._release()
 
     def _moving(self, isp: Isp) -> bool:
-        """Whether a move of `isp` is in flight from or to this node."""
+        """Whether a migration of `isp` is in flight from or to this host."""
         return bool((self._in_flight or {}).get(str(isp)))
 
     def _pause_before_next(self, how: Dissolve) -> None:
-        self._pauses.after_own(how, how.asked or (len(self.grant.members) if self.grant else 1))
+        self._backoff.after_own(how, how.asked or (len(self.grant.members) if self.grant else 1))
         if how.purpose is Purpose.EMPTY and how.solved and self.settings.power_save:
             self.world.after(self.settings.standby_after_s, StandBy())
 
@@ -420,7 +420,7 @@ class Dvms(Actor):
             self._waiters.clear()
 
     def _expire(self) -> None:
-        """Leave the partition of a silent leader, but never while its moves are in flight here."""
+        """Leave the partition of a silent leader, but never while its migrations are in flight here."""
         grant = self.grant
         if grant is None or self.leading is not None or self.world.now_s() < grant.expires_s:
             return

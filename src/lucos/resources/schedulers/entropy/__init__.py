@@ -1,4 +1,4 @@
-"""Entropy: the centralised scheduler. One controller watches all nodes, and decides and acts for all."""
+"""Entropy: the centralised scheduler. One controller watches all hosts, and decides and acts for all."""
 
 from lucos.resources.schedulers.entropy.tracker import Entropy, EntropySettings
 

@@ -1,4 +1,4 @@
-"""Entropy's loop under the administrator's own policy, which says where VMs should be."""
+"""Entropy's control loop with a custom policy, which chooses the hosts of VMs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from lucos.resources.schedulers.rounds import Solving
 
 
 class Guided(Controlled):
-    """Without an answer, or without a plan for it, violations are repaired as by `Entropy`."""
+    """Follows a custom policy. If that fails or yields no plan, violations are repaired as by `Entropy`."""
 
     def __init__(self, world: World, settings: EntropySettings, name: str, own: OwnPolicySettings) -> None:
         super().__init__(world, settings, self._follow)
@@ -52,7 +52,7 @@ class Guided(Controlled):
 
 
 def _unanchored(snapshots: dict[str, Snapshot], wishes: Wishes) -> dict[str, Snapshot]:
-    """VMs that are due have waited as long as their disks demand."""
+    """Let the VMs in `wishes.due` migrate: they have already waited as long as their disk sizes require."""
     return {
         name: replace(
             snapshot,

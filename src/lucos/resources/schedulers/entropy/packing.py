@@ -12,14 +12,14 @@ _REASONS = {"relief": "{} is forecast to lack room", "emptying": "{} is under-us
 
 
 class Packing:
-    """Keeps forecasts between loops. Skips nodes that drain, have VMs with rules, or take only some VEs."""
+    """Keeps forecasts between loops. Skips hosts that drain, have VMs with rules, or take only some VEs."""
 
     def __init__(self, settings: ConsolidationSettings, watts: tuple[float, ...]) -> None:
         self._consolidator = Consolidator(settings)
         self._watts = watts
 
     def plan(self, now_s: float, snapshots: dict[str, Snapshot]) -> Plan:
-        """The moves to make now; none most of the time."""
+        """The migrations to make now; none most of the time."""
         free = {name: snapshot for name, snapshot in snapshots.items() if _is_free(snapshot)}
         bars = {bar for snapshot in snapshots.values() for bar in snapshot.node.kept_terms.bars}
         if named := {ve for bar in bars for ve in bar.ves}:

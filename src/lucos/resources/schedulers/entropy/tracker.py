@@ -18,10 +18,10 @@ from lucos.resources.schedulers.entropy.packing import Packing
 class EntropySettings(LoopSettings, frozen=True, forbid_unknown_fields=True):
     """[scheduler.entropy]: one controller plans for all hosts.
 
-    `period_s`: pause between two plans.
-    `controller`: the host that is asked first to be the controller; empty: any.
-    `consolidate`: pack VMs onto fewer hosts while nothing is wrong.
-    `consolidation`: when it does so, and how far.
+    `period_s`: interval between two plans.
+    `controller`: the preferred controller host; empty: any.
+    `consolidate`: pack VMs onto fewer hosts while there is no violation.
+    `consolidation`: thresholds and limits of consolidation.
     `watts`: power of a host at evenly spaced loads from idle to full.
     """
 

@@ -1,6 +1,6 @@
 """The queue strategy: a `policy` starts, suspends and resumes batch jobs (vjobs) as a whole.
 
-`Queue` is the scheduler. Every node accepts `SubmitVjob`, `ListVjobs` and `CancelVjob`.
+`Queue` is the scheduler. Every host accepts `SubmitVjob`, `ListVjobs` and `CancelVjob`.
 """
 
 from lucos.resources.schedulers.queue.policy import Candidate, Decision, PolicySettings, decide

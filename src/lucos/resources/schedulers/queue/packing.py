@@ -1,4 +1,4 @@
-"""Whether a set of VMs fits on nodes: first fit decreasing, all or nothing. Pure."""
+"""Whether a set of VMs fits on hosts: first fit decreasing, all or nothing. Pure."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from lucos.model import Constraint, Resources
 from lucos.placement.constraints import meaning_of
 from lucos.placement.numeric.lazy_numpy import np
 
-# Tolerance for rounding errors when a need is compared with the room.
+# Tolerance for rounding errors when a need is compared with the capacity.
 SLACK = 1e-3
 
 
@@ -27,7 +27,7 @@ class Need(msgspec.Struct, frozen=True):
 
 
 def within(needs: Iterable[Need], room: Mapping[str, Resources]) -> tuple[Need, ...]:
-    """The needs of one vjob, with the demand of bound VMs scaled down to fit their node.
+    """The needs of one vjob, with the demand of bound VMs scaled down to fit their host.
 
     Bound VMs can resume nowhere else, but can migrate afterwards. Amounts are rounded down to tenths, since
     the solver would round them up.
@@ -51,9 +51,9 @@ def within(needs: Iterable[Need], room: Mapping[str, Resources]) -> tuple[Need, 
 
 
 class Packing:
-    """Tracks the free capacity of nodes while VMs are placed. `places` has the node of each VM.
+    """Tracks the free capacity of hosts while VMs are placed. `places` has the host of each VM.
 
-    Bound VMs go to their node. Others stay where they are if they can, and are put first fit decreasing
+    Bound VMs go to their host. Others stay where they are if they can, and are put first fit decreasing
     elsewhere if not. Only rules of `direct` kinds are kept here; the solver keeps the others.
     """
 
@@ -78,7 +78,7 @@ class Packing:
     def put(
         self, needs: Iterable[Need], rules: Sequence[Constraint] = (), *, crowded: bool = False
     ) -> dict[str, str] | None:
-        """Place all these VMs and return their nodes, or place none. `crowded` ignores a lack of CPU."""
+        """Place all these VMs and return their hosts, or place none. `crowded` ignores a lack of CPU."""
         cpu, memory, placed = self._cpu.copy(), self._memory.copy(), dict[str, str]()
         for need in sorted(needs, key=self._order):
             wanted_pct = 0.0 if crowded else need.cpu_pct
@@ -105,7 +105,7 @@ class Packing:
     def _keep_rules(
         self, fits: np.ndarray, vm: str, placed: Mapping[str, str], rules: Sequence[Constraint]
     ) -> None:
-        """Clear `fits` for the nodes that a rule forbids to `vm`."""
+        """Clear `fits` for the hosts that a rule forbids to `vm`."""
         for rule in rules:
             if vm not in rule.vms or rule.weight or not (kind := meaning_of(rule)).direct:
                 continue

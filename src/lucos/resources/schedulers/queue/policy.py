@@ -8,7 +8,7 @@
   queue in order of priority, each vjob taken if its VMs fit, first fit decreasing, beside those taken before
   it with what they want *now*; one that does not fit is suspended as a whole and resumed when it fits again.
 
-The administrator's own policy gives `consolidation` its order, and may leave vjobs out.
+A custom policy gives `consolidation` its order, and may leave vjobs out.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Candidate(msgspec.Struct, frozen=True):
 
     @property
     def left_s(self) -> float:
-        """How much longer it runs at most."""
+        """The vjob's maximum remaining run time."""
         return max(self.duration_s - self.ran_s, 0.0) if self.duration_s else inf
 
 
@@ -71,15 +71,15 @@ class Decision(msgspec.Struct, frozen=True):
 
 
 class PolicySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Who runs. All but `policy` and `shares` concern `consolidation`.
+    """Which jobs run. All fields except `policy` and `shares` apply only to `consolidation`.
 
     `policy`: `consolidation`, `fcfs`, `easy`, or [your own](../how-to/policies.md) such as `mine.py:Policy`.
-    `ageing_s`: a job that waited so long counts as one level of priority higher, up to the highest there is.
-    `run_s_min`: a job runs at least so long before it may be suspended.
-    `sleep_s_min`: it stays suspended at least so long.
-    `patience_s`: jobs that run may want more than there is for so long.
-    `spare`: share of the capacity that stays free when one more job begins.
-    `urgent_s`: a job so close to missing its deadline goes first among its user's jobs of that priority.
+    `ageing_s`: waiting time that raises a job's priority by one level, up to the highest in the queue.
+    `run_s_min`: minimum run time before a job may be suspended.
+    `sleep_s_min`: minimum time for which a job stays suspended.
+    `patience_s`: how long the demand of running jobs may exceed the capacity.
+    `spare`: share of the capacity that stays free when one more job starts.
+    `urgent_s`: a job with at most this slack to its deadline precedes its user's jobs of equal priority.
     `shares`: by user, the weight with which jobs of one priority share the CPUs; 1 for users not named.
     """
 
@@ -94,12 +94,12 @@ class PolicySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def consolidates(self) -> bool:
-        """Whether vjobs count with what they want now, and may be suspended."""
+        """Whether vjobs are scheduled by their current demand, and may be suspended."""
         return self.policy == "consolidation" or is_policy(self.policy)
 
 
 Room = Mapping[str, Resources]
-"""What vjobs may use of each node."""
+"""The capacity available to vjobs, by host."""
 
 
 def decide(
@@ -111,7 +111,7 @@ def decide(
 ) -> Decision:
     """Choose the vjobs to run. `crowded_s` is how long the running ones have exceeded the capacity.
 
-    `chosen` is the answer of the administrator's own policy, if there is one.
+    `chosen` is the answer of the custom policy, if there is one.
     """
     if settings.consolidates:
         return _consolidation(vjobs, room, settings, crowded_s, chosen)
@@ -164,7 +164,7 @@ def _reserve(vjobs: Sequence[Candidate], room: Room, settings: PolicySettings, *
 
 
 class _Reservation:
-    """The latest start time of the first waiting vjob (the head), and the room left beside it then."""
+    """The latest start time of the first waiting vjob (the head), and the capacity left beside it then."""
 
     def __init__(self, head: Candidate, running: Sequence[Candidate], room: Room) -> None:
         self.head = head.name
@@ -186,7 +186,7 @@ class _Reservation:
             return None
         if vjob.left_s <= self.begins_s:
             return now.put(vjob.declared, vjob.rules)
-        # It would still run then, so it has to fit beside the head, on the very nodes that are free now.
+        # It would still run then, so it has to fit beside the head, on the very hosts that are free now.
         found = now.trial().put(vjob.declared, vjob.rules)
         if found is None:
             return None
@@ -238,7 +238,7 @@ def _consolidation(
         packing.put(vjob.needs, vjob.rules, crowded=True)
     spare_pct = settings.spare * Packing(room).free_cpu_pct
     why_not: dict[str, str] = {}
-    # The first vjob that only waits for `run_s_min` or `sleep_s_min`. Lower ones must not take its room.
+    # The first vjob that only waits for `run_s_min` or `sleep_s_min`. Lower ones must not take its capacity.
     due: Candidate | None = None
     too_large: dict[object, str] = {}  # the jobs of an array need one try
     for vjob in queue:
@@ -279,7 +279,7 @@ def _consolidation(
 
 def _no_room(before: Sequence[Candidate]) -> str:
     if not before:
-        return "its VMs do not fit in the room that hosts have now"
+        return "its VMs do not fit in the capacity that hosts have now"
     return f"its VMs do not fit beside {listed((vjob.name for vjob in before), 1)}"
 
 

@@ -1,4 +1,4 @@
-"""The queue as the administrator's own policy sees it."""
+"""The queue as the custom policy sees it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _STATES: dict[VeState, Literal["running", "suspended"]] = {
 
 
 def instances_of(survey: Survey, vjobs: Mapping[str, Candidate]) -> dict[str, Instance]:
-    """The VMs of these vjobs, with what the queue takes them to want."""
+    """The VMs of these vjobs, with the demand that the queue assumes for them."""
     found = {}
     for job in survey.jobs:
         vjob = job.record.vjob

@@ -84,8 +84,8 @@ class Round:
         self._survey: Survey
         self._candidates: dict[str, Candidate] = {}
         self._why: dict[str, str] = {}
-        self._staying: dict[str, str] = {}  # why, by draining node
-        self._evicted: dict[str, str] = {}  # VM -> its vjob, which lacks room off its draining node
+        self._staying: dict[str, str] = {}  # why, by draining host
+        self._evicted: dict[str, str] = {}  # VM -> its vjob, which lacks capacity off its draining host
         self._execution: Execution | None = None
         self.over = False
         self._steps = self._run(tuple(alive))
@@ -175,7 +175,7 @@ class Round:
         return False
 
     async def _eviction(self) -> Plan | None:
-        """Moves off draining nodes for the running vjobs for which other nodes have no CPU."""
+        """Plan migrations off draining hosts for running vjobs, although the other hosts lack CPU."""
         if not (vms := self._evicted.keys() - self._kept.unmoved_s.keys()):
             return None
         plan, why = await self._solve(eviction_problem(self._survey, vms))
@@ -221,7 +221,7 @@ class Round:
             if job.held:
                 self._why[vjob.name] = job.held
             elif job.record.state is VeState.WAITING and never_fits(vjob, survey.nodes.values()):
-                self._why[vjob.name] = "it does not fit on these nodes even when they are empty"
+                self._why[vjob.name] = "it does not fit on these hosts even when they are empty"
             else:
                 found = candidate(job, kept.now_s, room, self._settings.assumptions)
                 self._candidates[vjob.name] = replace(found, served_s=kept.served_s.get(vjob.user, 0.0))
@@ -230,11 +230,11 @@ class Round:
         return {s.record.vjob.name: s for s in self._survey.jobs if not s.held and self._survey.draining(s)}
 
     def _let_stay(self, names: Iterable[str]) -> None:
-        """Leave these vjobs to `_eviction`. Suspended on their draining nodes, they could not resume."""
+        """Leave these vjobs to `_eviction`. Suspended on their draining hosts, they could not resume."""
         leaving = self._leaving()
         for name in names:
             nodes = self._survey.draining(leaving[name])
-            asleep = f"it is suspended there, and can go on after luc node undrain {nodes[0]}"
+            asleep = f"it is suspended there, and can resume after luc node undrain {nodes[0]}"
             why = asleep if leaving[name].asleep else _RUNS_ON
             self._survey.hold([name], f"{nodes[0]} is draining; {why}")
             self._staying |= dict.fromkeys(nodes, f"vjob {name} cannot leave: {why}")
@@ -247,7 +247,7 @@ class Round:
         """The running vjobs that a drain has left short of CPU, and that the policy must leave alone.
 
         Consolidation would suspend and resume for ever a vjob that does not even fit alone. The other
-        policies would find no plan while a node has more than it can reserve.
+        policies would find no plan while a host has more than it can reserve.
         """
         survey, leaving = self._survey, self._leaving()
         if not any(snapshot.node.draining for snapshot in survey.snapshots.values()):
@@ -261,7 +261,7 @@ class Round:
         return [v.name for v in running if any(need.node in full for need in v.declared)]
 
     def _immovable(self) -> list[str]:
-        """The vjobs on draining nodes that do not fit in the free room of the others."""
+        """The vjobs on draining hosts that do not fit in the free capacity of the others."""
         leaving, packing = self._leaving(), Packing(self._survey.room())
         reserving = not self._settings.policy.consolidates
         stuck = [name for name, job in leaving.items() if job.asleep]
@@ -296,7 +296,7 @@ class Round:
     # --- planning ---------------------------------------------------------------------------------------
 
     async def _plan(self) -> tuple[Plan, list[str], dict[str, Need]] | None:
-        """The switch, the vjobs that run after it, and what their VMs need."""
+        """Plan the context switch. Also returns the vjobs that run afterwards, and their VMs' demand."""
         self._gather()
         if slowed := self._slowed():
             self._survey.hold(slowed, _SLOWED)
@@ -338,7 +338,7 @@ class Round:
             run.remove(victim)
 
     async def _wished(self, target: Target, needed: bool) -> Plan | None:
-        """The switch that also brings VMs to the places of the administrator's own policy, if any does."""
+        """Plan a context switch that also follows the custom policy's placement; None if there is none."""
         if not (self._adviser and self._verdict and self._verdict.places):
             return None
         vms = instances_of(self._survey, {name: self._candidates[name] for name in target.run})

@@ -11,14 +11,14 @@ from lucos.resources.schedulers.queue.survey import Assumptions
 class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """[scheduler.queue]: batch jobs wait, run and are suspended as a whole.
 
-    `policy`: who runs.
-    `assumptions`: what VMs want before that is measured.
-    `period_s`: how often the leader decides when no job comes or ends.
-    `lease_s`: another host leads when the leader is silent for so long.
-    `action_timeout_s`: how long a host may say nothing of an action, which itself may take any time.
-    `solve_timeout_s`: wait for the solver; in a drain two minutes at least.
-    `solve_work`: what the solver may spend on one switch, in seconds of one core.
-    `lost_s`: a job with a command starts again elsewhere when its host is silent for so long.
+    `policy`: which jobs run.
+    `assumptions`: the assumed demand of VMs before it is measured.
+    `period_s`: scheduling interval while no job arrives or ends.
+    `lease_s`: the leader's lease; another host takes over when it expires.
+    `action_timeout_s`: timeout for a host's progress reports; the action itself has no time limit.
+    `solve_timeout_s`: solver timeout; at least two minutes in a drain.
+    `solve_work`: the solver's budget for one context switch, in seconds of one core.
+    `lost_s`: how long a host may be unreachable before a job with a command restarts elsewhere.
     """
 
     policy: PolicySettings = PolicySettings()

@@ -56,7 +56,7 @@ class LeaderMemory:
         self.tasked: set[str] = set()  # hosts that got tasks in the last round
 
     def clock_s(self, node_s: float) -> float:
-        """Convert a time of this node's clock to the queue's clock."""
+        """Convert a time of this host's clock to the queue's clock."""
         return self.now_s + max(node_s - self.read_s, 0.0)
 
 
@@ -108,7 +108,7 @@ class Settlement:
         self._head = replace(head, now_s=now_s, cpu_s=cpu_s, strays=strays)
 
     async def write_head(self, why: dict[str, str] | None = None) -> None:
-        """Without `why`, the reasons of the last decision stay."""
+        """Write the queue's head record. Without `why`, the waiting reasons of the last decision stay."""
         said = (self._head.why_not if why is None else why) | self.why
         new = replace(self._head, why_not={n: text for n, text in said.items() if n in self._queue.vjobs})
         await amended(self._calls, HEAD, Head, lambda old: replace(new, submitted=(old or new).submitted))
@@ -120,7 +120,7 @@ class Settlement:
             vjob = job.record.vjob
             job = await self._released(job, earlier)
             job = replace(job, record=self._judged(job, states))
-            job = self.survey.jobs[number] = self._mended(await self._without_lost_hosts(job))
+            job = self.survey.jobs[number] = self._repaired(await self._without_lost_hosts(job))
             earlier |= {vjob.name.lower(), vjob.array.lower()}
             await self._queue.write({vjob.name: job.record})
             if job.record.ending or job.ended:
@@ -130,7 +130,7 @@ class Settlement:
             await self._expire()
 
     async def _released(self, job: VjobView, earlier: set[str]) -> VjobView:
-        """A vjob is held while one that it runs after is in the queue, and fails if that one did."""
+        """Hold a vjob while a dependency in `after` is queued. Fail the vjob if a dependency failed."""
         record = job.record
         if record.released or record.ending or not record.vjob.after:
             return job
@@ -219,7 +219,7 @@ class Settlement:
                 strays = {**strays, node: (*strays.get(node, ()), vm)}
                 self._head = replace(self._head, strays=dict([*strays.items()][-STRAY_HOSTS_MAX:]))
                 self.stale, self.again_s = True, 0.0
-        how = f"if it is gone for good: luc node remove {next(iter(away.values()))}"
+        how = f"if it is gone permanently: luc node remove {next(iter(away.values()))}"
         if record.vjob.command and left_s > 0.0:
             how = f"it starts again in {left_s:.0f} s"
         return replace(job, record=record, held=f"{job.held}; {how}")
@@ -239,7 +239,7 @@ class Settlement:
             return False
         return True
 
-    def _mended(self, job: VjobView) -> VjobView:
+    def _repaired(self, job: VjobView) -> VjobView:
         """After a failed switch, pause or unpause VMs so that all VMs of the vjob run, or none."""
         record = job.record
         if not record.switching or record.ending or job.held:

@@ -1,4 +1,4 @@
-"""Submits, lists and cancels vjobs. Any node does this directly in the registry."""
+"""Submits, lists and cancels vjobs. Any host does this directly in the registry."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ Request = SubmitVjob | CancelVjob | PrioritizeVjob | ForgetVjob | ListVjobs
 
 
 class Desk:
-    """Answers requests on one node. The leader reads the changes in its next round."""
+    """Answers requests on one host. The leader reads the changes in its next round."""
 
     def __init__(self, world: World, calls: Calls) -> None:
         self._world = world
@@ -148,7 +148,7 @@ class Desk:
             await amended(self._calls, VJOBS + row.name, VjobRecord, partial(changed, row.number))
 
     async def report(self, event: DomainChanged) -> None:
-        """Record how a vjob's VM on this node ended, which only its host knows."""
+        """Record how a vjob's VM on this host ended, which only its host knows."""
         vm, stopped = event.vm, event.change == "stopped"
         if not (stopped or event.change == "crashed" or event.cause is ErrorKind.KERNEL_PANIC):
             return

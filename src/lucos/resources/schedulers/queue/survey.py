@@ -16,7 +16,7 @@ from lucos.resources.schedulers.queue.packing import Need, Packing, within
 from lucos.resources.schedulers.queue.policy import Candidate
 from lucos.resources.schedulers.queue.vjob import VjobRecord
 
-# A guest that takes less than this (percent of a core) is idle: it is not worth keeping room for.
+# A guest that takes less than this (percent of a core) is idle: it is not worth keeping capacity for.
 IDLE_PCT = 5.0
 
 
@@ -24,7 +24,7 @@ class VjobView(msgspec.Struct, frozen=True):
     """The observed state of a vjob: its existing VMs, the VMs still to boot, and its updated `record`.
 
     `held` says why the leader cannot act on the vjob now. The vjob has `ended` when all its VMs have.
-    `bans` keep its VMs off the hosts that the rules of the LUC forbid to them.
+    `bans` keep its VMs off the hosts that the cluster rules forbid to them.
     """
 
     record: VjobRecord
@@ -52,7 +52,7 @@ class VjobView(msgspec.Struct, frozen=True):
 
 
 class Survey:
-    """All nodes that answered, and all vjobs.
+    """All hosts that answered, and all vjobs.
 
     One survey can miss a migrating VM. So a VM counts as ended only if it is `missing` now and was `missed`
     by the previous survey too. `Head` describes `strays`.
@@ -68,7 +68,7 @@ class Survey:
         self.snapshots = snapshots
         self.nodes: dict[str, Node] = {name: snapshots[name].node for name in sorted(snapshots)}
         self._strays = strays
-        # A host takes no VMs until its strays are gone: the new ones may have their names.
+        # A host takes no VMs until its abandoned VMs are gone, because new VMs may have the same names.
         self.nodes |= {n: replace(node, draining=True) for n, node in self.nodes.items() if n in strays}
         bans = any(node.kept_terms.revision or node.conditions for node in self.nodes.values())
         self._ruled = self.nodes if bans else {}
@@ -86,7 +86,7 @@ class Survey:
         self.jobs = [replace(s, held=why) if s.record.vjob.name in names else s for s in self.jobs]
 
     def draining(self, job: VjobView) -> list[str]:
-        """The draining nodes that have VMs of a vjob."""
+        """The draining hosts that have VMs of a vjob."""
         return sorted({i.node for i in job.present.values() if i.node and self.nodes[i.node].draining})
 
     @property
@@ -100,7 +100,7 @@ class Survey:
         return [i for vm, i in self._where.items() if vm not in ours]
 
     def room(self) -> dict[str, Resources]:
-        """What vjobs may use of each node that takes VMs."""
+        """What vjobs may use of each host that takes VMs."""
         taken: dict[str, list[Instance]] = {}
         for other in self.others():
             taken.setdefault(other.node or "", []).append(other)
@@ -149,10 +149,10 @@ class Survey:
 
 
 class Assumptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What VMs are assumed to want before that is measured.
+    """The assumed demand of VMs before it is measured.
 
-    `assumed`: share of what their job declares.
-    `settle_s`: after so long only the measured demand counts.
+    `assumed`: share of the demand that the job declares.
+    `settle_s`: run time after which only the measured demand counts.
     """
 
     assumed: float = 1.0
@@ -199,7 +199,7 @@ def _bans(vjob: Vjob, nodes: Mapping[str, Node], present: Mapping[str, Instance]
 
 
 def never_fits(vjob: Vjob, nodes: Iterable[Node]) -> bool:
-    """Whether the vjob, as declared, does not even fit on the nodes that it may use when they are empty."""
+    """Whether the vjob, as declared, does not even fit on the hosts that it may use when they are empty."""
     needs = [Need(spec.id, vjob.cpu_pct, spec.memory_mib) for spec in vjob.vms]
     room = {node.name: node.capacity for node in nodes if not node.kept_terms.bar(vjob.name)}
     return Packing(room).put(needs, rules_of(vjob)) is None

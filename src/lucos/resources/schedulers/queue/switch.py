@@ -44,7 +44,7 @@ CHEAPEST = (Objective.MIGRATED_MEMORY, Objective.BALANCE)
 class Target(msgspec.Struct, frozen=True):
     """The vjobs to `run`, and the `needs` of their VMs by name.
 
-    With `places`, new VMs start there, and running VMs move only off draining nodes. VMs in `stay` do not
+    With `places`, new VMs start there, and running VMs move only off draining hosts. VMs in `stay` do not
     move either.
     """
 
@@ -65,7 +65,7 @@ def switch_problem(survey: Survey, target: Target) -> Problem:
         reserved = survey.snapshots[name].reserved
         nodes[name] = msgspec.structs.replace(node, capacity=node.capacity - reserved)
     for other in instances.values():
-        # If other VMs alone overload a node, raise its capacity so that the problem stays solvable.
+        # If other VMs alone overload a host, raise its capacity so that the problem stays solvable.
         node = nodes[other.node or ""]
         if room.get(node.name, Resources()).cpu_pct < 0.0 and not node.draining:
             enough_pct = node.capacity.cpu_pct - room[node.name].cpu_pct
@@ -101,7 +101,7 @@ def switch_problem(survey: Survey, target: Target) -> Problem:
     rules += [Constraint("fence", (vm,), (node,), continuous=False, label=UNNAMED) for vm, node in places]
     if draining and running:
         rules.append(Constraint("ban", tuple(running), draining, continuous=False, label=UNNAMED))
-    # Other VMs may stay on draining nodes, whatever their demand.
+    # Other VMs may stay on draining hosts, whatever their demand.
     for name in draining:
         ample = nodes[name].capacity + holding([i for i in instances.values() if i.node == name])
         nodes[name] = msgspec.structs.replace(nodes[name], draining=False, capacity=ample)
@@ -115,7 +115,7 @@ def switch_problem(survey: Survey, target: Target) -> Problem:
 
 
 def _leave_overloads(nodes: dict[str, Node], vms: list[Instance], fixed: set[str]) -> list[str]:
-    """The anchored VMs of overloaded nodes, which stay. Raises the capacities of `nodes` to allow that."""
+    """The anchored VMs of overloaded hosts, which stay. Raises the capacities of `nodes` to allow that."""
     staying: list[str] = []
     for name in sorted({vm.node for vm in vms if vm.anchored and vm.node}):
         node, here = nodes[name], [vm for vm in vms if vm.node == name]
@@ -146,7 +146,7 @@ def relief_problems(survey: Survey) -> Iterator[Problem]:
 
 
 def eviction_problem(survey: Survey, vms: Collection[str]) -> Problem:
-    """The problem of moving as many of these VMs off draining nodes as can be, however short CPU is."""
+    """The problem of migrating as many of these VMs as possible off draining hosts, even if CPU is short."""
     awake = {
         name: msgspec.structs.replace(snapshot, node=survey.nodes[name])
         for name, snapshot in survey.snapshots.items()
@@ -249,7 +249,7 @@ def counts_of(plan: Plan) -> dict[str, int]:
 
 
 def overfull(survey: Survey, needs: Iterable[Need]) -> set[str]:
-    """The nodes of which the vjobs' VMs need more than the room there is for them."""
+    """The hosts on which the vjobs' VMs need more than the available capacity."""
     room = survey.room()
     load: dict[str, Resources] = {}
     for need in needs:

@@ -1,4 +1,4 @@
-"""The queue of vjobs: any node takes submissions; one of them decides who runs, and carries out the switch.
+"""The queue of vjobs: any host takes submissions; one of them decides who runs, and carries out the switch.
 
 The queue is in the registry, so it survives its leader. The leader is the lowest name that is present, and
 only while it holds the lease of the queue's head: two never lead at once. Each period it
@@ -80,7 +80,7 @@ class Queue(Actor):
                 self._look()
             case QueueChanged() | TaskChanged() if self.leads and not self._hurried:
                 self._hurried = True
-                self._look_in(GATHER_S)
+                self._poll_in(GATHER_S)
             case AskQueueClock(call_id=call_id):
                 now_s = self._kept.clock_s(self.world.now_s()) if self.leads else 0.0
                 self.world.send(sender, QueueClock(call_id, now_s))
@@ -95,11 +95,11 @@ class Queue(Actor):
 
     @property
     def leads(self) -> bool:
-        """Whether this node decides for all."""
+        """Whether this host is the queue's leader."""
         return self.world.now_s() < self._led_until_s
 
     def _beat(self) -> None:
-        """Take or renew the lease, if this node leads or is a candidate."""
+        """Take or renew the lease, if this host leads or is a candidate."""
         if not self.leads and self._round is not None:
             self._round.abandon()
             self._round = None
@@ -122,7 +122,7 @@ class Queue(Actor):
             if not led:
                 self._kept = LeaderMemory()
                 self.world.emit(EventKind.QUEUE_LEADER, self.world.node, "leads the queue")
-                self._look_in(0.0)
+                self._poll_in(0.0)
         elif reply.records:
             self._led_until_s = -1.0
         else:
@@ -130,7 +130,7 @@ class Queue(Actor):
 
     # --- the loop --------------------------------------------------------------------------------------
 
-    def _look_in(self, delay_s: float) -> None:
+    def _poll_in(self, delay_s: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self.world.after(delay_s, _Look())
@@ -145,4 +145,4 @@ class Queue(Actor):
     def _ended(self, again_s: float) -> None:
         """A round is over; the next one comes `again_s` later."""
         if self.leads:
-            self._look_in(min(again_s, GATHER_S) if self._hurried else again_s)
+            self._poll_in(min(again_s, GATHER_S) if self._hurried else again_s)

@@ -1,4 +1,4 @@
-"""Snooze: the hierarchical scheduler. Each manager runs a group of nodes; a leader runs the managers."""
+"""Snooze: the hierarchical scheduler. Each manager runs a group of hosts; a leader runs the managers."""
 
 from lucos.resources.schedulers.snooze.settings import SnoozeSettings
 from lucos.resources.schedulers.snooze.tracker import Snooze

@@ -26,7 +26,7 @@ HEIRS = 8
 
 
 class _Manager(msgspec.Struct):
-    """A GM: its last reported load, and how many nodes were assigned to it since."""
+    """A GM: its last reported load, and how many hosts were assigned to it since."""
 
     heard_s: float
     charge: Charge = Charge(nodes=0)
@@ -40,7 +40,7 @@ class LeaderTick(Reminder, frozen=True):
 
 
 class Leader:
-    """Exists while this node is GL. It waits one beat, so that managers and nodes can report first."""
+    """Exists while this host is GL. It waits one beat, so that managers and hosts can report first."""
 
     def __init__(self, world: World, settings: SnoozeSettings, election: Election) -> None:
         assert election.claim is not None
@@ -90,7 +90,7 @@ class Leader:
         self._assign()
 
     def _doubt(self, silent: str) -> None:
-        """Drop a manager that one of its nodes reports as silent, if it missed a beat here too."""
+        """Drop a manager that one of its hosts reports as silent, if it missed a beat here too."""
         if silent in self.managers and self._drop_silent(silent, 2.0 * self._settings.beat_s):
             self._appoint()
 
@@ -104,13 +104,13 @@ class Leader:
         return True
 
     def _appoint(self) -> None:
-        """Appoint managers until there are enough groups for the number of nodes."""
+        """Appoint managers until there are enough groups for the number of hosts."""
         missing = self._wanted() - len(self.managers)
         if missing <= 0:
             return
         nodes = self._election.registered
         free = [n for n in nodes if n not in self.managers and n not in self._failed]
-        # This node manages a group only when there is nobody else.
+        # This host manages a group only when there is nobody else.
         order = sorted(free, key=lambda n: (n == self._world.node, ring_position(n)))
         if self.managers or len(order) > 1:
             order = [n for n in order if n != self._world.node]
@@ -122,7 +122,7 @@ class Leader:
             self._send(node, Appoint(self._claim, partition))
 
     def _dismiss(self) -> None:
-        """Dismiss the smallest group if there are too many: a manager reappeared, or nodes left."""
+        """Dismiss the smallest group if there are too many: a manager reappeared, or hosts left."""
         if len(self.managers) > self._wanted():
             smallest = min(self.managers, key=self._charge)
             del self.managers[smallest]
@@ -134,7 +134,7 @@ class Leader:
         return self._settings.managers or max(1, nodes // self._settings.nodes_per_manager)
 
     def _assign(self) -> None:
-        """Assign the waiting nodes to the least loaded managers. One that drains tries each in turn."""
+        """Assign the waiting hosts to the least loaded managers. A draining host tries each in turn."""
         for node, asked in list(self._waiting.items()) if self._ready else ():
             candidates = [m for m in self.managers if m != asked.silent]
             if candidates:

@@ -1,4 +1,4 @@
-"""The group manager's part of Snooze: heartbeats, relief of overloads, and standby of idle nodes."""
+"""The group manager's part of Snooze: heartbeats, relief of overloads, and standby of idle hosts."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from lucos.resources.schedulers.snooze.messages import (
 from lucos.resources.schedulers.snooze.relocation import evacuate, relieve
 from lucos.resources.schedulers.snooze.settings import SnoozeSettings
 
-# Added to `wake_s` for the timeout of waking a node or putting it into standby.
+# Added to `wake_s` for the timeout of waking a host or putting it into standby.
 SWITCH_MARGIN_S = 60.0
 
 
 class _Node(msgspec.Struct):
-    """A node of the group. `empty_s` is since when it holds no VM, None while it does.
+    """A host of the group. `empty_s` is since when it holds no VM, None while it does.
 
     `low_s` is since when it is under-used.
     """
@@ -51,7 +51,7 @@ class ManagerTick(Reminder, frozen=True):
 
 
 class Manager:
-    """Exists while this node is GM of the group `partition`."""
+    """Exists while this host is GM of the group `partition`."""
 
     def __init__(self, world: World, settings: SnoozeSettings, calls: Calls, partition: str) -> None:
         self._world = world
@@ -80,7 +80,7 @@ class Manager:
             case Elsewhere():
                 self.nodes.pop(node, None)
             case Help():
-                # Ignored during a round. The node asks again.
+                # Ignored during a round. The host asks again.
                 if self.round is None and node in self.nodes:
                     self._helped_s = self._world.now_s()
                     self._begin("")
@@ -99,7 +99,7 @@ class Manager:
         return Charge(load, capacity, len(known))
 
     def disband(self) -> None:
-        """Resign: start nothing more, and let the nodes find another group."""
+        """Resign: start nothing more, and let the hosts find another group."""
         if self.round is not None:
             self.round.stop()
         for node in self.nodes:
@@ -133,7 +133,7 @@ class Manager:
     # --- relocation -------------------------------------------------------------------------------------
 
     def _begin(self, emptied: str) -> None:
-        """A round over the whole group, to end its violations, or else to empty a node."""
+        """A round over the whole group, to end its violations, or else to empty a host."""
 
         def decide(snapshots: dict[str, Snapshot]) -> Problem | Plan | None:
             if emptied:
@@ -155,7 +155,7 @@ class Manager:
         )
 
     def _emptying(self, snapshots: dict[str, Snapshot], emptied: str) -> Problem | Plan | None:
-        # Move VMs only to nodes in use, so that each success empties one more node.
+        # Move VMs only to hosts in use, so that each success empties one more host.
         used = {name: s for name, s in snapshots.items() if s.vms or s.incoming}
         if emptied not in used or any(s.violation for s in used.values()):
             return None
@@ -181,14 +181,14 @@ class Manager:
             self._wake(result.snapshots)
 
     def _short(self, result: Result) -> bool:
-        """Whether the group lacks room: no plan, or (greedy plans are partial) none that moved anything."""
+        """Whether the group lacks capacity: no plan, or (greedy plans are partial) no VM migrated."""
         wrong = any(snapshot.violation for snapshot in result.snapshots.values())
         return result.outcome is Outcome.UNSOLVED or (wrong and result.outcome is Outcome.NOTHING)
 
     # --- energy -----------------------------------------------------------------------------------------
 
     def _save_energy(self, now_s: float) -> None:
-        """Put one idle node into standby, or empty one that is under-used."""
+        """Put one idle host into standby, or empty one that is under-used."""
         if self.round is not None or self._switching or now_s - self._helped_s < self._settings.period_s:
             return
         awake = {name: node for name, node in self.nodes.items() if node.charge.awake}
@@ -207,7 +207,7 @@ class Manager:
             self._begin(min(under_used)[1])
 
     def _wake(self, snapshots: dict[str, Snapshot]) -> None:
-        """Wake enough nodes to take the load above `mid_share`."""
+        """Wake enough hosts to take the load above `mid_share`."""
         mid_share = self._settings.mid_share
         beyond = (charge_of(snapshot).share - mid_share for snapshot in snapshots.values())
         wanted = max(1, ceil(sum(max(share, 0.0) for share in beyond)))

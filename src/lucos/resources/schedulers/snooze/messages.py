@@ -1,4 +1,4 @@
-"""Messages of Snooze: group leader (GL), group managers (GM), local controllers (LC, on every node)."""
+"""Messages of Snooze: group leader (GL), group managers (GM), local controllers (LC, on every host)."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from lucos.resources.schedulers.election import Claim
 
 
 class Charge(msgspec.Struct, frozen=True):
-    """The load and capacity of one node, or of a group of `nodes`.
+    """The load and capacity of one host, or of a group of `nodes`.
 
-    For one node, also how many VMs it holds or expects, and whether it is awake.
+    For one host, also how many VMs it holds or expects, and whether it is awake.
     """
 
     load: Resources = Resources()
@@ -25,14 +25,14 @@ class Charge(msgspec.Struct, frozen=True):
 
     @property
     def share(self) -> float:
-        """The fullest resource, as a share of what there is."""
+        """The utilisation of the most loaded resource, as a share of its capacity."""
         cpu = self.load.cpu_pct / self.capacity.cpu_pct if self.capacity.cpu_pct else 0.0
         memory = self.load.memory_mib / self.capacity.memory_mib if self.capacity.memory_mib else 0.0
         return max(cpu, memory)
 
 
 def charge_of(snapshot: Snapshot) -> Charge:
-    """The `Charge` of one node, including its reservations for incoming VMs."""
+    """The `Charge` of one host, including its reservations for incoming VMs."""
     load = holding(snapshot.instances) + snapshot.reserved
     vms = len(snapshot.vms) + len(snapshot.incoming)
     return Charge(load, snapshot.node.capacity, 1, vms, snapshot.node.online)
@@ -42,7 +42,7 @@ def charge_of(snapshot: Snapshot) -> Charge:
 
 
 class Appoint(Message, frozen=True):
-    """GL to a node: manage a group, whose orders carry `partition`."""
+    """GL to a host: manage a group, whose orders carry `partition`."""
 
     claim: Claim
     partition: str
@@ -75,7 +75,7 @@ class NoManager(Message, frozen=True):
 class AskManager(Message, frozen=True):
     """LC to GL: which group should I join? `silent` is a GM that did not answer.
 
-    `tried` are the GMs that could not empty this draining node, the latest last.
+    `tried` are the GMs that could not empty this draining host, the latest last.
     """
 
     silent: str = ""
@@ -116,7 +116,7 @@ class Elsewhere(Message, frozen=True):
 
 
 class Help(Message, frozen=True):
-    """LC to GM: this node is in violation. A busy GM ignores it, so the LC repeats it."""
+    """LC to GM: this host is in violation. A busy GM ignores it, so the LC repeats it."""
 
     reason: str
 

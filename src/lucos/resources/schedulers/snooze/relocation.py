@@ -15,7 +15,7 @@ from lucos.resources.schedulers.snooze.messages import Charge, charge_of
 
 
 class _Loads:
-    """The nodes' loads, including the moves chosen so far."""
+    """The hosts' loads, including the migrations chosen so far."""
 
     def __init__(self, snapshots: Mapping[str, Snapshot], mid_share: float) -> None:
         self._snapshots = snapshots
@@ -36,7 +36,7 @@ class _Loads:
         )
 
     def move(self, vm: Instance, source: str, destinations: Iterable[str], reason: str) -> bool:
-        """Plan a move to the first of `destinations` that stays within `mid_share`; False if none does.
+        """Plan a migration to the first of `destinations` that stays within `mid_share`; False if none does.
 
         The host of its replica comes first.
         """
@@ -57,9 +57,9 @@ class _Loads:
 
 
 def relieve(snapshots: Mapping[str, Snapshot], mid_share: float, max_share: float) -> Plan:
-    """Bring nodes above `max_share` of any resource down to `mid_share`, and empty draining ones.
+    """Bring hosts above `max_share` of any resource down to `mid_share`, and empty draining ones.
 
-    An overloaded node loses the smallest VM that suffices, or else several of its smallest.
+    An overloaded host loses the smallest VM that suffices, or else several of its smallest.
     VMs with large disks or the rule `near` come last, and anchored ones stay.
     The least loaded destination is tried first. A VM that fits nowhere stays.
     """
@@ -70,7 +70,7 @@ def relieve(snapshots: Mapping[str, Snapshot], mid_share: float, max_share: floa
     for node in sorted(snapshots):
         barred = unwanted(snapshots[node])
         for vm in _movable(snapshots[node]) if barred else ():
-            why = f"the rules of the LUC bar it from {node}"
+            why = f"the rules of the cluster bar it from {node}"
             if vm.spec.id in barred and loads.move(vm, node, sorted(others, key=loads.share), why):
                 leaving.add(vm.spec.id)
     for node in over:
@@ -88,7 +88,7 @@ def relieve(snapshots: Mapping[str, Snapshot], mid_share: float, max_share: floa
 
 
 def evacuate(snapshots: Mapping[str, Snapshot], node: str, mid_share: float) -> Plan | None:
-    """Move all VMs off `node`, the largest first, each to the fullest node with room; None if one stays."""
+    """Move all VMs off `node`, largest first, each to the fullest host with capacity; None if one stays."""
     loads = _Loads(snapshots, mid_share)
     others = [n for n, s in sorted(snapshots.items()) if n != node and s.node.online and not s.node.draining]
     for vm in reversed(_movable(snapshots[node])):

@@ -13,20 +13,20 @@ Engine = Literal["placement", "greedy"]
 class SnoozeSettings(RoundSettings, frozen=True, forbid_unknown_fields=True):
     """[scheduler.snooze]: a manager for each group of hosts.
 
-    `beat_s`: pause between two heartbeats.
-    `timeout_s`: a host that is silent for this long counts as gone.
+    `beat_s`: heartbeat interval.
+    `timeout_s`: a host that is silent for this long counts as failed.
     `managers`: number of groups; 0: one for `nodes_per_manager` hosts.
     `nodes_per_manager`: size of a group.
-    `period_s`: an overloaded host asks its manager again after so long.
+    `period_s`: interval at which an overloaded host asks its manager for help.
     `engine`: `placement` (the solver), or `greedy` (the published relocation, without rules).
     `min_share`: with `energy`, a host below this share of all resources is emptied.
     `mid_share`: `greedy` relieves a host down to this share, and loads others no further.
     `max_share`: `greedy` relieves a host above this share of any resource.
-    `energy`: empty hosts that are hardly used, and put them into standby.
-    `idle_s`: with `energy`, a host that was empty for so long goes into standby.
-    `reserve`: empty hosts of a group that stay awake, with `energy`.
-    `wake_s`: the most that it takes to wake a host.
-    `measure_s`: the longest pause between two readings of a host's load.
+    `energy`: empty underloaded hosts, and put them into standby.
+    `idle_s`: with `energy`, how long a host stays empty before it goes into standby.
+    `reserve`: with `energy`, the number of empty hosts in a group that stay awake.
+    `wake_s`: the maximum time that waking a host takes.
+    `measure_s`: the maximum interval between two readings of a host's load.
     """
 
     beat_s: float = 3.0

@@ -1,4 +1,4 @@
-"""Snooze's actor: the local controller of each node, which may also be group manager, or the group leader.
+"""Snooze's actor: the local controller of each host, which may also be group manager, or the group leader.
 
 A local controller (LC) belongs to the group of one manager (GM), answers its heartbeats with its load, and
 asks it for help in a violation. The leader (GL), elected among the managers, knows all groups. An LC that
@@ -48,7 +48,7 @@ from lucos.resources.schedulers.snooze.messages import (
 from lucos.resources.schedulers.snooze.settings import SnoozeSettings
 
 ANSWER_S = 2.0
-# A draining node from which no VM has moved for so many periods tries another group.
+# A draining host from which no VM has moved for so many periods tries another group.
 STUCK_PERIODS = 3
 TRIED_MAX = 64
 
@@ -71,7 +71,7 @@ class Snooze(Actor):
         self._turn = 0
         self._heard_s = 0.0
         self._helped_s = float("-inf")
-        self._stuck_s: float | None = None  # since when this node drains, and its group moves nothing
+        self._stuck_s: float | None = None  # since when this host drains, and its group moves nothing
         self._moving = False
         self._tried: tuple[str, ...] = ()
         self._leader_heard_s = 0.0
@@ -126,13 +126,13 @@ class Snooze(Actor):
 
     @property
     def partition(self) -> str:
-        """The group whose orders this node's host takes."""
+        """The group whose orders this host takes."""
         return self._allegiance.partition
 
     # --- who leads ----------------------------------------------------------------------------------------
 
     def _preferred(self) -> Iterable[str]:
-        """Managers lead before other nodes."""
+        """Managers lead before other hosts."""
         return self._heirs if self.managing is not None else filter(None, (self.manager,))
 
     def _changed(self) -> None:
@@ -149,7 +149,7 @@ class Snooze(Actor):
             self._find_manager()
 
     def _as_manager(self, message: Message, sender: str) -> None:
-        """Handle the leader's messages to managers, and joins sent to a node that is no manager."""
+        """Handle the leader's messages to managers, and joins sent to a host that is no manager."""
         match message:
             case Appoint(claim=claim, partition=partition) if claim == self.election.claim:
                 self._leader_heard_s = self.world.now_s()
@@ -180,7 +180,7 @@ class Snooze(Actor):
             self._leader_heard_s = self.world.now_s()
             self.election.lose()
 
-    # --- this node in its group ---------------------------------------------------------------------------
+    # --- this host in its group ---------------------------------------------------------------------------
 
     def _arm(self, delay_s: float) -> None:
         self._turn += 1
@@ -245,7 +245,7 @@ class Snooze(Actor):
             self._send(self.manager, Help(reason))
 
     def _watch_drain(self, draining: bool) -> None:
-        """Ask for another group if this one does not empty this node: it may lack the memory."""
+        """Ask for another group if this one does not empty this host: it may lack the memory."""
         now_s, claim = self.world.now_s(), self.election.claim
         if not draining or self._moving or not self.manager or claim is None:
             self._stuck_s = None
