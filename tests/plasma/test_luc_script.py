@@ -45,7 +45,7 @@ def test_the_hosts_that_a_script_leaves_to_a_ve(script: str, ve: str, hosts: str
         ("ban($ALL_VMS, $tag.quarantine);", "no host has that tag: luc node tag"),
         ("ban(shop, h1);", "$shop stands for the VMs of the VE shop"),
         ("{$a, $b} = $ALL_VMS / 2;", "cannot be counted or split"),
-        ("spread($shop);", "infra.plasma:1: spread is no rule for the whole LUC"),
+        ("spread($shop);", "infra.plasma:1: spread is no rule for the whole cluster"),
         ("~5 ban($ALL_VMS, h1);", "cannot be soft"),
         ("resourceCapacity($ALL_NODES, memory_mib, 9000);", "a sum over several hosts"),
         ("headroom(h1, memory, 0.1);", "no resource named memory"),

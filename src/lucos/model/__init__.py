@@ -1,4 +1,4 @@
-"""The shared data types: nodes, VMs, VEs, configurations, life cycles, plans and events.
+"""The shared data types: hosts, VMs, VEs, configurations, life cycles, plans and events.
 
 All are immutable structs and do no I/O.
 """

@@ -11,17 +11,17 @@ Detail = str | int | float | bool | None | list[str]
 
 
 Amounts = tuple[tuple[str, float], ...]
-"""What a VM is allocated of some resources: pairs of resource and amount."""
+"""A VM's allocation, as pairs of resource and amount."""
 
 
 class Action(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
-    """One step on a VM, or on a node (then `vm` is empty). `amounts` is the VM's new allocation, if any."""
+    """One step on a VM, or on a host (then `vm` is empty). `amounts` is the VM's new allocation, if any."""
 
     vm: VmId
 
     @property
     def nodes(self) -> list[str]:
-        """The nodes that it names, the source first."""
+        """The hosts that the action involves, the source first."""
         return [node for field in ("source", "destination", "node") if (node := getattr(self, field, ""))]
 
 
@@ -35,7 +35,7 @@ class Shutdown(Action, frozen=True, tag="shutdown"):
 
 
 class Kill(Action, frozen=True, tag="kill"):
-    """`node` is empty for a VM without a host. Hosts of earlier releases `discard` what it wrote."""
+    """`node` is empty for a VM without a host. With `discard`, earlier releases drop the VM's disk writes."""
 
     node: str
     discard: bool = False
@@ -125,11 +125,11 @@ class Plan(msgspec.Struct, frozen=True):
 
 @ready
 class Outcome(msgspec.Struct, frozen=True):
-    """How one action on one VM ended.
+    """The result of one action on one VM.
 
-    `downtime_ms`: how long the VM stood still.
+    `downtime_ms`: how long the VM was paused.
     `image`: the version that a checkpoint made, `NAME@NUMBER`, or the image that was made of a disk.
-    `note`: what else became of the VM.
+    `note`: other effects on the VM.
     """
 
     vm: str
@@ -144,7 +144,7 @@ class Outcome(msgspec.Struct, frozen=True):
 
 
 BY = "by"
-"""The key in an event's `data` for who caused it. Agents of earlier releases pass `data` on unchanged."""
+"""The key in an event's `data` for the user who caused the event. Earlier releases forward `data` as is."""
 
 
 class Event(msgspec.Struct, frozen=True):
@@ -165,5 +165,5 @@ class Event(msgspec.Struct, frozen=True):
 
     @property
     def by(self) -> str:
-        """Who caused it; "" for what LUC OS or a guest did by itself."""
+        """The user who caused the event; "" if LUC OS or a guest caused it."""
         return str(self.data.get(BY, ""))

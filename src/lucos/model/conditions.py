@@ -22,13 +22,13 @@ class ConditionKind(StrEnum):
 
 
 class Condition(msgspec.Struct, frozen=True):
-    """Something that is wrong with a host that still runs.
+    """A fault of a host that is still running.
 
     `kind`: `disk`, `read-only`, `slow-drive`, `clock`, `memory` or `link`.
     `text`: what is wrong.
-    `fix`: what to type on that host.
-    `closes`: the host takes no new VMs.
-    `evicts`: its VMs move to hosts that have room.
+    `fix`: the command to run on that host.
+    `closes`: the host accepts no new VMs.
+    `evicts`: the host's VMs migrate to hosts with free capacity.
     """
 
     kind: str
@@ -44,10 +44,10 @@ class Condition(msgspec.Struct, frozen=True):
 
 
 def low_bytes(size_bytes: int) -> int:
-    """A drive of this size gets a warning when less is free."""
+    """The free space below which a drive of this size gets a warning."""
     return min(max(size_bytes // 20, min(size_bytes // 10, 5 * GIB)), 500 * GIB)
 
 
 def spare_bytes(size_bytes: int) -> int:
-    """VMs and replicas that come leave so much of a drive free, for the guests that are there."""
+    """The free space that incoming VMs and replicas must leave on a drive, for the guests already there."""
     return min(max(size_bytes // 100, min(size_bytes // 20, GIB)), 100 * GIB)

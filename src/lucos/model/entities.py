@@ -1,4 +1,4 @@
-"""Nodes, VMs, virtual environments and the configuration that maps one onto the other."""
+"""Hosts, VMs, virtual environments and the configuration that maps one onto the other."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ class Resources(msgspec.Struct, frozen=True):
 
 
 class Constraint(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One rule over VMs and nodes, names resolved; `lucos.placement.constraints` gives each kind its meaning.
+    """One rule over VMs and hosts, names resolved; `lucos.placement.constraints` gives each kind its meaning.
 
     A kind's `Signature` says which fields it takes. `continuous` rules hold at every instant of a plan,
     discrete ones only in its result. A rule with a `weight` is soft: breaking it costs that much. `sets` are
-    sets of VMs, `groups` of nodes. `relocate` lets a continuous group move as one. `label` says where the
+    sets of VMs, `groups` of hosts. `relocate` lets a continuous group move as one. `label` says where the
     rule comes from (`web.luc:12`), for people.
     """
 
@@ -61,7 +61,7 @@ class Constraint(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def members(self) -> tuple[str, ...]:
-        """The VMs that it names; a rule that names none binds all."""
+        """The VMs that the rule names. A rule that names no VMs applies to all VMs."""
         return (*self.vms, *(vm for names in self.sets for vm in names)) if self.sets else self.vms
 
     def __str__(self) -> str:
@@ -73,7 +73,7 @@ class Constraint(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def _braced(names: Sequence[str], shown_max: int = 8) -> str:
-    """`{a, b, ... 3 more}`: what is long is cut, so that a message stays readable."""
+    """Format names as `{a, b, ... 3 more}`. Long lists are truncated to keep messages readable."""
     shown = [*names[:shown_max], *([f"... {len(names) - shown_max} more"] if len(names) > shown_max else [])]
     return f"{{{', '.join(shown)}}}"
 
@@ -101,19 +101,19 @@ class VmSpec(msgspec.Struct, frozen=True):
     """The description of a VM. The hypervisor stores it with the VM, so it follows every migration.
 
     docs/reference/ve-files.md describes the fields that users set. The others:
-    `id`: `VE.name`, unique in the LUC.
+    `id`: `VE.name`, unique in the cluster.
     `constraints`: the rules of the VE that concern this VM.
-    `leased`: the VM runs only while its host holds a lease, so another host may safely restart it.
-    `interface`: the link to the VE's network. `lan`, `cards`: links to LANs. `leases`: their DHCP addresses.
-    `cpu_model`, `machine`: libvirt's names. If empty, the VM boots with what all hosts offer.
+    `leased`: the VM runs only while its host holds a lease, so failover is safe.
+    `interface`: the NIC on the VE's network. `lan`, `cards`: NICs on LANs. `leases`: their DHCP addresses.
+    `cpu_model`, `machine`: libvirt's names. If empty, the VM boots with values that all hosts support.
     `adopted`: the VM keeps its libvirt definition, with disks and networks.
-    `fresh`: the disk is deleted when the VM ends. `disks`: data disks.
+    `fresh`: the disk is deleted when the VM stops. `disks`: data disks.
     `lan_allow`: firewall rules on LANs; None allows all. `cdroms`: the image in each drive, or "".
-    `vendor`: who made the processor that its memory comes from. Empty for a VM that boots.
-    `unset`: the fields that its file leaves open, so that their values here are not the user's.
-    `waits_for_host`: its file does not let it restart with older data, if its host is lost.
-    `other_site`: the replicas of its disks belong on another site than its host's.
-    `image_hardware`: what its image will add to `hardware` at its boot, beyond the usual. Only for placement.
+    `vendor`: the CPU vendor of the host that the VM's memory comes from. Empty for a VM that boots.
+    `unset`: the fields that the VE file omits. The user did not choose their values here.
+    `waits_for_host`: the VE file forbids a failover with older data when the host is lost.
+    `other_site`: the replicas of the VM's disks must be on a different site than its host.
+    `image_hardware`: non-default values that the image adds to `hardware` at boot. Only for placement.
     """
 
     id: VmId
@@ -154,31 +154,31 @@ class VmSpec(msgspec.Struct, frozen=True):
 
     @property
     def near_to(self) -> str:
-        """Its rule `near`; "" if it has none."""
+        """The value of the VM's `near` rule; "" if it has none."""
         return "" if self.near is msgspec.UNSET else self.near
 
     @property
     def links(self) -> tuple[LanLink, ...]:
-        """Its cards outside the network of its VE."""
+        """The VM's NICs, except the NIC on the VE's network."""
         return (self.lan, *self.cards) if self.lan else self.cards
 
     @property
     def lan_names(self) -> tuple[str, ...]:
-        """The LANs that its host must have."""
+        """The LANs that the VM's host must provide."""
         return tuple(link.lan for link in self.links if link.lan) if self.lan or self.cards else ()
 
     def address_on(self, link: LanLink) -> str:
-        """Without its prefix length; "" until DHCP has given one."""
+        """The NIC's IP address, without prefix length; "" until DHCP has assigned one."""
         return link.address.partition("/")[0] or dict(self.leases).get(link.mac, "")
 
 
 class Node(msgspec.Struct, frozen=True):
     """A host. Its VMs may use `capacity`. A draining host must end up empty.
 
-    One that is not `online` is in standby: it runs nothing until it is woken.
-    `drive_mib`: how much more its drive takes of disks, if it has said so.
-    `terms`: what the rules of the LUC ask of it. A host of an earlier release names none, and keeps none.
-    `conditions`: what is wrong with the host itself, if anything.
+    A host that is not `online` is in standby: it runs nothing until it is woken.
+    `drive_mib`: the free space for more disks, if the host has reported it.
+    `terms`: the cluster rules for this host. Earlier releases neither report nor enforce them.
+    `conditions`: the host's own faults, if any.
     """
 
     name: str
@@ -202,23 +202,23 @@ class Node(msgspec.Struct, frozen=True):
         return self.terms or NO_TERMS
 
     def refusal(self, ve: str) -> str:
-        """Why a condition or the rules of the LUC let no VM of this VE come here; "" if they do."""
+        """Why a condition or a cluster rule keeps this VE's VMs off the host; "" if they are allowed."""
         return (self.closure if self.conditions else "") or self.rules_refusal(ve)
 
     def rules_refusal(self, ve: str) -> str:
         if not self.terms:
             return ""
         if bar := self.terms.bar(ve):
-            return f"the rules of the LUC keep {ve} off {self.name}: {bar}"
+            return f"the rules of the cluster keep {ve} off {self.name}: {bar}"
         return self.terms.closed_for(ve) and f"{self.name} {self.terms.closed}"
 
     @property
     def unreserved(self) -> Resources:
-        """Its capacity without the limits of its terms."""
+        """The host's capacity before cluster rules reserve part of it."""
         return self.capacity + Resources(self.kept_terms.reserved_pct, self.kept_terms.reserved_mib)
 
     def under(self, terms: Terms, offered: Resources) -> Node:
-        """The node with these terms, and with what they leave of `offered` as its capacity."""
+        """A copy of the host with these terms. Its capacity is `offered` minus the terms' reservations."""
         left = Resources(
             terms.left_of("cpu_pct", offered.cpu_pct), terms.left_of("memory_mib", offered.memory_mib)
         )
@@ -228,17 +228,17 @@ class Node(msgspec.Struct, frozen=True):
 
     @property
     def drive_room_mib(self) -> float:
-        """A host that has not said it takes any disk."""
+        """The free space for more disks; infinite if the host has not reported it."""
         return inf if self.drive_mib is msgspec.UNSET else self.drive_mib
 
 
 class Instance(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A VM in a configuration: where (None when it holds no node), its state and what it demands now.
+    """A VM in a configuration: its host (None if it occupies none), its state and its current demand.
 
-    `disk_mib`: how much of its disks its host has; 0 if unknown. `move_cost` says what a move copies.
-    `anchored`: its disks are large, and no overload of its host has lasted as long as their copy would.
-    `replica`: the host that has the most of its disks in step, which is `replica_mib`; "" if none has any.
-    `tethered`: it is anchored, but may move to `replica`, as that copies little.
+    `disk_mib`: the disk data on its host; 0 if unknown. `move_cost` says what a migration copies.
+    `anchored`: its disks are large, and no overload of its host has lasted as long as copying them takes.
+    `replica`: the host with the most disk data in sync, `replica_mib` in total; "" if there is none.
+    `tethered`: the VM is anchored, but may migrate to `replica`, which copies little data.
     """
 
     spec: VmSpec
@@ -253,12 +253,12 @@ class Instance(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def stays(self) -> bool:
-        """Whether no load is a reason to move it now."""
+        """Whether the VM is currently exempt from load-driven migration."""
         return self.anchored and not self.tethered
 
 
 class Configuration(msgspec.Struct, frozen=True):
-    """Which VM is where, with what each node offers. Treat the mappings as read-only."""
+    """Which VM is where, with what each host offers. Treat the mappings as read-only."""
 
     nodes: dict[str, Node] = {}
     instances: dict[str, Instance] = {}
@@ -280,8 +280,8 @@ class Configuration(msgspec.Struct, frozen=True):
 class Reliability(msgspec.Struct, frozen=True):
     """[reliability] of a VE file. A period of 0 turns its feature off.
 
-    The VE gets a checkpoint every `checkpoint_every_s`, and the newest `checkpoints_kept` remain. A guest
-    is asked for a sign of life every `heartbeat_s`.
+    The VE gets a checkpoint every `checkpoint_every_s`, and the newest `checkpoints_kept` remain. Each guest
+    is probed every `heartbeat_s`.
     """
 
     restart: Restart = Restart.NEVER
@@ -295,16 +295,16 @@ class Reliability(msgspec.Struct, frozen=True):
 class VirtualEnvironment(msgspec.Struct, frozen=True):
     """A group of VMs with one life cycle. `constraints` use full VM ids.
 
-    `state`: in the registry, the goal. `settled`: the VE has reached that goal.
-    `life`: distinguishes the VE from earlier ones of its name, and changes at each restore.
-    `restored`: the checkpoint from which this life started; 0 for the images.
+    `state`: in the registry, the desired state. `settled`: the VE has reached that state.
+    `life`: a generation that distinguishes the VE from earlier VEs of that name. Each restore changes it.
+    `restored`: the checkpoint from which this generation started; 0 for the images.
     `sleep`: the number of a suspension from which some VMs may not have resumed yet; 0 for none.
     `off`: VMs that stay stopped until a user starts them.
-    `stopping`, `deleting`, `leaving`: VMs that `luc stop`, `luc rm` and `luc apply` have yet to end.
-    `owner`: the user who started it first; "" if an earlier release wrote the record.
-    `tags`: None if its file names none. Such a file leaves the tags of a VE as they are.
-    `publish`, `publish_udp`: its TCP and UDP ports. They are apart, as 0.2.0 would take all for TCP ports.
-    `after`: the VEs that come back before it after a power cut.
+    `stopping`, `deleting`, `leaving`: VMs that `luc stop`, `luc rm` and `luc apply` have yet to stop.
+    `owner`: the user who first started the VE; "" if an earlier release wrote the record.
+    `tags`: None if the VE file has no tags. Applying such a file leaves the VE's tags unchanged.
+    `publish`, `publish_udp`: TCP and UDP ports. They are separate, as 0.2.0 would treat all ports as TCP.
+    `after`: the VEs that start before this VE after a power cut.
     """
 
     name: str
@@ -338,7 +338,7 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
 
     @property
     def on(self) -> tuple[VmSpec, ...]:
-        """The VMs that are neither off nor about to end."""
+        """The VMs that are neither off nor about to stop."""
         others = {*self.off, *self.ending}
         return tuple(vm for vm in self.vms if vm.id not in others)
 
@@ -348,8 +348,8 @@ class VeCheckpoint(msgspec.Struct, frozen=True):
 
     `disks` maps each VM, and the image name of each data disk, to an image version (`NAME@N`). `time_s` is
     Unix time, for display. A `void` checkpoint only reserves its number. The memory of suspended VMs is
-    always stored; with `memory`, that of all VMs that ran. `volumes` has the ids of the volumes that
-    `disks` meant. Without one, it means the volume that has the name now.
+    always stored; with `memory`, so is the memory of running VMs. `volumes` has the volume id for each entry
+    of `disks`. An entry without an id refers to the volume that has the name now.
     """
 
     number: int

@@ -6,7 +6,7 @@ from enum import StrEnum
 
 
 class EventKind(StrEnum):
-    """What this release emits. The values never change.
+    """The event kinds that this release emits. The values never change.
 
     `Event.kind` is a plain `str`, which equals a member: hosts of other releases have other kinds too.
     """
@@ -198,4 +198,4 @@ class EventKind(StrEnum):
 
 
 PROGRESS_KINDS = (EventKind.VM_PROGRESS, EventKind.MIGRATION_PROGRESS)
-"""Events that say how far an action is. Only who waits for it gets them, and no log keeps them."""
+"""Progress events. Only clients that wait for the action receive them, and they are not logged."""

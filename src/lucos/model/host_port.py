@@ -6,7 +6,7 @@ from ipaddress import ip_address
 
 
 def at_port(address: str, port: int) -> str:
-    """`192.0.2.1:7410` or `[2001:db8::1]:7410`: what gRPC, URLs and people read."""
+    """Format as `192.0.2.1:7410` or `[2001:db8::1]:7410`, for gRPC, URLs and messages."""
     return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
 
 

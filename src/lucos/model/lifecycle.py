@@ -23,7 +23,7 @@ class VmState(StrEnum):
 
 
 HOLDING = (VmState.RUNNING, VmState.PAUSED)
-"""The states in which a VM holds resources of its node."""
+"""The states in which a VM holds resources of its host."""
 
 
 class VeState(StrEnum):

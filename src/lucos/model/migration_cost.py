@@ -7,22 +7,23 @@ from typing import NamedTuple
 from lucos.model.entities import Instance
 
 SETUP_S, MOVE_MIBPS = 2.0, 100.0
-"""What plans assume of a move. Memory and disks share a link of 1 Gbit/s."""
+"""The setup time and bandwidth that plans assume for a migration. Memory and disks share a 1 Gbit/s link."""
 LARGE_MIB = 1024
-"""Less disk than this is copied in about the time that it takes to resolve an overload."""
+"""The threshold for large disks. Less data is copied in about the time that resolving an overload takes."""
 
 COPIES_MAX = 30.0
-"""How often all of a VM's memory may be sent. QEMU slows a guest down that writes much, in some 20 passes to
-a hundredth of its speed.
+"""How many times a VM's memory may be sent.
+
+QEMU throttles a write-heavy guest to 1 % of its speed in about 20 passes.
 """
 SLOWEST_MIBPS = 10.0
-"""Where nobody set a bandwidth."""
-BESIDES_S = 120.0
-"""For all that is not sending memory."""
+"""The bandwidth to assume if none is configured."""
+OVERHEAD_S = 120.0
+"""The time allowed for all parts of a migration except the memory transfer."""
 
 
 class MoveCost(NamedTuple):
-    """What a move copies."""
+    """The data that a live migration copies."""
 
     memory_mib: float
     disk_mib: int
@@ -33,12 +34,12 @@ class MoveCost(NamedTuple):
 
     @property
     def duration_s(self) -> float:
-        """Until the VM needs nothing of its former host."""
+        """The estimated time until the VM no longer depends on the source host."""
         return SETUP_S + self.copied_mib / MOVE_MIBPS
 
     @property
     def drive_mib(self) -> int:
-        """The room that the destination's drive must have: a tenth more, as the guest goes on writing."""
+        """The free space needed on the destination, with 10 % extra because the guest keeps writing."""
         return self.disk_mib + self.disk_mib // 10
 
     @property
@@ -47,12 +48,15 @@ class MoveCost(NamedTuple):
 
     @property
     def worth_after_s(self) -> float:
-        """How long a load must have lasted to be a reason for this move. It will then probably outlast it."""
+        """How long a load must have lasted to justify the migration.
+
+        Such a load will probably outlast the migration.
+        """
         return self.duration_s if self.large else 0.0
 
 
 def move_cost(vm: Instance, destination: str = "") -> MoveCost:
-    """The cost of bringing a VM to `destination`, or without one, to a host that has nothing of it."""
+    """The cost of migrating a VM to `destination`; by default, to a host without any of its data."""
     if destination == vm.node:
         return MoveCost(0.0, 0)
     there_mib = vm.replica_mib if destination == vm.replica else 0
@@ -60,10 +64,10 @@ def move_cost(vm: Instance, destination: str = "") -> MoveCost:
 
 
 def favours_replica(vm: Instance) -> bool:
-    """Whether a move to the host of its replica saves enough to go out of one's way for."""
+    """Whether the VM's replica is large enough to make its host the preferred migration destination."""
     return vm.replica_mib >= LARGE_MIB
 
 
 def migration_limit_s(memory_mib: float, bandwidth_mibps: float = 0.0) -> float:
-    """The time after which a migration has finished or been aborted. Generous, so that a slow one ends."""
-    return BESIDES_S + COPIES_MAX * memory_mib / (bandwidth_mibps or SLOWEST_MIBPS)
+    """The timeout of a migration. It is generous, so that slow migrations can finish."""
+    return OVERHEAD_S + COPIES_MAX * memory_mib / (bandwidth_mibps or SLOWEST_MIBPS)

@@ -35,6 +35,6 @@ def matches(vm: str, pattern: str) -> bool:
 
 
 def spelled(name: str, known: Iterable[str]) -> str:
-    """The one of `known` with this name in any letter case; "" if there is none, or more than one."""
+    """The case-insensitive match for `name` in `known`; "" if there is none, or more than one."""
     found = {each for each in known if each.lower() == name.lower()}
     return found.pop() if len(found) == 1 else ""

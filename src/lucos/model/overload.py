@@ -1,4 +1,4 @@
-"""A host that gets VMs although its CPU is short."""
+"""Describes a host that receives VMs although it lacks CPU capacity."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import msgspec
 
 
 class Overload(msgspec.Struct, frozen=True):
-    """A host whose VMs will want more CPU than it has.
+    """A host whose VMs will demand more CPU than it has.
 
-    `load_pct`: what they will want, in percent of a core.
-    `capacity_pct`: what the host has for them.
+    `load_pct`: the expected demand, in percent of a core.
+    `capacity_pct`: the host's CPU capacity for VMs.
     """
 
     node: str
@@ -22,6 +22,6 @@ class Overload(msgspec.Struct, frozen=True):
 
 
 def overload_of(node: str, load_pct: float, capacity_pct: float) -> Overload | None:
-    """None unless the load is higher by an amount that people get to see."""
+    """The overload, or None unless the load exceeds the capacity after rounding for display."""
     over = round(load_pct) > round(capacity_pct)
     return Overload(node, round(load_pct, 1), round(capacity_pct, 1)) if over else None

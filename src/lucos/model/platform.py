@@ -7,10 +7,10 @@ from collections.abc import Iterable
 import msgspec
 
 HOST_CPU = "host"
-"""As a VM's CPU model: that of the host on which it begins."""
+"""The CPU model that stands for the physical CPU of the host on which the VM boots."""
 
-# By libvirt's names, the best first. All but the last two know what x86-64-v2 asks for and more.
-# A name without a version stands for one early version, which old releases of libvirt know only by that name.
+# libvirt's CPU models, best first. All but the last two exceed x86-64-v2. A name without a version stands for
+# one early version, which old releases of libvirt know only by that name.
 _RANKED = (
     *("EPYC-Genoa", "EPYC-Milan-v2", "EPYC-Milan"),
     *("EPYC-Rome-v4", "EPYC-Rome-v3", "EPYC-Rome-v2", "EPYC-Rome", "EPYC-v4", "EPYC-v3", "EPYC-IBPB", "EPYC"),
@@ -40,7 +40,7 @@ Named models lack many of them: see "Important CPU features" in QEMU's docs/syst
 """
 # Flags are part of a VM's `cpu_model`. So an earlier release keeps them on record, and refuses to run the VM.
 _FLAG = ",+"
-# libvirt names a host's processor by a model of its own vendor. The models of Intel have no common beginning.
+# libvirt describes a host's CPU by a model of the same vendor. Intel's models have no common prefix.
 _VENDORS = {"AMD": ("EPYC", "Opteron", "athlon", "phenom", "AMD"), "Hygon": ("Dhyana", "Hygon")}
 
 
@@ -66,20 +66,21 @@ class Platform(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def vendor(self) -> str:
-        """Who made the processor that guests see, whatever their model; "" under emulation, or if unknown."""
+        """The CPU vendor that guests see, whatever their CPU model; "" under emulation, or if unknown."""
         return _vendor(self.processor) if self.accel == "kvm" else ""
 
     def keeps(self, machine: str) -> str:
-        """The machine type with which a guest boots here: its own, or "" if that is another driver's."""
+        """The machine type for a guest that boots here: `machine`, or "" if it belongs to another driver."""
         return machine if split_machine(machine)[0] == self.driver else ""
 
     def lacks(
         self, cpu_model: str, machine: str, processor: str = "", lans: Iterable[str] = (), vendor: str = ""
     ) -> str:
-        """What the guest needs and this host cannot offer; "" if nothing.
+        """The first requirement of the guest that this host cannot meet; "" if there is none.
 
-        `processor` is the CPU of the guest's present host. It matters only for the CPU model "host".
-        `vendor` is that of the host that its memory comes from: a kernel chooses its code for one at boot.
+        `processor` is the CPU of the guest's current host. It matters only for the CPU model "host". `vendor`
+        is the CPU vendor of the host that the guest's memory comes from: a kernel selects vendor-specific
+        code at boot.
         """
         for lan in lans:
             if lan not in self.lans:
@@ -106,8 +107,8 @@ class Platform(msgspec.Struct, frozen=True, omit_defaults=True):
 def shared(here: Platform, others: Iterable[Platform]) -> tuple[str, str]:
     """The best CPU model, with flags, and the newest machine type that this host shares with the others.
 
-    Guests cannot move to hosts with another driver or kind of acceleration. Nor do they move to another
-    vendor, so only the hosts of this one's count for the model.
+    Guests cannot migrate to hosts with another driver or accelerator. Nor do they migrate between CPU
+    vendors, so only hosts of the same vendor count for the model.
     """
     everybody = [here, *others]
     platforms = [each for each in everybody if (each.driver, each.accel) == (here.driver, here.accel)]
@@ -141,5 +142,5 @@ def _vendor(processor: str) -> str:
 
 
 def _version(machine: str) -> tuple[int, ...]:
-    """(10, 0) of pc-i440fx-10.0."""
+    """The version of a machine type: (10, 0) for pc-i440fx-10.0."""
     return tuple(int(part) for part in machine.rpartition("-")[2].split(".") if part.isdecimal())

@@ -1,6 +1,6 @@
-"""Texts that end up in file names, commands and descriptions of domains: checked whenever they are decoded.
+"""String types used in file names, commands and domain XML. They are validated whenever they are decoded.
 
-Only what no part of ours ever writes is refused, so that all that is on record stays readable.
+Only values that LUC OS never writes are rejected, so all existing records stay readable.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import Annotated
 from msgspec import Meta
 
 VmId = Annotated[str, Meta(pattern=r"^[^/\x00-\x1f]*(?!\n)$", max_length=200)]
-"""Files of a VM are named after it."""
+"""A VM's id, which is used in file names."""
 _MAC, _LAN = "[0-9a-f]{2}(:[0-9a-f]{2}){5}", "[a-z][a-z0-9-]{0,9}"
 MacAddress = Annotated[str, Meta(pattern=rf"^{_MAC}(?!\n)$")]
 MacOrNothing = Annotated[str, Meta(pattern=rf"^({_MAC})?(?!\n)$")]
@@ -34,5 +34,5 @@ LanName = Annotated[
         examples=["office"],
     ),
 ]
-"""Of a LAN of hosts: devices are named after it."""
+"""The name of a host LAN, which is used in device names."""
 LanOrNothing = Annotated[str, Meta(pattern=rf"^({_LAN})?(?!\n)$")]

@@ -18,7 +18,7 @@ Tags = Annotated[tuple[Tag, ...], Meta(max_length=TAGS_MAX)]
 
 
 def checked_tags(tags: Iterable[str]) -> tuple[str, ...]:
-    """The tags as records keep them: sorted, and each once. Raises `InputError`."""
+    """Validate, sort and deduplicate tags for storage. Raises `InputError`."""
     found = tuple(sorted({*tags}))
     for tag in found:
         if not re.match(_TAG, tag):
@@ -29,7 +29,7 @@ def checked_tags(tags: Iterable[str]) -> tuple[str, ...]:
 
 
 def changed_tags(tags: Iterable[str], add: Iterable[str], remove: Iterable[str]) -> tuple[str, ...]:
-    """Raises `InputError`."""
+    """The tags after adding `add` and removing `remove`. Raises `InputError`."""
     added, removed = {*checked_tags(add)}, {*checked_tags(remove)}
     if both := added & removed:
         raise InputError(f"the tag {min(both)} is both added and removed", hint="name it once")
@@ -37,5 +37,5 @@ def changed_tags(tags: Iterable[str], add: Iterable[str], remove: Iterable[str])
 
 
 def has_tags(tags: Iterable[str], wanted: Iterable[str]) -> bool:
-    """Whether a selection means an object: it must have all that are `wanted`."""
+    """Whether `tags` includes all `wanted` tags."""
     return {*tags} >= {*wanted}

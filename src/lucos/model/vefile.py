@@ -9,11 +9,11 @@ from lucos.common.texts import cleaned
 
 
 class VeFile(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """A VE file, with all that it needs. The agent opens no file for it.
+    """A VE file, bundled with the files that it refers to. The agent reads no local files.
 
-    `name`: what errors call the file.
-    `files`: the text of each file that it names, by the name as it is written there.
-    `rules_for_all`: its rules bind the VMs of all VEs.
+    `name`: the file name to show in errors.
+    `files`: the text of each referenced file, keyed by its name as written in the VE file.
+    `rules_for_all`: the file's rules apply to the VMs of all VEs.
     """
 
     text: str

@@ -1,4 +1,4 @@
-"""The input of placement: nodes with capacities, VMs with allocations, and the network.
+"""The input of placement: hosts with capacities, VMs with allocations, and the network.
 
 Resources have any names (`cpu`, `memory`, `storage-cache`, ...); amounts are numbers >= 0 in one unit per
 resource. Everything is plain data: build it by hand, read it from files, or from a live configuration.
@@ -23,7 +23,7 @@ Quantities = dict[str, float]
 
 
 def member(kind: type[E], text: str, what: str) -> E:
-    """The value of an enumeration that a text names, as JSON does; `what` is the argument."""
+    """Parse an enum member from its value, as in JSON. `what` names the argument in errors."""
     try:
         return kind(text)
     except ValueError:
@@ -46,9 +46,9 @@ class Node(msgspec.Struct, frozen=True):
 
 
 class Vm(msgspec.Struct, frozen=True):
-    """A VM: what it is allocated now, its state, and its node (where it runs, or where its image sleeps).
+    """A VM: what it is allocated now, its state, and its host (where it runs, or where its image sleeps).
 
-    A VM that is off may name a node, too: it holds nothing there, and may start anywhere.
+    A VM that is off may name a host, too: it holds nothing there, and may start anywhere.
 
     `vjob` names the group that is suspended and resumed together. `durations_s` overrides formulas by kind
     of action (`boot`, `migrate`, ...). `memory_used_mib` and the dirty rates (MiB, s, MiB/s) feed the
@@ -78,19 +78,19 @@ class Vm(msgspec.Struct, frozen=True):
 
     @property
     def place(self) -> str | None:
-        """The node that it holds, or that keeps its image."""
+        """The host that the VM occupies, or that stores its saved memory."""
         return self.node if self.state in _PLACED else None
 
 
 class Switch(msgspec.Struct, frozen=True):
-    """`capacity_mbps` in Mbit/s is the sum it forwards; None when it blocks nothing."""
+    """A network switch. `capacity_mbps` is its total throughput in Mbit/s; None if it is non-blocking."""
 
     name: str
     capacity_mbps: float | None = None
 
 
 class Link(msgspec.Struct, frozen=True):
-    """A full-duplex link of `capacity_mbps` (each way) from `switch` to a node or to another switch."""
+    """A full-duplex link of `capacity_mbps` (each way) from `switch` to a host or to another switch."""
 
     name: str
     switch: str
@@ -100,7 +100,7 @@ class Link(msgspec.Struct, frozen=True):
 
 
 class Network(msgspec.Struct, frozen=True):
-    """`routes` overrides shortest paths: (source node, destination node) -> names of the links on the way."""
+    """`routes` overrides shortest paths: (source host, destination host) -> names of the links on the way."""
 
     switches: tuple[Switch, ...] = ()
     links: tuple[Link, ...] = ()
@@ -108,9 +108,9 @@ class Network(msgspec.Struct, frozen=True):
 
 
 class Cluster(msgspec.Struct, frozen=True):
-    """Nodes and VMs by name. Treat the mappings as read-only.
+    """Hosts and VMs by name. Treat the mappings as read-only.
 
-    `rtt_ms[a][b]` are measured round trips between nodes, or between sites for nodes that are not in it.
+    `rtt_ms[a][b]` are measured round trips between hosts, or between sites for hosts that are not in it.
     """
 
     nodes: dict[str, Node] = {}
@@ -120,11 +120,11 @@ class Cluster(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, nodes: list[Node], vms: list[Vm]) -> Cluster:
-        """From lists, each name once."""
+        """Build a cluster from lists of hosts and VMs with unique names."""
         return cls({node.name: node for node in nodes}, {vm.name: vm for vm in vms})
 
     def round_trip_ms(self, a: str, b: str) -> float | None:
-        """The round trip between two nodes (0 on one node); None when it was not measured."""
+        """The round trip between two hosts (0 on one host); None when it was not measured."""
         if a == b:
             return 0.0
         for one, other in ((a, b), (self.nodes[a].site, self.nodes[b].site)):
@@ -138,5 +138,5 @@ _UNITS = {"cpu_pct": "% CPU", "memory_mib": "MiB", "drive_mib": "MiB of its driv
 
 
 def amount_text(amount: float, resource: str) -> str:
-    """`30 uCpu`; the resources of the live system in words: `26 % CPU`, `512 MiB`."""
+    """Format an amount, such as `30 uCpu`. Resources of a live cluster get units: `26 % CPU`, `512 MiB`."""
     return f"{amount:.10g} {_UNITS.get(resource, resource)}"

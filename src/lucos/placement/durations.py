@@ -1,4 +1,4 @@
-"""Durations of actions: formulas linear in memory, which a VM or node may override."""
+"""Durations of actions: formulas linear in memory, which a VM or host may override."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ _ONE = Linear()
 
 
 class Durations(msgspec.Struct, frozen=True):
-    """Formulas by kind of action (the tags of `lucos.model` actions), `resume_remote` when not local.
+    """Duration formulas, keyed by the tags of `lucos.model` actions. `resume_remote` is a non-local resume.
 
-    What is not named takes 1 s, as in BtrPlace. `memory` names the resource the formulas are linear in.
-    Times are rounded up to `tick_s`.
+    An action without a formula takes 1 s, as in BtrPlace. `memory` names the resource that the formulas are
+    linear in. Times are rounded up to `tick_s`.
     """
 
     formulas: dict[str, Linear] = {}
@@ -29,7 +29,7 @@ class Durations(msgspec.Struct, frozen=True):
     tick_s: float = 0.001
 
     def of_vm(self, kind: str, vm: Vm) -> float:
-        """Seconds an action of this kind takes on `vm` (migrations: when no network decides)."""
+        """The duration in seconds of an action on `vm`. A network model overrides it for migrations."""
         if kind in vm.durations_s:
             return vm.durations_s[kind]
         plain = "resume" if kind == "resume_remote" else kind

@@ -1,7 +1,7 @@
-"""Turns configurations of a running LUC into placement problems, and checks its rules at an instant.
+"""Turns configurations of a running cluster into placement problems, and checks rules at an instant.
 
-The resources are CPU (percent of a core) and memory (MiB). Rules travel with their VMs, so a rule may name
-VMs and nodes outside the configuration.
+The resources are CPU (percent of a core) and memory (MiB). Rules are stored with their VMs, so a rule may
+name VMs and hosts outside the configuration.
 """
 
 from __future__ import annotations
@@ -49,21 +49,21 @@ DURATIONS = Durations(
     memory=MEMORY,
     tick_s=0.1,
 )
-"""What actions take on the hosts it was measured on: memory moves and is saved at some 100 MiB/s."""
+"""Action durations, based on measurements. Memory is migrated and saved at about 100 MiB/s."""
 
-_WHO_SAYS = {
+_UNSUPPORTED_REASONS = {
     Role.NODES: "hosts are switched on and off by people",
     Role.VMS: "luc run, stop and kill say what state VMs are in",
 }
-NOT_LIVE = {name: _WHO_SAYS[kind.states] for name, kind in KINDS.items() if kind.states}
-"""Kinds of rules that have no place in the live system, and why."""
+NOT_LIVE = {name: _UNSUPPORTED_REASONS[kind.states] for name, kind in KINDS.items() if kind.states}
+"""The rule kinds that a live cluster does not support, each with the reason."""
 
 LACKS = " lacks "
-"""In the label of a rule that keeps VMs off a node which cannot show them their machine or LAN."""
+"""Marks the label of a ban from a host that lacks the VMs' virtual hardware or LAN."""
 NO_DRIVE = " lacks room on its drive"
-"""Likewise, after the name of a node that cannot take their disks."""
+"""Follows the host name in the label of a ban from a host without free space for the VMs' disks."""
 BY_RULES = "the LUC's rules, "
-"""Begins the label of a rule that stands for the administrator's."""
+"""Prefix of the label of a constraint that is derived from the administrator's cluster rules."""
 
 
 def problem_of(
@@ -79,13 +79,13 @@ def problem_of(
     overload: bool = False,
     evicted: Iterable[str] = (),
 ) -> Problem:
-    """Bring `configuration`, which may be a part of the cluster, to satisfy `constraints`.
+    """The problem of making `configuration`, which may be part of the cluster, satisfy `constraints`.
 
-    Instances without node are to run, and so are those `resumed`, which sleep, on the nodes that hold their
-    memory. Those `ended` are shut down. VMs in `fixed` stay, and so do VMs bound to others that are not known
-    here. `headroom` is the fraction of a receiving node's CPU that stays free. Draining nodes are emptied; if
-    only `partly`, as many leave as can. With `overload`, nodes take more CPU load than they have capacity.
-    No VM enters a node whose terms bar it. The `evicted` VMs leave such a node; with `partly`, if they can.
+    Instances without a host must start. The `resumed` VMs resume on the hosts that store their memory. The
+    `ended` VMs are shut down. VMs in `fixed` stay, as do VMs that share a rule with unknown VMs. `headroom`
+    is the fraction of a receiving host's CPU that stays free. Draining hosts are evacuated; with `partly`, as
+    far as possible. With `overload`, CPU load may exceed a host's capacity. No VM enters a host from which
+    cluster rules ban it. The `evicted` VMs leave such a host; with `partly`, only if possible.
     """
     known = configuration.instances
     stays = dict.fromkeys(fixed)
@@ -105,7 +105,7 @@ def problem_of(
             preserved.update(rule.vms if rule.resource == CPU and not rule.weight else ())
             continue
         if part.blind and meaning_of(rule).total:
-            # What it counts on nodes elsewhere is not known: here that may at least not grow.
+            # The usage on hosts outside the configuration is unknown, so the usage here must not grow.
             rule = _not_more(rule, now)
         elif part.blind:
             stays.update(dict.fromkeys(rule.members))
@@ -134,7 +134,7 @@ def problem_of(
     if draining and not partly:
         rules[Constraint("drain", nodes=draining, continuous=False)] = None
     for vm, instance in known.items() if draining and partly else ():
-        stays_at = int(instance.node in draining)  # the cost of it; nobody else may enter
+        stays_at = int(instance.node in draining)  # the penalty for staying; 0 makes a hard ban
         rules[Constraint("ban", (vm,), draining, continuous=False, weight=stays_at)] = None
     if headroom:
         everywhere = tuple(configuration.nodes)
@@ -148,7 +148,7 @@ def problem_of(
 
 
 def _with_disks(problem: Problem, configuration: Configuration) -> Problem:
-    """`problem` in which moves take time and room for disks. With large ones, the least is to be copied."""
+    """Add disk copy times and space needs to `problem`. With large disks, minimise the data copied."""
     pinned = {vm for rule in problem.constraints if meaning_of(rule).pins for vm in rule.vms}
     costs = {
         vm: move_cost(instance)
@@ -165,7 +165,8 @@ def _with_disks(problem: Problem, configuration: Configuration) -> Problem:
     if favoured:
         problem = _with_replicas(problem, configuration, costs, favoured)
     if objective[:1] == (Objective.MIGRATIONS,) and any(cost.large for cost in costs.values()):
-        # To prove the fewest moves as well takes long. They matter only to keep VMs from moving for balance.
+        # Also proving the fewest migrations is slow. That objective only stops VMs from migrating for
+        # balance.
         objective = (Objective.MIGRATED_MEMORY, *(objective if len(objective) > 1 else ()))
     problem = replace(problem, cluster=replace(problem.cluster, vms=vms), objective=objective)
     return _with_drives(problem, configuration, {vm: cost.drive_mib for vm, cost in costs.items()})
@@ -174,7 +175,7 @@ def _with_disks(problem: Problem, configuration: Configuration) -> Problem:
 def _with_replicas(
     problem: Problem, configuration: Configuration, costs: Mapping[str, MoveCost], favoured: Container[str]
 ) -> Problem:
-    """`problem` in which each move that copies large disks breaks a wish. Objectives ignore destinations."""
+    """Penalise copies of large disks with soft rules, because objectives ignore destinations."""
     wishes = []
     for vm in (configuration.instances[name] for name, cost in costs.items() if cost.large):
         free = (vm.node or "", vm.replica if vm.spec.id in favoured else "")
@@ -196,10 +197,10 @@ def with_lesser(rules: Iterable[Constraint], wishes: Sequence[Constraint]) -> tu
 
 
 def _with_drives(problem: Problem, configuration: Configuration, needs_mib: Mapping[str, int]) -> Problem:
-    """`problem` in which VMs move only to drives that have room for them.
+    """Restrict migrations to hosts with enough free disk space.
 
-    A disk that leaves frees its room hours later, so a VM is banned where it does not fit now. Drives
-    become a resource only if several VMs together could fill one, as that makes the problem harder.
+    A departing disk frees its space hours later, so a VM is banned where it does not fit now. Drives become a
+    resource only if several VMs together could fill one, as that makes the problem harder.
     """
     nodes, vms, total_mib = dict(problem.cluster.nodes), dict(problem.cluster.vms), sum(needs_mib.values())
     bans, scarce = [], False
@@ -223,7 +224,7 @@ def _with_drives(problem: Problem, configuration: Configuration, needs_mib: Mapp
 
 
 def _unfit(configuration: Configuration) -> Iterator[Constraint]:
-    """VMs stay off the nodes that cannot show them the machine that they need, or lack their LAN."""
+    """Ban VMs from hosts that lack their CPU model, machine type, hypervisor features or LAN."""
     nodes, instances = configuration.nodes, configuration.instances.values()
     if not any(node.platform.machine for node in nodes.values()) and not any(i.spec.links for i in instances):
         return
@@ -248,7 +249,7 @@ def _unfit(configuration: Configuration) -> Iterator[Constraint]:
 
 
 def barred(nodes: Mapping[str, Host], instances: Iterable[Instance]) -> Iterator[Constraint]:
-    """The conditions and terms of `nodes` as bans. They let a VM stay where it is."""
+    """Convert the hosts' conditions and cluster rules to bans. No VM is banned from its current host."""
     if unfit := [node for node in nodes.values() if node.conditions and node.closure]:
         instances = [*instances]
         for node in unfit:
@@ -284,13 +285,13 @@ def together(problem: Problem, vjobs: Mapping[str, str]) -> Problem:
 
 
 def judged(rules: Iterable[Constraint]) -> list[Constraint]:
-    """Those of `rules` that hosts must keep at this moment, each once: hard ones that are not about room."""
+    """The distinct rules that hosts enforce now: hard rules, except state and capacity rules."""
     hard = [(rule, meaning_of(rule)) for rule in dict.fromkeys(rules) if not rule.weight]
     return [rule for rule, kind in hard if not (kind.states or kind.room)]
 
 
 def overbooked(capacity: Resources, node: str, rules: Iterable[Constraint]) -> Resources:
-    """What `node` of this physical capacity offers where rules overbook it: the least of them counts."""
+    """The capacity of `node` with overbooking. The smallest ratio applies."""
     room = {CPU: capacity.cpu_pct, MEMORY: capacity.memory_mib}
     most: dict[str, float] = {}
     for rule in rules:
@@ -302,7 +303,7 @@ def overbooked(capacity: Resources, node: str, rules: Iterable[Constraint]) -> R
 
 
 def moment_of(configuration: Configuration, start: Moment | None = None) -> Moment:
-    """The configuration as an instant that rules are judged at; `start` is the one before it, if any."""
+    """The configuration as a `Moment` for checking rules. `start` is the preceding moment, if any."""
     return Moment(
         {
             vm: frozenset((instance.node,))
@@ -335,12 +336,12 @@ def _demand(instance: Instance, floor: Quantities) -> Quantities:
 
 
 def _amounts(cpu_pct: float, memory_mib: float) -> Quantities:
-    # Tenths are what measuring can tell, and exact as integers for the solver.
+    # Tenths match the precision of measurements, and scale to exact integers for the solver.
     return {CPU: round(cpu_pct, 1), MEMORY: round(memory_mib, 1)}
 
 
 def _not_more(rule: Constraint, now: Moment) -> Constraint:
-    """The total of `rule` kept to what it is now on the nodes that are known, unless that is too much."""
+    """Lower the limit of `rule` to the current total on the known hosts, if that total is smaller."""
     guests = dict.fromkeys(vm for node in rule.nodes for vm in guests_of(rule, now, node))
     total = sum(now.allocated(vm, rule.resource) for vm in guests) if rule.resource else float(len(guests))
     return replace(rule, amount=min(rule.amount, total))

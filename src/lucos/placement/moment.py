@@ -9,18 +9,20 @@ import msgspec
 
 from lucos.model import Constraint, VmState
 from lucos.placement.cluster import Cluster
-from lucos.placement.numeric.units import Units, on_paper
+from lucos.placement.numeric.units import Units, as_fraction
 
 NOWHERE: frozenset[str] = frozenset()
 
 
 class Moment(msgspec.Struct):
-    """`hosts`: VM -> the nodes on which it holds resources, running or paused: two while it migrates.
+    """A cluster at one instant.
 
-    `states`: states of VMs, those that are absent run if they have hosts. `online`: nodes that are on
-    (None: all). `allocations`: what VMs hold now, where it differs from the cluster's. `start` is the
-    instant at which the plan began (None: this one), for rules about what stays. `ratios` tell of overbooked
-    nodes how many times its capacity each offers of a resource. Amounts are compared in `units`.
+    `hosts`: the hosts that each running or paused VM occupies; two while it migrates.
+    `states`: VM states. An unlisted VM is running if it has a host.
+    `online`: the online hosts (None: all).
+    `allocations`: current allocations, where they differ from those in `cluster`.
+    `start`: the start of the plan (None: this instant), for rules that keep VMs in place.
+    `ratios`: overbooking ratios by host and resource. Amounts are compared in `units`.
     """
 
     hosts: Mapping[str, frozenset[str]]
@@ -33,7 +35,7 @@ class Moment(msgspec.Struct):
     units: Units = Units()
 
     def of(self, vm: str) -> frozenset[str]:
-        """The nodes on which `vm` holds resources now."""
+        """The hosts on which `vm` holds resources now."""
         return self.hosts.get(vm, NOWHERE)
 
     def state(self, vm: str) -> VmState:
@@ -41,15 +43,15 @@ class Moment(msgspec.Struct):
         return known if known is not None else VmState.RUNNING if self.of(vm) else VmState.READY
 
     def allocated(self, vm: str, resource: str, _node: str = "") -> float:
-        """What `vm` holds of a resource; on `_node`, where a VM that migrates gets another amount there."""
+        """The VM's allocation of a resource. `_node` selects the host if a migration changes the amount."""
         own = self.allocations.get(vm, {})
         return own[resource] if resource in own else self.cluster.vms[vm].demand.get(resource, 0.0)
 
     def offered(self, node: str, resource: str) -> Fraction:
-        """What VMs may take of a resource on a node, overbooking included."""
-        physical = on_paper(self.cluster.nodes[node].capacity.get(resource, 0.0))
+        """What VMs may take of a resource on a host, overbooking included."""
+        physical = as_fraction(self.cluster.nodes[node].capacity.get(resource, 0.0))
         ratio = self.ratios.get((node, resource))
-        return physical if ratio is None else physical * on_paper(ratio)
+        return physical if ratio is None else physical * as_fraction(ratio)
 
     def guests(self, node: str) -> list[str]:
         """The VMs that hold resources of `node`."""
@@ -61,6 +63,6 @@ class Moment(msgspec.Struct):
 
 
 def guests_of(rule: Constraint, moment: Moment, node: str) -> list[str]:
-    """The VMs on a node that a rule about nodes counts: all, unless it names some."""
+    """The VMs on a host that a rule about hosts counts: all, unless it names some."""
     guests = moment.guests(node)
     return [vm for vm in guests if vm in rule.vms] if rule.vms else guests

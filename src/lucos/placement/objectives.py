@@ -43,7 +43,7 @@ def objectives_of(problem: Problem) -> tuple[Objective, ...]:
 
 
 def shown(objective: Objective, arrays: Arrays, amount: int) -> float:
-    """An amount of the objective in arrays as people see it."""
+    """Convert an objective value from array units to display units."""
     match objective:
         case Objective.SUM_OF_ENDS | Objective.MAKESPAN:
             return arrays.seconds(amount)
@@ -87,42 +87,42 @@ def cpu_resource(arrays: Arrays) -> int:
 
 
 def balanced_nodes(arrays: Arrays) -> Mask:
-    """[N] the nodes over which BALANCE spreads: online now and not to be emptied."""
+    """[N] the hosts over which BALANCE spreads: online now and not to be emptied."""
     return np.asarray(arrays.online & ~arrays.closed)
 
 
 def _offered(arrays: Arrays) -> Amounts:
-    """[N, R] what the nodes offer over which BALANCE spreads."""
+    """[N, R] the capacity of the hosts that BALANCE covers."""
     return np.where(balanced_nodes(arrays)[:, None], arrays.capacity, 0)
 
 
 def _balance_fine(total: Amounts) -> int:
-    """How many parts of one unit of BALANCE arrays count."""
+    """The number of array units in one unit of BALANCE."""
     most = int(total.max(initial=0))
     return _BALANCE_FINE * (1 if most <= _COARSE_MAX else min(1000 * most // _COARSE_MAX, 10**9))
 
 
 def fair_shares(arrays: Arrays) -> tuple[Amounts, Amounts]:
-    """([N, R] the load an even spread gives each node, rounded down; [R] weight of one unit away from it)."""
+    """([N, R] each host's load under perfect balance, rounded down; [R] weight of a unit of deviation)."""
     offered = _offered(arrays)
     total = np.maximum(offered.sum(axis=0), 1)
     needed = arrays.need[arrays.runs].sum(axis=0)
     weight = np.maximum(1000 * _balance_fine(total) // total, 1)
     if int(total.max(initial=1)) * int(needed.max(initial=1)) < 2**62:
         return offered * needed // total, weight
-    # Python's integers have no end.
+    # Python integers do not overflow.
     return (offered.astype(object) * needed // total).astype(np.int64), weight
 
 
-def node_worth(arrays: Arrays) -> int:
-    """What an average node offers, in arrays' units of BALANCE."""
+def mean_host_capacity(arrays: Arrays) -> int:
+    """What an average host offers, in arrays' units of BALANCE."""
     offered = _offered(arrays).sum(axis=0)
     nodes = max(int(balanced_nodes(arrays).sum()), 1)
     return 1000 * _balance_fine(offered) * int((offered > 0).sum()) // nodes
 
 
 def milliwatts(arrays: Arrays) -> list[Amounts | None]:
-    """For each node its power at 0..100 % of load (whole percents, rounded down); None: it costs nothing."""
+    """For each host its power at 0..100 % of load (whole percents, rounded down); None: it costs nothing."""
     tables: dict[tuple[float, ...], Amounts | None] = {(): None}
     found = []
     for node in arrays.problem.cluster.nodes.values():
@@ -140,7 +140,7 @@ def moves_of(arrays: Arrays, place: np.ndarray) -> int:
 
 
 def load_of(arrays: Arrays, place: np.ndarray) -> Amounts:
-    """[N, R] what nodes hold in the result when VMs are at `place`."""
+    """[N, R] what hosts hold in the result when VMs are at `place`."""
     there = place >= 0
     load = np.zeros_like(arrays.capacity)
     np.add.at(load, place[there], arrays.need[there])
@@ -181,7 +181,7 @@ def broken_rules(arrays: Arrays, place: np.ndarray, online: Mask) -> dict[int, i
 
 
 def value_of(objective: Objective, arrays: Arrays, plan: Plan, place: np.ndarray, online: Mask) -> float:
-    """What a plan and its result are worth by one objective, in the unit people see."""
+    """A plan's value for one objective, in display units."""
     match objective:
         case Objective.SUM_OF_ENDS:
             return sum(step.end_s for step in plan.actions)
@@ -200,7 +200,7 @@ def value_of(objective: Objective, arrays: Arrays, plan: Plan, place: np.ndarray
 
 
 def values_of(problem: Problem, plan: Plan) -> tuple[float, ...]:
-    """What a plan of the problem is worth by each of its objectives (`objectives_of`), in their order."""
+    """A plan's value for each of the problem's objectives, in the order of `objectives_of`."""
     arrays = arrays_of(problem)
     place = arrays.place_now
     online = arrays.online.copy()

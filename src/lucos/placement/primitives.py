@@ -1,9 +1,9 @@
-"""The few forms that every constraint is lowered to, and that repair, exact solver and planner understand.
+"""The primitives that every constraint is lowered to. Repair, exact solver and planner work on these.
 
-A kind of constraint that can say itself in these forms is supported by every part of the engine, by
-partitions too. Arrays hold indexes of VMs (int32), masks are bool[nodes]; `rule` is the index of the
-problem's constraint. A VM is only bound while it runs; `continuous` binds every instant of the plan, else
-its result. A rule broken when the plan begins binds the result only.
+A constraint kind that can be expressed in primitives is supported by the whole solver, and by partitions.
+Arrays hold indexes of VMs (int32), masks are bool[nodes]; `rule` is the index of the problem's constraint.
+Primitives apply only to running VMs: at every instant if `continuous`, otherwise in the result. A rule that
+is broken initially applies only to the result.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ else:
 
 
 class Primitive(msgspec.Struct, frozen=True, kw_only=True, eq=False):
-    """`weight` > 0: soft, it may be broken in the result at that cost."""
+    """A lowered constraint. With `weight` > 0 it is soft: the result may break it at that cost."""
 
     rule: int
     continuous: bool = False
@@ -35,7 +35,7 @@ class Primitive(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
     @property
     def places(self) -> tuple[Ints, ...]:
-        """The sets of VMs whose places it binds; none when it is about nodes, or about times."""
+        """The sets of VMs whose placement is constrained; empty for primitives on hosts or times."""
         return ()
 
     @property
@@ -53,13 +53,13 @@ class OfVms(Primitive, frozen=True, eq=False):
 
 
 class Allow(OfVms, frozen=True, eq=False):
-    """Each VM runs on nodes of the mask only (ban, fence, root, quarantine, ...)."""
+    """Each VM runs on hosts of the mask only (ban, fence, root, quarantine, ...)."""
 
     nodes: Mask
 
 
 class Apart(Primitive, frozen=True, eq=False):
-    """No VM of one side shares a node with a VM of another side (spread: a side per VM; split; lonely)."""
+    """No VM of one side shares a host with a VM of another side (spread: a side per VM; split; lonely)."""
 
     sides: tuple[Ints, ...]
 
@@ -71,7 +71,7 @@ class Apart(Primitive, frozen=True, eq=False):
 class Together(OfVms, frozen=True, eq=False):
     """All VMs inside one group (among, gather, latency classes).
 
-    `group_of[node]` is the node's group, -1 for none. With `relocate`, a continuous rule lets all its VMs
+    `group_of[node]` is the host's group, -1 for none. With `relocate`, a continuous rule lets all its VMs
     leave their group for one other, all their migrations starting at one instant; else, when VMs of the
     set run, they keep the group they are in.
     """
@@ -92,9 +92,9 @@ class Distinct(Primitive, frozen=True, eq=False):
 
 
 class Total(Primitive, frozen=True, eq=False):
-    """What the VMs running on the masked nodes take together is at most `limit`.
+    """What the VMs running on the masked hosts take together is at most `limit`.
 
-    `resource` is an index of `Arrays.resources`, or -1 to count VMs. (The capacity of each single node is
+    `resource` is an index of `Arrays.resources`, or -1 to count VMs. (The capacity of each single host is
     not a primitive but `Arrays.capacity`.)
     """
 
@@ -104,20 +104,20 @@ class Total(Primitive, frozen=True, eq=False):
 
 
 class Online(Primitive, frozen=True, eq=False):
-    """At most `limit` of the masked nodes are online (a node is, from the start of its boot)."""
+    """At most `limit` of the masked hosts are online. A host counts from the start of its boot."""
 
     nodes: Mask
     limit: int
 
 
 class Near(OfVms, frozen=True, eq=False):
-    """Any two of the VMs run on nodes that are near each other; `near(node)` is the mask of those near it."""
+    """Any two of the VMs run on hosts that are near each other; `near(node)` is the mask of those near it."""
 
     near: Callable[[int], Mask]
 
 
 class Margin(Primitive, frozen=True, eq=False):
-    """A masked node that receives a VM (one not there when the plan begins) holds at most `limit[node]`."""
+    """A masked host that receives a VM (one not there when the plan begins) holds at most `limit[node]`."""
 
     nodes: Mask
     resource: int
@@ -125,7 +125,7 @@ class Margin(Primitive, frozen=True, eq=False):
 
 
 class When(StrEnum):
-    """Orders over the actions of VMs (a VM that only stays or is re-allocated has none, but see NO_DELAY)."""
+    """Timing relations between actions on VMs. Changes of allocation count only for NO_DELAY."""
 
     SEQUENCE = "sequence"  # each starts after the one before it in `vms` ended
     SERIALIZE = "serialize"  # in any order, but no two overlap

@@ -11,9 +11,9 @@ from lucos.placement.cluster import Cluster, member
 from lucos.placement.durations import Durations
 
 HORIZON_S = 1e9
-"""Thirty years: no end to a plan."""
+"""The default limit on a plan's duration: thirty years, so effectively none."""
 UNNAMED = "unnamed"
-"""The label of rules that only say what was asked for: reasons do not name them."""
+"""The label of internal rules that only encode the request. Explanations do not name these rules."""
 
 
 class Objective(StrEnum):
@@ -23,14 +23,14 @@ class Objective(StrEnum):
     MIGRATIONS = "migrations"  # how many VMs are migrated
     MIGRATED_MEMORY = "migrated_memory"  # memory and `disk` of the VMs that are migrated
     MAKESPAN = "makespan"  # seconds until the last action ends
-    NODES_USED = "nodes_used"  # nodes that hold running VMs in the result
-    BALANCE = "balance"  # thousandths of all capacity that is loaded elsewhere than an even spread would
+    NODES_USED = "nodes_used"  # hosts that hold running VMs in the result
+    BALANCE = "balance"  # deviation from an even load, in thousandths of the total capacity
     ENERGY = "energy"  # watts in the result
     PENALTY = "penalty"  # weights of the soft constraints that the result breaks
 
 
 class Limits(msgspec.Struct, frozen=True):
-    """Migrations that may run at once: in all, out of one node, into one node. None: as many as fit."""
+    """Limits on concurrent migrations: in total, per source host and per destination. None: unlimited."""
 
     migrations: int | None = None
     out_per_node: int | None = None
@@ -38,11 +38,12 @@ class Limits(msgspec.Struct, frozen=True):
 
 
 class Budget(msgspec.Struct, frozen=True):
-    """How much a solver may spend: seconds, or units of deterministic work (about seconds of one core).
+    """The solver's budget: seconds, or units of deterministic work (about seconds of one core).
 
-    With `work` alone the same problem and seed give the same plan on every machine; with `time_s` the best
-    plan found in that time. With `work` 0 only repair is tried, which takes milliseconds. At most `moves` VMs
-    are migrated for the objectives; if rules and capacities need more, these only.
+    With `work` alone, the same problem and seed give the same plan on every machine. With `time_s`, the
+    result is the best plan found in that time. With `work` 0 only repair is tried, which takes milliseconds.
+    `moves` limits the migrations made for the objectives. If rules and capacities require more, only the
+    required migrations are made.
     """
 
     time_s: float | None = None
@@ -53,7 +54,7 @@ class Budget(msgspec.Struct, frozen=True):
 
 
 class _ByKeyword(msgspec.Struct, frozen=True, kw_only=True):
-    """Fields of `Problem` that take no position, so that those of its subclasses keep theirs."""
+    """Keyword-only fields of `Problem`, so that the fields of its subclasses keep their positions."""
 
     nominal: dict[str, dict[str, float]] = {}
 
@@ -61,12 +62,12 @@ class _ByKeyword(msgspec.Struct, frozen=True, kw_only=True):
 class Problem(_ByKeyword, frozen=True):
     """Bring `cluster` to satisfy `constraints`, at the least `objective`.
 
-    VMs and nodes keep their state unless a constraint asks for another. Soft constraints put `penalty`
+    VMs and hosts keep their state unless a constraint asks for another. Soft constraints put `penalty`
     first among the objectives unless it is named. `ongoing` are actions that are already under way (times
     from now): their VMs are left alone until they end. Plans last as long as they need, up to `horizon_s`.
 
-    `nominal[resource][node]` is what a node really has where its capacity says more. The VMs that the best
-    plan moves or starts are then spread, so that nodes exceed these amounts as evenly as possible.
+    `nominal[resource][node]` is what a host really has where its capacity says more. The VMs that the best
+    plan moves or starts are then spread, so that hosts exceed these amounts as evenly as possible.
     """
 
     cluster: Cluster
@@ -92,11 +93,11 @@ class Status(StrEnum):
 
 
 OUT_OF_BUDGET = "no plan was found within the budget"
-"""The reason of a solution that more time or work may change."""
+"""The failure reason when a larger budget might find a plan."""
 
 
 class Capacity(msgspec.Struct, frozen=True):
-    """A node's capacity in one resource, as part of a conflict."""
+    """A host's capacity in one resource, as part of a conflict."""
 
     node: str
     resource: str
@@ -110,10 +111,10 @@ class Core(msgspec.Struct, frozen=True):
 
 
 class Solution(msgspec.Struct, frozen=True):
-    """The answer. `plan` was accepted by the independent checker when the status is optimal or feasible.
+    """The solver's result. If the status is optimal or feasible, the independent checker accepted `plan`.
 
-    `values` and `bounds` are those of the problem's objectives, in their order: no plan is better than the
-    bound. `core` is set when infeasible; `reasons` say in words why there is no plan, or what was given up.
+    `values` and their lower `bounds` follow the order of the problem's objectives. `core` is set if the
+    problem is infeasible. `reasons` explain why there is no plan, or what was given up.
     """
 
     status: Status

@@ -16,13 +16,14 @@ from lucos.placement.verification.timeline import VmStatus, outcome
 def remaining(
     problem: Problem, plan: Plan, ended: Iterable[int], failed: Iterable[int], running: Mapping[int, float]
 ) -> Problem:
-    """The problem from the middle of a plan: its rules, objective and horizon, from the cluster as it is now.
+    """The problem that remains partway through a plan, with the same rules, objective and horizon.
 
-    Actions that have `ended` (numbers) changed the cluster; those that `failed` or were not started did not.
-    Those still `running` (number -> seconds to go) become `ongoing`: until they end, their VMs are in the
-    cluster what they were before, and they count where they are going too. What was ongoing in `problem` goes
-    by its number as well. Raises `UnknownObject` for other numbers, `InputError` for an action of which too
-    much or nothing is said, for seconds below 0, and for one that ended though its VM could not take it.
+    Actions are given by number, including the `ongoing` actions of `problem`. The `ended` actions are applied
+    to the cluster; `failed` and unstarted actions are not. The `running` actions (number -> remaining
+    seconds) become `ongoing`: their VMs keep their earlier state, and also count on their destinations.
+
+    Raises `UnknownObject` for an unknown number. Raises `InputError` for a conflicting or missing action
+    status, a negative time, or an ended action that was impossible for its VM.
     """
     actions = {step.number: step for step in (*problem.ongoing, *plan.actions)}
     done, lost = set(ended), set(failed)
@@ -58,5 +59,5 @@ def _after(step: PlannedAction, vm: Vm) -> Vm:
     then = outcome(step.action, VmStatus.of(vm))
     if isinstance(then, str):
         raise InputError(f"action {step.number} cannot have ended: {then}")
-    stand = then[1]
-    return replace(vm, state=stand.state, node=stand.place or None, demand=stand.amounts)
+    status = then[1]
+    return replace(vm, state=status.state, node=status.place or None, demand=status.amounts)

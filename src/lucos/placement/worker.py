@@ -1,8 +1,7 @@
-"""The solver as a process of its own: `python -m lucos.placement.worker`, problems in, solutions out.
+"""The solver process, `python -m lucos.placement.worker`: reads problems and writes solutions.
 
-Standard input and output carry frames: 4 bytes of length (big endian) and msgpack, a `Request` one way and a
-`Reply` the other, one at a time. It runs at a low priority, and ends itself when a problem takes longer than
-its asker waits or when its input ends.
+Standard input and output carry frames: 4 bytes of length (big endian) and msgpack. Each `Request` gets one
+`Reply`, one at a time. The process runs at low priority. It exits when a request times out or input ends.
 """
 
 from __future__ import annotations
@@ -18,14 +17,14 @@ import msgspec
 from lucos.common.errors import ErrorKind, LucError
 from lucos.placement.problem import Budget, Problem, Solution
 
-# Behind the guests, but not last: on a host full of busy guests the last would get nothing at all, and its
-# plan is what ends that.
+# Lower priority than guests, but not the lowest: busy guests would starve the solver that must relieve their
+# host.
 NICENESS = 10
 LENGTH_BYTES = 4
 
 
 class Request(msgspec.Struct, frozen=True):
-    """`limit_s` is how long the asker waits from now on."""
+    """A problem to solve. `limit_s` is the caller's remaining timeout."""
 
     problem: Problem
     budget: Budget
@@ -64,12 +63,12 @@ def main() -> None:
     os.dup2(2, 1)
     requests = msgspec.msgpack.Decoder(Request)
     if not select.select([source], [], [], 0.0)[0]:
-        # Nobody waits yet: load now what a hard problem needs.
+        # No request is waiting yet, so preload the modules that hard problems need.
         import lucos.placement.solver.improve
         import lucos.placement.solver.solve  # noqa: F401
     while body := _read(source):
         request = requests.decode(body)
-        # Also when the asker is gone, and in the midst of native code.
+        # The timer kills the process even if the caller is gone, or inside native code.
         signal.setitimer(signal.ITIMER_REAL, request.limit_s)
         reply = answer(request)
         signal.setitimer(signal.ITIMER_REAL, 0.0)

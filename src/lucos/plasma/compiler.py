@@ -1,4 +1,4 @@
-"""The compiler of one script: statements, in order -> constraints, declared VMs and nodes, exports."""
+"""The compiler of one script: statements, in order -> constraints, declared VMs and hosts, exports."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from lucos.common.texts import suggestion
 from lucos.model import Constraint
 from lucos.model.signature import Signature
 from lucos.plasma.errors import Problem, Source
-from lucos.plasma.expressions import Enough, Expressions
+from lucos.plasma.expressions import Expressions, TooManyErrors
 from lucos.plasma.rules import WEIGHT_MAX, Prefixes, Rules
 from lucos.plasma.scope import Scope
 from lucos.plasma.syntax import Node, Script
@@ -34,21 +34,21 @@ STATEMENT_WORK = 20
 
 
 class Template(msgspec.Struct, frozen=True):
-    """A template of VMs or nodes. `options` lists the accepted options; None accepts any."""
+    """A template of VMs or hosts. `options` lists the accepted options; None accepts any."""
 
     options: tuple[str, ...] | None = None
     nodes: bool = False
 
 
 class Declared(msgspec.Struct, frozen=True):
-    """A VM or node that a script declares: its template, with options (True when given without a value)."""
+    """A VM or host that a script declares: its template, with options (True when given without a value)."""
 
     template: str
     options: dict[str, float | str | bool] = {}
 
 
 class Export(msgspec.Struct, frozen=True):
-    """A variable that others may use: those of its scopes (`*`, `a.b`, or `a.*` for all below `a`)."""
+    """An exported variable, visible to the namespaces in `scopes`: `*`, `a.b`, or `a.*` for all below `a`."""
 
     value: Value
     scopes: tuple[str, ...]
@@ -71,7 +71,7 @@ class Compiled(msgspec.Struct):
 class Language(msgspec.Struct, frozen=True):
     """The constraint kinds, resources and templates that scripts may name; None allows any.
 
-    `declares`: whether scripts may declare VMs and nodes.
+    `declares`: whether scripts may declare VMs and hosts.
     """
 
     signatures: Mapping[str, Signature]
@@ -117,14 +117,14 @@ class Compiler:
     def run(self, script: Script) -> Compiled:
         """Compile a script that was read; problems are in the result."""
         self.result.problems += script.problems
-        # A variable whose assignment is at fault stays unknown in silence: its error is reported.
+        # A variable with an invalid assignment causes no further errors, as the first is already reported.
         self.scope.variables |= dict.fromkeys(script.broken)
         statement: Node | None = None
         try:
             for base, statement in script.statements:
                 self._values.base = base
                 self._statement(statement)
-        except Enough:
+        except TooManyErrors:
             pass
         except Exhausted:
             assert statement is not None
@@ -171,7 +171,7 @@ class Compiler:
     # --- Variables
 
     def _targets(self, tree: Node, *, nested: bool = False) -> list[tuple[str, Node]]:
-        """The variables that are named in the place of a target, `_` among them; each with its place."""
+        """The variables of an assignment or export target, including `_`, each with its syntax node."""
         if tree.data == "variable":
             return [(str(tree.children[0]), tree)]
         if tree.data == "variables":
@@ -227,7 +227,7 @@ class Compiler:
         elif name != "_":
             self.scope.variables[name] = value
 
-    # --- VMs and nodes
+    # --- VMs and hosts
 
     def _template(self, tree: Node) -> None:
         declared, kind, *options = tree.children

@@ -12,7 +12,7 @@ import msgspec
 from lucos.common.errors import InputError
 
 PROBLEMS_MAX = 20
-"""No more problems than these are looked for in one script."""
+"""Compilation stops after this many errors in one script."""
 
 _SHOWN_MAX = 160
 

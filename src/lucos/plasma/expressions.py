@@ -44,7 +44,7 @@ _PREFIXES: dict[str, Callable[[Value], Value]] = {
 }
 
 
-class Enough(Exception):
+class TooManyErrors(Exception):
     """Stops compiling after too many errors."""
 
 
@@ -61,7 +61,7 @@ class Expressions:
         self.problems = problems
         self._muted = 0
         self._nested = 0
-        # Names that are written out are the same in every round of a loop.
+        # Cache literal names, which are the same in every loop iteration.
         self._constants: dict[int, Value] = {}
         self._handlers: dict[str, Callable[[Node], Value | None]] = {
             "expression": self._chain,
@@ -77,7 +77,7 @@ class Expressions:
     # --- Problems
 
     def report(self, place: Node | Token | tuple[int, int], message: str) -> None:
-        """Collect a problem at a tree, token or pair of offsets; raises `Enough` when there are many."""
+        """Collect a problem at a tree, token or pair of offsets; raises `TooManyErrors` at the limit."""
         if self._muted:
             return
         start, end = place if isinstance(place, tuple) else self.extent(place)
@@ -85,11 +85,11 @@ class Expressions:
         if all((known.start, known.end) != (start, end) for known in self.problems):
             self.problems.append(Problem(start, end, message))
         if len(self.problems) >= PROBLEMS_MAX:
-            raise Enough
+            raise TooManyErrors
 
     def extent(self, place: Node | Token) -> tuple[int, int]:
         where = place.meta if isinstance(place, Tree) else place
-        # A tree of nothing (an empty block) has no place of its own.
+        # An empty tree (an empty block) has no source position.
         start, end = getattr(where, "start_pos", None) or 0, getattr(where, "end_pos", None) or 0
         return self.base + start, self.base + end
 
@@ -147,13 +147,13 @@ class Expressions:
         return left, at
 
     def _decided(self, symbol: str, left: Value | None, token: Node | Token) -> bool:
-        """Whether `left` alone tells what `left && ...` or `left || ...` is."""
+        """Whether `left && ...` or `left || ...` short-circuits."""
         if symbol not in ("&&", "||") or left is None:
             return False
         return self.holds(left, token) is (symbol == "||")
 
     def holds(self, value: Value, place: Node | Token) -> bool | None:
-        """Whether a condition holds; None when it is none, which is reported."""
+        """The truth value of a condition. Reports an error and returns None if the value is not a number."""
         try:
             return truth(value)
         except OperatorError as fault:
@@ -225,7 +225,7 @@ class Expressions:
         if parts is None:
             return None
         if is_node:
-            # No node has a longer name: made here, thousands are made at once.
+            # Host names have no qualified form, so thousands can be built here in bulk.
             self.budget.spend(len(parts))
             texts = [f"{word}{part}{suffix}" for part in parts]
             texts = [*map(self.scope.host, texts)] if self.scope.given else texts
@@ -240,7 +240,7 @@ class Expressions:
         return group_of(known, self.budget) if names and len(known) == len(values) else None
 
     def variable_names(self, tree: Node) -> list[str] | None:
-        """`$T1`, `$T2`, ... of `$T[1..3]`."""
+        """Expand `$T[1..3]` to `$T1`, `$T2`, `$T3`."""
         parts = self._spans(c for c in tree.children[1:] if isinstance(c, Tree))
         return None if parts is None else [f"{tree.children[0]}{part}" for part in parts]
 
@@ -304,7 +304,7 @@ def _is_constant(tree: Node) -> bool:
 
 
 def spacing_hint(*values: Value) -> str:
-    """A word for those who wrote 5-3 for a difference."""
+    """A hint for `5-3`, which is parsed as one name and not as a subtraction."""
     for value in values:
         if isinstance(value, Name) and re.match(r"\d[\w.]*-", value.text):
             return f"; {value.text} is one name: a minus between numbers has spaces around it"

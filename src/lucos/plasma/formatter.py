@@ -70,11 +70,11 @@ class _Layout:
 
     def __init__(self) -> None:
         self._lines: list[str] = []
-        self._chunks: list[str] = []  # of the statement at hand; lines are broken between chunks only
-        self._last = ""  # kind of the last piece of the statement at hand
+        self._chunks: list[str] = []  # of the current statement; lines are broken only between chunks
+        self._last = ""  # kind of the current statement's last piece
         self._head = ""  # kind of its first piece
         self._braces: list[bool] = []  # of each open brace, whether it opens a block
-        self._fresh = True  # nothing stands before in this block
+        self._fresh = True  # at the start of a block
         self._ended = False  # the last line ends with a statement, to which a comment may be added
 
     def text(self) -> str:
@@ -147,7 +147,7 @@ class _Layout:
         self._fresh = False
 
     def _flush(self) -> None:
-        """End the statement at hand: break it into lines that are not too wide, if it can be."""
+        """Emit the current statement, wrapped to WIDTH where possible."""
         indent = INDENT * len(self._braces)
         line = ""
         for chunk in self._chunks:

@@ -1,7 +1,7 @@
-"""Compiles the administrator's script: rules that each host can keep alone, and names for the VEs.
+"""Compiles the administrator's script into rules that each host enforces locally, and variables for VEs.
 
-The script is about VEs that may not exist yet. So its sets of VMs hold one atom for each VE that it names,
-and one for all others.
+The script may refer to VEs that do not exist yet. So its VM sets hold one atom for each named VE, and one for
+all other VEs.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ WORK_MAX = 500_000
 RESOURCES = ("cpu_pct", "memory_mib")
 _OTHERS = "$ALL_VMS"
 _VE = re.compile(r"\$(?:ve\.)?(\w+)")
-_KINDS = "the LUC's script takes ban, fence, drain, headroom and resourceCapacity"
+_KINDS = "the cluster's script takes ban, fence, drain, headroom and resourceCapacity"
 
 
 class LucScript(NamedTuple):
-    """`ves` are those that the script names, by `word_of`; `hosts` those that it names."""
+    """A compiled cluster script, with the VEs (in `word_of` form) and the hosts that it names."""
 
     rules: LucRules
     ves: tuple[str, ...]
@@ -41,7 +41,7 @@ class LucScript(NamedTuple):
 
 
 class _LucScope(Scope):
-    """A variable that no line has assigned is a VE."""
+    """The scope of the cluster script, in which an unassigned variable stands for a VE's VMs."""
 
     def __init__(self, rules: LucRules, ves: dict[str, None]) -> None:
         super().__init__("", where=" here: $shop stands for the VMs of the VE shop", given=rules.host_sets())
@@ -67,7 +67,7 @@ class _LucScope(Scope):
 
 
 def compile_luc_script(rules: LucRules, signatures: Mapping[str, Signature]) -> LucScript:
-    """`rules` with what its text says of its hosts. Raises `InputError`, which names the line."""
+    """Compile `rules.text` for `rules.hosts`. Raises `InputError`, which names the line."""
     if len(rules.text.encode()) > TEXT_BYTES_MAX:
         hint = "ranges such as node[1..900], and tags, name many hosts"
         raise InputError(f"the script has more than {TEXT_BYTES_MAX >> 10} KiB", file=rules.file, hint=hint)
@@ -94,7 +94,7 @@ def compile_luc_script(rules: LucRules, signatures: Mapping[str, Signature]) -> 
 
 
 def _run(source: Source, rules: LucRules, signatures: Mapping[str, Signature]) -> tuple[_LucScope, Compiled]:
-    """Run the script until `$ALL_VMS` has had every VE that it names from the first line on."""
+    """Rerun the script until it names no new VE, so that `$ALL_VMS` is complete from the first line."""
     script, budget, ves = parse(source.text), WorkLimit(WORK_MAX), dict[str, None]()
     while True:
         known, scope = len(ves), _LucScope(rules, ves)
@@ -113,7 +113,7 @@ def _rule(rule: Constraint, named_ves: Mapping[str, None]) -> LucRule:
     place, hosts = rule.label, written([*rule.nodes])
     if rule.weight:
         raise InputError(
-            f"{place}: rules of the LUC cannot be soft", hint="take ~ out, or write it in a VE file"
+            f"{place}: rules of the cluster cannot be soft", hint="take ~ out, or write it in a VE file"
         )
     if rule.kind in ("ban", "fence", "drain"):
         but = _OTHERS in rule.vms or not rule.vms
@@ -139,5 +139,5 @@ def _rule(rule: Constraint, named_ves: Mapping[str, None]) -> LucRule:
             )
         return LucRule(rule.nodes, limit=Limit(text, place, rule.resource, most=rule.amount))
     raise InputError(
-        f"{place}: {rule.kind} is no rule for the whole LUC", hint=f"{_KINDS}; VE files take the others"
+        f"{place}: {rule.kind} is no rule for the whole cluster", hint=f"{_KINDS}; VE files take the others"
     )

@@ -24,13 +24,13 @@ IMPORT_DEPTH_MAX = 16
 SUFFIXES = (".plasma", ".btrp")
 
 Load = Callable[[str], Mapping[str, Source]]
-"""The scripts of a pattern: of a namespace `a.b`, of all below one `a.*`, or all there are `*`."""
+"""Loads scripts by pattern: one namespace `a.b`, all below a namespace `a.*`, or all `*`."""
 
 
 class Module(msgspec.Struct, frozen=True):
-    """A compiled script. `vms` and `nodes` are those it declares, by full name.
+    """A compiled script. `vms` and `nodes` are its declarations, by full name.
 
-    `imports` are all modules that the compiled script builds on, each after those it builds on itself.
+    `imports` are its direct and indirect imports, dependencies first.
     """
 
     namespace: str
@@ -56,19 +56,20 @@ def compile_script(
     first_column: int = 1,
     names: Mapping[str, Any] | None = None,
 ) -> list[Constraint]:
-    """The constraints of a VE's script, in order, with full VM ids (`ve.vm`) and node names.
+    """Compile a VE's script to constraints, in order, with full VM ids (`ve.vm`) and host names.
 
-    `vms` are the short names of the VE's own VMs, also known as `$me` and `$ALL_VMS`; `nodes` and
-    `resources` those there are, None when they are not known and any name may be one. Raises `PlasmaErrors`
-    with all problems, at places counted from `first_line` and `first_column` of `file`, and `InputError`
-    with what `contradictions` says of constraints that cannot hold together. `names` are the variables of
-    the LUC's rules; if the script uses one, the labels of its constraints say so.
+    `vms` are the short names of the VE's own VMs, also known as `$me` and `$ALL_VMS`. `nodes` and `resources`
+    are the valid names; None accepts any name. `names` are the variables of the cluster rules. If the script
+    uses one, the labels of its constraints say so.
+
+    Raises `PlasmaErrors` with all problems, at positions counted from `first_line` and `first_column` of
+    `file`. Raises `InputError` if `contradictions` finds constraints that cannot hold together.
     """
     session = _Session(Language(signatures, resources), (), nodes, load)
     scope = Scope(ve, own=vms, known_nodes=nodes, where=f" in VE {ve}", given=names)
     made = session.compiled(Source(text, file, first_line, first_column), parse(text), scope)
     session.end()
-    rules = _agreeing(made.constraints, contradictions)
+    rules = _consistent(made.constraints, contradictions)
     if not scope.used:
         return rules
     for rule in rules:
@@ -91,17 +92,17 @@ def compile_module(
     contradictions: Callable[[Sequence[Constraint]], list[str]] | None = None,
     names: Mapping[str, Any] | None = None,
 ) -> Module:
-    """A script that stands alone, with all it imports. VMs that it declares are called `namespace.vm`.
+    """Compile a standalone script and its imports. Declared VMs are named `namespace.vm`.
 
-    `vms` and `nodes` are known to all scripts as they are; without `nodes` any name may be one, without
-    `templates` any template. `names` are variables that all scripts have. Raises `PlasmaErrors` with the
-    problems of all scripts, and `InputError` as `compile_script` does.
+    `vms`, `nodes` and the variables in `names` are visible to all scripts. Without `nodes` any host name is
+    accepted, and without `templates` any template. Raises `PlasmaErrors` with the problems of all scripts,
+    and `InputError` as `compile_script` does.
     """
     session = _Session(Language(signatures, resources, templates, declares=True), vms, nodes, load, names)
     module = session.module(Source(source) if isinstance(source, str) else source)
     session.end()
     imports = tuple(session.modules.values())
-    _agreeing([c for part in (*imports, module) for c in part.constraints], contradictions)
+    _consistent([c for part in (*imports, module) for c in part.constraints], contradictions)
     return msgspec.structs.replace(module, imports=imports)
 
 
@@ -128,7 +129,7 @@ def _namespace_of(path: Path) -> str:
     return ".".join(path.with_suffix("").parts)
 
 
-def _agreeing(
+def _consistent(
     constraints: list[Constraint], contradictions: Callable[[Sequence[Constraint]], list[str]] | None
 ) -> list[Constraint]:
     found = contradictions(constraints) if contradictions else []

@@ -51,7 +51,7 @@ class Rules:
         resources: Collection[str] | None,
     ) -> None:
         self._source = source
-        self._say = expressions.report
+        self._report = expressions.report
         self._extent = expressions.extent
         self._budget = expressions.budget
         self._scope = expressions.scope
@@ -64,19 +64,19 @@ class Rules:
         """Report prefixes that the kind does not take."""
         kind = signature.name
         if prefixes.discrete and signature.modes is Modes.CONTINUOUS:
-            self._say(place, f"{kind} holds at every instant, it cannot be discrete: write it without >>")
+            self._report(place, f"{kind} holds at every instant, it cannot be discrete: write it without >>")
         if prefixes.weight and not signature.soft:
-            self._say(place, f"{kind} cannot be soft: write it without ~")
+            self._report(place, f"{kind} cannot be soft: write it without ~")
         if prefixes.relocatable and not signature.relocates:
             able = ", ".join(s.name for s in self._signatures.values() if s.relocates)
-            self._say(place, f"{kind} cannot be relocatable" + (f"; {able} can" if able else ""))
+            self._report(place, f"{kind} cannot be relocatable" + (f"; {able} can" if able else ""))
         elif prefixes.relocatable and prefixes.discrete:
-            self._say(place, f"relocatable says nothing of a discrete {kind}: drop one of the two")
+            self._report(place, f"relocatable says nothing of a discrete {kind}: drop one of the two")
 
     def constraints(
         self, place: Node, kind: str, prefixes: Prefixes, arguments: Sequence[tuple[Node, Value | None]]
     ) -> list[Constraint]:
-        """The constraints that one statement states: several when sets stand where a single one is meant."""
+        """The constraints of one statement. A set in place of a single VM or host gives one per element."""
         signature = self._signatures[kind]
         form = self._form(place, signature, [value for _, value in arguments])
         if form is None:
@@ -114,22 +114,24 @@ class Rules:
     def _form(
         self, place: Node, signature: Signature, values: Sequence[Value | None]
     ) -> tuple[Role, ...] | None:
-        """The form of the kind that these values suit best; reports when their number suits none."""
+        """The signature form that best matches the arguments. Reports a wrong argument count."""
         forms = [form for form in (signature.takes, signature.also) if form]
         fitting = [form for form in forms if len(form) == len(values)]
         if not fitting:
             shown = " or ".join(f"{signature.name}({', '.join(form)})" for form in forms or [()])
             counts = " or ".join(str(n) for n in sorted({len(form) for form in forms or [()]}))
             plural = "" if counts == "1" else "s"
-            self._say(place, f"{shown} takes {counts} argument{plural}, got {len(values)}")
+            self._report(place, f"{shown} takes {counts} argument{plural}, got {len(values)}")
             return None
         suits = (f for f in fitting if all(_fits(r, v) for r, v in zip(f, values, strict=True)))
         return next(suits, fitting[0])
 
     def _argument(self, kind: str, role: Role, tree: Node, value: Value) -> Sequence[Any]:
-        """What an argument may stand for: one value of the field, or one for each VM or node of a set."""
+        """What an argument may stand for: one value of the field, or one for each VM or host of a set."""
         if not _fits(role, value):
-            self._say(tree, f"{kind} takes {WORDS[role]} here, not {described(value)}{spacing_hint(value)}")
+            self._report(
+                tree, f"{kind} takes {WORDS[role]} here, not {described(value)}{spacing_hint(value)}"
+            )
             return ()
         if role is Role.AMOUNT:
             return self._amount(kind, tree, value)
@@ -145,7 +147,7 @@ class Rules:
     def _amount(self, kind: str, tree: Node, value: Value) -> Sequence[float]:
         assert isinstance(value, int | float)
         if value < 0:
-            self._say(tree, f"{kind} takes a number from 0, not {value:g}")
+            self._report(tree, f"{kind} takes a number from 0, not {value:g}")
         return [float(value)]
 
     def _resource(self, tree: Node, value: Value) -> Sequence[str]:
@@ -154,16 +156,16 @@ class Rules:
             known = (
                 suggestion(value.text, self._resources) or f"; there are {', '.join(sorted(self._resources))}"
             )
-            self._say(tree, f"no resource named {value.text}{known}")
+            self._report(tree, f"no resource named {value.text}{known}")
         return [value.text]
 
     def _resolved(self, kind: str, tree: Node, group: Group, what: str) -> tuple[str, ...]:
-        """The full names of a set; reports, place by place, those that are none."""
+        """Resolve a set to full names. Reports invalid names at their source positions."""
         known = self._seen.get((id(group), what))
         if known is not None:
             return known[1]
         self._budget.spend(len(group.items))
-        names = self._all_right(group, what)
+        names = self._valid_names(group, what)
         if names:
             self._seen[id(group), what] = (group, names)
             return names
@@ -177,19 +179,19 @@ class Rules:
             else:
                 found[name] = None
         for (place, message), bad in wrong.items():
-            self._say(
+            self._report(
                 place or tree,
                 message.format(names=listed(bad, 4), name=bad[0], hint=self._hint(what, bad[0])),
             )
         if not group.items:
-            self._say(tree, f"this set is empty: {kind} needs at least one {what}")
+            self._report(tree, f"this set is empty: {kind} needs at least one {what}")
         names = tuple(found)
         if not wrong:
             self._seen[id(group), what] = (group, names)
         return names
 
-    def _all_right(self, group: Group, what: str) -> tuple[str, ...]:
-        """The full names of a flat set of plain names in which nothing is wrong; else nothing."""
+    def _valid_names(self, group: Group, what: str) -> tuple[str, ...]:
+        """Fast path: the full names of a flat set of valid names; () for any other set."""
         atoms = group.items.values()
         vms, nodes = self._scope.vm_ids, self._scope.known_nodes
         names: list[str | None]

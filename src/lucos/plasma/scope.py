@@ -1,4 +1,4 @@
-"""Resolves the names in a script: variables, its own VMs, and outside VMs and nodes."""
+"""Resolves the names in a script: variables, its own VMs, and outside VMs and hosts."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from lucos.plasma.values import Group, Name, Value, WorkLimit, group_of
 class Scope:
     """Names of one script. `space` is its VE or namespace: the full name of its own `web1` is `space.web1`.
 
-    `vms` are the own VMs by short name; `known_vms` VMs that may be named as they are; `known_nodes` the
-    nodes there are, None when any name may be one. `hidden` says of variables why they cannot be used.
-    `given` are the names of the LUC's rules, as in `LucRules.names`. The script has `used` these of them.
+    `vms` are the script's own VMs by short name, and `known_vms` are external VMs. `known_nodes` are the
+    valid hosts; None accepts any name. `hidden` maps inaccessible variables to the reason. `given` are the
+    variables of the cluster rules, as in `LucRules.names`. `used` is the subset that the script has read.
     """
 
     def __init__(
@@ -35,7 +35,7 @@ class Scope:
         self.vms: dict[str, str] = {}
         self._any_case: dict[str, str] = {}
         self.known_vms = tuple(sorted(known_vms))
-        # By what VMs may be called here: their full names.
+        # Maps each VM name that is valid here to the full name.
         self.vm_ids = {vm: vm for vm in self.known_vms}
         self.declared_nodes: dict[str, None] = {}
         self.known_nodes = None if known_nodes is None else dict.fromkeys(known_nodes)
@@ -59,7 +59,7 @@ class Scope:
             self._everyone.pop(stale, None)
 
     def value(self, variable: str) -> Value | None:
-        """What a variable holds (None: its assignment is at fault); raises KeyError when there is none."""
+        """A variable's value; None if its assignment was invalid. Raises KeyError if it is undefined."""
         if variable not in self.builtin:
             return self.variables[variable] if variable in self.variables else self.given_value(variable)
         if variable not in self._everyone:
@@ -73,27 +73,27 @@ class Scope:
         return self._everyone[variable]
 
     def given_value(self, variable: str) -> Value:
-        """Raises KeyError."""
+        """The value of a predefined variable, which is marked as used. Raises KeyError."""
         name = variable.lower() if "." in variable else variable
         if name not in self.used:
             self.used[name] = _value_of(self.given[name])
         return self.used[name]
 
     def why_not_given(self, variable: str) -> str:
-        """Ends the message about an undefined variable, if it is meant to be a site or a tag."""
+        """A hint to append to the error for an undefined variable, such as a site or a tag."""
         kind, _, word = variable.lower().partition(".")
-        if word and self.known_vms and self.given:  # a cluster on paper
+        if word and self.known_vms and self.given:  # a cluster from a file
             return f"; there are {listed(sorted(self.given), 20)}"
         if kind == "$tag" and word:
             return "; no host has that tag: luc node tag HOST TAG gives one"
         if kind == "$site" and word and self.given:
             return "; no host is at that site: luc node ls shows the sites"
         if kind == "$site" and word:
-            return "; only a running LUC knows its sites"
+            return "; only a running cluster knows its sites"
         return ""
 
     def host(self, text: str) -> str:
-        """A host of the given sets, in any letter case, gets the name that it has there."""
+        """Normalise the letter case of a host name that appears in the predefined sets."""
         return self.given_hosts.get(text.lower(), text)
 
     def name(self, text: str, start: int, end: int, is_node: bool = False) -> Name:
@@ -104,7 +104,7 @@ class Scope:
         return Name(text if text in self.vm_ids and not is_node else self.host(text), start, end, is_node)
 
     def is_node(self, text: str) -> bool:
-        """Whether a node of this name is known, or none are known and any may be."""
+        """Whether a host of this name is known, or none are known and any may be."""
         return self.known_nodes is None or text in self.known_nodes or text in self.declared_nodes
 
 

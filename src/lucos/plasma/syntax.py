@@ -14,7 +14,7 @@ from lark.exceptions import UnexpectedCharacters, UnexpectedInput, UnexpectedTok
 from lucos.plasma.errors import PROBLEMS_MAX, Problem
 
 TEXT_MAX = 2_000_000
-"""Characters of a script."""
+"""The maximum length of a script, in characters."""
 
 Node = Tree[Token]
 
@@ -36,7 +36,7 @@ class Script(msgspec.Struct):
     statements: list[tuple[int, Node]]
     problems: list[Problem]
     broken: set[str]
-    """Variables that unreadable statements speak of."""
+    """The variables that appear in statements with syntax errors."""
 
 
 @cache
@@ -95,7 +95,10 @@ def _blank(text: str) -> str:
 
 
 def _statement_end(text: str, begin: int) -> int:
-    """Where a statement that begins at `begin` ends, or a later one: never inside of one."""
+    """The end of the statement at `begin`, or of a later statement.
+
+    The offset is never inside a statement.
+    """
     is_block = _BLOCK_HEAD.match(text, begin)
     depth, ended = 0, False
     for mark in _MARK.finditer(text, begin):
@@ -114,7 +117,7 @@ def _statement_end(text: str, begin: int) -> int:
 
 
 def _unreadable(text: str, begin: int, end: int, place: int) -> tuple[int, int]:
-    """The extent of the innermost statement that `place` is in, which is given up; never empty."""
+    """The range to skip after an error: the innermost statement around `place`. It is never empty."""
     start, head, last, braces = begin, "", "", list[bool]()
     for piece in _PIECE.finditer(text, begin, place):
         word = piece[0]
@@ -134,12 +137,12 @@ def _unreadable(text: str, begin: int, end: int, place: int) -> tuple[int, int]:
     if not head:
         first = _PIECE.match(text, place)
         start, head = place, first[0] if first else ""
-    stop = _given_up_to(text, place, end, is_block=head in _HEADS, inside=any(braces))
+    stop = _recovery_offset(text, place, end, is_block=head in _HEADS, inside=any(braces))
     return (start, stop) if text[start:stop].strip() else (place, place + 1)
 
 
-def _given_up_to(text: str, place: int, end: int, *, is_block: bool, inside: bool) -> int:
-    """Where reading goes on after an error at `place`: after its `;` or block, or where its block ends."""
+def _recovery_offset(text: str, place: int, end: int, *, is_block: bool, inside: bool) -> int:
+    """Where parsing resumes after an error: after the `;` or block, or at the end of the enclosing block."""
     depth = 0
     for mark in _MARK.finditer(text, place, end):
         if mark[0] == ";" and (not depth or not is_block):

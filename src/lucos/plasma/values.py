@@ -1,7 +1,7 @@
 """The values of expressions (numbers, strings, names and sets), and the operators on them.
 
-Sets keep the order they were written in. A set holds names, texts and numbers, or sets: what holds both is
-made flat. Operators raise `OperatorError` with a text for users. A `WorkLimit` bounds all work.
+Sets keep their written order. A set holds either atoms or sets; a mixed set is flattened. Operators raise
+`OperatorError` with a message for users. A `WorkLimit` bounds all work.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ WORK_MAX = 10_000_000
 
 
 class OperatorError(Exception):
-    """An operation that makes no sense."""
+    """An operator got invalid operands."""
 
 
 class Exhausted(Exception):
@@ -40,7 +40,7 @@ class WorkLimit:
 
 
 class Name(msgspec.Struct, frozen=True, gc=False):
-    """A VM or node by name, and the offsets of the text it comes from (-1: see what holds it)."""
+    """A VM or host name, with its source offsets. -1 means: use the enclosing expression's position."""
 
     text: str
     start: int = -1
@@ -49,7 +49,7 @@ class Name(msgspec.Struct, frozen=True, gc=False):
 
 
 class VmsOf(Name, frozen=True, gc=False):
-    """All VMs that a VE has, now or later: `$shop` in the script of the LUC."""
+    """All current and future VMs of a VE: `$shop` in the cluster script."""
 
 
 class Text(msgspec.Struct, frozen=True, gc=False):
@@ -62,7 +62,7 @@ Value: TypeAlias = "Atom | Group"
 
 
 class Group(msgspec.Struct, frozen=True, eq=False):
-    """A set: elements by what makes them equal. `depth` is 1 for a set of atoms, 2 for a set of such sets."""
+    """A set, with elements keyed by `identity`. `depth` is 1 for a set of atoms, 2 for a set of such sets."""
 
     items: dict[Hashable, Value]
     depth: int = 1
@@ -84,14 +84,14 @@ EMPTY = Group({})
 
 
 def identity(value: Value) -> Hashable:
-    """What two equal values share: names are equal to texts, whatever their mark."""
+    """A value's equality key. A name equals a string with the same text, with or without `@`."""
     if isinstance(value, Group):
         return value.identity
     return value.text if isinstance(value, Name | Text) else value
 
 
 def group_of(values: Iterable[Value], budget: WorkLimit) -> Group:
-    """The set of these values; flat as soon as one of them is no set."""
+    """The set of these values. It is flattened if any value is not a set."""
     elements = list(values)
     depth = max((v.depth for v in elements if isinstance(v, Group)), default=0)
     if depth and not all(isinstance(v, Group) for v in elements):
@@ -117,7 +117,7 @@ def flat_names(value: Value) -> list[Name]:
 
 
 def described(value: Value) -> str:
-    """What a value is, in a word."""
+    """The value's type, as error messages name it."""
     if isinstance(value, Group):
         return "a set" if value.depth == 1 else "a set of sets"
     return "a name" if isinstance(value, Name) else "a text" if isinstance(value, Text) else "a number"
@@ -172,7 +172,7 @@ def _calculated(symbol: str, left: Number, right: Number) -> Number:
 
 
 def bounded(number: Number | complex, written: str) -> Number:
-    """The number, whole if it can be; raises `OperatorError` when it is none or too large."""
+    """The number, as an int if it is whole. Raises `OperatorError` if it is not real or too large."""
     if isinstance(number, complex) or not abs(number) <= NUMBER_MAX:
         raise OperatorError(f"{written} is no number between -1e15 and 1e15")
     return int(number) if number == int(number) else number
@@ -191,7 +191,7 @@ def _compared(symbol: str, left: Value, right: Value) -> bool:
 
 
 def _alike(left: Group, right: Group, budget: WorkLimit) -> tuple[Group, Group]:
-    """Both of one depth: an empty set is of any; a set of sets beside a set is made flat."""
+    """Flatten both sets if their depths differ. An empty set matches any depth."""
     if left.depth == right.depth or not left.items or not right.items:
         return left, right
     flat = (group_of(g.atoms(), budget) for g in (left, right))
@@ -213,7 +213,7 @@ def _difference(left: Group, right: Group, budget: WorkLimit) -> Group:
 
 
 def _product(left: Group, right: Group, budget: WorkLimit) -> Group:
-    """Every element of one with every element of the other: a set of sets; of products, longer ones."""
+    """The Cartesian product, as a set of sets. Chained products give longer combinations."""
     size = len(left.items) * len(right.items)
     if size > SET_MAX:
         raise OperatorError(f"a product of {size} pairs, at most {SET_MAX}")

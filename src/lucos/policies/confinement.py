@@ -1,4 +1,4 @@
-"""Takes from this process what a policy must not have."""
+"""Sandboxes a policy's process, and limits its resources."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 NOBODY = 65534
-# Behind the guests, but not last: see `lucos.placement.worker`.
+# Lower priority than guests, but not the lowest: see `lucos.placement.worker`.
 NICENESS = 10
 _SYSTEM = ("/usr", "/lib", "/lib64", "/etc/alternatives", "/etc/ld.so.cache", "/etc/localtime", "/dev/null")
 _ROOT = "/run"
@@ -20,9 +20,9 @@ _NO_NEW_PRIVS = 38
 
 
 def confine(folders: Iterable[str]) -> None:
-    """Become nobody, without a network, and see no files but those of the system's programs and `folders`.
+    """Switch to the user nobody, with no network, in a chroot with only system programs and `folders`.
 
-    Rights alone would not do: some sockets of a host are open to all who know their names. Needs root.
+    Dropping privileges is not enough: some of a host's sockets are open to every user. Needs root.
     """
     libc = ctypes.CDLL(None, use_errno=True)
 
@@ -59,7 +59,7 @@ def confine(folders: Iterable[str]) -> None:
 
 
 def limit(memory_mib: int) -> None:
-    """If the host runs out of memory all the same, Linux ends this process before any guest."""
+    """Limit priority and memory. If the host still runs out, the OOM killer picks this process first."""
     os.nice(NICENESS)
     with suppress(OSError):  # only Linux has it
         Path("/proc/self/oom_score_adj").write_text("1000")

@@ -30,7 +30,7 @@ from lucos.policies.source import Source
 from lucos.policies.state import State
 
 PRINTED_BYTES_MAX = 8192
-"""Of what a policy prints in one decision."""
+"""The limit on a policy's printed output per decision."""
 _COMMAND = (sys.executable, "-PBu", "-m", "lucos.policies.worker")
 _INHERITED = ("HOME", "LD_LIBRARY_PATH", "PYTHONHOME", "PYTHONPATH", "TZ")
 # Sets have the same order in each run, and numpy starts no threads.
@@ -39,7 +39,7 @@ _FRAME = re.compile(r'^  File "(.*)", line (\d+) in ', re.MULTILINE)
 
 
 class PolicyProcess:
-    """Raises `OSError` if it cannot start. After an answer with an error it must be closed."""
+    """A policy's child process. Raises `OSError` if it cannot start. Close it after an error answer."""
 
     def __init__(
         self, source: Source, settings: OwnPolicySettings, *, confined: bool, seed: int | None
@@ -67,7 +67,7 @@ class PolicyProcess:
         self._unsent = frame(Start(source, settings.options, *limits, theirs, confined, seed))
 
     def kill(self) -> None:
-        """From any thread: an `ask` under way returns."""
+        """Kill the process, so that a running `ask` returns. Thread-safe."""
         self._process.kill()
 
     def ask(self, state: State | None) -> tuple[Answer, str]:
@@ -91,7 +91,10 @@ class PolicyProcess:
         return Answer(error=error, at=own_line(stack, self.source)), text
 
     def _exchange(self, question: memoryview) -> tuple[bytearray, bytearray, bytearray, bool]:
-        """What came from each pipe until the reply was whole or all pipes ended; whether time ran out."""
+        """Send the question, and read until a full reply or EOF.
+
+        Returns the pipes' data and a timeout flag.
+        """
         process = self._process
         assert process.stdin
         assert process.stdout

@@ -1,4 +1,4 @@
-"""What passes between a policy's process and its owner: frames of 4 bytes of length, and msgpack."""
+"""The protocol between a policy's process and its parent: msgpack frames with a 4-byte length prefix."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from lucos.policies.state import State
 
 LENGTH_BYTES = 4
 ANSWER_BYTES_MAX = 16 * 2**20
-_NOT_THEIRS = ("<", str(Path(__file__).parents[1]) + "/")
+_INTERNAL_PATHS = ("<", str(Path(__file__).parents[1]) + "/")
 
 
 class Start(msgspec.Struct, frozen=True):
-    """The first frame. `faults_fd` gets the Python stack if the process is late or crashes."""
+    """The first frame. `faults_fd` gets the Python stack if the process times out or crashes."""
 
     source: Source
     options: dict[str, bool | int | float | str]
@@ -55,6 +55,10 @@ def own_line(stack: Iterable[tuple[str, int]], source: Source) -> str:
     for file, line in stack:
         if source.file and file in (source.file, source.file.encode("ascii", "backslashreplace").decode()):
             return f"{source.file}:{line}"
-        if top and (f"/{top}/" in file or file.endswith(f"/{top}.py")) and not file.startswith(_NOT_THEIRS):
+        if (
+            top
+            and (f"/{top}/" in file or file.endswith(f"/{top}.py"))
+            and not file.startswith(_INTERNAL_PATHS)
+        ):
             return f"{file}:{line}"
     return source.file or source.module

@@ -1,4 +1,4 @@
-"""Asks a policy, and trusts nothing of its answer. Agents and the simulator share this."""
+"""Runs a policy and validates its answers. Agents and the simulator share this module."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from lucos.policies.state import State
 from lucos.policies.verdict import Verdict
 
 RETRY_S = 60.0
-"""A policy that failed is not started again for so long, unless its files change."""
+"""The delay before a failed policy is restarted, unless its files change."""
 _ERROR_CHARACTERS_MAX = 600
 
 
 class PolicyRunner:
-    """Reads the files at each question, and keeps the process while the code is the same and works.
+    """Rereads the policy's files for each decision. Reuses its process until the code changes or fails.
 
-    A `live` policy is the administrator's, and is confined. `printed` gets what it prints.
+    A `live` policy must belong to the administrator, and is sandboxed. `printed` receives its output.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class PolicyRunner:
         self._failed_s = -inf
 
     def ask(self, state: State | None, time_s: float) -> Verdict:
-        """Blocks. Without a state, the policy is only loaded."""
+        """Get a validated decision. This call blocks. Without a state, the policy is only loaded."""
         try:
             source, table = read_policy(self._name, self._settings, live=self._live)
         except LucError as error:
@@ -70,7 +70,7 @@ class PolicyRunner:
         if text:
             self._printed(text)
         try:
-            return _judged(answer, state or State(), version)
+            return _validated(answer, state or State(), version)
         except InputError as error:
             self.close()
             words = one_line(": ".join(filter(None, (answer.at, error.message)))[:_ERROR_CHARACTERS_MAX])
@@ -78,7 +78,7 @@ class PolicyRunner:
             return self._failure
 
     def kill(self) -> None:
-        """From any thread: an `ask` under way returns."""
+        """Kill the policy's process, so that a running `ask` returns. Thread-safe."""
         if process := self._process:
             process.kill()
 
@@ -97,15 +97,15 @@ def try_policy(name: str, settings: OwnPolicySettings) -> Verdict:
         runner.close()
 
 
-def _judged(answer: Answer, state: State, version: str) -> Verdict:
-    """Raises `InputError` for an answer that makes no sense."""
+def _validated(answer: Answer, state: State, version: str) -> Verdict:
+    """Validate an answer and expand its sites to hosts. Raises `InputError` if it is invalid."""
     if answer.error:
         raise InputError(answer.error)
     named: dict[str, list[str]] = {}
     for host in state.hosts:
         named.setdefault(host.site, []).append(host.name)
     named |= {host.name: [host.name] for host in state.hosts}
-    for words in _strangers(answer, state, named):
+    for words in _unknown_names(answer, state, named):
         raise InputError(words)
     hosts = {
         place: tuple(sorted({host for name in place for host in named[name]}))
@@ -115,7 +115,7 @@ def _judged(answer: Answer, state: State, version: str) -> Verdict:
     return Verdict(tuple(dict.fromkeys(answer.run)), places, version=version)
 
 
-def _strangers(answer: Answer, state: State, named: dict[str, list[str]]) -> Iterator[str]:
+def _unknown_names(answer: Answer, state: State, named: dict[str, list[str]]) -> Iterator[str]:
     jobs, vms = {job.name for job in state.jobs}, {vm.name for vm in state.vms}
     for job in answer.run:
         if job not in jobs:

@@ -7,9 +7,9 @@ from typing import Annotated
 import msgspec
 
 GROUP = "lucos.policies"
-"""Of entry points."""
+"""The entry point group of packaged policies."""
 FORMS = "FILE.py:CLASS or PACKAGE:ENTRY_POINT"
-# Beyond `timeout_s`, which the process keeps by itself: Python may have to start behind busy guests.
+# Added to `timeout_s`, which the process enforces itself: busy guests may slow down Python's startup.
 GRACE_S = 20.0
 
 
@@ -20,7 +20,7 @@ def is_policy(name: str) -> bool:
 
 
 def file_of(name: str) -> str:
-    """The file that a policy's name has; empty for one of a package."""
+    """The file part of a policy's name; "" for a policy from a package."""
     place = name.rpartition(":")[0]
     return place if place.lower().endswith(".py") else ""
 
@@ -28,13 +28,13 @@ def file_of(name: str) -> str:
 class OwnPolicySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """[scheduler.policy]: for a [policy of your own](../how-to/policies.md).
 
-    `table`: a CSV file that it reads as `state.table`.
-    `options`: keyword arguments of its class.
-    `timeout_s`: the most that one decision may take.
-    `memory_mib`: the most that its process may take, as address space.
-    `moves_max`: so many VMs at most are sent to their places in one round.
-    `rest_s`: after such a move, a VM is not sent elsewhere for so long.
-    `copies`: texts that stand for its files, by name. Simulations and labs fill this in.
+    `table`: a CSV file that the policy reads as `state.table`.
+    `options`: keyword arguments for the policy's class.
+    `timeout_s`: the timeout of one decision.
+    `memory_mib`: the address space limit of the policy's process.
+    `moves_max`: the maximum number of VMs that migrate to their `places` in one round.
+    `rest_s`: the cooldown before the policy may migrate the same VM again.
+    `copies`: inline contents of the policy's files, by name. Simulations and labs fill this in.
     """
 
     table: str = ""

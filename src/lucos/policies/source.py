@@ -1,4 +1,4 @@
-"""Finds the code and the table of a policy, and runs nothing of it."""
+"""Finds and reads a policy's code and table, without running the code."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Source(msgspec.Struct, frozen=True):
 
 
 def version_of(source: Source, table: Table) -> str:
-    """Tells apart what hosts have of a policy."""
+    """A version string of the policy's code and table, for comparing them across hosts."""
     return (source.release or _digest(source.text)) + (
         f" with table {_digest(table.text)}" if table.file else ""
     )
@@ -42,7 +42,10 @@ def _digest(text: str) -> str:
 
 
 def read_policy(name: str, settings: OwnPolicySettings, *, live: bool) -> tuple[Source, Table]:
-    """Raises classes of `lucos.common.errors`. A `live` policy's files must be the administrator's."""
+    """Read a policy's code and table.
+
+    Raises `LucError`. A `live` policy's files must be the administrator's.
+    """
 
     def read(file: str) -> tuple[str, str]:
         if file in settings.copies:
@@ -58,7 +61,7 @@ def read_policy(name: str, settings: OwnPolicySettings, *, live: bool) -> tuple[
 
 
 def with_copies(name: str, settings: OwnPolicySettings, find: Callable[[str], Path]) -> OwnPolicySettings:
-    """Settings that are complete without the files of the policy `name`, whose paths `find` gives."""
+    """A copy of `settings` with the policy's files inlined. `find` resolves their paths."""
     if not name:
         return settings
     if not file_of(name):
@@ -99,7 +102,7 @@ def check_writers(file: Path) -> None:
         if stat.S_ISLNK(found.st_mode) and (links := links + 1) <= _LINKS_MAX:
             ahead[:0] = path.readlink().parts
             continue
-        # In a sticky folder, nobody replaces what is root's.
+        # In a sticky directory, other users cannot replace root's files.
         sticky = stat.S_ISDIR(found.st_mode) and found.st_mode & stat.S_ISVTX
         if found.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not sticky:
             words = f"{file} is not used, as others than root may write {path}"

@@ -1,4 +1,4 @@
-"""What a policy sees, and what it answers."""
+"""A policy's input (`State`) and output (`Decision`)."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from lucos.model import Constraint
 class Host(msgspec.Struct, frozen=True):
     """A host that answered in this round.
 
-    `name`: its name.
-    `site`: its site.
-    `cpu_pct`: the CPU that the VMs of this state may use there, in percent of a core; 0 while it drains.
+    `name`: the host's name.
+    `site`: the host's site.
+    `cpu_pct`: the CPU capacity for the VMs of this state, in percent of a core; 0 while the host drains.
     `memory_mib`: the same for memory.
-    `draining`: it is being emptied, and takes no VM.
-    `tags`: those that `luc node tag` gave it.
+    `draining`: the host is being evacuated, and accepts no VM.
+    `tags`: the tags set with `luc node tag`.
     """
 
     name: str
@@ -37,15 +37,15 @@ class Vm(msgspec.Struct, frozen=True):
     """A VM that the policy may place.
 
     `name`: `VE.vm` or `JOB.vm`.
-    `host`: where it is; empty before it starts.
-    `state`: a suspended VM takes no room, and resumes on `host`.
-    `cpu_pct`: the CPU that it wants now, in percent of a core.
-    `memory_mib`: its memory.
-    `cpus`: its virtual CPUs.
-    `disk_mib`: how much of its disks a move copies.
-    `move_s`: how long such a move takes, by estimate.
-    `replica`: the host to which a move copies no disk; empty if there is none.
-    `near`: its rule `near`, or empty. That rule chooses its site, and the policy only its host there.
+    `host`: the current host; empty before the VM starts.
+    `state`: a suspended VM uses no capacity, and resumes on `host`.
+    `cpu_pct`: the current CPU demand, in percent of a core.
+    `memory_mib`: the memory size.
+    `cpus`: the number of virtual CPUs.
+    `disk_mib`: the disk data that a live migration copies.
+    `move_s`: the estimated duration of that migration.
+    `replica`: the host to which a migration copies no disk; empty if there is none.
+    `near`: the VM's rule `near`, or empty. That rule chooses the site, and the policy only the host there.
     """
 
     name: str
@@ -63,16 +63,16 @@ class Vm(msgspec.Struct, frozen=True):
 class Job(msgspec.Struct, frozen=True):
     """A batch job that may run now.
 
-    `name`: its name.
-    `vms`: its VMs, which run all or none.
-    `number`: its place in the order of submission.
-    `state`: what it does now.
-    `priority`: from its file or `luc queue priority`; the greater is meant to go first.
-    `user`: who submitted it.
-    `waited_s`: how long it has waited or been suspended.
-    `ran_s`: how long it has run.
-    `duration_s`: how long its file says that it runs at most; 0 if unknown.
-    `slack_s`: how long it can wait and still keep its deadline; infinite if it has none, or has missed it.
+    `name`: the job's name.
+    `vms`: the job's VMs. Either all run, or none.
+    `number`: the position in the order of submission.
+    `state`: the current state.
+    `priority`: from the job file or `luc queue priority`; higher values should run first.
+    `user`: the user who submitted the job.
+    `waited_s`: the time spent waiting or suspended.
+    `ran_s`: the time spent running.
+    `duration_s`: the maximum run time from the job file; 0 if unknown.
+    `slack_s`: how long the job can wait and still meet its deadline; infinite if it has none, or missed it.
     """
 
     name: str
@@ -126,14 +126,14 @@ def _value(cell: str, kind: type[str | int | float], numbers: Numbers) -> str | 
 
 
 class State(msgspec.Struct, frozen=True):
-    """The LUC at one instant.
+    """The cluster at one instant.
 
-    `hosts`: the hosts, by name. Those that are silent, in standby or busy with another plan are left out.
-    `vms`: their VMs. For the queue, the VMs of `jobs`: what other VMs take is subtracted from the hosts.
+    `hosts`: the hosts, by name. Hosts that are unreachable, in standby or busy with another plan are omitted.
+    `vms`: their VMs. For the queue, the VMs of `jobs`: other VMs' usage is subtracted from the hosts.
     `jobs`: for the queue, the jobs in the order of submission; otherwise none.
-    `rules`: the rules of these VMs, and the bans of the whole LUC. They hold whatever the policy answers.
+    `rules`: the rules of these VMs, and the cluster-wide bans. They hold whatever the policy answers.
     `state.hosts_for(vm)` gives the hosts that do not drain, and that no `ban` or `fence` denies to a VM.
-    `time_s`: Unix time. A simulation begins at 0, which is midnight UTC.
+    `time_s`: Unix time. A simulation starts at 0, which is midnight UTC.
     `table`: `table.rows(site=str, cores=float)` gives these columns of each row of the policy's table.
     """
 
@@ -165,6 +165,6 @@ class Decision(msgspec.Struct, frozen=True):
 
 
 class Policy(Protocol):
-    """What the class of a policy has. It gets `options` of [scheduler.policy] as keyword arguments."""
+    """The interface of a policy class. It gets `options` of [scheduler.policy] as keyword arguments."""
 
     def decide(self, state: State) -> Decision: ...

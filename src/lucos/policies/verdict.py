@@ -1,4 +1,4 @@
-"""What a scheduler gets of a policy's answer."""
+"""A policy's validated answer, as schedulers receive it."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import msgspec
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """A decision whose names all exist, with the hosts of each place; or the `error` in its place.
+    """A validated decision with each place expanded to hosts, or an `error`.
 
-    `version` tells the policy's files apart; it is empty if they cannot be read.
+    `version` identifies the contents of the policy's files; it is empty if they cannot be read.
     """
 
     run: tuple[str, ...] = ()

@@ -1,4 +1,4 @@
-"""The process of a policy: `python -m lucos.policies.worker`. It ends with its input, or when it is late."""
+"""The process of a policy: `python -m lucos.policies.worker`. It exits at end of input, or on a timeout."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from lucos.policies.protocol import LENGTH_BYTES, Answer, Question, Start, frame
 from lucos.policies.source import Source
 from lucos.policies.state import Decision, Host, Job, State, Vm
 
-# Given back when memory runs out, to tell where it did.
+# Freed when memory runs out, so that the error's location can still be reported.
 _RESERVE_BYTES = 4 * 2**20
 _ERROR_CHARACTERS_MAX = 400
 
@@ -57,7 +57,7 @@ class _Session:
             if isinstance(error, SyntaxError):
                 stack.append((error.filename or "", error.lineno or 1))
             at = own_line((*reversed(stack), *self._returned()), source)
-            return Answer(error=self._told(error)[:_ERROR_CHARACTERS_MAX], at=at)
+            return Answer(error=self._describe(error)[:_ERROR_CHARACTERS_MAX], at=at)
 
     def _entered(self, called: FrameType, event: str, _argument: object) -> None:
         """Keep the frame of `decide`: afterwards it knows which line returned."""
@@ -68,7 +68,7 @@ class _Session:
     def _returned(self) -> list[tuple[str, int]]:
         return [(self._frame.f_code.co_filename, self._frame.f_lineno)] if self._frame else []
 
-    def _told(self, error: BaseException) -> str:
+    def _describe(self, error: BaseException) -> str:
         if isinstance(error, MemoryError):
             return f"it needs more than {self._start.memory_mib} MiB (scheduler.policy.memory_mib)"
         if isinstance(error, LucError):
@@ -135,7 +135,7 @@ def _read(pipe: BinaryIO) -> bytes:
 
 def main() -> None:
     questions, answers = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
-    # What the policy reads or prints must not meet the frames.
+    # Keep the policy's stdin and stdout separate from the protocol frames.
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
     if not (first := _read(questions)):

@@ -135,7 +135,7 @@ def test_a_move_is_explained() -> None:
         "Of 5 nodes that are on in the result:",
         "  - 1 not allowed by spread({web1, web2}) [shop.plasma:1]",
         "  - 1 not allowed by ban({web1}, {N3}) [shop.plasma:2]",
-        "  - 2 without room for its cpu",
+        "  - 2 without capacity for its cpu",
         "  - 2 left; N4 (75% full then) is number 2 from the emptiest",
         "    others: N2 (75%)",
         "#1 starts at 2 s, after",

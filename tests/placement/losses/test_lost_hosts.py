@@ -162,7 +162,7 @@ def test_a_running_luc_needs_data_and_its_registry() -> None:
     found = {loss.name: [*loss.stranded] for loss in live_losses(exposure, "1")}
     assert found == {"a1": ["alone"], "a2": [], "b1": ["plain"]}
     assert not next(live_losses(exposure, "b1", all_vms=False)).stranded
-    assert "loses its majority" in next(live_losses(exposure, "a2,b1")).stranded["safe"]
+    assert "loses its quorum" in next(live_losses(exposure, "a2,b1")).stranded["safe"]
 
 
 @pytest.mark.parametrize(

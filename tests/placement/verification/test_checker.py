@@ -248,7 +248,10 @@ def test_a_bypass_of_several_actions_is_followed() -> None:
         ([(BootNode(node=""), 0, 1)], "action 1 (boot_node): there is no node ''"),
         ([(Migrate("A", "N1", "N2"), 2, 1)], "action 1 (migrate): it ends at 1 s, before it starts"),
         ([(Migrate("A", "N1", "N2"), -1, 1)], "action 1 (migrate): it starts before the plan does"),
-        ([(Migrate("A", "N1", "N2"), 0, float("nan"))], "action 1 (migrate): its times are no times"),
+        (
+            [(Migrate("A", "N1", "N2"), 0, float("nan"))],
+            "action 1 (migrate): its start or end time is not finite",
+        ),
         ([(Migrate("A", "N1", "N2"), 0, 61)], "action 1 ends at 61 s, after the horizon (60 s)"),
         (
             [(Migrate("A", "N1", "N2", (("cpu", -1.0),)), 0, 1)],

@@ -1,1 +1,1 @@
-"""The administrator's rules for the whole LUC: the script, and what it asks of each host."""
+"""The administrator's cluster-wide rules: the script, and its effect on each host."""

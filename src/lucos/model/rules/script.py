@@ -13,7 +13,7 @@ from lucos.model.ready import ready
 from lucos.model.rules.terms import Bar, Limit, Terms, word_of
 
 WITH_NAMES = " with names of the LUC"
-"""Ends the labels of a VE's rules if its script uses names of the administrator's."""
+"""Suffix of the labels of a VE's rules, if the VE's script uses variables of the administrator's script."""
 JOINING = "is not yet part of the sets in the rules of the LUC"
 
 
@@ -22,14 +22,14 @@ def uses_names(rule: Constraint) -> bool:
 
 
 class HostFacts(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What decides in which of `$site.NAME` and `$tag.NAME` a host is."""
+    """The host attributes that determine membership in the sets `$site.NAME` and `$tag.NAME`."""
 
     site: str = ""
     tags: tuple[str, ...] = ()
 
 
 class LucRule(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A `bar` or a `limit` for these `hosts`, or for all `outside` them."""
+    """A cluster rule: a `bar` or a `limit` for `hosts`, or with `outside` for all other hosts."""
 
     hosts: tuple[str, ...]
     outside: bool = False
@@ -42,12 +42,12 @@ class LucRule(msgspec.Struct, frozen=True, omit_defaults=True):
 
 @ready
 class LucRules(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The `text` of a script, and the `rules` and `names` that it has with these `hosts`.
+    """The `text` of the administrator's script, and the `rules` and `names` it compiles to for these `hosts`.
 
-    `names`: its variables that VEs may use. Each is a number, a host, or a list of such values.
+    `names`: the variables that VEs may use. Each is a number, a host, or a list of such values.
     `revision`: grows with each change. `by`: the user who applied the script.
-    `settled`: the rules of all VEs follow these names. Until then the `joining` hosts take no VM;
-    once it is known which VEs are `behind`, only none of those.
+    `settled`: the rules of all VEs use the current `names`. Until then the `joining` hosts accept no VM. Once
+    the outdated VEs are listed in `behind`, these hosts refuse only the VMs of those VEs.
     """
 
     text: str = ""
@@ -77,7 +77,7 @@ class LucRules(msgspec.Struct, frozen=True, omit_defaults=True):
         )
 
     def host_sets(self) -> dict[str, list[str]]:
-        """The variables that no script has to assign."""
+        """The predefined variables: `$ALL_NODES`, `$site.NAME` and `$tag.NAME`."""
         sets = {"$ALL_NODES": [*self.hosts]}
         for host, facts in self.hosts.items():
             names = [f"$site.{word_of(facts.site)}"] if facts.site else []
@@ -97,14 +97,14 @@ class RulesChange(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class RulesProposal(msgspec.Struct, frozen=True):
-    """What a change of the LUC's rules would do.
+    """The effects that a change of the cluster rules would have.
 
-    `revision`: of the rules in force, as the plan saw them.
+    `revision`: the revision of the rules on which the plan is based.
     `changes`: whether anything would be done.
-    `added`, `removed`: rules. `names`: the variables that get another value, in words.
+    `added`, `removed`: rules. `names`: descriptions of the variables whose value changes.
     `followers`: the VEs whose own rules change, as they use such a variable.
-    `notes`: names that mean no host or VE yet.
-    `plan`, `overloads`, `disk_mib`: the moves, as in `Proposal`.
+    `notes`: names that match no host or VE yet.
+    `plan`, `overloads`, `disk_mib`: the migrations, as in `Proposal`.
     """
 
     revision: int
@@ -120,10 +120,10 @@ class RulesProposal(msgspec.Struct, frozen=True):
 
 
 class RulesReport(msgspec.Struct, frozen=True):
-    """The rules in force. `revision` is 0 if there never were any.
+    """The current cluster rules. `revision` is 0 if none were ever set.
 
     `names`: all variables that VEs may use. `against`: the VMs that break a rule now, each with the reason.
-    `notes`: hosts and VEs that do not keep this revision yet, and names that mean nothing yet.
+    `notes`: hosts and VEs that do not enforce this revision yet, and names that match nothing yet.
     """
 
     revision: int
@@ -137,7 +137,7 @@ class RulesReport(msgspec.Struct, frozen=True):
 
 
 def written(value: Any, shown_max: int = 8) -> str:
-    """The value of a name, as a script would have it. What is long is cut."""
+    """Format a variable's value in Plasma syntax. Long lists are truncated."""
     if not isinstance(value, list):
         return f"{value:g}" if isinstance(value, float) else str(value)
     more = [f"... {len(value) - shown_max} more"] if len(value) > shown_max else []

@@ -1,4 +1,7 @@
-"""What the rules of the LUC ask of one host. A host keeps its terms alone, and reports them to schedulers."""
+"""A host's terms: the cluster rules that apply to it.
+
+The host enforces them and reports them to schedulers.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ def word_of(name: str) -> str:
 
 
 class Bar(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A `rule` keeps the VMs of these `ves` off a host, or of all `but` them. `place` is `FILE:LINE`."""
+    """A `rule` that bans `ves` from a host, or with `but` all other VEs. `place` is `FILE:LINE`."""
 
     rule: str
     place: str
@@ -30,7 +33,7 @@ class Bar(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Limit(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A `rule` keeps the share `free` of a host's `resource` free, or lets VMs take `most` of it."""
+    """A `rule` that reserves the fraction `free` of a host's `resource`, or caps its use at `most`."""
 
     rule: str
     place: str
@@ -46,11 +49,11 @@ class Limit(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The terms by that `revision` of the rules; 0 if there are none. `binding`: some host has a rule.
+    """The cluster rules for one host, as of `revision` (0: no rules). `binding`: some host has a rule.
 
-    `closed` says why the host takes no new VM: of the VEs in `closed_to`, or without these of any VE.
-    `reserved_pct` and `reserved_mib` are what the `limits` have taken off the host's capacity.
-    `tags` are the host's, for policies.
+    `closed` says why the host accepts no new VMs of the VEs in `closed_to` (empty: of any VE).
+    `reserved_pct` and `reserved_mib` are the amounts that `limits` subtract from the host's capacity.
+    `tags` are the host's tags, for policies.
     """
 
     revision: int = 0
@@ -68,11 +71,11 @@ class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
         return next((bar for bar in self.bars if bar.concerns(ve)), None)
 
     def closed_for(self, ve: str) -> str:
-        """Why the host takes no new VM of this VE, apart from its bars."""
+        """Why the host accepts no new VM of this VE, ignoring `bars`; "" if it accepts them."""
         return self.closed if not self.closed_to or word_of(ve) in self.closed_to else ""
 
     def left_of(self, resource: str, offered: float) -> float:
-        """What VMs may take of a resource. The strictest limit counts."""
+        """The amount of a resource that VMs may use. The strictest limit applies."""
         return min(
             (each.left_of(offered) for each in self.limits if each.resource == resource), default=offered
         )
@@ -83,4 +86,4 @@ class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 NO_TERMS = Terms()
-EARLIER_RELEASE = "runs an earlier release, which does not keep the rules of the LUC"
+EARLIER_RELEASE = "runs an earlier release, which does not keep the rules of the cluster"

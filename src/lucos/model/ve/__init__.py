@@ -1,1 +1,1 @@
-"""What describes a VE as a whole: its network, and fleets and batch jobs."""
+"""Types that describe a whole VE: its network, fleets and batch jobs."""

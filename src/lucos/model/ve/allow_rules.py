@@ -61,7 +61,7 @@ def callers(allow: Iterable[str] | None, protocol: str, port: int) -> tuple[str,
 
 
 def within(allow: Iterable[str] | None, ve: str) -> tuple[str, ...] | None:
-    """The rules as they count for callers in the network of `ve` itself; None for no rules."""
+    """The firewall rules that apply to clients inside the network of `ve`; None if unrestricted."""
     if allow is None:
         return None
     rules = {text: rule_of(text).ve for text in allow}

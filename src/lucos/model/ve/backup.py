@@ -1,4 +1,4 @@
-"""When backups are made, and which of them stay."""
+"""Backup schedules and retention policies."""
 
 from __future__ import annotations
 
@@ -40,10 +40,10 @@ Count = Annotated[int, Meta(ge=0, le=10_000)]
 
 
 class Keep(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Which backups stay. If all numbers are 0, all backups stay.
+    """A retention policy. If all numbers are 0, all backups are kept.
 
-    `keep_last`: so many of the newest.
-    `keep_daily`: the newest of each of so many days that have one. Weeks, months and years count likewise.
+    `keep_last`: the number of most recent backups to keep.
+    `keep_daily`: keep the newest backup of this many days with a backup. Weeks, months and years work alike.
     """
 
     keep_last: Count = 0
@@ -54,7 +54,7 @@ class Keep(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_field
 
     @property
     def counts(self) -> dict[str, int]:
-        """By `last`, `daily` and so on, without those that are 0."""
+        """The non-zero retention counts, keyed by `last`, `daily` and so on."""
         found = {field.removeprefix("keep_"): getattr(self, field) for field in Keep.__struct_fields__}
         return {rule: count for rule, count in found.items() if count}
 
@@ -88,7 +88,7 @@ class Schedule(Keep, frozen=True, omit_defaults=True, forbid_unknown_fields=True
         return f"{self.when} to {self.target or 'every target'}, keeps {self.keeps}"
 
     def check(self) -> None:
-        """Raise `InputError` for what types cannot say."""
+        """Raise `InputError` if `at` is incompatible with `every`."""
         if self.at and DAY_S % self.every_s and self.every_s % DAY_S:
             why = f"a backup every {self.every} cannot begin at {self.at} each day"
             raise InputError(why, hint='leave at out, or choose a time that fits into a day, such as "6 h"')

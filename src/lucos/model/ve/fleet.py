@@ -26,7 +26,7 @@ class Fleet(msgspec.Struct, frozen=True):
     rollout: Rollout = Rollout()
 
     def why_no_clones(self) -> str:
-        """What keeps its VMs from starting as the clones that it asks for; "" if nothing does."""
+        """Why the VMs cannot start as clones although the fleet requests it; "" otherwise."""
         if self.rollout.start != "clone":
             return ""
         if not self.rollout.agent:
@@ -40,7 +40,7 @@ class Fleet(msgspec.Struct, frozen=True):
 
 
 def check_memory(vms: Sequence[VmSpec], free_mib: Collection[float], hint: str) -> None:
-    """Refuse VMs that cannot fit on hosts with so much free memory, and say how many would."""
+    """Raise `Refused` if the VMs cannot fit in the hosts' free memory, and say how many would fit."""
     for size_mib in sorted({vm.memory_mib for vm in vms}):
         large = [vm.memory_mib for vm in vms if vm.memory_mib >= size_mib]
         places = [max(int(free // size_mib), 0) for free in free_mib]

@@ -1,4 +1,4 @@
-"""What the rule `near` knows and does for one VE, as `luc near` shows it."""
+"""The measurements and decisions of the rule `near` for one VE, as `luc near` shows them."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ class NearVm(msgspec.Struct, frozen=True):
 
 
 class Sighting(msgspec.Struct, frozen=True):
-    """What a host has measured of the users of a port, or of an address.
+    """A host's latency measurement for the clients of a port, or for an address.
 
-    `rtt_ms` is the round trip between them and the host, None if it is unknown. `onward_ms` is the estimate
-    from there to the site of the nearest VM that serves them. `trips_per_s` is None for an address.
+    `rtt_ms` is the round trip between the clients and the host; None if unknown. `onward_ms` is the estimate
+    from the host to the site of the nearest VM that serves them. `trips_per_s` is None for an address.
     """
 
     node: str
@@ -32,7 +32,7 @@ class Sighting(msgspec.Struct, frozen=True):
 
 
 class Nearness(msgspec.Struct, frozen=True):
-    """`follower` is the host that decides for the VE."""
+    """The state of a VE's `near` rules. `follower` is the host that decides on the migrations."""
 
     ve: str
     follower: str

@@ -14,7 +14,7 @@ from lucos.model.ve.allow_rules import Allow
 
 
 def mac_of(network: int, number: int) -> str:
-    """The address of a VM by its number in its network; 1 is the gateway."""
+    """The MAC address for a VM's number in its network. Number 1 is the gateway."""
     return "02:" + (network << 16 | number).to_bytes(5, "big").hex(":")
 
 
@@ -36,7 +36,7 @@ UDP: Final = "udp"
 
 
 def port_name(port: int, protocol: str, address: str = "") -> str:
-    """`443`, `53/udp`, `443 of 192.0.2.50`."""
+    """Format a port as `443`, `53/udp` or `443 of 192.0.2.50`."""
     return f"{port}{'' if protocol == TCP else '/' + protocol}{' of ' * bool(address)}{address}"
 
 
@@ -50,12 +50,12 @@ class Row(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Interface(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A VM's link to the network of its VE. It is assigned once, and stays the same on every host.
+    """A VM's NIC on the network of its VE. It is assigned once, and stays the same on every host.
 
-    `network` is the VXLAN id. `addresses` have prefix lengths, IPv4 first. So has `gateway`, which leads
+    `network` is the VXLAN id. `addresses` have prefix lengths, IPv4 first. So has `gateway`, which routes
     outside if the network has an uplink. `mtu` is in bytes. `hosts` lists the network's VMs by short name, as
     of when this struct was written. `allow` restricts other VMs of the network (None: no restriction), but
-    not the links of hosts (`of_host`). Hosts identify the link by `mac`, even if the card has an `own_mac`.
+    not the interfaces of hosts (`of_host`). Hosts identify the NIC by `mac`, even if it has an `own_mac`.
     """
 
     network: Annotated[int, msgspec.Meta(ge=0, lt=2**24)]
@@ -75,7 +75,7 @@ class Interface(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class LanLink(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A VM's link to the hosts' LAN `lan`; "" is a card without a cable.
+    """A VM's NIC on the host LAN `lan`; "" means a disconnected NIC.
 
     `address` (IPv4, with prefix length) and `gateway` come from the VE file; without them the guest uses the
     LAN's DHCP. `mac` is assigned once, and is "" until then.
@@ -88,7 +88,7 @@ class LanLink(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def gateway_is_outside(self) -> bool:
-        """Whether the guest must be told that its gateway is on the link. Hosters give addresses so."""
+        """Whether the guest needs an on-link route to its gateway, as with a provider's /32 address."""
         return bool(self.gateway) and self.address.endswith("/32")
 
     def __str__(self) -> str:
@@ -96,7 +96,7 @@ class LanLink(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Publish(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Every host forwards connections on its `port` to port `at` of one of `vms`, the `nearest` if so.
+    """Every host forwards connections on `port` to port `at` of one of `vms`; with `nearest`, the nearest VM.
 
     `check` is the health check: `tcp`, `udp`, or `http:` and a path. With an `address`, the port is open only
     on that address, which one host holds at a time. With `ipv6` it is open on the hosts' IPv6 addresses, too.
@@ -116,7 +116,7 @@ class Publish(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def way(self) -> str:
-        """`leads to port 8443 of web1, web2`."""
+        """Describe the forwarding target, such as `leads to port 8443 of web1, web2`."""
         shown = listed((vm.partition(".")[2] for vm in self.vms), 3)
         turns = "" if self.nearest else " in turn"
         check = "" if self.check == self.protocol else f", checked by {self.check}"

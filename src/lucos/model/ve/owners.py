@@ -1,4 +1,4 @@
-"""What the operations on owners take and answer."""
+"""Argument and result types of the quota and usage operations."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ Month = Annotated[str, msgspec.Meta(pattern=r"^([0-9]{4}-(0[1-9]|1[0-2]))?\Z", e
 
 @ready
 class QuotaRow(msgspec.Struct, frozen=True):
-    """What an owner may have, and has.
+    """An owner's quota and current usage.
 
     `cpus`: the limit, as are `memory_mib` and `disk_gib`; null for none.
-    `lans`: the LANs that its VMs may join.
-    `ports`: the ports that its VEs may publish.
-    `uplink`: whether its VEs may have an uplink.
+    `lans`: the LANs that the owner's VMs may join.
+    `ports`: the ports that the owner's VEs may publish.
+    `uplink`: whether the owner's VEs may have an uplink.
     """
 
     owner: str
@@ -41,10 +41,10 @@ class QuotaRow(msgspec.Struct, frozen=True):
 
 @ready
 class UsageRow(msgspec.Struct, frozen=True):
-    """For how long the VMs of a VE or a batch job were on hosts.
+    """The metered usage of a VE or a batch job: the time that its VMs spent on hosts.
 
     `month`: in UTC, such as `2026-01`.
-    `cpu_hours`: of virtual CPUs, busy or not.
+    `cpu_hours`: vCPU hours, busy or idle.
     """
 
     month: str

@@ -10,21 +10,21 @@ from lucos.model.overload import Overload
 
 
 class Proposal(msgspec.Struct, frozen=True):
-    """A plan, and how good it is.
+    """A proposed plan, with its cost.
 
-    `ve`: empty: the plan ends the violations of the whole LUC.
-    `values`: what the plan costs by each of the `objectives`.
-    `bounds`: no plan costs less.
+    `ve`: the VE; empty if the plan resolves the violations of the whole cluster.
+    `values`: the plan's cost for each of the `objectives`.
+    `bounds`: lower bounds on these costs.
     `added`: VMs that boot.
     `removed`: VMs that are shut down.
     `kept`: VMs that stay.
-    `rules_added`: rules of the file that do not hold for the running VE.
+    `rules_added`: rules of the file that the running VE does not have.
     `rules_removed`: rules of the running VE that the file does not have.
     `files`: files that VMs get.
-    `settings`: other changes, in words.
-    `overloads`: hosts to which the plan gives more CPU load than they can carry, as no other plan exists.
-    `disk_mib`: for each VM that moves, about how much of its disks is copied.
-    `revision`: of the VE's record, as the plan saw it; `none` for a VE that does not exist yet.
+    `settings`: descriptions of other changes.
+    `overloads`: hosts whose CPU the plan overloads, as no other plan exists.
+    `disk_mib`: the estimated disk data to copy for each migrating VM.
+    `revision`: the revision of the VE's record on which the plan is based; `none` for a new VE.
     """
 
     ve: str

@@ -15,9 +15,9 @@ KEEP_S = 7 * 86400.0
 INPUT_BYTES_MAX = RESULTS_BYTES_MAX = 2**30
 LOG_BYTES_MAX = 16 * 2**20
 PIECE_BYTES = 2 * 2**20
-"""Of files between a client and its agent."""
+"""The chunk size of file transfers between a client and its agent."""
 GUEST_FILES = "/var/tmp/luc-job-"
-"""With a job's key: the folder in its guests that has its `log`."""
+"""Prefix of the guest directory that holds a job's `log`. The job's key is appended."""
 
 
 class Command(msgspec.Struct, frozen=True):
@@ -79,19 +79,19 @@ class Vjob(msgspec.Struct, frozen=True):
 
 @ready
 class VjobRow(msgspec.Struct, frozen=True, tag="vjob"):
-    """A batch job, in the queue or in its history.
+    """A batch job, in the queue or in the job history.
 
     `state`: `waiting`, `running`, `sleeping`, `finished`, `failed` or `cancelled`.
-    `age_s`: time since its submission, up to its end.
-    `ran_s`: how long it ran.
-    `why`: why it does not run, or why it failed.
-    `number`: counts all submitted jobs.
-    `time_s`: Unix time of its submission.
-    `turns`: its last changes of state, each with its age then.
+    `age_s`: time since submission, up to the job's end.
+    `ran_s`: how long the job ran.
+    `why`: why the job does not run, or why it failed.
+    `number`: sequence number among all submitted jobs.
+    `time_s`: Unix time of submission.
+    `turns`: the latest state changes, each with the job's age at that time.
     `cpu_s`: CPU time of its VMs, estimated from one reading in each round of the queue.
-    `exits`: by VM.
-    `key`: names its stored files; empty for a job without a command.
-    `keep_s`: how much longer the history has it.
+    `exits`: the command's result in each VM.
+    `key`: names the job's stored files; empty for a job without a command.
+    `keep_s`: the remaining retention time in the history.
     """
 
     name: str

@@ -1,1 +1,1 @@
-"""What describes one VM: its hardware, limits, disks and workload."""
+"""Types that describe one VM: its hardware, limits, disks and workload."""

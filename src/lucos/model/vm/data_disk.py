@@ -7,16 +7,16 @@ from typing import Annotated
 import msgspec
 
 DISK_NAME_RULE = "1 to 20 letters of A-Z, digits, - and _, beginning with a letter or digit"
-"""virtio tells guests 20 bytes of a disk's name."""
+"""The length is limited because a virtio serial number has 20 bytes."""
 DiskName = Annotated[
     str,
     msgspec.Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_-]{0,19}\Z", description=DISK_NAME_RULE, examples=["data"]),
 ]
 DiskGib = Annotated[int, msgspec.Meta(ge=1, le=16 * 1024)]
 OF_DISK = "+disk"
-"""Ends the name of the image that has what was written to a data disk."""
+"""Suffix of the name of the image that stores a data disk."""
 DISKS_MAX = 16
-"""Of one VM: its machine has not many more slots."""
+"""The maximum number of data disks per VM. The machine has few more slots than this."""
 
 
 class DataDisk(msgspec.Struct, frozen=True, omit_defaults=True):

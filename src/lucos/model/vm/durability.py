@@ -8,9 +8,9 @@ from typing import Annotated
 import msgspec
 
 HOST = "host"
-"""All since its last start or checkpoint."""
+"""All writes since the VM's last start or checkpoint may be lost."""
 REPLICATED = "replicated"
-"""Nothing that its guest has flushed."""
+"""No write that the guest has flushed may be lost."""
 _EVERY = r"every ([1-9][0-9]{0,3}) (s|min|h)"
 _UNITS_S = {"s": 1.0, "min": 60.0, "h": 3600.0}
 LEAST_S = 10.0

@@ -1,4 +1,4 @@
-"""What decides whether the VMs of a running LUC outlive their hosts."""
+"""The input for checking whether the VMs of a running cluster survive host failures."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from lucos.model.ready import ready
 
 @ready
 class Exposure(msgspec.Struct, frozen=True):
-    """What decides whether VMs outlive their hosts. `luc check --lose` judges it.
+    """The facts that determine whether VMs survive host failures. `luc check --lose` evaluates them.
 
     `cluster`: hosts, VMs and rules, as the text of a file for `luc solve`.
-    `moving`: bans that bind a VM only while it runs, not when it boots.
-    `waiting`: the VMs that do not ask for a restart.
+    `moving`: bans that apply to a VM only while it runs, not when it boots.
+    `waiting`: the VMs without automatic restart.
     `copies`: for each VM that needs its newest data, and each of its disks, the hosts that have that data.
-    `keepers`: the hosts that keep the registry.
-    `absent`: the hosts that do not answer.
+    `keepers`: the registry's voters.
+    `absent`: the unreachable hosts.
     """
 
     cluster: str

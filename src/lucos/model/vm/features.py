@@ -1,4 +1,4 @@
-"""What a VM needs of its hypervisor beyond a plain machine, in the words that errors show."""
+"""Optional hypervisor features that a VM needs, named as error messages show them."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ SHUTDOWN_MAX_S = 7 * 86_400
 ShutdownTimeoutS = Annotated[float, msgspec.Meta(ge=1, le=SHUTDOWN_MAX_S)]
 _DEFAULT = VmSpec("", "", "")
 SMALL_MIB = _DEFAULT.memory_mib
-"""The memory of a VM whose file names none, until an agent has looked at its image."""
+"""The default memory size of a VM, until an agent has inspected its image."""
 
 
 class VmTable(Hardware, frozen=True):

@@ -1,4 +1,4 @@
-"""What a command in a guest may ask for, beside its line."""
+"""Options of a command that runs in a guest."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from typing import Annotated, Literal
 import msgspec
 
 Shell = Literal["sh", "powershell", "any"]
-"""What a line is written for. `any` is PowerShell on Windows, and sh elsewhere."""
+"""The shell for a command line. `any` is PowerShell on Windows, and sh elsewhere."""
 
 
 class FilePiece(msgspec.Struct, frozen=True):
-    """Read `count_bytes` of a file in a guest from `offset_bytes` on. Without them, append to the file."""
+    """Read `count_bytes` of a guest file, starting at `offset_bytes`. A count of 0 appends to the file."""
 
     path: str
     offset_bytes: Annotated[int, msgspec.Meta(ge=0)] = 0

@@ -1,4 +1,4 @@
-"""The firmware and devices of a VM. Its image decides what its VE file leaves open."""
+"""The firmware and devices of a VM. The image supplies the values that the VE file omits."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ System = Literal["windows", "other"]
 NetworkBoot = Literal["never", "first", "last"]
 Parts = Annotated[int, msgspec.Meta(ge=1, le=255)]
 WINDOWS = {"os": "windows", "disk_bus": "sata", "card_model": "e1000e", "clock": "local"}
-"""What Windows gets unless its file says otherwise. It comes without virtio drivers."""
+"""The default hardware for Windows, which ships without virtio drivers."""
 CD_DRIVES = 2
 CD_EXPORT = "cd:"
-"""With the image after it, the name by which QEMU asks the disk service for a CD."""
+"""Prefix of the export name under which the disk service serves a CD image to QEMU."""
 
 
 @ready
@@ -45,7 +45,7 @@ class Hardware(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
     @property
     def has_nvram(self) -> bool:
-        """Whether it stores something beside its disks: UEFI variables, or a TPM."""
+        """Whether the VM has persistent state besides its disks: UEFI variables, or a TPM."""
         return bool(self.tpm) or self.firmware not in (None, "bios")
 
     def chosen(self) -> dict[str, str | int]:
@@ -53,7 +53,7 @@ class Hardware(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
         return {name: value for name in FIELDS if (value := getattr(self, name)) is not None}
 
     def settled(self, about: Mapping[str, str] = {}) -> Hardware:
-        """With a value in every field: its own, else the one in the image's `about`, else the default."""
+        """A copy with every unset field filled from the image's `about`, or else with the default."""
         # Earlier releases wrote no `os` into images, and a local clock only into those of Windows.
         windows = self.os == "windows" or about.get("clock") == WINDOWS["clock"]
         usual = WINDOWS if windows else {}

@@ -8,16 +8,16 @@ import msgspec
 
 USUAL_SHARES = 100
 MEMORY_STEP_MIB = 128
-"""Linux takes more memory in blocks of this size."""
+"""Linux hot-plugs memory in blocks of this size."""
 
 _Amount = Annotated[int, msgspec.Meta(ge=0, le=10_000_000)]
 _Shares = Annotated[int, msgspec.Meta(ge=2, le=10_000)]
 
 
 class Limits(msgspec.Struct, frozen=True, omit_defaults=True):
-    """0 is no limit. What a host is short of, its VMs get in proportion to their shares.
+    """A VM's resource limits; 0 is unlimited. Under contention, VMs are served in proportion to their shares.
 
-    `cpu_pct` is in percent of one core. Limits of disks count for each disk, that of the network each way.
+    `cpu_pct` is in percent of one core. Disk limits apply per disk, and the network limit per direction.
     """
 
     cpu_pct: Annotated[int, msgspec.Meta(ge=0, le=25_600)] = 0
@@ -37,6 +37,6 @@ HYPERVISORS_LIMITS = ("cpu_pct", "cpu_shares", "disk_iops", "disk_mibps")
 
 
 def hypervisors_limits(limits: Limits) -> dict[str, int]:
-    """The limits that only a hypervisor can keep. The host's network and its disk service keep the others."""
+    """The limits that the hypervisor enforces. The host's network and disk service enforce the others."""
     found = {name: getattr(limits, name) for name in HYPERVISORS_LIMITS}
     return {name: value for name, value in found.items() if value != getattr(NO_LIMITS, name)}

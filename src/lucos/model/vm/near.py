@@ -26,7 +26,7 @@ def range_in(text: str) -> Range | None:
 
 
 def checked_near(text: str) -> str:
-    """The rule in its one spelling. Raises `InputError`."""
+    """Validate a `near` value and return its canonical form. Raises `InputError`."""
     near = text.strip()
     kind, _, site = (part.strip() for part in near.partition(":"))
     if near.lower() == USERS:

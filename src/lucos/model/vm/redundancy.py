@@ -20,12 +20,12 @@ def is_temporary(risk: str) -> bool:
 
 @ready
 class StoreCopies(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The count of copies in the image store, which is on so many `hosts`.
+    """The redundancy of the image store. `hosts` is the number of hosts that it spans.
 
-    `problem` is empty if all versions of all images are safe. `risks` says by image why its latest version
-    is not safe, and `others` says the same for all images that `risks` does not name.
-    `only_on` lists by host the images with blocks that no other host has; under "", those with blocks
-    that no reachable host has. It is incomplete while images are `uncounted`.
+    `problem` is empty if all versions of all images are safe. `risks` says by image why its latest version is
+    not safe, and `others` says the same for all images that `risks` does not name.
+    `only_on` lists by host the images with blocks that no other host has; under "", the images with blocks
+    that no reachable host has. The list is incomplete while images are `uncounted`.
     """
 
     problem: str = ""
@@ -41,7 +41,7 @@ class StoreCopies(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Degradation(msgspec.Struct, frozen=True):
-    """The `part` (one of `PARTS`) has lost redundancy. `subject` tells several of one part apart."""
+    """A loss of redundancy in `part` (one of `PARTS`). `subject` distinguishes entries for the same part."""
 
     part: str
     subject: str
@@ -50,9 +50,9 @@ class Degradation(msgspec.Struct, frozen=True):
 
 
 class Redundancy(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The report of one host.
+    """One host's redundancy report.
 
-    One host has the `store` count; the others say that they `expect_count`.
+    Only one host counts the copies in the image store and sets `store`. The others set `expect_count`.
     `stopped` says by volume why a disk that is still on this host, without a VM, is not safe.
     """
 

@@ -8,19 +8,19 @@ from itertools import count
 from typing import NamedTuple
 
 OF_ASIDE = "+aside"
-"""Ends the name of the image of a volume that is set aside. It begins with the volume's id."""
+"""The image of a volume in the trash is named by the volume's id and this suffix."""
 NAMELESS = "lost+found"
-"""The volume name of a disk whose VM nobody knows."""
+"""The volume name of a disk whose VM is unknown."""
 
 _VOLUME = re.compile(r"[\w-]+((\.[\w-]+)+|\+disk)")
 _TOKEN = re.compile(r"([0-9a-f]{8})-[0-9a-f]{4}-8[0-9a-f]{3}-8[0-9a-f]{3}-([0-9a-f]{12})")
 
 
 class Token(NamedTuple):
-    """What a disk's name says: it is the `epoch`th in the lineage `seed`.
+    """The fencing token in a disk's name: the disk is number `epoch` in the lineage `seed`.
 
-    So the store can refuse a former writer without asking the registry. To libvirt, and to earlier releases,
-    the name is a UUID like any other. Those that earlier releases made say nothing.
+    The token lets the store reject a former writer without asking the registry. To libvirt and to earlier
+    releases, the name is an ordinary UUID. Names that earlier releases created contain no token.
     """
 
     seed: str
@@ -32,7 +32,7 @@ class Token(NamedTuple):
 
 
 def may_be_volume(image: str) -> bool:
-    """Whether this may mean the latest data of a VM's disk, or of a data disk."""
+    """Whether the image name may refer to a volume: the latest data of a VM's disk or of a data disk."""
     return bool(_VOLUME.fullmatch(image))
 
 
@@ -42,15 +42,15 @@ def token_of(disk: str) -> Token | None:
 
 
 def is_later(disk: str, than: str) -> bool:
-    """Whether the names prove that `disk` began after the other."""
+    """Whether the tokens in the names prove that `disk` was created after the disk `than`."""
     one, other = token_of(disk), token_of(than)
     return bool(one and other and one.seed == other.seed and one.epoch > other.epoch)
 
 
 def may_commit(disk: str, writer: str, *, untold: bool) -> bool:
-    """Whether a disk may commit to its volume's image, whose `writer` the store names ("": none).
+    """Whether a disk may commit to its volume's image, whose `writer` the store records ("": none).
 
-    An `untold` disk began while the store was away, so the store may still name the one before it.
+    An `untold` disk was created while the store was unreachable, so `writer` may still be its predecessor.
     """
     if writer in ("", disk) or is_later(disk, writer):
         return True
@@ -58,6 +58,6 @@ def may_commit(disk: str, writer: str, *, untold: bool) -> bool:
 
 
 def published_names(volume: str) -> Iterator[str]:
-    """An image that is made of the volume gets the first of these names that is free."""
+    """Candidate names for an image made from the volume. The first unused name is taken."""
     stem = volume.replace(".", "-").replace("+", "-")
     return (f"{stem}-{number}" if number > 1 else stem for number in count(1))

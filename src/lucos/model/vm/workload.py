@@ -1,8 +1,8 @@
 """The grammar of guest workloads: `idle`, `cpu:PERCENT`, `dirty:MIB_PER_S`, `disk:MIB_PER_S`, `tick`,
 `blocks`, `ping:PEER`, `talk:PEER[@SECONDS]` and a job, joined by `+`.
 
-A job is made of steps, joined by commas, after which the guest ends: `work:SECONDS` or `work:SECONDS@PERCENT`
-until it was given so many seconds of a core, wanting all of it or PERCENT, and `rest:SECONDS`.
+A job is a comma-separated list of steps, after which the guest stops. `work:SECONDS` consumes that much CPU
+time on a full core, and `work:SECONDS@PERCENT` on part of a core. `rest:SECONDS` idles.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ GRAMMAR = (
 CPU_PCT_MAX = 100
 DIRTY_MIB_PER_S_MAX = 10_000
 DISK_MIB_PER_S_MAX = 100
-# A name or an address of another VM, for workloads that may be there once for each.
+# Workloads that take the name or address of another VM. They may appear once per peer.
 _PEER = re.compile(r"(ping|(talk)):[A-Za-z0-9][A-Za-z0-9.:-]{0,99}(?(2)(@[1-9][0-9]?)?)")
 
 
@@ -30,7 +30,7 @@ _STEP = re.compile(r"(?:work:([1-9]\d{0,4})(?:@([1-9]\d?|100))?|rest:([1-9]\d{0,
 
 
 class Step(msgspec.Struct, frozen=True):
-    """`work_s` seconds of a core, wanting `cpu_pct` of it, or `rest_s` seconds of nothing."""
+    """Consume `work_s` seconds of CPU time at `cpu_pct` of a core, or idle for `rest_s` seconds."""
 
     work_s: int = 0
     cpu_pct: int = 0

@@ -1,4 +1,4 @@
-"""The kinds of constraints, one module each. Every subclass of `Kind` with a signature is one."""
+"""The constraint kinds, one per module. Every subclass of `Kind` with a signature is registered."""
 
 from __future__ import annotations
 
@@ -32,6 +32,6 @@ def meaning_of(rule: Constraint) -> Kind:
 
 
 SIGNATURES: dict[str, Signature] = {name: kind.signature for name, kind in KINDS.items()}
-"""How each kind is written; what Plasma is given to read scripts."""
+"""The syntax of each kind. Plasma needs it to compile scripts."""
 
 __all__ = ["KINDS", "SIGNATURES", "Breach", "Example", "Kind", "meaning_of"]

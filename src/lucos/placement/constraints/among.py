@@ -1,4 +1,4 @@
-"""Running VMs are all inside one of several groups of nodes: one rack, one site, one kind of processor.
+"""Running VMs are all inside one of several groups of hosts: one rack, one site, one kind of processor.
 
 Continuous: at every instant, so VMs may move within the group but not to another one. Relocatable,
 they may all leave for one other group, all migrations starting at the same instant.

@@ -1,4 +1,4 @@
-"""Numbers that several kinds check and compare alike."""
+"""Validation and arithmetic of amounts, shared by several constraint kinds."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import math
 from collections.abc import Iterator
 
 from lucos.model import Constraint
-from lucos.placement.numeric.units import on_paper
+from lucos.placement.numeric.units import as_fraction
 
 
 def not_whole(rule: Constraint) -> Iterator[str]:
-    """A mistake when the amount counts things and is not a whole number."""
+    """Yield an error if the rule's amount, a count, is not an integer."""
     if rule.amount != math.floor(rule.amount):
         yield f"{rule.amount:g} is not a whole number"
 
 
 def virtual(physical: float, ratio: float) -> float:
-    """A node's capacity when it is overbooked."""
-    return float(on_paper(physical) * on_paper(ratio))
+    """A host's capacity when it is overbooked."""
+    return float(as_fraction(physical) * as_fraction(ratio))

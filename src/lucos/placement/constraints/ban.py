@@ -1,9 +1,9 @@
-"""Running VMs stay off some nodes: hosts that lack a licence, a device, or the operator's trust.
+"""Running VMs stay off some hosts: hosts that lack a licence, a device, or the operator's trust.
 
 Continuous: at every instant, so VMs may not even pass there.
 Discrete: in the result.
 
-Tip: to empty a node for maintenance use drain, which also keeps out VMs that are declared later.
+Tip: to empty a host for maintenance use drain, which also keeps out VMs that are declared later.
 """
 
 from __future__ import annotations

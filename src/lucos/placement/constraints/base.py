@@ -21,7 +21,7 @@ from lucos.placement.primitives import AnyPrimitive, When
 
 
 class Breach(msgspec.Struct, frozen=True):
-    """Why a rule does not hold, and the nodes and VMs at fault."""
+    """Why a rule does not hold, and the hosts and VMs at fault."""
 
     text: str
     nodes: tuple[str, ...] = ()
@@ -46,33 +46,33 @@ class Kind:
 
     # What the checker, the solver and the hosts may assume of a rule. The defaults suit most.
     neighbours: ClassVar[bool] = False
-    """Other VMs can break the rule by sharing a node with its VMs."""
+    """Other VMs can break the rule by sharing a host with its VMs."""
     local: ClassVar[bool] = False
-    """Only changes on the nodes of its VMs can break the rule."""
+    """Only changes on the hosts of its VMs can break the rule."""
     fewest: ClassVar[int] = 1
     """With fewer VMs, or sets of VMs, the rule always holds."""
     confines: ClassVar[bool] = False
-    """Its VMs may run only on the nodes that it names, if it names any."""
+    """The rule's VMs may run only on the listed hosts, if there are any."""
     excludes: ClassVar[bool] = False
-    """Its VMs may not run on the nodes that it names."""
+    """The rule's VMs may not run on the listed hosts."""
     closes: ClassVar[bool] = False
-    """No VM may run on the nodes that it names."""
+    """No VM may run on the rule's hosts."""
     pins: ClassVar[bool] = False
-    """Its VMs, or the VMs on its nodes, may not move."""
+    """The rule's VMs, or the VMs on its hosts, may not migrate."""
     gathers: ClassVar[bool] = False
-    """Its VMs must share one node."""
+    """The rule's VMs must share one host."""
     separates: ClassVar[bool] = False
-    """No two of its VMs, or of its sets, may share a node."""
+    """No two of the rule's VMs, or of its VM sets, may share a host."""
     total: ClassVar[bool] = False
-    """The rule limits a sum over its nodes."""
+    """The rule limits a sum over its hosts."""
     room: ClassVar[bool] = False
     """The rule changes the free capacity that plans, admission and the detection of overloads count on."""
     overbooks: ClassVar[bool] = False
-    """The rule is checked as part of its nodes' capacity, and never causes a conflict."""
+    """The rule is checked as part of its hosts' capacity, and never causes a conflict."""
     allocates: ClassVar[bool] = False
-    """Its VMs get at least its amount of its resource."""
+    """The rule's VMs are allocated at least `amount` of `resource`."""
     states: ClassVar[Role | None] = None
-    """The rule asks for states of VMs or of nodes. Without such a rule, they keep their states."""
+    """The rule asks for states of VMs or of hosts. Without such a rule, they keep their states."""
     when: ClassVar[When | None] = None
     """How the rule restricts the times of all actions on its VMs."""
     ordered: ClassVar[bool] = False
@@ -87,7 +87,7 @@ class Kind:
     """The rule is private, and `admits` decides where one of its VMs may go, without the solver."""
 
     def admits(self, _rule: Constraint, _node: str, _guests: Set[str]) -> bool:
-        """For a `direct` kind: whether one of the rule's VMs may move to a node that runs these guests."""
+        """For a `direct` kind: whether one of the rule's VMs may move to a host that runs these guests."""
         return False
 
     def own(self, rule: Constraint, vms: tuple[str, ...]) -> Constraint | None:

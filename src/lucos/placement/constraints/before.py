@@ -1,9 +1,8 @@
 """The action on the first VM ends before the action on the second one starts, whatever the actions are.
 
-Continuous: over the whole plan. A VM that is left alone, or only allocated more, does not hold the other up.
+Continuous: over the whole plan. A VM with no action, or only a larger allocation, does not delay the other.
 
-Tip: use it to make room for one VM only after another has left; seq orders many VMs. It is also called
-precedence.
+Tip: use it to place one VM only after another has left; seq orders many VMs. It is also called precedence.
 """
 
 from __future__ import annotations

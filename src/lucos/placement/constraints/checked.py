@@ -1,4 +1,4 @@
-"""What the checkers of several kinds share: sets of names that are made once for many rules and instants."""
+"""Helpers for constraint checks. Sets of names are cached across rules and instants."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def group_of(groups: tuple[Names, ...]) -> Mapping[str, int]:
 
 
 def places(vms: Iterable[str], moment: Moment) -> Iterator[tuple[str, str]]:
-    """(VM, node) for each node these VMs hold, in the order of the VMs, then of the names."""
+    """(VM, host) for each host these VMs hold, in the order of the VMs, then of the names."""
     for vm in vms:
         hosts = moment.of(vm)
         for node in sorted(hosts) if len(hosts) > 1 else hosts:
@@ -50,7 +50,7 @@ def places(vms: Iterable[str], moment: Moment) -> Iterator[tuple[str, str]]:
 
 
 def overlaps(many: tuple[Names, ...], what: str) -> Iterator[str]:
-    """A mistake for each name that is in two of these sets."""
+    """Yield an error for each name that is in two of these sets."""
     if len(group_of(many)) == sum(map(len, many)):
         return
     seen: dict[str, int] = {}

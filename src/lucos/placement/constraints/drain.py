@@ -1,8 +1,8 @@
-"""Nodes are emptied and kept empty: nobody runs there in the result, and meanwhile nobody enters.
+"""Hosts are evacuated: no VM runs there in the result, and no VM enters during the plan.
 
-Discrete: VMs that are there may leave at any time; to enter is forbidden at every instant.
+Discrete: VMs on the hosts may leave at any time; entering is forbidden at every instant.
 
-Tip: for maintenance with the node powered off use offline.
+Tip: for maintenance with the host powered off use offline.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ Step = Boot | Kill | Migrate | Shutdown
 def cluster(
     hosts: dict[str, str | None], *, nodes: str = "N1 N2 N3", offline: str = "", **demand: float
 ) -> Cluster:
-    """Nodes of 4 units of memory; VMs on the named nodes (None: ready) of 1 unit, or of `demand[vm]`."""
+    """Hosts of 4 units of memory; VMs on the named hosts (None: ready) of 1 unit, or of `demand[vm]`."""
     return Cluster.of(
         [Node(name, {"memory": 4}, name not in offline.split()) for name in nodes.split()],
         [

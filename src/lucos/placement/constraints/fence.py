@@ -1,9 +1,9 @@
-"""Running VMs stay inside a set of nodes: a site, a cluster with the right processors, a tenant's hosts.
+"""Running VMs stay inside a set of hosts: a site, a cluster with the right processors, a tenant's hosts.
 
 Continuous: at every instant, so VMs may not even pass elsewhere.
 Discrete: in the result.
 
-Tip: a fence on one node pins a VM to a named host; root pins it to wherever it is.
+Tip: a fence on one host pins a VM to a named host; root pins it to wherever it is.
 """
 
 from __future__ import annotations

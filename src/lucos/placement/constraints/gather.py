@@ -1,9 +1,9 @@
-"""Running VMs stay on one node, so that they talk to each other without a network.
+"""Running VMs stay on one host (affinity), so that they communicate without the physical network.
 
-Continuous: at every instant, so the group cannot be migrated: those that run stay, those that start join
-them. Where a small cluster leaves no other way, all of them sleep while they move.
-A relocatable group may leave for one other node, all migrations starting at the same instant.
-Discrete: in the result; VMs may be apart while they move one by one.
+Continuous: at every instant, so the group cannot be migrated: running VMs stay, and starting VMs join them.
+If a small cluster allows nothing else, all the VMs are suspended while they move. A relocatable group may
+leave for one other host, all migrations starting at the same instant.
+Discrete: in the result; VMs may be apart while they migrate one by one.
 
 Tip: leave it discrete, or allow it to relocate, unless the VMs really fail when they are apart for some
 seconds.

@@ -1,8 +1,8 @@
-"""Nodes that receive a VM in this plan keep the fraction `amount` of their capacity of a resource free.
+"""Hosts that receive a VM in this plan keep the fraction `amount` of their capacity of a resource free.
 
 It is hysteresis: a host that was just filled to the brim is the next one to be overloaded.
 
-Discrete: in the result. Nodes that receive nobody may be fuller. The fraction is of what the node offers,
+Discrete: in the result. Hosts that receive nobody may be fuller. The fraction is of what the host offers,
 overbooking included.
 
 Tip: 0.1 to 0.2 for CPU; declare it soft so that a move that leaves less is still better than none.
@@ -22,7 +22,7 @@ from lucos.placement.constraints.overbook import ratios_of
 from lucos.placement.moment import Moment
 from lucos.placement.numeric.arrays import Arrays
 from lucos.placement.numeric.lazy_numpy import np
-from lucos.placement.numeric.units import on_paper
+from lucos.placement.numeric.units import as_fraction
 from lucos.placement.primitives import AnyPrimitive, Margin
 
 _RULE = Constraint("headroom", nodes=("N2", "N3"), resource="memory", amount=0.25, continuous=False)
@@ -52,7 +52,7 @@ class Headroom(Kind):
                 continue
             used = sum(moment.allocated(vm, rule.resource, node) for vm in guests)
             offered = moment.offered(node, rule.resource)
-            if moment.units.exceeds(used, offered * (1 - on_paper(rule.amount)), rule.resource):
+            if moment.units.exceeds(used, offered * (1 - as_fraction(rule.amount)), rule.resource):
                 free = amount_text(float(offered) - used, rule.resource)
                 text = f"{node} received {received[0]} and has {free} free"
                 return Breach(
@@ -61,12 +61,12 @@ class Headroom(Kind):
         return None
 
     def lower(self, rule: Constraint, number: int, arrays: Arrays) -> Iterable[AnyPrimitive]:
-        resource, share = arrays.resource_of(rule.resource), 1 - on_paper(rule.amount)
+        resource, share = arrays.resource_of(rule.resource), 1 - as_fraction(rule.amount)
         ratios = shared(arrays, "ratios", (), lambda: ratios_of(arrays.problem))
         limit = np.zeros(len(arrays.nodes), dtype=np.int64)
         for name in rule.nodes:
-            physical = on_paper(arrays.problem.cluster.nodes[name].capacity.get(rule.resource, 0.0))
-            offered = physical * on_paper(ratios.get((name, rule.resource), 1.0))
+            physical = as_fraction(arrays.problem.cluster.nodes[name].capacity.get(rule.resource, 0.0))
+            offered = physical * as_fraction(ratios.get((name, rule.resource), 1.0))
             limit[arrays.node_index[name]] = arrays.units.most(offered * share, rule.resource)
         mask = nodes_of(arrays, rule.nodes)
         yield Margin(rule=number, weight=rule.weight, nodes=mask, resource=resource, limit=limit)

@@ -1,8 +1,8 @@
 """Running VMs are near each other: few milliseconds apart, for those that talk a lot.
 
-Two forms. With groups of nodes, the classes of latency that the operator knows: all VMs are inside one group.
-With a number, the round trip in milliseconds that was measured between nodes: no two VMs are further apart;
-two nodes whose round trip was not measured count as too far.
+Two forms. With groups of hosts, the classes of latency that the operator knows: all VMs are inside one group.
+With a number, the round trip in milliseconds that was measured between hosts: no two VMs are further apart;
+two hosts whose round trip was not measured count as too far.
 
 Continuous: at every instant; with groups, VMs keep the group they are in.
 Discrete: in the result.
@@ -77,7 +77,7 @@ class Latency(Together):
 
 
 def nearness(arrays: Arrays, max_ms: float) -> Callable[[int], Mask]:
-    """node -> bool[N]: the nodes within `max_ms` of it, both ways. Shared by rules of one limit."""
+    """host -> bool[N]: the hosts within `max_ms` of it, both ways. Shared by rules of one limit."""
     masks: dict[int, Mask] = arrays.cache.setdefault(("near", max_ms), {})
     cluster = arrays.problem.cluster
     named = {*cluster.rtt_ms, *(name for row in cluster.rtt_ms.values() for name in row)}
@@ -92,7 +92,7 @@ def nearness(arrays: Arrays, max_ms: float) -> Callable[[int], Mask]:
 
 
 def _trips_ms(cluster: Cluster, named: set[str], here: str) -> Iterator[float]:
-    """The round trip from `here` to each node; infinite when unmeasured. Sites are looked up once."""
+    """The round trip from `here` to each host; infinite when unmeasured. Sites are looked up once."""
     by_site: dict[str, float] = {}
     for name, node in cluster.nodes.items():
         if name == here or (name in named and here in named):

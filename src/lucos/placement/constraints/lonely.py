@@ -1,4 +1,4 @@
-"""VMs share their nodes only with VMs of the same set: dedicated hosts for a tenant or for licensed software.
+"""VMs share their hosts only with VMs of the same set: dedicated hosts for a tenant or for licensed software.
 
 Continuous: at every instant, also while VMs move.
 Discrete: in the result; others may be there until then.

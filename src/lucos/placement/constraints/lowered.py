@@ -1,4 +1,4 @@
-"""What the lowerings of several kinds share: masks made once, and what is where when the plan begins."""
+"""Helpers for lowering constraints: cached masks, and the initial placement."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ Names = tuple[str, ...]
 
 
 def shared(arrays: Arrays, what: str, names: object, make: Callable[[], T]) -> T:
-    """The value made once for equal `names`; one tuple that many rules share is not even compared.
+    """Cache `make()` by `names`. A lookup by identity avoids comparing a tuple that many rules share.
 
-    The tuple is kept beside the value, so that its identity is not given to another one.
+    The cache keeps a reference to the tuple, so that its id is not reused.
     """
     found = arrays.cache.get((what, id(names)))
     if found is None:
@@ -30,17 +30,17 @@ def shared(arrays: Arrays, what: str, names: object, make: Callable[[], T]) -> T
 
 
 def nodes_of(arrays: Arrays, names: Names) -> Mask:
-    """bool[N]: these nodes. Read-only, shared by all rules that name the same nodes."""
+    """bool[N]: these hosts. Read-only, shared by all rules that name the same hosts."""
     return shared(arrays, "nodes", names, lambda: arrays.nodes_of(names))
 
 
 def excluding(arrays: Arrays, names: Names) -> Mask:
-    """bool[N]: every node but these. Read-only, shared."""
+    """bool[N]: every host but these. Read-only, shared."""
     return shared(arrays, "excluding", names, lambda: ~nodes_of(arrays, names))
 
 
 def only(arrays: Arrays, node: int) -> Mask:
-    """bool[N]: this node alone. Read-only, shared."""
+    """bool[N]: this host alone. Read-only, shared."""
     mask: Mask | None = arrays.cache.get(("only", node))
     if mask is None:
         mask = arrays.cache["only", node] = arrays.nodes_of((arrays.nodes[node],))
@@ -48,7 +48,7 @@ def only(arrays: Arrays, node: int) -> Mask:
 
 
 def groups_of(arrays: Arrays, groups: tuple[Names, ...]) -> Ints:
-    """int[N]: the group each node is in, -1 for none. Read-only, shared."""
+    """int[N]: the group each host is in, -1 for none. Read-only, shared."""
 
     def make() -> Ints:
         group_of = np.full(len(arrays.nodes), NOWHERE, dtype=np.int32)
@@ -60,12 +60,12 @@ def groups_of(arrays: Arrays, groups: tuple[Names, ...]) -> Ints:
 
 
 def each_node(arrays: Arrays) -> Ints:
-    """int[N]: every node a group of its own. Read-only, shared."""
+    """int[N]: every host a group of its own. Read-only, shared."""
     return shared(arrays, "each", (), lambda: ints(np.arange(len(arrays.nodes))))
 
 
 def places_now(arrays: Arrays, vms: Ints) -> Ints:
-    """The nodes these VMs hold when the plan begins: one per VM that runs, two while it is under way."""
+    """The hosts that these VMs occupy initially: one per running VM, two per migrating VM."""
     nodes: Ints = arrays.host[vms[arrays.state[vms] == RUNNING]]
     if arrays.leaving:
         left = [node for node, vm, _ in arrays.leaving if vm in vms]
@@ -74,7 +74,7 @@ def places_now(arrays: Arrays, vms: Ints) -> Ints:
 
 
 def usage_now(arrays: Arrays) -> Amounts:
-    """int[N, R + 1]: what each node is used when the plan begins; the last column counts VMs."""
+    """int[N, R + 1]: the initial usage of each host. The last column counts VMs."""
 
     def make() -> Amounts:
         usage = np.zeros((len(arrays.nodes), len(arrays.resources) + 1), dtype=np.int64)
@@ -96,12 +96,15 @@ def stay(arrays: Arrays, vms: Ints) -> bool:
 
 
 def lasting(rule: Constraint) -> bool:
-    """Whether the rule binds every instant if it holds when the plan begins; soft rules bind the result."""
+    """Whether the rule, if it holds initially, applies at every instant.
+
+    Soft rules apply only to the result.
+    """
     return rule.continuous and not rule.weight
 
 
 def allow(rule: Constraint, number: int, arrays: Arrays, nodes: Mask) -> Allow:
-    """The rule's VMs run on these nodes only."""
+    """The rule's VMs run on these hosts only."""
     vms = arrays.vms_of(rule.vms)
     held = lasting(rule) and bool(nodes[places_now(arrays, vms)].all())
     return Allow(rule=number, continuous=held, weight=rule.weight, vms=vms, nodes=nodes)
@@ -110,7 +113,9 @@ def allow(rule: Constraint, number: int, arrays: Arrays, nodes: Mask) -> Allow:
 def inside_one(
     rule: Constraint, number: int, arrays: Arrays, group_of: Ints, mask_of: Callable[[int], Mask]
 ) -> Iterator[AnyPrimitive]:
-    """All the rule's VMs are in one group; while it is continuous and one of them stays, in that one's."""
+    """Keep the rule's VMs in one group: their current group, if the rule is continuous and a VM keeps
+    running.
+    """
     vms = arrays.vms_of(rule.vms)
     current = set(group_of[places_now(arrays, vms)].tolist())
     held = lasting(rule) and len(current) <= 1 and NOWHERE not in current

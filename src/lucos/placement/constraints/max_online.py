@@ -1,9 +1,9 @@
-"""At most `amount` of the nodes are online: a limit on power or cooling, or on licences per host.
+"""At most `amount` of the hosts are online: a limit on power or cooling, or on licences per host.
 
-Continuous: at every instant; a node counts from the start of its boot to the end of its shutdown.
-Discrete: in the result; a node may boot before another one is off.
+Continuous: at every instant; a host counts from the start of its boot to the end of its shutdown.
+Discrete: in the result; a host may boot before another one is off.
 
-Tip: with the limit at what is online now, a continuous rule makes a node that replaces another wait for it.
+Tip: with the limit at what is online now, a continuous rule makes a host that replaces another wait for it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Actions on these VMs start at once, when the plan begins: what is urgent waits for nothing.
+"""Actions on these VMs start immediately when the plan starts.
 
-Discrete. Changes of allocation count too: a VM that is to get more gets it at once.
+Discrete. Changes of allocation count too: a VM gets a larger allocation immediately.
 
-Tip: room that has to be made first makes the rule impossible; deadline says how long it may take.
+Tip: the rule cannot be met if capacity must be freed first; deadline sets a time limit instead.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Nodes are offline in the result: VMs that run there are moved away, then the nodes are shut down.
+"""Hosts are offline in the result: VMs that run there are moved away, then the hosts are shut down.
 
-Discrete: in the result. A node that keeps the image of a VM that stays suspended cannot be shut down.
+Discrete: in the result. A host that keeps the image of a VM that stays suspended cannot be shut down.
 
-Tip: drain empties a node and leaves it on, for work that needs it running.
+Tip: drain empties a host and leaves it on, for work that needs it running.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Offline(WantedNodeState):
     )
 
     def lower(self, rule: Constraint, number: int, arrays: Arrays) -> Iterable[AnyPrimitive]:
-        """No primitive; images that stay on these nodes are noted as clashes, now that targets are final."""
+        """No primitive; images that stay on these hosts are noted as clashes, now that targets are final."""
         stay = (arrays.state == SLEEPING) & (arrays.target == SLEEPING)
         for vm in np.flatnonzero(stay & nodes_of(arrays, rule.nodes)[arrays.host]).tolist():
             arrays.clashes.append((*arrays.target_rules.get(vm, ())[:1], number))

@@ -1,8 +1,8 @@
-"""Nodes are online in the result: those that are off are booted.
+"""Hosts are online in the result: offline hosts are booted.
 
 Discrete: in the result.
 
-Tip: the engine boots nodes by itself when room is needed; online is for nodes that must be on anyway.
+Tip: the solver boots hosts by itself when it needs capacity; online is for hosts that must be on anyway.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
-"""Nodes offer `amount` times their physical capacity of a resource.
+"""Hosts offer `amount` times their physical capacity of a resource.
 
 Most VMs do not use all they are allocated: a ratio of 1.5 sells half as much again.
 
 Continuous and discrete are the same here: as for any capacity, use may not grow above it at any instant, nor
-exceed it in the result. Of several ratios for one node and resource the smallest counts.
+exceed it in the result. Of several ratios for one host and resource the smallest counts.
 
-VMs share what is overbooked, but one VM does not get more than its node has: a VM of 12 CPUs enters no
-node of 4. One that is there already may stay.
+VMs share what is overbooked, but one VM does not get more than its host has: a VM of 12 CPUs enters no
+host of 4. One that is there already may stay.
 
 Tip: overbook CPU rather than memory: a host short of CPU is slow, a host short of memory kills.
 """
@@ -90,7 +90,7 @@ class Overbook(Kind):
 
 
 def too_wide(moment: Moment, vm: str, node: str, resource: str, amount: float) -> str:
-    """Why a VM with so much of a resource may not enter an overbooked node; "" if it may."""
+    """Why a VM that needs `amount` is too large for an overbooked host's physical capacity; "" if it fits."""
     has = moment.cluster.nodes[node].capacity.get(resource, 0.0)
     if node in moment.origin.of(vm) or not moment.units.exceeds(amount, has, resource):
         return ""
@@ -98,11 +98,11 @@ def too_wide(moment: Moment, vm: str, node: str, resource: str, amount: float) -
 
 
 def overbooking(rules: Iterable[Constraint]) -> dict[tuple[str, str], Constraint]:
-    """By (node, resource), the rule that overbooks it: the one with the least ratio."""
+    """By (host, resource), the rule that overbooks it: the one with the least ratio."""
     ordered = sorted((rule for rule in rules if rule.kind == _RULE.kind), key=lambda rule: rule.amount)
     return {(node, rule.resource): rule for rule in reversed(ordered) for node in rule.nodes}
 
 
 def ratios_of(problem: Problem) -> dict[tuple[str, str], float]:
-    """By (node, resource), how many times its capacity an overbooked node offers."""
+    """By (host, resource), how many times its capacity an overbooked host offers."""
     return {key: rule.amount for key, rule in overbooking(problem.constraints).items()}

@@ -1,11 +1,11 @@
-"""VMs that run are allocated at least `amount` of a resource; what they have is never reduced.
+"""Running VMs are allocated at least `amount` of a resource. Allocations are never reduced.
 
-It says what a VM is about to need: the engine then gives it that, in place if the node has room, elsewhere if
-not.
+The rule declares a VM's upcoming demand. The solver meets it in place if the host has capacity, and on
+another host otherwise.
 
-Discrete: in the result, which VMs that do not run there cannot break.
+Discrete: in the result. VMs that do not run in the result cannot break the rule.
 
-Tip: feed it with the predicted demand, so that VMs move before their node is overloaded.
+Tip: feed it with the predicted demand, so that VMs migrate before their host is overloaded.
 """
 
 from __future__ import annotations

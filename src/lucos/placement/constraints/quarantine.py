@@ -1,4 +1,4 @@
-"""Nodes under quarantine: the VMs they host stay there, and no other VM enters. A host to be examined, say.
+"""Quarantines hosts, for example for an investigation: their VMs stay, and no other VM enters.
 
 Continuous: always. VMs inside may still be stopped or suspended where they are.
 

@@ -1,8 +1,8 @@
-"""VMs are ready in the result, which means stopped: those that run are shut down.
+"""VMs are ready in the result, which means stopped: running VMs are shut down.
 
-Discrete: in the result. Only VMs that run can become ready; a sleeping VM has to be resumed first.
+Discrete: in the result. Only running VMs can become ready; a sleeping VM has to be resumed first.
 
-Tip: what matters may be that the memory is kept: then use sleeping.
+Tip: to keep a VM's memory, use sleeping.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""The VMs that run on the nodes are allocated at most `amount` of a resource together.
+"""The VMs that run on the hosts are allocated at most `amount` of a resource together.
 
 It caps what a tenant or a rack takes (its power, its share of a storage array), below the sum of capacities.
 
-Continuous: at every instant; a VM that migrates between two of the nodes counts on both.
+Continuous: at every instant; a VM that migrates between two of the hosts counts on both.
 Discrete: in the result.
 
-Tip: on one node it is a softer capacity, which may be declared and lifted while the node keeps its own.
+Tip: on one host it is a softer capacity, which may be declared and lifted while the host keeps its own.
 """
 
 from __future__ import annotations

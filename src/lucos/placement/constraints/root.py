@@ -1,9 +1,9 @@
-"""VMs that run keep their node: they cannot be migrated, because of a local disk, a device or a licence.
+"""VMs that run keep their host: they cannot be migrated, because of a local disk, a device or a licence.
 
-Continuous: always; a VM that runs when the plan begins is on that node and no other for as long as it runs.
+Continuous: always; a VM that runs when the plan begins is on that host and no other for as long as it runs.
 VMs that start are free to start anywhere.
 
-Tip: root follows the VM: declare it again for where the VM is next time. A fence names the node instead.
+Tip: root follows the VM: declare it again for where the VM is next time. A fence names the host instead.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""VMs run in the result: those that are ready are booted, those that sleep are resumed.
+"""VMs run in the result: ready VMs are booted, and sleeping VMs are resumed.
 
 Discrete: in the result. A paused VM counts as running.
 
-Tip: say on which hosts with fence, and give room with preserve; running alone lets the engine choose.
+Tip: choose hosts with fence, and reserve resources with preserve; running alone lets the solver choose.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""At most `amount` VMs run on the nodes together: software licensed per running VM, a limit of a hypervisor.
+"""At most `amount` VMs run on the hosts together: software licensed per running VM, a limit of a hypervisor.
 
 Discrete: in the result.
 
-Tip: one rule over several nodes limits their sum; for a limit per node write one rule for each.
+Tip: one rule over several hosts limits their sum; for a limit per host write one rule for each.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the rules about when actions run share: what a plan does to each VM, and from when to when."""
+"""Helpers for timing constraints: the time spans of a plan's actions on each VM."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ A, B = Migrate("A", "N1", "N2"), Boot("B", "N2")
 
 
 class Span(NamedTuple):
-    """When a VM is acted upon."""
+    """The time span of actions on one VM."""
 
     vm: str
     start_s: float
@@ -29,7 +29,7 @@ class Span(NamedTuple):
 
 
 def acts(rule: Constraint, plan: Plan, *but: type) -> list[Span]:
-    """One for each action on the rule's VMs, in the plan's order; types `but` do not count."""
+    """One span per action on the rule's VMs, in plan order. Action types in `but` are skipped."""
     members = names_in(rule.vms)
     return [
         Span(step.action.vm, step.start_s, step.end_s)
@@ -39,7 +39,7 @@ def acts(rule: Constraint, plan: Plan, *but: type) -> list[Span]:
 
 
 def spans(rule: Constraint, plan: Plan, *but: type) -> list[Span]:
-    """From the first action on a VM to the end of its last one, in the rule's order."""
+    """One span per VM, from the start of its first action to the end of its last, in the rule's order."""
     found = dict[str, Span]()
     for act in acts(rule, plan, *but):
         known = found.get(act.vm, act)

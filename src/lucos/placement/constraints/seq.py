@@ -1,7 +1,7 @@
-"""Changes of state run one after the other, in the order of the VMs: the database is up before what needs it.
+"""State changes run sequentially, in the order of the VMs: a database starts before its clients.
 
-Continuous: each VM is booted, shut down, suspended, resumed or killed only after the one before it is done.
-VMs that keep their state, migrations included, have no place in the order.
+Continuous: each VM is booted, shut down, suspended, resumed or killed only after the previous VM is done. VMs
+that keep their state, including migrating VMs, are not ordered.
 
 Tip: for migrations use before; when the order does not matter, serialize.
 """

@@ -2,7 +2,7 @@
 
 Continuous: over the whole plan. Changes of allocation do not count.
 
-Tip: limits on parallel migrations of the whole cluster, or per node, are options of the planner, not rules.
+Tip: limits on parallel migrations of the whole cluster, or per host, are options of the planner, not rules.
 """
 
 from __future__ import annotations

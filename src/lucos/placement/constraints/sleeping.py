@@ -1,8 +1,8 @@
-"""VMs sleep in the result: their memory is saved on the node where they ran, and they hold nothing there.
+"""VMs sleep in the result: their memory is saved on the host where they ran, and they hold nothing there.
 
 Discrete: in the result. Only VMs that run, or are paused, can be suspended.
 
-Tip: the node that keeps the image has to stay online until the VM is resumed.
+Tip: the host that keeps the image has to stay online until the VM is resumed.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Sets of VMs share no node: two tenants, or two replicas of a service, never meet on one host.
+"""Sets of VMs share no host: two tenants, or two replicas of a service, never meet on one host.
 
 Continuous: at every instant, also while VMs move.
 Discrete: in the result; VMs of different sets may meet on the way.
 
-Tip: VMs of one set may share nodes; to keep those apart too, add a spread.
+Tip: VMs of one set may share hosts; to keep those apart too, add a spread.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Each set of VMs is inside one group of nodes, and no two sets are in the same group.
+"""Each set of VMs is inside one group of hosts, and no two sets are in the same group.
 
 It makes replicas of a whole service survive the loss of a rack or a site: one replica, a set of VMs, in each.
 

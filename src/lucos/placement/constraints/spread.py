@@ -1,10 +1,10 @@
-"""Running VMs stay on pairwise distinct nodes, so that one node's failure takes at most one of them.
+"""Running VMs stay on distinct hosts (anti-affinity), so that a host failure affects at most one of them.
 
-Continuous: at every instant, also while one leaves a node that another is to take.
-Discrete: in the result; VMs may share a node for a while on their way.
+Continuous: at every instant, also while one VM leaves the destination of another.
+Discrete: in the result; VMs may share a host temporarily.
 
-Tip: a spread needs as many nodes as it has running VMs, and one more to move any of them while it is
-continuous and every node is taken.
+Tip: a spread needs one host per running VM. If it is continuous, migrating any of its VMs needs one more
+host.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What running, ready, sleeping, killed, online and offline share: the state wanted in the result."""
+"""Base classes of the rules that request a final state: running, ready, sleeping, killed, online, offline."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from lucos.placement.constraints.base import Breach, Kind
 from lucos.placement.moment import Moment
 from lucos.placement.numeric.arrays import KILLED, READY, RUNNING, SLEEPING, Arrays
 
-# What one action can do, beside keeping the state.
+# The state changes that a single action can make.
 _REACHABLE = {
     (READY, RUNNING),
     (READY, KILLED),

@@ -1,8 +1,8 @@
 """The actions on these VMs start at the same instant: parts of one service that must move together.
 
-Continuous: over the whole plan. VMs that are left alone, or only allocated more, do not count.
+Continuous: over the whole plan. VMs with no action, or only a larger allocation, do not count.
 
-Tip: they need room at their destinations at the same time; before or serialize is easier to satisfy.
+Tip: all destinations need free capacity at the same time; before or serialize is easier to satisfy.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What gather, among and latency share: all VMs inside one group of nodes, which a relocation may change."""
+"""Base class of gather, among and latency: all VMs are in one host group, which a relocation may change."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from lucos.placement.primitives import AnyPrimitive
 
 
 class Together(Kind):
-    """The groups are those of the rule; `apart` ends the message when its VMs are in several."""
+    """Keeps VMs in one of the rule's groups. `apart` is the suffix of the violation message."""
 
     confines = private = True
     apart: ClassVar[str] = ": not in one group"
 
     def group(self, rule: Constraint, node: str) -> Hashable:
-        """The node's group; None for none."""
+        """The host's group; None for none."""
         return group_of(rule.groups).get(node)
 
     def mistakes(self, rule: Constraint, _cluster: Cluster) -> Iterable[str]:
@@ -42,7 +42,7 @@ class Together(Kind):
         return Breach(f"its VMs are on {', '.join(nodes)}{self.apart}", nodes, vms)
 
     def _relocating(self, rule: Constraint, moment: Moment, groups: set[Hashable]) -> bool:
-        """Whether the group is on its way from where it was to one other group, some VM being in both."""
+        """Whether the VMs are migrating from their initial group to one other group, with some VM in both."""
         old = {self.group(rule, node) for _, node in places(rule.vms, moment.origin)}
         return (
             len(old) == 1

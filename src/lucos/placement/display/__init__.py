@@ -1,1 +1,1 @@
-"""Plans for people: in words and as charts."""
+"""Displays plans as text explanations and as charts."""

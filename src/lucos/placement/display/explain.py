@@ -1,7 +1,7 @@
-"""Why a plan treats a VM as it does, and why there is no plan, in words.
+"""Explains why a plan treats a VM as it does, and why a problem has no plan.
 
-It uses names and the checker's replay: what would be wrong in the result if the VM had stayed, which
-rules and capacities leave which nodes, and what each action waits for.
+The checker's replay shows which violations would result if the VM stayed, which hosts the rules and
+capacities allow, and what each action waits for.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def _rule(rule: Constraint) -> str:
 
 
 class _Explanation:
-    """One VM in one plan. `replay` is the result; there the VM is put elsewhere to see what is wrong."""
+    """Explains one VM in one plan, by trying the VM on other hosts in the plan's final state (`replay`)."""
 
     def __init__(self, problem: Problem, plan: Plan, vm: str) -> None:
         self.problem = problem
@@ -107,10 +107,10 @@ class _Explanation:
     def _actions(self) -> list[str]:
         if not self.own:
             return ["The plan leaves it alone."]
-        return [_told(step.planned, first=i == 0) for i, step in enumerate(self.own)]
+        return [_describe(step.planned, first=i == 0) for i, step in enumerate(self.own)]
 
     def _stay(self) -> list[str]:
-        """What would be wrong if it had stayed where it was."""
+        """The violations that would result if the VM stayed on its host."""
         moved = self.first.state in HOLDING and self.last.held and self.last.place != self.first.place
         if not moved:
             asked = [rule for rule in self.naming if KINDS[rule.kind].states]
@@ -122,29 +122,32 @@ class _Explanation:
         wrong = [f"  - {text}" for text in self._wrong_at(home)]
         if not wrong:
             return [
-                f"It could have stayed on {home}: it moves for the objective, or to make room on the way."
+                (
+                    f"It could have stayed on {home}: it moves for the objective, or to free capacity on "
+                    "the way."
+                )
             ]
         return [f"If it stayed on {home}, and all else went as planned:", *_short(wrong)]
 
     def _wrong_at(self, node: str) -> list[str]:
-        """What does not hold in the result with the VM on `node`."""
-        stand = self._put(node)
+        """The violations in the final state if the VM were on `node`."""
+        status = self._put(node)
         found = []
         if node not in self.replay.usable:
             found.append(f"{node} is not online")
         for resource, used in self.replay.used[node].items():
-            if stand.amounts.get(resource) and self.capacities.exceeded(node, resource, used):
+            if status.amounts.get(resource) and self.capacities.exceeded(node, resource, used):
                 who = takers(self.replay, node, resource)
                 found.append(str(self.capacities.fault(node, resource, "would hold", used, who, 0.0).text))
         for rule in [*self.naming, *self.of_node.get(node, ())]:
             breach = KINDS[rule.kind].broken(self._at(rule, node), self.replay)
             if breach is not None:
                 found.append(f"{_rule(rule)}: {breach.text}")
-        self._change(stand, self.last)
+        self._change(status, self.last)
         return found
 
     def _choice(self) -> list[str]:
-        """Which nodes the rules and capacities leave, and how the chosen one ranks among them."""
+        """Which hosts the rules and capacities leave, and how the chosen one ranks among them."""
         chosen = self.last.place
         if not self.last.held or not self.own or chosen == self.first.place:
             return []
@@ -160,7 +163,9 @@ class _Explanation:
                 left[node] = load
         lines = [f"Of {len(nodes)} nodes that are on in the result:"]
         lines += _short([f"  - {count} not allowed by {rule}" for rule, count in by_rule.most_common()])
-        lines += [f"  - {count} without room for its {resource}" for resource, count in lacking.most_common()]
+        lines += [
+            f"  - {count} without capacity for its {resource}" for resource, count in lacking.most_common()
+        ]
         ranked = sorted(left, key=lambda node: (left[node], node))
         if chosen not in left:
             return lines
@@ -174,41 +179,41 @@ class _Explanation:
 
     def _forbids(self, node: str) -> tuple[list[str], list[str], float]:
         """Rules that forbid `node`, resources that it lacks, and how full it would be with the VM."""
-        stand = self._put(node)
+        status = self._put(node)
         used = self.replay.used[node]
         room = {resource: self.capacities.of(node, resource) for resource in used}
         exceeded = self.capacities.exceeded
-        lacks = [rc for rc, n in stand.amounts.items() if n and exceeded(node, rc, used.get(rc, 0.0))]
+        lacks = [rc for rc, n in status.amounts.items() if n and exceeded(node, rc, used.get(rc, 0.0))]
         rules = [r for r in (*self.naming, *self.of_node.get(node, ())) if self._breaks(r, node)]
         load = max((used[rc] / room[rc] for rc in used if room[rc]), default=0.0)
-        self._change(stand, self.last)
+        self._change(status, self.last)
         return [_rule(rule) for rule in rules], lacks, load
 
     def _breaks(self, rule: Constraint, node: str) -> bool:
         if not KINDS[rule.kind].total:
             return KINDS[rule.kind].broken(self._at(rule, node), self.replay) is not None
-        # The total is the same wherever in its nodes the VM is: thousands of nodes ask once.
+        # The total is the same on any of the rule's hosts, so it is checked once for thousands of hosts.
         if id(rule) not in self._totals:
             self._totals[id(rule)] = KINDS[rule.kind].broken(rule, self.replay) is not None
         return self._totals[id(rule)]
 
     def _at(self, rule: Constraint, node: str) -> Constraint:
-        """The rule where it concerns this VM: one about nodes alone, on this node."""
+        """Narrow a per-host rule to `node`. Other rules are returned unchanged."""
         alone = not rule.members and not KINDS[rule.kind].total
         return msgspec.structs.replace(rule, nodes=(node,)) if alone else rule
 
     def _put(self, node: str) -> VmStatus:
-        """The VM on `node` in the result; how it stands there."""
-        stand = VmStatus(self.last.state, self.last.amounts, ((node, self.last.amounts),))
-        self._change(self.last, stand)
-        return stand
+        """Place the VM on `node` in the final state, and return its status there."""
+        status = VmStatus(self.last.state, self.last.amounts, ((node, self.last.amounts),))
+        self._change(self.last, status)
+        return status
 
     def _change(self, now: VmStatus, then: VmStatus) -> None:
         step = Step(self.own[-1].planned, 0.0, 0.0, False, during=now, after=then)
         self.replay.finish(step)
 
     def _waits(self) -> list[str]:
-        """What each of its actions waits for."""
+        """Describe the dependencies of each of the VM's actions."""
         steps = {step.planned.number: step.planned for step in self.steps}
         lines: list[str] = []
         for own in self.own:
@@ -226,7 +231,7 @@ class _Explanation:
         return lines
 
 
-def _told(planned: PlannedAction, *, first: bool) -> str:
+def _describe(planned: PlannedAction, *, first: bool) -> str:
     action, verb = planned.action, kind_of(planned.action).replace("_", " ")
     when = f"from {planned.start_s:.6g} to {planned.end_s:.6g} s"
     said = f"{'The plan' if first else 'Then it'} does #{planned.number}: {verb} {where(planned)}, {when}"

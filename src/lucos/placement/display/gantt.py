@@ -1,6 +1,6 @@
 """A plan as a Gantt chart: lines for a terminal, or a picture (SVG).
 
-One row for each action, those of one VM (or of one node) together, the first to start on top. Of a long plan
+One row for each action, those of one VM (or of one host) together, the first to start on top. Of a long plan
 the actions that end last are drawn and the others counted.
 """
 
@@ -43,7 +43,7 @@ class By(StrEnum):
 
 
 class _Row(NamedTuple):
-    """`name` is the VM or node of the row's group; `what` says the rest."""
+    """One row of the chart. `name` is the VM or host that groups rows; `what` describes the action."""
 
     name: str
     what: str
@@ -52,7 +52,7 @@ class _Row(NamedTuple):
 
 
 def where(step: PlannedAction) -> str:
-    """`N1 -> N2` for what moves, else the node."""
+    """The action's location: `N1 -> N2` if the VM changes hosts, otherwise the host."""
     return " -> ".join(dict.fromkeys(step.action.nodes))
 
 
@@ -81,7 +81,7 @@ def text_of(
 
 
 def svg_of(plan: Plan, *, by: By = By.VM, title: str = "", rows_max: int = PICTURE_ROWS_MAX) -> str:
-    """The chart as a picture of its own; who hovers over a bar reads why it is there."""
+    """The chart as a standalone SVG. Each bar's tooltip gives the action's reason."""
     rows = _rows(plan, by)
     shown, rest = _cut(rows, rows_max)
     return _Picture(shown, _summary(rest), max(plan.makespan_s, 1e-9), one_line(title)).drawn()
@@ -107,7 +107,10 @@ def _rows(plan: Plan, by: By) -> list[_Row]:
 
 
 def _cut(rows: list[_Row], rows_max: int) -> tuple[list[_Row], list[_Row]]:
-    """The rows to show, in their order, and the others: those that end last say most of a plan."""
+    """Split rows into shown and omitted.
+
+    The rows that end last are shown, as they are the most informative.
+    """
     if len(rows) <= rows_max:
         return rows, []
     ranked = sorted(rows, key=lambda row: (-row.step.end_s, row.kind == "allocate"))
@@ -136,7 +139,7 @@ def _fit(label: str, width: int) -> str:
 
 
 def _bar(step: PlannedAction, last_s: float, cells: int) -> str:
-    """Whole cells, and eighths of one at the end; never invisible."""
+    """Draw an action's bar with block characters, to an eighth of a cell. The bar is never empty."""
     start = min(round(step.start_s / last_s * cells), cells - 1)
     eighths = max(round(step.end_s / last_s * cells * 8) - start * 8, 1)
     bar = "█" * (eighths // 8) + _EIGHTHS[eighths % 8].strip()
@@ -144,7 +147,7 @@ def _bar(step: PlannedAction, last_s: float, cells: int) -> str:
 
 
 def _ticks(last_s: float, room: int) -> list[float]:
-    """Round instants from 0 to the end, at most `room` of them."""
+    """Round axis ticks from 0 to `last_s`, with at most `room` intervals."""
     step = 10.0**-6
     while last_s / step > room:
         for factor in (2, 2.5, 2):
@@ -223,7 +226,7 @@ class _Picture:
         ]
 
     def _waits(self, i: int, row: _Row) -> list[str]:
-        """Lines from what ends to what waits for it."""
+        """Dependency lines, from the end of each prerequisite to the start of this action."""
         x, y = self._x(row.step.start_s), _TOP + _ROW * i + _ROW / 2
         drawn = []
         for number in row.step.depends_on:
@@ -237,7 +240,7 @@ class _Picture:
         return drawn
 
     def _foot(self) -> list[str]:
-        """What was left out, and the legend."""
+        """The footer: a summary of the omitted rows, and the legend."""
         y = _TOP + _ROW * len(self._rows)
         parts = [
             f'<text x="16" y="{y + 17 + _ROW * i}" fill="#667" font-style="italic">{escape(line)}</text>'

@@ -1,4 +1,4 @@
-"""Tells exports from other files of clusters, and reads them."""
+"""Detects and reads RVTools and Proxmox VE exports."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ _TABLE = "┌─".encode()
 
 
 def read_export(path: Path, *, guests: bool = True) -> Inventory | None:
-    """The export in a file or folder; None if it is none. Without `guests`, its hosts are enough."""
+    """Read the export in a file or folder; None if it is not an export.
+
+    Without `guests`, VMs are optional.
+    """
     if is_rvtools(path):
         return read_rvtools(path, guests=guests)
     files = sorted(path.glob("[!.]*.[Jj][Ss][Oo][Nn]")) if path.is_dir() else [path]
@@ -38,7 +41,7 @@ def read_export(path: Path, *, guests: bool = True) -> Inventory | None:
 
 
 def _is_list(file: Path) -> bool:
-    """A pipe cannot be read twice, and so is no export."""
+    """Whether the file starts like pvesh's JSON output. False for a pipe, which cannot be read twice."""
     try:
         if not file.is_file():
             return False

@@ -1,4 +1,4 @@
-"""What an export says of hosts and guests, and the problem that this is."""
+"""The hosts and guests of an export, and their conversion to a placement problem."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from lucos.placement.problem import Objective, Problem
 CPU, MEMORY = "cpu", "memory_mib"
 HOSTS_MAX, GUESTS_MAX = 10_000, 200_000
 CPU_RATIO = 4.0
-"""Virtual CPUs for each CPU of a host, where no host of its cluster has more already."""
+"""The assumed vCPUs per host CPU, unless a host of the cluster already has a higher ratio."""
 # Memory moves at 1 GiB/s, as over 10 Gbit/s.
 _DURATIONS = Durations({"migrate": Linear(2.0, 1 / 1024), "boot": Linear(30.0)}, memory=MEMORY, tick_s=0.1)
 
@@ -40,7 +40,10 @@ class Host:
 
 @dataclass
 class Guest:
-    """`key` is its id on its platform, and `kind` is `qemu`, `lxc` or "". It is in the `sets`."""
+    """An exported guest.
+
+    `key` is its platform id, `kind` is `qemu`, `lxc` or "", and `sets` are its groups.
+    """
 
     name: str
     key: str
@@ -60,10 +63,10 @@ class LocalDisks(NamedTuple):
 
 
 class Risks(NamedTuple):
-    """What decides about a loss of hosts besides room and rules.
+    """The factors besides capacity and rules that determine whether VMs survive a host failure.
 
-    With `quorum`, a majority of the hosts must be left. `local` is by host. The `uncounted` guests may run,
-    but are left out. `unchecked` is what the export cannot tell.
+    With `quorum`, a majority of the hosts must remain. `local` is keyed by host. The `uncounted` guests may
+    be running, but are omitted. `unchecked` lists the facts that the export does not show.
     """
 
     quorum: bool = False
@@ -83,7 +86,7 @@ class Exported(Problem, frozen=True):
     node_sets: dict[str, tuple[str, ...]] = {}
     proxmox: dict[str, tuple[str, str]] = {}
     assumed: tuple[Constraint, ...] = ()
-    """Ratios of overbooking, which give way to those of a script."""
+    """Assumed overbooking ratios. A script's ratios override them."""
     risks: Risks = Risks()
 
 
@@ -98,8 +101,8 @@ class Inventory:
     uncounted: list[str] = field(default_factory=list)
     risks: Risks = field(default_factory=Risks)
 
-    def name_apart(self) -> None:
-        """Guests of one name get their keys behind it. Do this before rules name them."""
+    def disambiguate_names(self) -> None:
+        """Make duplicate guest names unique by appending their keys. Call this before creating rules."""
         times = Counter(guest.name for guest in self.guests)
         taken = {name for name, count in times.items() if count == 1}
         renamed = [guest for guest in self.guests if times[guest.name] > 1]
@@ -115,7 +118,7 @@ class Inventory:
             self.notes.append(f"names that repeat are told apart: {listed([g.name for g in renamed], 6)}")
 
     def problem(self) -> Exported:
-        """Guests stay in their cluster, and hosts in maintenance are drained."""
+        """Build the placement problem. Guests stay in their cluster, and hosts in maintenance are drained."""
         nodes = [
             Node(h.name, {CPU: h.cpus, MEMORY: floor(h.memory_mib)}, not h.down, h.site) for h in self.hosts
         ]
@@ -139,7 +142,7 @@ class Inventory:
         drained = tuple(host.name for host in self.hosts if host.maintenance and not host.down)
         for kind, hosts, why in (("offline", down, "down"), ("drain", drained, "in maintenance")):
             rules += [Constraint(kind, nodes=hosts, continuous=False, label=why)] * bool(hosts)
-        ratios, told = self._ratios(clusters)
+        ratios, ratio_notes = self._ratios(clusters)
         running = sum(guest.state is not VmState.READY for guest in self.guests)
         counts = f"{counted(len(nodes), 'host')}, {counted(len(vms), 'VM')} ({len(vms) - running} off)"
         notes = [f"{self.source}: {counts}; {counted(len(clusters), 'cluster')}"]
@@ -157,7 +160,7 @@ class Inventory:
             (*rules, *ratios),
             (Objective.MIGRATIONS,),
             _DURATIONS,
-            notes=(*notes, *self.notes, *told),
+            notes=(*notes, *self.notes, *ratio_notes),
             vm_sets={name: tuple(dict.fromkeys(names)) for name, names in sets.items()},
             node_sets=node_sets,
             proxmox={guest.name: (guest.kind, guest.key) for guest in self.guests if guest.kind},
@@ -166,7 +169,7 @@ class Inventory:
         )
 
     def _ratios(self, clusters: dict[str, list[str]]) -> tuple[list[Constraint], list[str]]:
-        """Exports do not say how far CPUs may be overbooked: at least as far as they are."""
+        """Assume a CPU overbooking ratio per cluster, at least the current ratio. Exports state no limit."""
         cpus = Counter[str]()
         for guest in self.guests:
             cpus[guest.host] += ceil(guest.cpus) * (guest.state is not VmState.READY)
@@ -190,6 +193,6 @@ class Inventory:
 
 
 def variable(name: str) -> str:
-    """`$tag.web_1` for `tag.Web-1`."""
+    """The Plasma variable for a set: `$tag.web_1` for `tag.Web-1`."""
     kind, _, word = name.partition(".")
     return f"${kind}.{re.sub(r'[^a-z0-9_]+', '_', word.lower())}"

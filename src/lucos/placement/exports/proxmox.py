@@ -33,7 +33,7 @@ _MIB = 2**20
 _EXPORT = "pvesh get /cluster/resources --output-format json, as root"
 _STATES = {"running": VmState.RUNNING, "paused": VmState.PAUSED, "suspended": VmState.PAUSED}
 _OFF = ("stopped", "shutdown")
-# In which HA wants a guest to run.
+# The HA states in which a guest should be running.
 _HA_RUNS = ("started", "fence", "recovery", "migrate", "relocate", "freeze", "request_start")
 _OTHERS = ("storage", "pool", "sdn", "network")
 _UNCHECKED = (
@@ -106,7 +106,7 @@ def entries_in(text: str) -> list[dict[str, Any]]:
 
 
 def read_proxmox(entries: Sequence[dict[str, Any]]) -> Inventory:
-    """Raises `InputError` with the entry at fault."""
+    """Build an inventory from pvesh entries. Raises `InputError` that names the invalid entry."""
     found, kinds = Inventory("Proxmox VE"), dict[str, list[dict[str, Any]]]()
     for entry in entries:
         kind = next((key for key in ("rule", "sid", "group") if key in entry), str(entry.get("type")))
@@ -131,7 +131,7 @@ def read_proxmox(entries: Sequence[dict[str, Any]]) -> Inventory:
         )
     pinned = [(made, guest) for guest in guests if (made := _guest(guest, hosts, found))]
     found.guests = [made for made, _ in pinned]
-    found.name_apart()
+    found.disambiguate_names()
     if locked := tuple(made.name for made, guest in pinned if guest.lock and made.state is not VmState.READY):
         found.rules.append(Constraint("root", locked, label="locked"))
         found.notes.append(f"locked, and so not moved: {listed(locked)}")
@@ -154,7 +154,7 @@ def read_proxmox(entries: Sequence[dict[str, Any]]) -> Inventory:
 
 
 def _local_disks(storages: list[_Storage], guests: list[Guest]) -> dict[str, LocalDisks]:
-    """For the nodes of which the export shows that no storage for disks is shared."""
+    """The running guests of each host that, according to the export, has no shared disk storage."""
     for_disks = [each for each in storages if {"images", "rootdir"} & {*_listed(each.content)}]
     sharing = {each.node for each in for_disks if each.shared != 0}
     zfs = {each.node for each in for_disks if each.plugintype == "zfspool"}
@@ -207,7 +207,9 @@ def _guest(guest: _Resource, hosts: dict[str, Host], found: Inventory) -> Guest 
     if state is not VmState.READY and not (guest.maxcpu and guest.maxmem):
         if not (unknown or hosts[guest.node].down):
             raise InputError(f"{name} is {guest.status}, and has no maxcpu or maxmem", hint=f"save {_EXPORT}")
-        found.left_out[f"guests of {guest.node} whose size is not known, and for which no room is kept"] += 1
+        found.left_out[
+            f"guests of {guest.node} whose size is not known, and for which no capacity is reserved"
+        ] += 1
         found.uncounted.append(name)
         return None
     sets = [f"tag.{tag}" for tag in _listed(str(guest.tags))] + [f"pool.{guest.pool}"] * bool(guest.pool)
@@ -225,7 +227,7 @@ def _listed(text: str) -> list[str]:
 def _of_groups(
     groups: list[_HaGroup], resources: list[dict[str, Any]], found: Inventory
 ) -> Iterator[_HaRule]:
-    """Before version 9, groups said what rules of node affinity say now."""
+    """Convert HA groups to node-affinity rules, which replace them in Proxmox VE 9."""
     members: dict[str, list[str]] = {}
     for resource in resources:
         if resource.get("group"):
@@ -261,7 +263,7 @@ def _add_rules(rules: list[_HaRule], found: Inventory) -> None:
             found.rules.append(
                 Constraint("fence", vms, tuple(ranks), label=label)
                 if rule.strict
-                else _wish(vms, ranks, label)
+                else _soft_fence(vms, ranks, label)
             )
             if len({rank or "0" for rank in ranks.values()}) > 1:
                 found.notes.append(f"{label}: the priorities of its nodes have no effect here")
@@ -270,12 +272,12 @@ def _add_rules(rules: list[_HaRule], found: Inventory) -> None:
             raise InputError(f"{label} of type {rule.type} cannot be read", hint=hint)
 
 
-def _wish(vms: tuple[str, ...], nodes: dict[str, str], label: str) -> Constraint:
+def _soft_fence(vms: tuple[str, ...], nodes: dict[str, str], label: str) -> Constraint:
     return Constraint("fence", vms, tuple(nodes), continuous=False, weight=1, label=label)
 
 
 def commands(problem: Exported, plan: Plan) -> list[str]:
-    """What to type on any node, in an order in which each has room. Empty for other exports."""
+    """The pvesh commands for a plan, to run on any host in a capacity-safe order. Empty for other exports."""
     lines, where = [], {name: vm.node for name, vm in problem.cluster.vms.items()}
     for step in sorted(plan.actions, key=lambda step: (step.start_s, step.number)) if problem.proxmox else ():
         action = step.action

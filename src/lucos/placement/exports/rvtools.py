@@ -46,7 +46,7 @@ _COLUMNS = {
         ),
     ),
 }
-# With -DBColumnNames, RVTools writes the names that its columns have inside.
+# With -DBColumnNames, RVTools writes its internal column names.
 _DB_NAMES = {
     "vinfovmname": "vm",
     "vinfopowerstate": "powerstate",
@@ -73,7 +73,7 @@ _DB_NAMES = {
     "vhostvisdkserver": "vi_sdk_server",
 }
 _STATES = {"poweredon": VmState.RUNNING, "poweredoff": VmState.READY, "suspended": VmState.READY}
-# As Excel writes them in English, German, French, Spanish, Italian, Dutch and Portuguese.
+# Booleans as Excel writes them in English, German, French, Spanish, Italian, Dutch and Portuguese.
 _TRUE = ("true", "1", "yes", "wahr", "vrai", "verdadero", "vero", "waar", "verdadeiro")
 _FALSE = ("false", "0", "no", "", "falsch", "faux", "falso", "onwaar")
 _RULES = {"antiaffinity": "spread", "affinity": "gather"}
@@ -149,7 +149,7 @@ def read_rvtools(path: Path, *, guests: bool = True) -> Inventory:
         if guest := _guest(row, host, found):
             kept.append((guest, row, host.cluster if host else ""))
     found.guests = [guest for guest, _, _ in kept]
-    found.name_apart()
+    found.disambiguate_names()
     _add_rules(kept, found)
     found.risks = Risks(uncounted=found.uncounted, unchecked=_UNCHECKED)
     return found
@@ -244,7 +244,7 @@ def _bounded(rows: Iterator[_Row], most: int) -> list[_Row]:
 
 
 def _doubts(rows: list[_Row]) -> Iterator[str]:
-    """What splits the hosts, and may not be meant to."""
+    """Warn of spelling variants and missing cluster names, which may partition the hosts unintentionally."""
     for column in ("cluster", "datacenter"):
         first: dict[str, str] = {}
         for name in filter(None, dict.fromkeys(row[column] for row in rows)):
@@ -255,7 +255,10 @@ def _doubts(rows: list[_Row]) -> Iterator[str]:
 
 
 def _host(row: _Row, name: str, repeated: bool) -> Host:
-    """A host without a cluster keeps its VMs. One that vCenter cannot reach is gray, and has no usage."""
+    """Parse a vHost row.
+
+    A standalone host is its own cluster. An unreachable host is gray and has no usage.
+    """
     place = (row["vi_sdk_server"], row["datacenter"]) if repeated else ()
     cluster = "/".join(filter(None, (*place, row["cluster"]))) if row["cluster"] else name
     cores, memory_mib = row.count("#_cores"), row.memory_mib("#_memory")
@@ -281,7 +284,7 @@ def _guest(row: _Row, host: Host | None, found: Inventory) -> Guest | None:
         found.left_out[f"VMs that are off, on hosts that {HOSTS} lacks"] += 1
         return None
     if not row["host"]:
-        found.left_out["VMs that run and name no host, for which no room is kept"] += 1
+        found.left_out["VMs that run and name no host, for which no capacity is reserved"] += 1
         found.uncounted.append(row["vm"])
         return None
     if host is None:
@@ -291,7 +294,7 @@ def _guest(row: _Row, host: Host | None, found: Inventory) -> Guest | None:
 
 
 def _add_rules(guests: list[tuple[Guest, _Row, str]], found: Inventory) -> None:
-    """Each VM lists the kinds and the names of its rules. The sheets do not have the hosts of a rule."""
+    """Add DRS rules from each VM's list of rule types and names. The sheets do not list a rule's hosts."""
     members: dict[tuple[str, str, str], list[str]] = {}
     unread: dict[str, None] = {}
     for guest, row, cluster in guests:

@@ -41,7 +41,7 @@ def load_plan(source: Path | str | bytes, problem: Problem) -> Plan:
 
 
 def tells_orders(source: Path | str | bytes) -> bool:
-    """Whether a plan's file says what actions wait for: BtrPlace's only say when they start."""
+    """Whether a plan file has dependencies between actions. BtrPlace's format has only times."""
     return _of(source, lambda data: "lucos" in _head(data))
 
 
@@ -90,7 +90,7 @@ def _head(data: bytes) -> dict[str, msgspec.Raw]:
 
 
 def _is(head: dict[str, msgspec.Raw], kind: str) -> bool:
-    """Whether a document of ours says that it is of this type."""
+    """Whether a native document declares this type."""
     return bytes(head.get("type", b"")) == f'"{kind}"'.encode()
 
 

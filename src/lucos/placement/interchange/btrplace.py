@@ -1,8 +1,8 @@
-"""BtrPlace's instances as problems.
+"""Reads BtrPlace instances as problems.
 
-Names come from its naming service, without the `@` of nodes; what has no name is `vm#12` or `node#3`. The
-numbers are kept, so that plans are written with them. Attributes give durations and the memory to copy; a
-whole second is the tick, and what says nothing takes one.
+Names come from BtrPlace's naming service, without the `@` of hosts. Unnamed elements become `vm#12` or
+`node#3`. The numeric ids are kept for writing plans. Attributes give durations and the memory to copy. The
+tick and the default duration are both one second.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _Place = tuple[VmState, int | None]
 
 
 def read_instance(data: bytes) -> Numbered:
-    """The problem that a BtrPlace instance (JSON, gzipped or not) describes; `InputError` with its place."""
+    """Parse a BtrPlace instance (JSON, optionally gzipped). Raises `InputError` with the JSON path."""
     instance = decoded(unpacked(data), form.Instance)
     model = instance.model
     refuse_repeated_keys(model.mapping, "$.model.mapping")
@@ -61,7 +61,7 @@ def read_instance(data: bytes) -> Numbered:
 
 
 def _nodes(mapping: form.Mapping) -> dict[int, bool]:
-    """Numbers of nodes, in order, and whether they are online."""
+    """Numbers of hosts, in order, and whether they are online."""
     for i, number in enumerate(mapping.offline):
         if number in mapping.online or number in mapping.offline[:i]:
             raise fault(f"$.model.mapping.offlineNodes[{i}]", f"node {number} is declared twice")
@@ -69,7 +69,7 @@ def _nodes(mapping: form.Mapping) -> dict[int, bool]:
 
 
 def _places(mapping: form.Mapping) -> dict[int, _Place]:
-    """State and node of each VM, by number, in order."""
+    """State and host of each VM, by number, in order."""
     at = "$.model.mapping"
     lists: list[tuple[list[int], _Place, str]] = [(mapping.ready, (VmState.READY, None), f"{at}.readyVMs")]
     for node, host in mapping.online.items():
@@ -95,7 +95,7 @@ def _known(numbers: Mapping[int, Any], known: Mapping[int, Any], what: str, at: 
 
 
 class _Views:
-    """What the views say: names, amounts of resources, the network."""
+    """Parses BtrPlace's views: names, resource amounts and the network."""
 
     def __init__(self, raws: list[msgspec.Raw], vms: Mapping[int, Any], nodes: Mapping[int, Any]) -> None:
         self.vm_names = {number: f"vm#{number}" for number in vms}
@@ -104,7 +104,7 @@ class _Views:
         self._resources: list[form.Resource] = []
         heads = [decoded(raw, form.ViewHead, f"$.model.views[{i}]").id for i, raw in enumerate(raws)]
         readers = {"ns": self._naming, "shareableResource": self._resource, "net": self._net}
-        # Names first: links of the network speak of nodes.
+        # Read names first, because network links refer to hosts.
         for i in sorted(range(len(raws)), key=lambda i: heads[i] != "ns"):
             at = f"$.model.views[{i}]"
             if heads[i] not in readers:
@@ -113,7 +113,7 @@ class _Views:
             readers[heads[i]](raws[i], at)
 
     def amounts(self, numbers: Iterable[int], field: str, default: str) -> dict[int, dict[str, float]]:
-        """What each VM or node has of each resource."""
+        """What each VM or host has of each resource."""
         names = [view.rc for view in self._resources]
         columns = [
             [amounts.get(number, absent) for number in numbers]
@@ -196,23 +196,23 @@ def _node_durations(number: int, model: form.Model) -> dict[str, float]:
 
 
 def _vms(attributes: form.Attributes, placed: Mapping[int, _Place], views: _Views) -> dict[str, Vm]:
-    """The VMs by name. What equal attributes say is one object, as most VMs share theirs."""
+    """The VMs by name. Equal attributes are converted once and shared, as most VMs have the same."""
     _known(attributes.vms, placed, "VM", "$.model.attributes.vms")
-    said = {given: _said(given) for given in {form.VmAttributes(), *attributes.vms.values()}}
-    nothing = said[form.VmAttributes()]
+    converted = {given: _converted(given) for given in {form.VmAttributes(), *attributes.vms.values()}}
+    nothing = converted[form.VmAttributes()]
     demand = views.amounts(placed, "vms", "default_consumption")
     vms: dict[str, Vm] = {}
     for number, (state, node) in placed.items():
         given = attributes.vms.get(number)
-        durations_s, memory = nothing if given is None else said[given]
+        durations_s, memory = nothing if given is None else converted[given]
         name = views.vm_names[number]
         host = None if node is None else views.node_names[node]
         vms[name] = Vm(name, demand[number], host, state, "", durations_s, **memory)
     return vms
 
 
-def _said(given: form.VmAttributes) -> tuple[dict[str, float], dict[str, Any]]:
-    """Durations, and the fields of `Vm` on memory."""
+def _converted(given: form.VmAttributes) -> tuple[dict[str, float], dict[str, Any]]:
+    """Convert VM attributes to durations and to the memory fields of `Vm`."""
     durations = {kind: getattr(given, kind) for kind in DURATIONS}
     memory = {ours: getattr(given, theirs) for theirs, ours in MEMORY.items()}
     return _set(durations), _set(memory)

@@ -1,6 +1,6 @@
 """BtrPlace's JSON as types: what its instances may contain. Names of fields are BtrPlace's own.
 
-Numbers identify VMs and nodes. Attributes that are not named here (`halt`, `entropy_id`, `clone`, `template`,
+Numbers identify VMs and hosts. Attributes that are not named here (`halt`, `entropy_id`, `clone`, `template`,
 anything users add) are ignored; everywhere else an unknown field is an error.
 """
 
@@ -16,7 +16,7 @@ Amount = Annotated[float, Meta(ge=0, le=AMOUNT_MAX)]
 Number = Annotated[int, Meta(ge=0, le=2**31 - 1)]
 Bandwidth = Annotated[float, Meta(ge=-1, le=AMOUNT_MAX)]
 UNLIMITED = -1
-"""The capacity of a switch that blocks nothing."""
+"""The capacity value of a non-blocking switch."""
 
 
 class Host(Struct, forbid_unknown_fields=True):
@@ -31,7 +31,7 @@ class Mapping(Struct, forbid_unknown_fields=True):
 
 
 class NodeAttributes(Struct, omit_defaults=True, gc=False):
-    """Seconds."""
+    """A host's boot and shutdown durations, in seconds."""
 
     boot: Amount | UnsetType = UNSET
     shutdown: Amount | UnsetType = UNSET
@@ -120,7 +120,10 @@ class Ends(Struct, forbid_unknown_fields=True):
 
 
 class Hop(Struct, forbid_unknown_fields=True):
-    """`direction` is "true" from the element to the switch. Ends of routes tell it, so reading ignores it."""
+    """One link of a route.
+
+    `direction` is "true" towards the switch. It is redundant, and ignored on reading.
+    """
 
     link: Number
     direction: bool | str = "true"
@@ -169,7 +172,7 @@ class Rule(Struct, forbid_unknown_fields=True, omit_defaults=True, gc=False):
 
 
 class Allocation(Struct, forbid_unknown_fields=True, kw_only=True):
-    """What happens with an action: only `allocate` is known."""
+    """An event in an action's hooks. Only `allocate` is supported."""
 
     id: str = "allocate"
     vm: Number
@@ -183,7 +186,7 @@ class Hooks(Struct, forbid_unknown_fields=True, omit_defaults=False):
 
 
 class More(Struct, forbid_unknown_fields=True, omit_defaults=True):
-    """What we say of an action beyond BtrPlace, which passes over it."""
+    """LUC OS's extra fields of an action. BtrPlace ignores them."""
 
     number: Number
     depends_on: list[Number] = field(name="dependsOn", default_factory=list)
@@ -191,7 +194,7 @@ class More(Struct, forbid_unknown_fields=True, omit_defaults=True):
 
 
 class Step(Struct, forbid_unknown_fields=True, omit_defaults=True, kw_only=True):
-    """An action. `on` is the node of what stays, `source` and `to` those of what moves."""
+    """An action. `on` is the host of an in-place action; `source` and `to` are the hosts of a relocation."""
 
     id: str
     start: Amount

@@ -1,4 +1,4 @@
-"""Plans in BtrPlace's JSON: `{"origin": the model, "actions": [...]}`, VMs and nodes by their numbers.
+"""Plans in BtrPlace's JSON: `{"origin": the model, "actions": [...]}`, VMs and hosts by their numbers.
 
 A change of allocation that comes with a move is an `allocate` event in its hooks: after a migration, before a
 boot or a resume. In place it is one `allocate` action for each resource. `luc` adds to each action its
@@ -47,11 +47,14 @@ _ANY_BANDWIDTH = 2**31 - 1
 
 
 _PLAIN = Vm("", {})
-_TOLD = re.compile(r"\w+#(\d+)")
+_NUMBERED_NAME = re.compile(r"\w+#(\d+)")
 
 
 def model_of(problem: Problem) -> dict[str, Any]:
-    """The cluster. Killed VMs are left out, paused ones run: BtrPlace has neither."""
+    """The cluster as a BtrPlace model.
+
+    Killed VMs are omitted and paused VMs run: BtrPlace lacks both states.
+    """
     vms, nodes = numbers_of(problem)
     cluster = problem.cluster
     hosts = {name: form.Host() for name, node in cluster.nodes.items() if node.online}
@@ -77,7 +80,7 @@ def model_of(problem: Problem) -> dict[str, Any]:
 
 
 def _vm_attributes(problem: Problem, vm: Vm) -> form.VmAttributes:
-    """Durations; that of migrations only where no network decides it."""
+    """A VM's BtrPlace attributes. The default migration duration is omitted if there is a network model."""
     network = problem.cluster.network is not None
     seconds = {
         kind: _whole_s(problem, problem.durations.of_vm(kind, vm))
@@ -97,13 +100,13 @@ def _node_attributes(problem: Problem, node: Node) -> form.NodeAttributes:
         kind.removesuffix("_node"): _whole_s(problem, problem.durations.of_node(kind, node))
         for kind in ("boot_node", "shutdown_node")
     }
-    said = {kind.removesuffix("_node"): value for kind, value in node.durations_s.items()}
-    return form.NodeAttributes(**_not_one(seconds, said))
+    explicit = {kind.removesuffix("_node"): value for kind, value in node.durations_s.items()}
+    return form.NodeAttributes(**_not_one(seconds, explicit))
 
 
-def _not_one(seconds: dict[str, Any], said: dict[str, float]) -> dict[str, Any]:
-    """What BtrPlace does not take for granted: an action it knows nothing of takes one second."""
-    return {kind: value for kind, value in seconds.items() if value != 1 or kind in said}
+def _not_one(seconds: dict[str, Any], explicit: dict[str, float]) -> dict[str, Any]:
+    """Drop durations that equal BtrPlace's default of one second, unless they were set explicitly."""
+    return {kind: value for kind, value in seconds.items() if value != 1 or kind in explicit}
 
 
 def _whole_s(problem: Problem, seconds: float) -> int:
@@ -127,7 +130,7 @@ def _resources(problem: Problem, vms: dict[str, int], nodes: dict[str, int]) -> 
 
 
 def _names(numbers: dict[str, int], kind: str) -> list[form.Naming]:
-    """The naming view, of what is not just called by its number."""
+    """The naming view, for elements whose name is not just their number."""
     mark = "@" if kind == "node" else ""
     names = {f"{mark}{name}": n for name, n in numbers.items() if name != f"{kind}#{n}"}
     return [form.Naming(kind, names)] if names else []
@@ -175,15 +178,15 @@ def _hops(network: Network, numbers: dict[str, int], source: str, names: Sequenc
 
 
 def _numbered(things: Sequence[Switch | Link]) -> dict[str, int]:
-    """Those that names like `link#3` tell, if all do; else in order."""
-    told = [_TOLD.fullmatch(thing.name) for thing in things]
-    if all(told):
-        return {found[0]: int(found[1]) for found in told if found}
+    """Numeric ids, taken from names like `link#3` if all have that form, and otherwise sequential."""
+    matches = [_NUMBERED_NAME.fullmatch(thing.name) for thing in things]
+    if all(matches):
+        return {found[0]: int(found[1]) for found in matches if found}
     return {thing.name: number for number, thing in enumerate(things)}
 
 
 def read_plan(data: bytes, problem: Problem) -> Plan:
-    """The plan that a document tells for `problem`, ordered by times. Its origin is not compared."""
+    """Parse a BtrPlace plan for `problem`, sorted by time. Its `origin` is not compared with the problem."""
     raw = unpacked(data)
     written = decoded(raw, WrittenPlan)
     refuse_repeated_keys(raw)
@@ -194,7 +197,7 @@ def read_plan(data: bytes, problem: Problem) -> Plan:
     for i, step in steps:
         action = reader.action(step, f"$.actions[{i}]")
         if isinstance(action, Allocate):
-            # One allocation in place is an action for each resource there.
+            # BtrPlace has one allocate action per resource. Merge them into one.
             place = places.setdefault((step.vm, step.on, step.start, step.end), len(planned))
             if place < len(planned):
                 planned[place] = _joined(planned[place], action)
@@ -275,7 +278,7 @@ class _Reader:
 
 
 def write_plan(problem: Problem, plan: Plan) -> bytes:
-    """The plan as BtrPlace reads it; `InputError` for what it cannot say (pauses, fractions)."""
+    """Encode a plan in BtrPlace's format. Raises `InputError` for pauses and fractions, which it lacks."""
     vms, nodes = numbers_of(problem)
     steps = [step for planned in plan.actions for step in _steps(planned, vms, nodes)]
     return msgspec.json.encode({"origin": model_of(problem), "actions": steps})

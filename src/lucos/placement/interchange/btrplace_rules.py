@@ -1,4 +1,4 @@
-"""BtrPlace's constraints and objectives as ours."""
+"""Converts BtrPlace's constraints and objectives to native ones."""
 
 from __future__ import annotations
 
@@ -80,7 +80,10 @@ class RuleReader:
         return Constraint(kind, continuous=continuous, label=at.removeprefix("$."), **filled)
 
     def _shape(self, name: str, given: list[str], at: str) -> tuple[str, Modes, list[tuple[str, str, _Read]]]:
-        """How rules of this id with these fields are read: (field of ours, theirs, how)."""
+        """The kind, modes and field mappings of a BtrPlace rule.
+
+        A mapping is (our field, their field, parser).
+        """
         kind = KIND_OF.get(name, "")
         if kind not in SIGNATURES:
             raise fault(f"{at}.id", f"unknown constraint {name!r}", f"known are {', '.join(KIND_OF)}")
@@ -120,7 +123,7 @@ class RuleReader:
             raise fault(at, f"there is no {what} {missing}") from None
 
     def _sets(self, what: str, raw: msgspec.Raw, at: str) -> _Sets:
-        """Sets of names. Equal sets are one object: thousands of rules share their groups of nodes."""
+        """Sets of names. Equal sets are one object: thousands of rules share their groups of hosts."""
         key = (bytes(raw), what)
         if key not in self._parts:
             sets = decoded(raw, list[list[Number]], at)

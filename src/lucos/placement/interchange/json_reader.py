@@ -1,4 +1,4 @@
-"""Bytes of JSON, gzipped or not, as typed values; every fault is one `InputError` that tells the place."""
+"""Decodes JSON, optionally gzipped, into typed values. Every error is an `InputError` with a location."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from lucos.common.texts import decoded as text_of
 from lucos.common.texts import size_of
 
 SIZE_MAX = 512 * 2**20
-"""Bytes that a document may have, unpacked."""
+"""The maximum size of a document in bytes, after decompression."""
 
 AMOUNT_MAX = 1e12
-"""Amounts and seconds beyond this are taken for mistakes."""
+"""Larger amounts and durations are rejected as mistakes."""
 
 _GZIP = b"\x1f\x8b"
 _PLACE = re.compile(r"^(.*) - at (`key` in )?`(\$.*)`$", re.DOTALL)
@@ -54,7 +54,7 @@ def unpacked(data: bytes) -> bytes:
 
 
 def decoded(raw: bytes | msgspec.Raw, kind: type[T], at: str = "$") -> T:
-    """`raw` as a `kind`; `at` is where it stands in its document."""
+    """Decode `raw` as type `kind`. `at` is its JSON path, for errors."""
     try:
         return msgspec.json.decode(raw, type=kind)
     except msgspec.ValidationError as error:
@@ -68,17 +68,17 @@ def decoded(raw: bytes | msgspec.Raw, kind: type[T], at: str = "$") -> T:
 
 
 def refuse_repeated_keys(raw: bytes | msgspec.Raw, at: str = "$") -> None:
-    """Refuse objects with a key that appears twice, of which decoding would silently drop one.
+    """Reject objects with duplicate keys, of which decoding would silently drop one.
 
-    What decoding dropped is missing when it is encoded again, and its colon with it. Only then (or when a
-    string is escaped) are keys looked at one by one.
+    A dropped key lowers the number of colons after re-encoding. Keys are checked one by one only if that
+    number differs, which escaped strings can also cause.
     """
     raw = bytes(raw)
     try:
         if raw.count(b":") != msgspec.json.encode(msgspec.json.decode(raw)).count(b":"):
             json.loads(raw, object_pairs_hook=lambda pairs: _once(pairs, at))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        decoded(raw, object, at)  # tells what is wrong
+        decoded(raw, object, at)  # raises the precise error
         raise fault(at, "nested too deeply") from None
 
 
@@ -121,13 +121,13 @@ def _located(message: str, raw: bytes, kind: Any, at: str) -> tuple[str, str, st
             values = _values(inner) or _tags(_exact(path.rpartition(".")[0], value, kind)[1])
             hint = f"there are {', '.join(values)}" if values else ""
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, LookupError, TypeError):
-        # What comes after the first fault may be no JSON, or repeat a key.
+        # The text after the first error may be invalid JSON, or repeat a key.
         at += path[1:]
     return at, f"key: {text}" if key else text, hint
 
 
 def _values(kind: Any) -> list[str]:
-    """Those of an enumeration or a literal, also among other types."""
+    """The allowed values of an enum or a literal type, also inside a union."""
     if isinstance(kind, type) and issubclass(kind, Enum):
         return [str(member.value) for member in kind]
     if get_origin(kind) is Literal:
@@ -161,7 +161,7 @@ def _exact(path: str, value: Any, kind: Any) -> tuple[str, Any]:
 
 
 def _first_wrong(value: dict[str, Any], kind: Any) -> str:
-    """The key of the first value that is no `kind`."""
+    """The key of the first value that is not of type `kind`."""
     for key, one in value.items():
         try:
             msgspec.convert(one, kind)

@@ -1,7 +1,7 @@
-"""Our own JSON: `{"lucos": 1, "type": "PlacementProblem", "value": {...}}`, and `PlacementPlan` for plans.
+"""The native JSON: `{"lucos": 1, "type": "PlacementProblem", "value": {...}}`, and `PlacementPlan` for plans.
 
-`docs/instance.schema.json` is the JSON schema of problems. Unlike the live system's records (model.wire),
-a field that is not known is an error: who writes an instance by hand wants to hear of a misspelt rule.
+`docs/instance.schema.json` is the JSON schema of problems. Unlike in a live cluster's records (model.wire),
+an unknown field is an error, so that typos in hand-written instances are reported.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class ProblemDocument(msgspec.Struct, frozen=True):
 
 
 class PlanDocument(msgspec.Struct, frozen=True):
-    """`Plan` is what `lucos.model.to_json` writes: a plan of which nobody claims anything."""
+    """A plan file. The type `Plan`, which `lucos.model.to_json` writes, has no solver results."""
 
     lucos: Literal[1]
     type: Literal["PlacementPlan", "Plan"]
@@ -85,7 +85,7 @@ def read_plan(data: bytes) -> PlacementPlan:
 
 
 def write_plan(plan: Plan, problem: Problem, solution: Solution | None = None) -> bytes:
-    """The plan; with what its solver claims of it, when there is a `solution`."""
+    """Encode a plan, with the status, values and bounds of `solution` if given."""
     value = PlacementPlan(plan.actions)
     if solution is not None:
         value = PlacementPlan(
@@ -115,11 +115,11 @@ def _read(data: bytes, kind: type[T]) -> T:
     except msgspec.ValidationError:
         with suppress(msgspec.ValidationError):
             return _with_any_names(msgspec.json.decode(raw), kind)
-        return decoded(raw, kind)  # tells what is wrong
+        return decoded(raw, kind)  # raises the precise error
 
 
 def _with_any_names(document: Any, kind: type[T]) -> T:
-    """Hosts call files after VMs, and so take no `/` in an action. On paper a VM may have any name."""
+    """Decode actions with arbitrary VM names. Only real hosts forbid `/`, as they name files after VMs."""
     field = "ongoing" if kind is ProblemDocument else "actions"
     actions = [step["action"] for step in document["value"].get(field, ())]
     names = [action.get("vm", "") for action in actions]
@@ -154,7 +154,7 @@ _BOUNDED: dict[Any, Any] = {
 
 @cache
 def _strict(kind: Any) -> Any:
-    """The same type, of which no struct takes unknown fields and no number is out of all proportion."""
+    """A strict variant of a type, which rejects unknown fields and implausibly large numbers."""
     if kind in _BOUNDED:
         return _BOUNDED[kind]
     if get_origin(kind) in (Union, UnionType):

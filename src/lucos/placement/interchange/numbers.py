@@ -1,4 +1,4 @@
-"""A problem whose VMs and nodes carry the numbers that BtrPlace knows them by."""
+"""A problem whose VMs and hosts carry the numbers that BtrPlace knows them by."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Numbered(Problem, frozen=True):
 
 
 def numbers_of(problem: Problem) -> tuple[dict[str, int], dict[str, int]]:
-    """Numbers of VMs and of nodes: those that were read, else in the order of the cluster."""
+    """Numbers of VMs and of hosts: those that were read, else in the order of the cluster."""
     if isinstance(problem, Numbered):
         return problem.vm_numbers, problem.node_numbers
     return _counted(problem.cluster.vms), _counted(problem.cluster.nodes)

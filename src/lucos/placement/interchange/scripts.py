@@ -1,4 +1,4 @@
-"""Rules in Plasma beside an instance."""
+"""Adds the rules of a Plasma script to a problem."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def with_rules(problem: Problem, path: Path | str) -> Problem:
 
 
 def _typed(names: Collection[str]) -> dict[str, str]:
-    """For the names that a script cannot spell, those that it uses: `Shop-front` for `Shop (front)`."""
+    """Aliases for names that are not valid in Plasma: `Shop-front` for `Shop (front)`."""
     found, taken, tries = {}, set(names), Counter[str]()
     for name in names:
         if not _WORD.fullmatch(name):

@@ -1,1 +1,1 @@
-"""The loss of nodes: whether their VMs can start again on the others, and which moves would make it so."""
+"""Host failure analysis: whether VMs can fail over to the other hosts, and which migrations would help."""

@@ -1,4 +1,4 @@
-"""Losses in an exported cluster: room and rules, and also what the export says of quorum and storage."""
+"""Host failure analysis of an exported cluster: capacity, rules, quorum and storage."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from lucos.placement.losses.survival import Loss, cases_of, losses
 
 
 def exported_losses(problem: Exported, what: str) -> Iterator[Loss]:
-    """`what` is as in `cases_of`. What the export shows is an obstacle, and what it leaves open a doubt."""
+    """Analyse the failures in `what` (see `cases_of`).
+
+    Certain problems strand VMs; possible ones are doubts.
+    """
     risks, cluster = problem.risks, problem.cluster
     down, total = [name for name, node in cluster.nodes.items() if not node.online], len(cluster.nodes)
 
@@ -44,7 +47,7 @@ def exported_losses(problem: Exported, what: str) -> Iterator[Loss]:
             if (local := risks.local.get(node)) and local.zfs:
                 yield f"{node} has no shared storage, and no export shows whether ZFS replicates its disks"
         if risks.uncounted:
-            yield f"no room is kept for {listed(risks.uncounted, 5)}: the export has no size or host"
+            yield f"no capacity is reserved for {listed(risks.uncounted, 5)}: the export has no size or host"
 
     for loss in losses(problem, cases_of(cluster, what), obstacles=obstacles):
         yield replace(loss, doubts=tuple(doubts(loss.nodes)))

@@ -1,4 +1,4 @@
-"""Losses in a running LUC, from what its agent says: room and rules, and also disks and the registry."""
+"""Host failure analysis of a running cluster: capacity, rules, disk replicas and registry quorum."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ NO_RESTART = "its VE file has no restart, so it waits for its host"
 
 
 def unchecked(exposure: Exposure) -> list[str]:
-    """What `live_losses` does not judge."""
+    """Describe the risks that `live_losses` does not check."""
     silent = [f"the VMs of hosts that do not answer ({listed(exposure.absent)})"] * bool(exposure.absent)
     return ["the store's images", *silent]
 
@@ -21,7 +21,7 @@ def unchecked(exposure: Exposure) -> list[str]:
 def live_losses(
     exposure: Exposure, what: str, *, all_vms: bool = True, advised: int = ADVISED_MAX
 ) -> Iterator[Loss]:
-    """`what` is as in `cases_of`. Without `all_vms`, only those count that ask for a restart."""
+    """Analyse the failures in `what` (see `cases_of`). Without `all_vms`, ignore VMs that do not restart."""
     problem = read_problem(exposure.cluster.encode())
     vms, waiting = problem.cluster.vms, set(exposure.waiting)
     guests: dict[str | None, list[str]] = {}
@@ -30,16 +30,16 @@ def live_losses(
 
     def obstacles(nodes: tuple[str, ...]) -> dict[str, str]:
         gone, found = {*nodes, *exposure.absent}, {}
-        # The VMs that wait are in it in any case, as they take no room elsewhere.
+        # Always include the VMs that wait for their host, as they use no capacity elsewhere.
         for vm in (vm for node in nodes for vm in guests.get(node, ())):
             if vm in waiting:
                 found[vm] = NO_RESTART
             elif hosts := next(
                 (hosts for hosts in exposure.copies.get(vm, ()) if gone.issuperset(hosts)), ()
             ):
-                found[vm] = f"its newest data is only on {listed(hosts)}: no other host has a replica in step"
+                found[vm] = f"its newest data is only on {listed(hosts)}: no other host has a replica in sync"
         if exposure.keepers and 2 * len(set(exposure.keepers) - gone) <= len(exposure.keepers):
-            why = f"the registry on {listed(exposure.keepers)} loses its majority; luc recover brings it back"
+            why = f"the registry on {listed(exposure.keepers)} loses its quorum; luc recover brings it back"
             found = dict.fromkeys((vm for vm in vms if vm not in waiting and vms[vm].place), why) | found
         return found
 

@@ -1,4 +1,4 @@
-"""A cluster in which nodes are down, as a problem: their VMs are off, and are to run."""
+"""Builds the problem of restarting the VMs of failed hosts."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from lucos.placement.problem import Problem
 
 
 def victims(problem: Problem) -> dict[str, list[str]]:
-    """By node that is offline, the VMs that the cluster says run or sleep there."""
+    """The VMs that are recorded as running or sleeping on each offline host."""
     down = {name for name, node in problem.cluster.nodes.items() if not node.online}
     found: dict[str, list[str]] = {}
     for name, vm in problem.cluster.vms.items() if down else ():
@@ -24,9 +24,9 @@ def victims(problem: Problem) -> dict[str, list[str]]:
 
 
 def after_loss(problem: Problem, nodes: Collection[str], without: Container[str] = ()) -> Problem:
-    """`problem` in which these nodes are down for good. VMs that ran there are to run, but for `without`.
+    """`problem` after these hosts failed permanently. Their running VMs must restart, except `without`.
 
-    Where a rule already asks for the state of a VM or node, that counts.
+    An existing rule on the state of a VM or host takes precedence.
     """
     cluster, asked = problem.cluster, {Role.VMS: set[str](), Role.NODES: set[str]()}
     for rule in problem.constraints:

@@ -1,6 +1,7 @@
-"""Where the VMs of lost nodes can start while no other VM moves.
+"""Finds failover hosts for the VMs of failed hosts, without migrating other VMs.
 
-One assignment of the whole cluster serves all losses: each takes its VMs off, tries them, and puts them back.
+All failure cases share one assignment of the cluster. Each case removes its VMs, tries to place them, and
+restores them.
 """
 
 from __future__ import annotations
@@ -23,16 +24,16 @@ from lucos.placement.solver.heuristics.assignment import Assignment
 from lucos.placement.solver.lowering import arrays_of
 from lucos.placement.solver.reasons import name_of
 
-# Placements that the exhaustive search may try: for one loss, and for all.
+# How many placements the exhaustive search may try: per failure case, and in total.
 STEPS_MAX, STEPS_IN_ALL_MAX = 3000, 6000
-# With more VMs it is tried only while all might still fit; with more than the second, never.
+# Above FEW_VMS, the exhaustive search runs only if all VMs might fit. Above SEARCHED_VMS_MAX it never runs.
 FEW_VMS, SEARCHED_VMS_MAX = 8, 200
 
 Places = dict[int, int]
 
 
 class Fit(NamedTuple):
-    """Of so many `vms`, those that find no node, with the reason. Without `proved`, all might still fit."""
+    """The number of `vms` to restart, and why the `stranded` find no host. Unless `proved`, all might fit."""
 
     vms: int
     stranded: dict[str, str]
@@ -40,7 +41,7 @@ class Fit(NamedTuple):
 
 
 class Restarts:
-    """VMs that are to run and do not must start after every loss, too."""
+    """Tries failovers. VMs that should be running but are not must also start in every failure case."""
 
     def __init__(self, problem: Problem) -> None:
         # Rules bind the result alone: a group whose members are all lost may start anywhere.
@@ -89,11 +90,11 @@ class Restarts:
         return np.flatnonzero(state.allowed(vm) & self._has_room(vm).all(axis=1)).astype(np.int32)
 
     def _has_room(self, vm: int) -> np.ndarray:
-        """By node and resource."""
+        """Whether the VM fits, by host and resource."""
         return np.asarray(self._state.load + self._arrays.need[vm] <= self._state.room)
 
     def _greedy(self, vms: list[int], *, fullest: bool) -> Places:
-        """Puts each VM where it fits. They stay there."""
+        """Place the VMs greedily, and leave them in the assignment."""
         placed = {}
         for vm in vms:
             if len(nodes := self._options(vm)):
@@ -103,7 +104,7 @@ class Restarts:
         return placed
 
     def _better(self, vms: list[int], best: Places) -> tuple[Places, bool]:
-        """The best places that can be found, and whether it is proved that no others take all VMs."""
+        """The best placement found, and whether it is conclusive about fitting all VMs."""
         able = [vm for vm in vms if len(self._options(vm))]
         most = self._most(able)
         if len(best) < most:
@@ -117,16 +118,16 @@ class Restarts:
         return best, short or whole
 
     def _most(self, vms: list[int]) -> int:
-        """So many fit at most, by the sum of all free room."""
+        """An upper bound on the number of VMs that fit, from the total free capacity."""
         state, arrays = self._state, self._arrays
         free = (state.room - state.load)[state.online & ~arrays.closed].clip(min=0).sum(axis=0)
         return int((np.sort(arrays.need[vms], axis=0).cumsum(axis=0) <= free).all(axis=1).sum())
 
     def _search(self, vms: list[int], best: Places, most: int) -> tuple[Places, bool]:
-        """Branch and bound over all places, and whether it came to its end."""
+        """Branch and bound over all placements. Returns the best, and whether the search was complete."""
         state, placed = self._state, Places()
         steps = given = min(STEPS_MAX, self._steps_left)
-        # Without rules, nodes with equal room are alike.
+        # Without rules, hosts with equal free capacity are interchangeable.
         unruled = not state.totals and not any(state.rules_of[vm] for vm in vms)
 
         def place(at: int) -> None:
@@ -152,7 +153,7 @@ class Restarts:
         return best, steps >= 0 or len(best) >= most
 
     def _why(self, vm: int) -> str:
-        """Why a VM finds no node once the others have theirs."""
+        """Why a VM finds no host after the other VMs are placed."""
         arrays, state = self._arrays, self._state
         left, allowed = state.online & ~arrays.closed, state.allowed(vm)
         room = self._has_room(vm)
@@ -169,4 +170,4 @@ class Restarts:
             needed = amount_text(arrays.shown(int(arrays.need[vm, r]), r), arrays.resources[r])
             roomiest, most = arrays.nodes[int(free.argmax())], arrays.shown(int(free.max()), r)
             return f"it needs {needed}, and {roomiest} has the most left, {most:.10g}"
-        return f"no host has room for its {' and '.join(arrays.resources)} at once"
+        return f"no host has capacity for its {' and '.join(arrays.resources)} at once"

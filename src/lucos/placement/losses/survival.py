@@ -1,4 +1,4 @@
-"""For each loss of nodes: whether all VMs can start again, which cannot, and the moves that would help."""
+"""For each host failure: whether all VMs can fail over, which cannot, and which migrations would help."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ from lucos.placement.verification.checker import check
 
 LOSSES_MAX = 20_000
 ADVISED_MAX = 10
-"""For so many losses the moves are looked for."""
+"""The maximum number of failure cases for which migrations are suggested."""
 SITES = "site"
 
 
 class Case(NamedTuple):
-    """Nodes that are lost together."""
+    """Hosts that are lost together."""
 
     name: str
     nodes: tuple[str, ...]
@@ -44,11 +44,11 @@ class Move(msgspec.Struct, frozen=True):
 
 
 class Loss(msgspec.Struct, frozen=True):
-    """After the loss of `nodes`, so many `vms` must start again. The `stranded` cannot, for these reasons.
+    """The result of a failure of `nodes`. `vms` counts the VMs to restart; `stranded` says why some cannot.
 
-    Unless that is `proved`, there may be places for them that were not found. After the `moves`, in their
-    order, all have room. They are the `fewest` possible, or the fewest found. `remark` says more.
-    With `doubts`, the loss may not be borne even if no VM is stranded.
+    Unless the result is `proved`, the search may have missed a placement. After the migrations in `moves`, in
+    order, all VMs fit. `fewest` says that their number is proved minimal. `remark` gives details. With
+    `doubts`, the cluster may not survive the failure even if no VM is stranded.
     """
 
     name: str
@@ -67,11 +67,11 @@ class Loss(msgspec.Struct, frozen=True):
 
 
 Obstacles = Callable[[tuple[str, ...]], Mapping[str, str]]
-"""For lost nodes: the VMs that cannot start again whatever room there is, and why."""
+"""Maps failed hosts to the VMs that cannot restart regardless of capacity, each with the reason."""
 
 
 def cases_of(cluster: Cluster, what: str) -> list[Case]:
-    """`what` is a number of nodes, `site` for each site, or the names of nodes and sites, with commas."""
+    """Failure cases for `what`: a host count, `site` for each site, or comma-separated hosts and sites."""
     online = [name for name, node in cluster.nodes.items() if node.online]
     sites: dict[str, list[str]] = {}
     for name in online:
@@ -111,9 +111,9 @@ def losses(
     moving: Sequence[Constraint] = (),
     advised: int = ADVISED_MAX,
 ) -> Iterator[Loss]:
-    """What follows from each case in a valid problem. `moving` are bans that bind only migrations.
+    """Analyse each failure case of a valid problem. `moving` are bans that apply only to migrations.
 
-    Moves are looked for in the first `advised` cases that need some.
+    Migrations are suggested for the first `advised` cases that need them.
     """
     problem = _as_it_is(problem)
     restarts, cluster = Restarts(problem), problem.cluster
@@ -131,7 +131,7 @@ def losses(
 
 
 def _as_it_is(problem: Problem) -> Problem:
-    """The problem with only the rules that say where VMs may run. Nodes that are off stay off."""
+    """The problem with only the rules that say where VMs may run. Hosts that are off stay off."""
     problem = after_loss(problem, victims(problem))
     vms, rules = problem.cluster.vms, list[Constraint]()
     running = {name: vm.node for name, vm in vms.items() if vm.state in HOLDING}
@@ -155,7 +155,7 @@ def _as_it_is(problem: Problem) -> Problem:
 def _quarantined(
     rule: Constraint, running: Mapping[str, str | None], vms: tuple[str, ...]
 ) -> list[Constraint]:
-    """Those inside do not move, and restart inside. Nobody enters."""
+    """Expand a quarantine: VMs inside do not migrate, and restart inside. No other VM enters."""
     nodes, label = set(rule.nodes), rule.label or "quarantine"
     inside = tuple(vm for vm in vms if running.get(vm) in nodes)
     outside = tuple(vm for vm in vms if running.get(vm) not in nodes)
@@ -170,7 +170,7 @@ def _quarantined(
 def _advised(
     loss: Loss, problem: Problem, hindered: Mapping[str, str], moving: Sequence[Constraint], budget: Budget
 ) -> Loss:
-    """The loss with the migrations of the best plan after it, if they can be made before it."""
+    """Add the migrations of the best recovery plan to `loss`, with a remark if they cannot run in advance."""
     after = after_loss(problem, loss.nodes, hindered)
     stay = {name for name, vm in after.cluster.vms.items() if vm.state in HOLDING}
     bans = (replace(rule, vms=tuple(vm for vm in rule.vms if vm in stay)) for rule in moving)

@@ -1,6 +1,6 @@
 """A problem as arrays, for solver and planner. Indexes replace names, and integers replace amounts.
 
-Shapes: V VMs, N nodes, R resources. Amounts are scaled to integers per resource; times are ticks.
+Shapes: V VMs, N hosts, R resources. Amounts are scaled to integers per resource; times are ticks.
 """
 
 from __future__ import annotations
@@ -20,12 +20,15 @@ READY, RUNNING, SLEEPING, KILLED = 0, 1, 2, 3
 
 NOWHERE = -1
 
-# Of a tick: what calculating with floats may add to a time.
+# The tolerance for floating-point error in times, in ticks.
 ROUNDING = 1e-6
 
 
 class Arrays(msgspec.Struct, eq=False):
-    """`lowering.arrays_of` fills these. Kinds may change them only in `prepare`."""
+    """A problem as arrays, filled by `lowering.arrays_of`.
+
+    Constraint kinds may modify it only in `prepare`.
+    """
 
     problem: Problem
     resources: tuple[str, ...]
@@ -35,18 +38,18 @@ class Arrays(msgspec.Struct, eq=False):
     node_index: dict[str, int]
     vm_index: dict[str, int]
 
-    capacity: Amounts  # [N, R] what a node offers, overbooking included
+    capacity: Amounts  # [N, R] what a host offers, overbooking included
     use: Amounts  # [V, R] allocated now
     need: Amounts  # [V, R] allocated in the result, when running
-    host: Ints  # [V] node now: where it runs, or where its image sleeps; NOWHERE
+    host: Ints  # [V] host now: where it runs, or where its image sleeps; NOWHERE
     state: Ints  # [V] now
     target: Ints  # [V] in the result
-    pinned: Mask  # [V] must keep its node (paused, or under way)
+    pinned: Mask  # [V] must keep its host (paused, or under way)
 
     online: Mask  # [N] now
     node_target: Ints  # [N] in the result: 1 online, 0 offline, -1 free
-    closed: Mask  # [N] nobody runs there in the result (offline, drained)
-    barred: Mask  # [N] nobody enters, not even on the way elsewhere (drained)
+    closed: Mask  # [N] no VM runs there in the result (offline, drained)
+    barred: Mask  # [N] no VM enters, not even temporarily (drained)
 
     # Ticks of the one action a VM takes. `resume_*` depend on where it goes.
     migrate_ticks: Amounts  # [V]
@@ -54,24 +57,24 @@ class Arrays(msgspec.Struct, eq=False):
     change_ticks: Amounts  # [V] boot, suspend, shutdown or kill: what its target asks for
     resume_local_ticks: Amounts  # [V]
     resume_remote_ticks: Amounts  # [V]
-    node_ticks: Amounts  # [N] of booting it when it is offline, of shutting it down when it is online
+    node_ticks: Amounts  # [N] boot time if the host is offline, shutdown time if it is online
     horizon: int
-    # Groups that continuous rules keep together stay where they run, unless all of them may sleep on the way.
+    # Groups that continuous rules keep together stay in place, unless `naps` allows suspending all their VMs.
     naps: bool = False
     keeps_groups: bool = False
-    parts: int = 1  # ticks of one `tick_s`: more where actions take no time, which take one tick here
+    parts: int = 1  # ticks per `tick_s`; above 1 if there are zero-duration actions, which take one tick
 
     primitives: list[AnyPrimitive] = []
-    # Which rule (index) asked for something, for conflicts and reasons; absent: the problem as it is.
-    target_rules: dict[int, list[int]] = {}  # VM ->
-    need_rules: dict[tuple[int, int], list[int]] = {}  # (VM, resource) ->
-    node_rules: dict[int, list[int]] = {}  # node: online, offline, drained ->
-    capacity_rules: dict[tuple[int, int], list[int]] = {}  # (node, resource): overbooked ->
-    physical: dict[tuple[int, int], int] = {}  # (node, resource): overbooked -> what it really has
+    # The indexes of the rules behind each requirement, for conflicts and reasons. Absent: no rule changed it.
+    target_rules: dict[int, list[int]] = {}  # by VM
+    need_rules: dict[tuple[int, int], list[int]] = {}  # by (VM, resource)
+    node_rules: dict[int, list[int]] = {}  # by host that must be online, offline or drained
+    capacity_rules: dict[tuple[int, int], list[int]] = {}  # by overbooked (host, resource)
+    physical: dict[tuple[int, int], int] = {}  # physical capacity, by overbooked (host, resource)
     clashes: list[tuple[int, ...]] = []  # rules that contradict each other outright
-    # In-flight actions hold their source until then: (node, VM, ticks).
+    # In-flight actions hold their source until then: (host, VM, ticks).
     leaving: list[tuple[int, int, int]] = []
-    # What several rules share (masks of the same nodes, what runs where now): see `constraints.lowered`.
+    # Values that rules share, such as host masks and the initial usage: see `constraints.lowered`.
     cache: dict[Any, Any] = {}
 
     @property
@@ -91,15 +94,15 @@ class Arrays(msgspec.Struct, eq=False):
 
     @property
     def image_nodes(self) -> Ints:
-        """The nodes that keep the image of a VM that is suspended in the result."""
+        """The hosts that keep the image of a VM that is suspended in the result."""
         return np.asarray(self.host[(self.target == SLEEPING) & (self.host != NOWHERE)])
 
     def fullness(self, load: Amounts) -> np.ndarray:
-        """[N] the share that `load` takes of each node's fullest resource."""
+        """[N] the share that `load` takes of each host's fullest resource."""
         return np.asarray((load / np.maximum(self.capacity, 1)).max(axis=1, initial=0.0))
 
     def nodes_of(self, names: tuple[str, ...]) -> Mask:
-        """The mask of these nodes."""
+        """The mask of these hosts."""
         mask = np.zeros(len(self.nodes), dtype=np.bool_)
         mask[[self.node_index[name] for name in names]] = True
         return mask
@@ -116,7 +119,7 @@ class Arrays(msgspec.Struct, eq=False):
         return math.ceil(seconds / self.problem.durations.tick_s - ROUNDING) * self.parts
 
     def lasts(self, seconds: float) -> int:
-        """The ticks of an action that takes so long: one at least, so that who waits for it comes later."""
+        """An action's duration in ticks. It is at least 1, so that dependent actions start later."""
         return max(self.ticks(seconds), 1)
 
     def latest(self, seconds: float) -> int:
@@ -125,7 +128,7 @@ class Arrays(msgspec.Struct, eq=False):
         return whole * self.parts + self.parts - 1
 
     def seconds(self, ticks: int) -> float:
-        """A time as people see it."""
+        """Convert ticks to seconds."""
         return round(ticks // self.parts * self.problem.durations.tick_s, 9)
 
     def scaled(self, amount: float, resource: int) -> int:
@@ -138,7 +141,7 @@ class Arrays(msgspec.Struct, eq=False):
 
 
 class Target(msgspec.Struct, eq=False):
-    """What a solver decided: where each VM runs in the result, and which nodes are online.
+    """What a solver decided: where each VM runs in the result, and which hosts are online.
 
     `place[V]` is NOWHERE for VMs that do not run (a VM that goes to sleep keeps its host). `why` are reasons
     by VM index, for people.

@@ -16,18 +16,19 @@ import msgspec
 from lucos.model import Plan
 from lucos.placement.problem import Problem
 
-# How far the float of a number on paper, or of a short calculation with some, is from it.
+# The relative error of a float against the intended number, also after a short calculation.
 ULPS = 2.0**-50
-# All that is taken together in units: above, floats could not tell one unit more from rounding.
+# Limits on a resource's total in units. Above them, floats cannot distinguish one unit from rounding error.
 WHOLE_MAX, EXACT_MAX = 2.0**52, 2.0**44
-# The same with units in which limits are whole, too: only for messages and objectives.
+# The limit on the total for finer units that also make capacities whole. Only messages and objectives use
+# them.
 FINE_MAX = 2.0**32
-# Where amounts have no common unit: parts of a node's capacity that count, and all taken together in units.
+# For amounts without a common unit: the resolution of a host's capacity, and the limit on the total in units.
 PARTS, ROUGH_MAX = 2.0**30, 2.0**58
 
 
 @lru_cache(maxsize=65536)
-def on_paper(number: float) -> Fraction:
+def as_fraction(number: float) -> Fraction:
     """The simplest fraction that is written as this float: 1/3 for 0.3333333333333333."""
     exact = Fraction(number)
     if exact.denominator == 1:
@@ -46,7 +47,7 @@ def on_paper(number: float) -> Fraction:
 @lru_cache(maxsize=65536, typed=True)
 def _within(limit: float | Fraction, scale: float) -> int:
     """How many whole units there are in `limit`."""
-    exact = limit if isinstance(limit, Fraction) else on_paper(limit)
+    exact = limit if isinstance(limit, Fraction) else as_fraction(limit)
     return math.floor(exact * Fraction(scale))
 
 
@@ -60,11 +61,11 @@ class Units(msgspec.Struct, frozen=True):
         return self.slack.get(resource, 0 if resource in self.scale else 1)
 
     def whole(self, amount: float, resource: str) -> int:
-        """An amount, or a sum of some, in units."""
+        """Convert an amount, or a sum of amounts, to integer units."""
         return round(amount * self.scale.get(resource, PARTS))
 
     def most(self, limit: float | Fraction, resource: str) -> int:
-        """The most units within a limit."""
+        """The largest number of units that is within a limit."""
         return _within(limit, self.scale.get(resource, PARTS)) + self._slack(resource)
 
     def exceeds(self, amount: float, limit: float | Fraction, resource: str) -> bool:
@@ -72,7 +73,7 @@ class Units(msgspec.Struct, frozen=True):
         return self.above(amount, self.most(limit, resource), resource)
 
     def above(self, amount: float, most: int, resource: str) -> bool:
-        """Whether a sum of amounts is more than so many units."""
+        """Whether a sum of amounts exceeds `most` units."""
         return self.whole(amount, resource) > most + self._slack(resource)
 
     def shown(self, units: int, resource: str) -> float:
@@ -81,7 +82,7 @@ class Units(msgspec.Struct, frozen=True):
 
 
 def units_of(problem: Problem, plan: Plan | None = None) -> Units:
-    """The units of a problem, and of what a plan allocates beside. O(VMs + nodes + rules)."""
+    """Choose units for a problem and for the allocations of an optional plan. O(VMs + hosts + rules)."""
     demands = [vm.demand for vm in problem.cluster.vms.values()]
     capacities = [node.capacity for node in problem.cluster.nodes.values()]
     asked = _asked(problem, plan)
@@ -122,7 +123,7 @@ def _common(amounts: Iterable[float], whole_max: float, most: float, scale: int 
         units = float(amount * scale)
         if units.is_integer() or abs(units - round(units)) <= 2 * ULPS * units:
             continue
-        scale = math.lcm(scale, on_paper(amount).denominator)
+        scale = math.lcm(scale, as_fraction(amount).denominator)
         if scale > most:
             return None
     return scale

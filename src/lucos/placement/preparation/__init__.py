@@ -1,1 +1,1 @@
-"""What is checked and changed in a problem before the solver gets it."""
+"""Validates and rewrites problems before they are solved."""

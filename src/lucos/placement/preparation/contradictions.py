@@ -32,8 +32,8 @@ def named(rule: Constraint) -> str:
 def contradictions(constraints: Iterable[Constraint], cluster: Cluster) -> list[str]:
     """A message for each contradiction between hard rules; each names the rules concerned.
 
-    Names in rules that the cluster does not know are taken as they are. O(names in rules), but for the nodes
-    left to VMs, which costs the nodes of each different set of fences and bans.
+    Names in rules that the cluster does not know are taken as they are. O(names in rules), but for the hosts
+    left to VMs, which costs the hosts of each different set of fences and bans.
     """
     rules = [rule for rule in constraints if not rule.weight]
     found: list[str] = []
@@ -51,7 +51,7 @@ def _both(first: Constraint, second: Constraint, why: str) -> str:
 
 
 def _states(rules: Rules) -> Iterator[str]:
-    """A VM or node wanted in two states; more nodes wanted online than allowed."""
+    """Find VMs or hosts required in two states, and more hosts required online than allowed."""
     asking = [(rule, kind) for rule in rules if (kind := meaning_of(rule)).states and not kind.total]
     for role in (Role.VMS, Role.NODES):
         wanted: dict[str, Constraint] = {}
@@ -70,7 +70,7 @@ def _states(rules: Rules) -> Iterator[str]:
 
 
 def _meetings(rules: Rules) -> Iterator[str]:
-    """Two VMs that have to share a node and must not."""
+    """Find pairs of VMs that must both share a host and be apart."""
     gathers: defaultdict[str, list[Constraint]] = defaultdict(list)
     for rule in rules:
         for vm in rule.vms if meaning_of(rule).gathers else ():
@@ -88,7 +88,7 @@ def _meetings(rules: Rules) -> Iterator[str]:
 
 
 def _orders(rules: Rules) -> Iterator[str]:
-    """Orders that go round in a circle, or that ask for one instant and for different ones."""
+    """Find cyclic orderings, and actions that must be both simultaneous and sequential."""
     edges: dict[tuple[str, str], Constraint] = {}
     sorter: TopologicalSorter[str] = TopologicalSorter()
     for rule in rules:
@@ -122,18 +122,18 @@ def _orders(rules: Rules) -> Iterator[str]:
 
 
 def _nodes_in(rule: Constraint) -> Collection[str]:
-    """The nodes a rule names; one object for all rules that name the same."""
+    """The hosts that a rule names. Rules with equal hosts share one object."""
     return names_in(rule.nodes) if rule.nodes else group_of(rule.groups)
 
 
 class _Places:
-    """The nodes on which each VM may run, by rules that do not depend on other VMs."""
+    """The hosts on which each VM may run, by rules that do not depend on other VMs."""
 
     def __init__(self, rules: Rules, cluster: Cluster) -> None:
         self._rules = rules
         self._cluster = cluster
         self._stops, self._starts = set[str](), set[str]()
-        # Nodes that are closed to everybody, each with the first rule that closes it.
+        # Hosts that are closed to all VMs, each with the first rule that closes it.
         self._closed: dict[str, Constraint] = {}
         self._by_vm: defaultdict[str, list[Constraint]] = defaultdict(list)
         for rule in rules:
@@ -149,7 +149,7 @@ class _Places:
         self._known: dict[tuple[int, ...], tuple[frozenset[str], list[int], Iterable[Constraint]]] = {}
 
     def _left(self, vm: str) -> tuple[frozenset[str], list[Constraint]]:
-        """The nodes left to a VM, and the rules that took something away; until nothing is left."""
+        """The hosts on which a VM may run, and the rules that narrowed this set."""
         own = self._by_vm.get(vm, [])
         key = tuple(number for rule in own for number in (meaning_of(rule).excludes, id(_nodes_in(rule))))
         if key not in self._known:
@@ -175,7 +175,7 @@ class _Places:
         return vm in self._starts or (running and vm not in self._stops)
 
     def nowhere(self) -> Iterator[str]:
-        """VMs to which fences, bans and closed nodes leave no node."""
+        """VMs to which fences, bans and closed hosts leave no host."""
         told: set[tuple[int, ...]] = set()
         for vm in dict.fromkeys([*self._by_vm, *self._starts]) if self._cluster.nodes else ():
             left, rules = self._left(vm)
@@ -185,7 +185,7 @@ class _Places:
                 yield f"{' and '.join(map(named, rules))} leave {vm} no node to run on"
 
     def rooted(self) -> Iterator[str]:
-        """VMs that must stay on a node where they may not be."""
+        """VMs that must stay on a host where they may not be."""
         for rule in self._rules:
             for vm in self._pinned(rule) if meaning_of(rule).pins else ():
                 now = self._cluster.vms.get(vm)
@@ -208,7 +208,7 @@ class _Places:
                 yield _both(stay, rule, why)
 
     def crowded(self) -> Iterator[str]:
-        """Spreads of more running VMs than the nodes that are left to them."""
+        """Find spread rules with more running VMs than allowed hosts."""
         for rule in self._rules:
             if meaning_of(rule).separates:
                 running = [vm for vm in rule.vms if self._runs(vm)]

@@ -1,6 +1,6 @@
-"""Lifts the limit that nodes set on one resource, for plans that have to exist when it is short.
+"""Lifts the hosts' capacity limit on one resource, so that a plan exists even during a shortage.
 
-All rules hold as before, also those about that resource. The solver spreads the shortage (`Problem.nominal`).
+All rules still hold, including rules on that resource. The solver spreads the shortage (`Problem.nominal`).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ FREE_MAX = 64
 
 
 def forbids_overload(rule: Constraint, resource: str, node: str, guests: Container[str]) -> bool:
-    """Whether `rule` holds `node`, with these VMs on it, to what it offers of `resource`."""
+    """Whether `rule` forbids exceeding the capacity of `resource` on `node`, which runs `guests`."""
     kind = meaning_of(rule)
     if rule.weight or not kind.room or rule.resource != resource:
         return False
@@ -32,9 +32,9 @@ def forbids_overload(rule: Constraint, resource: str, node: str, guests: Contain
 
 
 def with_overload(problem: Problem, resource: str, preserved: Collection[str]) -> Problem:
-    """`problem` in which nodes take any amount of `resource`, unless a rule or a `preserved` VM is there.
+    """`problem` in which hosts take any amount of `resource`, unless a rule or a `preserved` VM is there.
 
-    No VM has to leave a node for lack of `resource`.
+    No VM has to leave a host for lack of `resource`.
     """
     cluster, ratios = problem.cluster, ratios_of(problem)
     loads = loads_after(cluster, Plan(), resource)
@@ -55,7 +55,7 @@ def with_overload(problem: Problem, resource: str, preserved: Collection[str]) -
     capacities = {n: {**cluster.nodes[n].capacity, resource: least(n) if n in firm else ample} for n in has}
     demands = {name: dict(vm.demand) for name, vm in cluster.vms.items()}
     for vm in free:
-        # A copy of the resource, with a surplus on each node that only this VM uses up.
+        # A copy of the resource, with a surplus on each host that only this VM uses up.
         copy = f"{resource} to preserve {vm}"
         for node, capacity in capacities.items():
             capacity[copy] = round(ample + ratio[node] * (least(node) if node == homes[vm] else has[node]), 1)
@@ -72,7 +72,7 @@ def with_overload(problem: Problem, resource: str, preserved: Collection[str]) -
 
 
 def loads_after(cluster: Cluster, plan: Plan, resource: str) -> dict[str, float]:
-    """What the VMs of each node want of `resource` once `plan` has been carried out."""
+    """Each host's demand for `resource` after `plan`."""
     where = {name: vm.node for name, vm in cluster.vms.items() if vm.node and vm.state in HOLDING}
     for step in plan.actions:
         match step.action:
@@ -89,7 +89,7 @@ def loads_after(cluster: Cluster, plan: Plan, resource: str) -> dict[str, float]
 
 
 def overloads(problem: Problem, plan: Plan, cpu: str) -> tuple[Overload, ...]:
-    """The nodes whose load of the resource `cpu` the plan raises beyond the nominal amount."""
+    """The hosts whose load of the resource `cpu` the plan raises beyond the nominal amount."""
     before, after = (loads_after(problem.cluster, each, cpu) for each in (Plan(), plan))
     grown = ((node, has) for node, has in problem.nominal.get(cpu, {}).items() if after[node] > before[node])
     return tuple(over for node, has in grown if (over := overload_of(node, after[node], has)))

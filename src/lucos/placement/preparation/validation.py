@@ -39,7 +39,7 @@ _WORDS = {
 def validate(problem: Problem) -> None:
     """Raise `InputError` with all that is wrong (the first `FAULTS_MAX`), naming the objects at fault.
 
-    O(VMs + nodes + names in rules); sets of names that several rules share are looked at once.
+    O(VMs + hosts + names in rules); sets of names that several rules share are looked at once.
     """
     found = _faults(problem)
     shown = [one_line(fault) for fault in islice(found, FAULTS_MAX)]
@@ -61,7 +61,7 @@ def _faults(problem: Problem) -> Iterator[str]:
 
 
 def _bad(amounts: Collection[float]) -> bool:
-    """Whether an amount is negative, infinite or no number (which only the sum tells)."""
+    """Whether any amount is negative, infinite or NaN. Only the sum reveals a NaN."""
     return bool(amounts) and not (min(amounts) >= 0 and sum(amounts) < math.inf)
 
 
@@ -138,7 +138,7 @@ def _vms(cluster: Cluster) -> Iterator[str]:
 
 
 def _place(vm: Vm, nodes: dict[str, Node]) -> str:
-    """What is wrong with where the VM is; empty when nothing is."""
+    """The error in a VM's location; "" if it is valid."""
     if vm.state in HOLDING or vm.state is VmState.SLEEPING:
         if vm.node is None:
             return f"is {vm.state} on no node"
@@ -210,7 +210,7 @@ class _Rules:
         self._resources = {name for node in cluster.nodes.values() for name in node.capacity}
         self._resources |= {name for vm in cluster.vms.values() for name in vm.demand}
         self._shapes: set[tuple[object, ...]] = set()
-        # By identity, for tuples that rules share (kept, so that it stays theirs), and by content.
+        # Validated tuples, by identity (a reference is kept so that the id is not reused) and by content.
         self._seen: dict[tuple[str, int], object] = {}
         self._equal: set[tuple[str, object]] = set()
 

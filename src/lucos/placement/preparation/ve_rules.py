@@ -1,6 +1,6 @@
-"""Restricts rules about nodes to one VE's VMs, so that they do not bind other VEs.
+"""Restricts rules about hosts to one VE's VMs, so that they do not bind other VEs.
 
-The solver applies such rules to all VMs. So each node gets plenty of an extra resource that only the rule's
+The solver applies such rules to all VMs. So each host gets plenty of an extra resource that only the rule's
 VMs use, and the rewritten rule limits that resource.
 """
 
@@ -15,12 +15,12 @@ from lucos.placement.cluster import Cluster
 from lucos.placement.constraints import meaning_of
 from lucos.placement.moment import Moment, guests_of
 
-# So much more than VMs take: it makes no node look full.
+# The ratio of the extra resource's capacity to its demand. It is large so that no host looks full.
 _PLENTY = 1000.0
 
 
 class Owned:
-    """Rewrites such rules for the solver. `cluster` gains the extra resources."""
+    """Rewrites a VE's host rules for the solver. `cluster` gains the extra resources."""
 
     def __init__(self, cluster: Cluster, now: Moment) -> None:
         self.cluster = cluster
@@ -39,7 +39,7 @@ class Owned:
         return (self._limit(rule, rule.nodes, rule.resource, rule.amount),)
 
     def _limit(self, rule: Constraint, nodes: tuple[str, ...], resource: str, amount: float) -> Constraint:
-        """What the VMs of `rule` take on these nodes together, or their number, is at most `amount`."""
+        """A rule that limits the total usage, or the number, of the rule's VMs on these hosts to `amount`."""
         return msgspec.structs.replace(
             rule,
             kind="resourceCapacity",
@@ -50,7 +50,7 @@ class Owned:
         )
 
     def _resource(self, base: str, vms: tuple[str, ...]) -> str:
-        """The resource that only these VMs take: as much as of `base`, or 1 each."""
+        """An extra resource that only these VMs use. Each VM's demand equals its demand for `base`, or 1."""
         if (base, vms) in self._resources:
             return self._resources[base, vms]
         # Small letters: the solver takes the first resource that has "cpu" in its name for the processor.
@@ -80,7 +80,9 @@ class Owned:
             yield msgspec.structs.replace(rule, kind="ban", vms=outside)
 
     def _headroom(self, rule: Constraint) -> Iterator[Constraint]:
-        """Its VMs may take what they have of a node, and what is free there beyond the headroom."""
+        """Limit the rule's VMs to their current usage of each host, plus the free capacity beyond the
+        headroom.
+        """
         for node in rule.nodes:
             used, own = (
                 sum(self._now.allocated(vm, rule.resource, node) for vm in guests)

@@ -1,4 +1,4 @@
-"""Lower bounds on a plan's cost, from the load that must leave each node."""
+"""Lower bounds on a plan's cost, from the load that must leave each host."""
 
 from __future__ import annotations
 
@@ -12,35 +12,35 @@ from lucos.placement.problem import Objective
 from lucos.placement.solver.covers import Cover, cheapest
 from lucos.placement.solver.heuristics.assignment import Assignment, usable_amounts
 
-# In one cost for all objectives a move counts one, the second objective this much, the first so much more.
+# Weights of the second and first objectives in the combined cost. Each migration also adds 1.
 SECOND = 1 << 12
 FIRST = 1 << 40
-# Costs above which the first objective stands alone, so that sums stay within 63 bits.
+# Above this cost the second objective is dropped, so that sums stay within 63 bits.
 ALONE = 1 << 12
 
 
 class Leavers(msgspec.Struct, frozen=True):
-    """VMs that must leave (`forced`), and the cheapest set that ends what is wrong on each other node."""
+    """The VMs that must leave (`forced`), and per host the cheapest set that fixes the other violations."""
 
     forced: Ints
     covers: tuple[tuple[int, Ints, Cover], ...]
-    """(node, its movable VMs, which of them by position)"""
+    """(host, its movable VMs, the cover as positions among these VMs)"""
 
     @property
     def chosen(self) -> list[int]:
-        """All VMs to move, those of covers that exist."""
+        """All VMs to migrate: the forced VMs, and the VMs of each feasible cover."""
         picked = [int(vms[i]) for _, vms, cover in self.covers for i in cover.chosen or ()]
         return [*(int(vm) for vm in self.forced), *picked]
 
 
 def stay_ticks(arrays: Arrays) -> Amounts:
-    """[V] of re-allocating a VM in place, 0 when nothing changes."""
+    """[V] ticks to resize a VM in place; 0 if its allocation does not change."""
     grows = (arrays.need != arrays.use).any(axis=1)
     return np.where(grows, arrays.allocate_ticks, 0)
 
 
 def move_cost(objective: Objective, arrays: Arrays) -> Amounts:
-    """[V] what moving a running VM costs more than leaving it, at least, in units of the objective."""
+    """[V] the minimum extra cost of migrating each running VM, in units of the objective."""
     match objective:
         case Objective.MIGRATIONS:
             return np.ones(len(arrays.vms), np.int64)
@@ -53,9 +53,10 @@ def move_cost(objective: Objective, arrays: Arrays) -> Amounts:
 
 
 class Costs(msgspec.Struct, frozen=True, eq=False):
-    """[V] what moves cost by all objectives in one number, and the first that moves cost with its unit in it.
+    """[V] migration costs that combine the objectives into one number.
 
-    A set that is cheapest by this number is also cheapest by that objective alone.
+    `objective` is the first objective that migrations affect, and `unit` is its weight. A set that is
+    cheapest by the combined cost is also cheapest by that objective alone.
     """
 
     amounts: Amounts
@@ -75,7 +76,7 @@ def costs_of(arrays: Arrays) -> Costs:
 
 
 def static_mask(arrays: Arrays, rules: list[Allow], online: Mask) -> Mask:
-    """[N] nodes that its Allow rules leave a VM."""
+    """[N] the usable hosts that these Allow rules permit."""
     mask = online & ~arrays.closed
     for rule in rules:
         mask &= rule.nodes
@@ -83,7 +84,7 @@ def static_mask(arrays: Arrays, rules: list[Allow], online: Mask) -> Mask:
 
 
 def leavers(state: Assignment, cost: Amounts, unit: int = 1) -> Leavers:
-    """What must leave where it is, given where all is now."""
+    """The VMs that must leave their hosts in the current assignment."""
     arrays, place = state.arrays, state.place
     forced = np.zeros(len(arrays.vms), dtype=np.bool_)
     there = np.flatnonzero(place >= 0)
@@ -106,7 +107,7 @@ def leavers(state: Assignment, cost: Amounts, unit: int = 1) -> Leavers:
 def _cover(
     state: Assignment, node: int, load: Amounts, costs: tuple[Amounts, int], forced: Mask, rules: list[Apart]
 ) -> tuple[int, Ints, Cover]:
-    """The cheapest set to leave one node, what must leave because another cannot included."""
+    """The cheapest set of VMs to leave one host, including VMs that conflict with an immovable VM."""
     arrays = state.arrays
     cost, unit = costs
     here = [vm for vm in state.guests[node] if not forced[vm]]
@@ -151,7 +152,7 @@ def _can_leave(state: Assignment, vm: int, node: int) -> bool:
 
 
 def lower_bound(objective: Objective, start: Assignment, costs: Costs, found: Leavers) -> int:
-    """No result costs less than this. `found` are the leavers of the start by `costs`."""
+    """A lower bound on the objective. `found` is the result of `leavers` for `start` and `costs`."""
     arrays = start.arrays
     if objective is Objective.NODES_USED:
         return nodes_needed(arrays)
@@ -176,7 +177,7 @@ def _resumes(arrays: Arrays) -> Mask:
 
 
 def _changes(arrays: Arrays) -> Mask:
-    """[V] of another state in the result, resumes aside."""
+    """[V] whether the VM changes state, other than by resuming."""
     return np.asarray((arrays.target != arrays.state) & ~_resumes(arrays))
 
 
@@ -205,7 +206,7 @@ def _longest(state: Assignment) -> int:
 
 
 def nodes_needed(arrays: Arrays) -> int:
-    """The largest nodes that together offer what is needed, the worst resource deciding."""
+    """A lower bound on the number of hosts used, from the largest hosts and the scarcest resource."""
     needed = arrays.need[arrays.target == RUNNING].sum(axis=0)
     offered = -np.sort(-usable_amounts(arrays), axis=0)
     counts = [
@@ -215,13 +216,13 @@ def nodes_needed(arrays: Arrays) -> int:
 
 
 def _idle_power(arrays: Arrays) -> int:
-    """Milliwatts of as many idle nodes as are needed, the thriftiest."""
+    """A lower bound on power in milliwatts: the idle power of the fewest, most efficient hosts."""
     idle = sorted(0 if table is None else int(table.min()) for table in milliwatts(arrays))
     return sum(idle[: nodes_needed(arrays)])
 
 
 def busy_ticks(arrays: Arrays, where: Ints) -> int:
-    """What the actions of a result take together, node boots and shutdowns aside."""
+    """The total duration of the VM actions for a placement. Host boots and shutdowns are excluded."""
     stays = arrays.runs & arrays.runs_now
     moved = stays & (where != arrays.host)
     resumes = _resumes(arrays)

@@ -1,7 +1,7 @@
-"""Which VMs should leave a node: the cheapest set whose departure ends what is wrong there, and a bound.
+"""Finds a cover: the cheapest set of VMs whose departure fixes a host's violations, with a lower bound.
 
-Small nodes are solved exactly by trying all subsets at once; on larger ones one or two VMs are tried exactly,
-more by a greedy cover. The bound holds whatever happens elsewhere, so that bounds of nodes add up.
+Hosts with few VMs are solved exactly by trying all subsets at once. Otherwise single VMs and pairs are tried
+exactly, and larger sets greedily. The bound is independent of other hosts, so the bounds add up.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ import numpy as np
 
 from lucos.placement.primitives import Amounts, Mask
 
-# Nodes with at most this many movable VMs are solved exactly: 2 ** 12 subsets.
+# Hosts with at most this many movable VMs are solved exactly: 2 ** 12 subsets.
 EXACT_MAX = 12
 PAIRS_MAX = 400
 
 
 class Cover(msgspec.Struct, frozen=True):
-    """VMs (positions in the input) to leave, their cost, and what any set costs; None: no set will do."""
+    """The VMs to migrate (input positions; None if no set works), their cost, and a lower bound."""
 
     chosen: tuple[int, ...] | None
     cost: int
@@ -35,11 +35,11 @@ def _subsets(count: int) -> np.ndarray:
 def cheapest(
     cost: Amounts, sizes: Amounts, excess: Amounts, clashes: list[list[np.ndarray]], unit: int = 1
 ) -> Cover:
-    """The cheapest set of VMs whose sizes together reach `excess` and whose departure ends the clashes.
+    """The cheapest set of VMs whose total size reaches `excess` and whose departure resolves the clashes.
 
-    cost[m] >= 0, sizes[m, R], excess[R]; a clash is a list of sides (positions), of which at most one may
-    stay. Among sets of equal cost the fewest VMs, then the smallest, since these find a place easily. `unit`:
-    what is below it in costs only decides between equals, and bounds leave it out.
+    cost[m] >= 0, sizes[m, R], excess[R]. A clash is a list of sides (positions), of which at most one may
+    stay. Ties prefer the fewest VMs, then the smallest, which are easy to place. Cost differences below
+    `unit` only break ties, and bounds ignore them.
     """
     wanted = excess > 0
     if not wanted.any() and not clashes:
@@ -55,7 +55,7 @@ def cheapest(
 
 
 def _alone(cost: Amounts, sizes: Amounts, excess: Amounts, weight: np.ndarray) -> int | None:
-    """A VM that covers the excess for no more than any two cost; None when there is none."""
+    """A single VM that covers the excess and costs no more than any two VMs; None if there is none."""
     enough = np.flatnonzero((sizes >= excess).all(axis=1))
     if not len(enough):
         return None
@@ -116,7 +116,7 @@ def _end_clashes(cost: Amounts, clashes: list[list[np.ndarray]]) -> tuple[int, .
 
 
 def _pick(cost: Amounts, sizes: Amounts, excess: Amounts, weight: np.ndarray) -> list[int] | None:
-    """One VM, or two, that cover the excess at the least cost; else a greedy cover without what is spare."""
+    """The cheapest VM or pair that covers the excess; otherwise a greedy cover without redundant VMs."""
     options: list[tuple[int, float, list[int]]] = []
     single = np.flatnonzero(np.all(sizes >= excess, axis=1))
     if len(single):
@@ -154,7 +154,7 @@ def _greedy(cost: Amounts, sizes: Amounts, excess: Amounts) -> list[int] | None:
 
 
 def _bound(cost: Amounts, sizes: Amounts, excess: Amounts) -> int:
-    """The fractional cover of one resource, the worst of all, rounded up to what costs can add up to."""
+    """The largest fractional-cover bound of any resource, rounded up to a multiple of the costs' GCD."""
     bound, step = 0, max(int(np.gcd.reduce(cost)), 1)
     for r, wanted in enumerate(excess):
         size = sizes[:, r]

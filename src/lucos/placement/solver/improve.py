@@ -1,8 +1,8 @@
-"""Improves on repair with exact models: of the whole of a small problem, of neighbourhoods of a large one.
+"""Improves on repair with exact models: of a whole small problem, or of neighbourhoods of a large one.
 
-A neighbourhood is a few nodes, the VMs on them now or in the best result, and these nodes as destinations;
-what is outside is constant, so that every rule is supported. Neighbourhoods that share no node are solved in
-parallel and taken over one after the other, each only if the whole still holds.
+A neighbourhood is a few hosts, with the VMs that are on them now or in the best result. Everything else is
+fixed, so every rule is supported. Disjoint neighbourhoods are solved in parallel. Their results are merged
+one by one, each only if the whole placement stays valid.
 """
 
 from __future__ import annotations
@@ -39,37 +39,37 @@ from lucos.placement.solver.reasons import add_reasons
 from lucos.placement.solver.satisfaction import holds
 from lucos.placement.solver.search import JOINT_MAX, Search
 
-# VMs times nodes up to which one model places all VMs.
+# VMs times hosts up to which one model places all VMs.
 WHOLE_MAX = 60_000
 # Rounds without progress after which the search for a better plan ends.
 STALE_MAX = 6
-# Results whose actions wait for each other that are set aside before giving up.
+# How many placements with deadlocked actions are excluded before giving up.
 TARGETS_MAX = 40
-# Work and nodes of one neighbourhood.
+# The work budget of one neighbourhood.
 CHUNK = 0.4
-# Work that making the model of one is charged.
-BUILDING = 0.02
+# The work charged for building a neighbourhood's model.
+BUILD_WORK = 0.02
 NODES_PER_CHUNK = 16
 VMS_PER_CHUNK = 300
-# Contradictions among rules that are named when nothing was found.
+# The maximum number of contradictions to report when no plan was found.
 REASONS_MAX = 4
-# VMs times nodes beyond which no model of everything is built.
+# VMs times hosts above which no model of the whole problem is built.
 MODEL_MAX = 1_000_000
-# Work of the model of everything, where it is small enough.
+# The work budget for the model of the whole problem.
 WHOLE_WORK = 2.0
-# Work of the joint model.
+# The work budget for the joint model of placement and schedule.
 JOINT_WORK = 2.0
-# The same where some actions take no time and others cross a network: a unit then takes up to ten seconds.
+# The joint model's budget with zero-duration actions and a network. A unit then takes up to ten seconds.
 INSTANTS_WORK = 0.4
-# With a budget below this, the search for a minimal core ends after so many questions.
+# With a budget below this, the search for a minimal core stops after QUESTIONS_MAX feasibility checks.
 EXPLAINED_WORK = 1.0
-QUESTIONS_MAX = 4
-# Work of one question whether a subset of the rules can hold.
-QUESTION = 1.0
+FEASIBILITY_CHECKS_MAX = 4
+# The work budget for one feasibility check of a subset of the rules.
+FEASIBILITY_WORK = 1.0
 
 
 def prove_or_improve(search: Search) -> Solution:
-    """The best answer that the rest of the budget buys."""
+    """Spend the remaining budget on improving the plan, or on proving optimality or infeasibility."""
     at_s = now_s()
     try:
         return _answer(search)
@@ -100,7 +100,7 @@ def _answer(search: Search) -> Solution:
 
 
 def _better(search: Search) -> bool:
-    """Neighbourhoods and models of everything in turn, these with ever more work; True when it is proved."""
+    """Alternate neighbourhood search and whole models with growing budgets. True if proved optimal."""
     scope, rng, work = Scope(search.arrays), np.random.default_rng(search.meter.seed), WHOLE_WORK
     while not search.finished:
         _improve(search, scope, rng)
@@ -135,7 +135,7 @@ def _joint(search: Search) -> Status:
 
 
 def _whole(search: Search, work: float) -> bool:
-    """All VMs in one model without time: what no plan can be better than. True when a plan is as good."""
+    """Solve all VMs in one untimed model, for lower bounds. True if a plan is proved optimal."""
     result = _place_all(search, work)
     search.hopeless = result.status is Status.INFEASIBLE
     if result.target is None:
@@ -181,13 +181,13 @@ def _limits(search: Search) -> dict[Objective, int]:
 
 
 def _effort(search: Search, work: float | None) -> Effort:
-    """What is left, at most `work`."""
+    """The remaining budget, capped at `work`."""
     left = [w for w in (search.meter.work, work) if w is not None]
     return Effort(search.meter.time_s, min(left, default=None), search.meter.seed)
 
 
 def _find(search: Search) -> Solution | None:
-    """A first plan by models of growing neighbourhoods; a solution when there is or was found none."""
+    """Find a first plan with growing neighbourhoods. Returns None on success, else the failure to report."""
     arrays = search.arrays
     forbidden: list[dict[int, int]] = []
     waits: list[Deadlock] = []
@@ -199,7 +199,7 @@ def _find(search: Search) -> Solution | None:
         while not search.meter.over and len(forbidden) < TARGETS_MAX:
             result = _place_part(search, nodes, repaired, forbidden)
             status = result.status
-            search.meter.spend(result.work + BUILDING)
+            search.meter.spend(result.work + BUILD_WORK)
             if result.target is None:
                 break
             if search.offer(result.target) and search.best is not None and search.best.direct:
@@ -222,7 +222,7 @@ def _find(search: Search) -> Solution | None:
 
 
 def _no_plan(search: Search, waits: list[Deadlock], results: int) -> Solution:
-    """Every result was looked at: there is none, or none can be reached."""
+    """The failure after an exhaustive search: no valid placement exists, or none can be reached."""
     if not results:
         return infeasible(search.problem, conflict(search.problem, _asked(search)))
     never = len(waits) == results and all(wait.proved for wait in waits)
@@ -232,11 +232,11 @@ def _no_plan(search: Search, waits: list[Deadlock], results: int) -> Solution:
 
 
 def _asked(search: Search) -> Feasible:
-    """`_can_hold` for as many questions as the budget pays; then the core may be larger than it must be."""
+    """`_can_hold`, with limited calls under a small budget. The core may then not be minimal."""
     meter = search.meter
     if meter.work is None or meter.given >= EXPLAINED_WORK:
         return _can_hold
-    left = QUESTIONS_MAX
+    left = FEASIBILITY_CHECKS_MAX
 
     def can_hold(problem: Problem) -> bool | None:
         nonlocal left
@@ -254,12 +254,12 @@ def _can_hold(problem: Problem) -> bool | None:
     state = Assignment(arrays)
     if not repair(state, np.ones(len(arrays.vms), np.int64)) and state.sound():
         return True
-    result = place(arrays, objective=(), effort=Effort(work=QUESTION))
+    result = place(arrays, objective=(), effort=Effort(work=FEASIBILITY_WORK))
     return None if result.status is Status.UNKNOWN else result.target is not None
 
 
 Repaired = tuple[Assignment, list[int]]
-"""What repair made of the start, and the VMs that it could not place."""
+"""The assignment after repair, and the VMs that repair could not place."""
 
 
 def _repaired(search: Search) -> Repaired:
@@ -268,7 +268,7 @@ def _repaired(search: Search) -> Repaired:
 
 
 def _growing(search: Search, repaired: Repaired | None) -> Iterator[Ints | None]:
-    """Ever more nodes around what repair could not place, then None for all of them."""
+    """Growing sets of hosts around the VMs that repair could not place; finally None for all hosts."""
     arrays = search.arrays
     if repaired is not None:
         state, stuck = repaired
@@ -306,7 +306,7 @@ def _place_part(
 def _around(
     arrays: Arrays, now: Target, nodes: Ints, also: list[int] | None = None
 ) -> tuple[Ints, list[Ints]]:
-    """The VMs on these nodes, now or when the plan begins, and where each may go."""
+    """The VMs on these hosts, now or when the plan begins, and where each may go."""
     runs = arrays.target == RUNNING
     started = arrays.place_now
     near = np.flatnonzero(runs & (np.isin(now.place, nodes) | np.isin(started, nodes)))
@@ -330,7 +330,7 @@ def _improve(search: Search, scope: Scope, rng: np.random.Generator) -> None:
 
 
 def _round(search: Search, scope: Scope, rng: np.random.Generator) -> bool:
-    """Neighbourhoods side by side; True when one of them made the plan better."""
+    """Solve neighbourhoods in parallel. True if any improved the plan."""
     assert search.best is not None
     start = search.best.target
     parts = _neighbourhoods(search, rng)
@@ -357,14 +357,14 @@ def _round(search: Search, scope: Scope, rng: np.random.Generator) -> bool:
         results = list(pool.map(solved, parts))
     better = False
     for result in results:
-        search.meter.spend(result.work + BUILDING)
+        search.meter.spend(result.work + BUILD_WORK)
         if result.target is not None:
             better |= search.offer(_merged(search.arrays, start, result.target, search.best.target))
     return better
 
 
 def _merged(arrays: Arrays, start: Target, found: Target, best: Target) -> Target:
-    """What a neighbourhood changed, upon the best so far; as found when the two together break a rule."""
+    """Apply a neighbourhood's changes to the best placement. Returns `found` if the merge is invalid."""
     changed = found.place != start.place
     place_ = np.where(changed, found.place, best.place).astype(np.int32)
     online = np.where(found.online != start.online, found.online, best.online)
@@ -375,7 +375,7 @@ def _merged(arrays: Arrays, start: Target, found: Target, best: Target) -> Targe
 
 
 def _neighbourhoods(search: Search, rng: np.random.Generator) -> list[Ints]:
-    """Disjoint sets of nodes: half of each where VMs move or loads are extreme, the rest at random."""
+    """Disjoint sets of hosts: half of each where VMs move or loads are extreme, the rest at random."""
     assert search.best is not None
     arrays, target = search.arrays, search.best.target
     usable = np.flatnonzero((target.online | (arrays.node_target == -1)) & ~arrays.closed)

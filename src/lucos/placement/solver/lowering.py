@@ -44,7 +44,7 @@ PARTS_MAX = 1000
 
 
 def arrays_of(problem: Problem, *, naps: bool = False) -> Arrays:
-    """The arrays of a valid problem (see `validation.validate`). O(VMs + nodes + rules).
+    """The arrays of a valid problem (see `validation.validate`). O(VMs + hosts + rules).
 
     With `naps`, whole groups may be suspended and resumed elsewhere.
     """
@@ -61,9 +61,9 @@ def arrays_of(problem: Problem, *, naps: bool = False) -> Arrays:
     use = np.rint(used * [units.scale[r] for r in resources]).astype(np.int64)
     state = ints([_STATES[vm.state] for vm in vms])
     ticks, node_ticks = _vm_ticks(problem, vms), _node_ticks(problem, nodes)
-    # A node whose images are read goes off at a later instant, whatever reading takes.
+    # A remote resume takes at least one tick, so that its source host shuts down strictly later.
     ticks[:, 3] = np.maximum(ticks[:, 3], 1)
-    # More parts than actions wait for each other at one instant.
+    # Subdivide a tick into more parts than the longest chain of zero-duration actions.
     parts = 1 if ticks.all() and node_ticks.all() else min(len(vms) + len(nodes) + 1, PARTS_MAX)
     ticks, node_ticks = (np.maximum(durations * parts, 1) for durations in (ticks, node_ticks))
     arrays = Arrays(
@@ -113,7 +113,7 @@ def _table(rows: Iterable[dict[str, float]], resources: tuple[str, ...], count: 
 
 
 def _capacities(offered: np.ndarray, resources: tuple[str, ...], units: Units) -> Amounts:
-    """What nodes offer, in units; equal amounts are looked at once."""
+    """Host capacities in integer units. Each distinct amount is converted once."""
     table = np.zeros(offered.shape, dtype=np.int64)
     for column, resource in enumerate(resources):
         amounts = offered[:, column].tolist()
@@ -127,7 +127,7 @@ def _ticks(problem: Problem, seconds: float) -> int:
 
 
 def _vm_ticks(problem: Problem, vms: list[Vm]) -> Amounts:
-    """[V, kinds of `_KINDS`]; VMs that are alike in what decides are computed once."""
+    """[V, kinds of `_KINDS`] action durations in ticks. VMs with equal inputs are computed once."""
     durations, network = problem.durations, problem.cluster.network
     known: dict[object, list[int]] = {}
     rows = []
@@ -135,7 +135,7 @@ def _vm_ticks(problem: Problem, vms: list[Vm]) -> Amounts:
         own = tuple(vm.durations_s.items()) if vm.durations_s else ()
         copied = None
         if network is not None and vm.memory_used_mib and "migrate" not in vm.durations_s:
-            # At best; the planner knows what bandwidth there is.
+            # A lower bound. The planner knows the available bandwidth.
             copied = best_copy_s(vm, network)
         key = (own, vm.demand.get(durations.memory, 0.0), copied)
         row = known.get(key)
@@ -154,7 +154,7 @@ def _node_ticks(problem: Problem, nodes: list[Node]) -> Amounts:
 
 
 def _add_ongoing(arrays: Arrays) -> None:
-    """What is under way counts where it leads, and holds what it leaves until it ends."""
+    """Apply ongoing actions. A VM counts on its destination, and on its source until the action ends."""
     for step in arrays.problem.ongoing:
         action = step.action
         if isinstance(action, BootNode | ShutdownNode):

@@ -15,7 +15,7 @@ from lucos.placement.solver.bounds import static_mask
 from lucos.placement.solver.heuristics.assignment import Assignment
 from lucos.placement.solver.satisfaction import holds, total_on
 
-# Rules and VMs named in one reason.
+# The maximum number of rules or VMs that one reason names.
 NAMED_MAX = 2
 
 
@@ -71,7 +71,7 @@ class _Reasons:
             self.newcomers[int(target.place[vm])] = int(vm)
 
     def wanted(self, vm: int) -> str:
-        """Which rules ask for the state it will have."""
+        """Name the rules that request the VM's final state."""
         rules = [self.rules[i] for i in self.arrays.target_rules.get(vm, ())]
         named = [name_of(rule) for rule in rules if rule.label != UNNAMED][:NAMED_MAX]
         return f"asked for by {', '.join(named)}" if named else "" if rules else "waits to run"
@@ -81,7 +81,7 @@ class _Reasons:
         return f"asked for by {name_of(self.rules[self.arrays.need_rules[vm, resource][-1]])}"
 
     def why_it_goes(self, vm: int) -> str:
-        """What would be wrong in the result if it had stayed where it was."""
+        """Why the VM starts or migrates: the violation that would result if it stayed."""
         arrays = self.arrays
         if arrays.state[vm] != RUNNING:
             return self.wanted(vm)
@@ -105,7 +105,7 @@ class _Reasons:
         return self._aim()
 
     def _lack(self, vm: int, node: int) -> str:
-        """The node has no room for it any more: since it was full at first, or for a newcomer."""
+        """Explain a lack of capacity on the VM's host, from overload or an arriving VM; otherwise ""."""
         arrays, name = self.arrays, self.arrays.nodes[node]
         room = (self.start.room if node in self.newcomers else self.start.capacity)[node]
         short = (self.after[node] + arrays.need[vm] > np.minimum(room, arrays.capacity[node])) & (
@@ -128,7 +128,7 @@ class _Reasons:
         return ""
 
     def _rule(self, vm: int, node: int) -> str:
-        """A rule that would be broken."""
+        """Name a rule that would be broken if the VM stayed on `node`; "" if there is none."""
         arrays, start = self.arrays, self.start
         place = self.target.place.copy()
         place[vm] = node
@@ -157,20 +157,23 @@ class _Reasons:
         return ""
 
     def _total(self, rule: Total) -> int:
-        """What the rule limits, as it is in the result."""
+        """The usage that counts against a Total's limit in the result, cached."""
         if id(rule) not in self._sums:
             self._sums[id(rule)] = total_on(rule, self.arrays, self.target.place)
         return self._sums[id(rule)]
 
     def _aim(self) -> str:
-        """The objective that moves can make better; others are best when nothing moves."""
+        """Name the objective that migrations can improve.
+
+        The other objectives are best without migrations.
+        """
         for objective in objectives_of(self.arrays.problem):
             if objective in (Objective.BALANCE, Objective.ENERGY, Objective.NODES_USED):
                 return f"for a lower {objective.replace('_', ' ')}"
         return "no plan was found without this move"
 
     def why_there(self, vm: int) -> str:
-        """How the chosen node ranks among those that the rules leave."""
+        """How the chosen host ranks among those that the rules leave."""
         arrays, node = self.arrays, int(self.target.place[vm])
         rules = [rule for rule in self.start.rules_of[vm] if isinstance(rule, Allow)]
         mask = static_mask(arrays, rules, self.target.online)
@@ -178,7 +181,7 @@ class _Reasons:
             mask[arrays.host[vm]] = False
         asked = [self.rules[rule.rule] for rule in rules if rule.rule >= 0]
         if any(rule.label == UNNAMED for rule in asked):
-            return ""  # the node was asked for, too
+            return ""  # the host was asked for, too
         named = list(dict.fromkeys(map(name_of, asked)))
         allowed = f" allowed by {', '.join(named[:NAMED_MAX])}" if named else ""
         name, count = arrays.nodes[node], int(mask.sum())

@@ -29,7 +29,7 @@ def flattened(rule: Apart) -> tuple[Ints, Ints]:
 
 
 def total_on(rule: Total, arrays: Arrays, place: Ints) -> int:
-    """What the rule limits, as it is in the result."""
+    """The usage that counts against a Total's limit in the placement `place`."""
     there = place >= 0
     there[there] = rule.nodes[place[there]]
     return int(there.sum() if rule.resource < 0 else arrays.need[there, rule.resource].sum())
@@ -51,7 +51,7 @@ def holds(rule: AnyPrimitive, arrays: Arrays, place: Ints, online: Mask, load: n
             return bool(rule.nodes[nodes[nodes >= 0]].all())
         case Apart():
             vms, sides = flattened(rule)
-            # Each node once for each side that is on it.
+            # Each host once for each side that is on it.
             nodes = np.unique(np.stack([place[vms], sides])[:, place[vms] >= 0], axis=1)[0]
             return len(np.unique(nodes)) == len(nodes)
         case Together():

@@ -19,20 +19,20 @@ from lucos.placement.solver.planner import Deadlock, schedule
 from lucos.placement.solver.reasons import add_reasons
 from lucos.placement.verification.checker import check, check_orders
 
-# What may be spent when nothing is said: seconds of deterministic work.
+# The default budget, in units of deterministic work (about seconds).
 WORK_DEFAULT = 5.0
-# VMs times nodes up to which placement and schedule are one model, which proves the optimum.
+# VMs times hosts up to which placement and schedule are one model, which proves the optimum.
 JOINT_MAX = 1200
-# What one schedule may cost beyond list scheduling.
+# The work budget of one schedule, beyond list scheduling.
 SCHEDULING = 0.5
-# Two values are the same within this.
+# The tolerance for comparing objective values.
 CLOSE = 1e-6
 
 Progress = Callable[[str, "Solution"], None]
 
 
 class Incumbent(msgspec.Struct, frozen=True):
-    """The best so far."""
+    """The best plan found so far, with its placement and objective values."""
 
     plan: Plan
     target: Target
@@ -40,12 +40,15 @@ class Incumbent(msgspec.Struct, frozen=True):
 
     @property
     def direct(self) -> bool:
-        """No VM acts twice: bounds speak of such plans only."""
+        """Whether no VM has more than one action. Bounds apply only to such plans."""
         acting = [step.action.vm for step in self.plan.actions if step.action.vm]
         return len(acting) == len(set(acting))
 
     def beats(self, other: Incumbent) -> bool:
-        """A direct plan before one that is not, then the first objective that differs."""
+        """Whether this plan is better.
+
+        A direct plan wins; otherwise the first differing objective decides.
+        """
         if self.direct != other.direct:
             return self.direct
         for a, b in zip(self.values, other.values, strict=True):
@@ -99,22 +102,22 @@ class Search:
         self.deadlock: Deadlock | None = None
         # Migrations that a plan may have, once it is known how many the rules need.
         self.moves_max: int | None = None
-        # Better places were found to which no direct plan leads: models then look for some without waits.
+        # Set if a better placement had no direct plan. Models then search for placements that need no waits.
         self.at_once = False
-        # A model of everything showed that no result satisfies the rules.
+        # Set if the model of the whole problem proved it infeasible.
         self.hopeless = False
         self.stats = dict.fromkeys(("repair_s", "improve_s", "plan_s", "check_s", "first_plan_s"), 0.0)
         self._on_progress = on_progress
         self._seen: dict[bytes, Deadlock | None] = {}
 
     def _begin(self, kept: frozenset[int]) -> None:
-        """Where all is now, and what must leave for the hard rules and these soft ones."""
+        """Compute the initial assignment, and the VMs that hard rules and the `kept` soft rules evict."""
         self.kept = kept
         self.start = Assignment(self.arrays, kept)
         self.found = leavers(self.start, self.costs.amounts, self.costs.unit)
 
     def keep(self, kept: frozenset[int]) -> None:
-        """Treat these soft rules like hard ones; when they are all, plans of no penalty are bound by them."""
+        """Treat these soft rules as hard. If all soft rules are kept, recompute the bounds with them."""
         self._begin(kept)
         if kept.issuperset(rule.rule for rule in self.arrays.primitives if rule.weight):
             self.bounds = [self._bound(objective) for objective in self.objectives]
@@ -125,12 +128,12 @@ class Search:
 
     @property
     def pairs(self) -> int:
-        """VMs that run in the result times nodes: the size of a model of everything."""
+        """The size of a model of the whole problem: VMs that run in the result, times hosts."""
         return int((self.arrays.target == RUNNING).sum()) * len(self.arrays.nodes)
 
     @property
     def has_room(self) -> bool:
-        """The nodes together offer what all VMs need; else nothing needs to be tried."""
+        """Whether the total capacity covers the total demand. If not, searching is pointless."""
         needed = self.arrays.need[self.arrays.runs].sum(axis=0)
         return bool((needed <= usable_amounts(self.arrays).sum(axis=0)).all())
 
@@ -140,13 +143,13 @@ class Search:
         return self.best is not None and self.best.direct and self.reaches(self.bounds)
 
     def reaches(self, least: list[float]) -> bool:
-        """The best plan is worth no more than this, objective by objective."""
+        """Whether each objective value of the best plan is at most its entry in `least`."""
         assert self.best is not None
         return all(v <= b + CLOSE for v, b in zip(self.best.values, least, strict=True))
 
     @property
     def placed_well(self) -> bool:
-        """No other places can be better: what misses a bound is waiting, which places do not show."""
+        """Whether the placement meets its bounds. Any remaining gap is waiting time in the schedule."""
         if self.best is None:
             return False
         for objective, value, bound in zip(self.objectives, self.best.values, self.bounds, strict=True):
@@ -158,13 +161,13 @@ class Search:
 
     @property
     def finished(self) -> bool:
-        """Nothing is left to be found, or nothing to find it with."""
+        """Whether the search should stop: no improvement is expected, or the budget is spent."""
         rests = self.braked and self.best is not None and not self.best.plan.actions
         return self.meter.over or self.proved or self.placed_well or rests
 
     @property
     def braked(self) -> bool:
-        """Only loads could be more even: of larger clusters, few moves are worth more than the last bit."""
+        """Whether only balance can improve on a large cluster, where few migrations beat perfect balance."""
         if self.best is None or self.pairs <= JOINT_MAX:
             return False
         open_ = (
@@ -175,9 +178,9 @@ class Search:
         return next(open_, None) is Objective.BALANCE
 
     def raise_bounds(self, values: Sequence[int], bounds: Sequence[int]) -> None:
-        """A model proved more than was known: of each objective, what those before it leave at their best.
+        """Tighten the bounds from a model's result. Each bound assumes that earlier objectives are optimal.
 
-        How long actions wait is not in its values, so that nothing follows from them for later objectives.
+        The model's values ignore waiting times, so bounds after a time objective are not used.
         """
         for i, (objective, value, bound) in enumerate(zip(self.objectives, values, bounds, strict=False)):
             self.bounds[i] = max(self.bounds[i], shown(objective, self.arrays, bound))
@@ -236,7 +239,7 @@ class Search:
     def solution(self, status: Status) -> Solution:
         assert self.best is not None
         values = self.best.values
-        # A plan in which a VM acts twice may be worth less than any that the bounds speak of.
+        # A plan in which a VM acts twice may beat the bounds, which apply only to direct plans.
         bounds = tuple(min(v, float(b)) for v, b in zip(values, self.bounds, strict=True))
         bounds = values if status is Status.OPTIMAL else bounds
         return Solution(status, self.best.plan, values, bounds, stats=dict(self.stats))

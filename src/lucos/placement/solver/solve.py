@@ -23,8 +23,10 @@ from lucos.placement.solver.heuristics.tight_fit import crowd, relieve
 from lucos.placement.solver.search import JOINT_MAX, Progress, Search
 
 PLAIN = Budget()
-UNPROVED = Solution(Status.UNKNOWN, reasons=("a first try found no plan, and more was not to be spent",))
-# Soft rules that are broken now up to which repair tries to keep each.
+UNPROVED = Solution(
+    Status.UNKNOWN, reasons=("repair found no plan, and the budget allows no further search",)
+)
+# The maximum number of broken soft rules that repair tries to satisfy one by one.
 SOFT_RULES_TRIED = 20
 
 
@@ -56,7 +58,7 @@ def _solve(search: Search, budget: Budget, on_progress: Progress | None) -> Solu
 
     solution = prove_or_improve(search)
     if solution.status is Status.INFEASIBLE and search.arrays.keeps_groups and search.pairs <= JOINT_MAX:
-        # Groups that may not migrate can still leave: asleep.
+        # A group that may not migrate can still move by suspend and resume.
         found = prove_or_improve(Search(search.problem, budget, on_progress, naps=True))
         return found if found.solved else solution
     return solution
@@ -86,15 +88,15 @@ def _repair(search: Search) -> None:
 
 
 def _squeeze(search: Search, state: Assignment) -> None:
-    """What repair found no room for is put where it may be, and others make room by exchanges."""
-    homeless = np.flatnonzero(search.arrays.runs & (state.place == NOWHERE))
+    """Force the VMs that repair could not place onto allowed hosts, then fix overloads by swaps."""
+    unplaced = np.flatnonzero(search.arrays.runs & (state.place == NOWHERE))
     nodes = ints(np.flatnonzero(state.online & ~search.arrays.closed))
-    if crowd(state, ints(homeless), nodes) is None and relieve(state, nodes) and state.sound():
+    if crowd(state, ints(unplaced), nodes) is None and relieve(state, nodes) and state.sound():
         search.offer(state.target())
 
 
 def _soft_rules_to_keep(search: Search) -> frozenset[int]:
-    """Soft rules that can hold together: all, or those that hold now and what else repair brings about."""
+    """Soft rules that can hold together: all, or the currently satisfied plus any that repair can add."""
     arrays = search.arrays
     weights = {rule.rule: rule.weight for rule in arrays.primitives if rule.weight}
     if not weights or search.objectives[0] is not Objective.PENALTY:

@@ -1,7 +1,7 @@
 """Checks a plan against every rule and capacity at every instant, independently of the solver.
 
 `timeline` says which resources an action holds. At each instant the checker applies ends before starts, then
-checks the nodes and rules that these affect.
+checks the hosts and rules that these affect.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from lucos.placement.verification.common import (
 )
 from lucos.placement.verification.dependency_orders import check_orders
 from lucos.placement.verification.replay import Replay
-from lucos.placement.verification.timeline import Fault, Step, carried_out, malformed
+from lucos.placement.verification.timeline import Fault, Step, malformed, replay_steps
 from lucos.placement.verification.traffic import Traffic
 
 __all__ = ["Fault", "check", "check_orders"]
@@ -37,12 +37,12 @@ Happened = list[tuple[Step, bool]]
 def check(problem: Problem, plan: Plan) -> list[Fault]:
     """What is wrong with a plan carried out at its times, sorted by time; empty when it holds.
 
-    Each rule, and each resource of a node, is reported at the first instant at which it is broken; what does
+    Each rule, and each resource of a host, is reported at the first instant at which it is broken; what does
     not hold in the result, at the end of the plan. Raises `UnknownObject` for an unknown kind of rule.
     """
     if faults := malformed(problem, plan):
         return sorted(faults, key=attrgetter("at_s"))
-    steps, faults = carried_out(problem, plan)
+    steps, faults = replay_steps(problem, plan)
     replay, traffic = Replay.started(problem, plan), Traffic(problem)
     ongoing = [(step, True) for step in steps if step.ongoing]
     traffic.take(ongoing)
@@ -70,9 +70,9 @@ def check(problem: Problem, plan: Plan) -> list[Fault]:
 
 
 def _instants(steps: list[Step]) -> Iterator[tuple[float, Happened]]:
-    """What happens at 0 and at each instant later on: first what ends, then what starts.
+    """The events at time 0 and at each later instant, with ends before starts.
 
-    What takes no time starts and ends among what starts, in the order of the steps.
+    Zero-duration steps start and end among the starts, in step order.
     """
     events = [(step.start_s, True, i, False) for i, step in enumerate(steps) if not step.ongoing]
     events += [(s.end_s, s.end_s == s.start_s and not s.ongoing, i, True) for i, s in enumerate(steps)]
@@ -84,18 +84,18 @@ def _instants(steps: list[Step]) -> Iterator[tuple[float, Happened]]:
 
 
 class _Nodes:
-    """Checks that offline nodes are empty, and that no node exceeds its capacity."""
+    """Checks that offline hosts are empty, and that no host exceeds its capacity."""
 
     def __init__(self, capacities: Capacities, origin: Replay) -> None:
         self._capacities = capacities
         self._origin = origin
         self._limits: dict[tuple[str, str], int] = {}
-        self._told: set[tuple[str, str]] = set()
+        self._reported: set[tuple[str, str]] = set()
 
     def judge(
         self, replay: Replay, touched: Iterable[str], happened: Happened, at_s: float
     ) -> Iterator[Fault]:
-        """What is wrong on the nodes where something changed."""
+        """The faults on the hosts that changed at this instant."""
         for step, begins in happened:
             action = step.planned.action
             if begins and isinstance(action, Resume) and action.source and action.source not in replay.usable:
@@ -128,13 +128,13 @@ class _Nodes:
         return limit
 
     def _first(self, node: str, what: str) -> bool:
-        known = (node, what) in self._told
-        self._told.add((node, what))
+        known = (node, what) in self._reported
+        self._reported.add((node, what))
         return not known
 
 
 class _Watch:
-    """Finds the unbroken continuous rules to check again when a VM or node changes."""
+    """Finds the unbroken continuous rules to check again when a VM or host changes."""
 
     def __init__(self, rules: list[HardRule], steps: list[Step], origin: Replay) -> None:
         moved = {step.vm for step in steps if step.vm}
@@ -151,7 +151,7 @@ class _Watch:
                     self._by_guest[vm].append(rule)
             for node in () if named else rule.nodes:
                 self._by_node[node].append(rule)
-                # Rules about those who are there at first (quarantine) follow them elsewhere.
+                # Rules on a host's initial VMs (quarantine) must be checked when these VMs move.
                 named += origin.guests(node)
             for vm in moved.intersection(named):
                 self._by_vm[vm].append(rule)
@@ -170,13 +170,13 @@ class _Watch:
 
 
 def _by_plan(problem: Problem, plan: Plan, rules: list[HardRule]) -> Iterator[Fault]:
-    """Rules about when actions run. A fault's time is the start of the first action on its VMs.
+    """Check timing rules. A fault's time is the start of the first action on its VMs.
 
-    A rule that what is ongoing breaks already is judged for the actions of the plan alone.
+    If ongoing actions already break a rule, it is checked only against the plan's own actions.
     """
     ongoing, whole = Plan(problem.ongoing), Plan((*problem.ongoing, *plan.actions))
     for rule in rules:
-        # A group that is apart at first comes together one by one.
+        # A group that is split initially may be reunited one VM at a time.
         apart = rule.constraint.relocate and not rule.sound
         if apart or type(rule.kind).broken_by_plan is Kind.broken_by_plan:
             continue

@@ -1,4 +1,4 @@
-"""The heaviest closure: which gains to take when each requires some losses."""
+"""Maximum-weight closure: chooses among gains, each of which requires some losses."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ class HardRule:
             yield from names
 
     def judge(self, replay: Replay, at_s: float, when: str = "") -> Iterator[Fault]:
-        """At most one fault: why it does not hold now."""
+        """Yield one fault if the rule is broken at this instant."""
         breach = self.kind.broken(self.constraint, replay)
         if breach is not None:
             yield Fault(at_s, breach.text + when, self.constraint, breach.nodes, breach.vms)
@@ -54,7 +54,7 @@ def rules_of(problem: Problem, origin: Replay) -> list[HardRule]:
 
 
 class Capacities:
-    """What each node offers in a replay, overbooking included: the strictest rule about it counts."""
+    """What each host offers in a replay, overbooking included: the strictest rule about it counts."""
 
     def __init__(self, problem: Problem, replay: Replay) -> None:
         self._replay = replay
@@ -62,13 +62,13 @@ class Capacities:
         self._units: dict[tuple[str, float, float | None], int] = {}
 
     def of(self, node: str, resource: str) -> float:
-        """The most that VMs may take of a resource on a node."""
+        """The most that VMs may take of a resource on a host."""
         return float(self._replay.offered(node, resource))
 
     def units(self, node: str, resource: str) -> int:
-        """The same in whole units."""
+        """The host's capacity for a resource, in integer units."""
         ratio = self._replay.ratios.get((node, resource))
-        # Many nodes are alike.
+        # Cached by capacity, because many hosts are identical.
         key = resource, self._replay.cluster.nodes[node].capacity.get(resource, 0.0), ratio
         known = self._units.get(key)
         if known is None:
@@ -76,19 +76,19 @@ class Capacities:
         return known
 
     def exceeded(self, node: str, resource: str, amount: float) -> bool:
-        """Whether a node does not offer as much."""
+        """Whether `amount` exceeds the host's capacity."""
         return self._replay.units.above(amount, self.units(node, resource), resource)
 
     def fault(
         self, node: str, resource: str, verb: str, amount: float, who: Sequence[str], at_s: float
     ) -> Fault:
-        """`N1 would hold 12 of 10 cpu: V1, V5`."""
+        """A capacity fault, such as `N1 would hold 12 of 10 cpu: V1, V5`."""
         room = amount_text(self.of(node, resource), resource)
         text = f"{node} {verb} {amount:.10g} of {room}: {listed(who)}"
         return Fault(at_s, text, self._overbooked.get((node, resource)), (node,), tuple(who))
 
     def judge_result(self, replay: Replay, at_s: float) -> Iterator[Fault]:
-        """Nodes that hold more than they offer when all is done, or are off and hold somebody."""
+        """Faults for hosts that end up over capacity, or offline with VMs."""
         for node, used in replay.used.items():
             for resource, amount in used.items():
                 if self.exceeded(node, resource, amount):
@@ -98,12 +98,12 @@ class Capacities:
 
 
 def takers(replay: Replay, node: str, resource: str) -> list[str]:
-    """The VMs that hold some of a resource on a node."""
+    """The VMs that hold some of a resource on a host."""
     return [vm for vm, amounts in replay.present[node].items() if amounts.get(resource)]
 
 
 def off(node: str, vms: Sequence[str], at_s: float, why: str = "is not online") -> Fault:
-    """VMs are where nobody may be."""
+    """The fault for VMs that need an offline host."""
     return Fault(at_s, f"{node} {why}: {listed(vms)}", nodes=(node,), vms=tuple(vms))
 
 
@@ -115,7 +115,7 @@ def judge_result(
     steps: list[Step],
     at_s: float,
 ) -> list[Fault]:
-    """What does not hold when all is done."""
+    """The faults in the plan's final state."""
     faults = list(capacities.judge_result(replay, at_s))
     for rule in rules:
         if rule.in_result:
@@ -124,7 +124,7 @@ def judge_result(
 
 
 def _unasked(problem: Problem, steps: Iterable[Step], at_s: float) -> Iterator[Fault]:
-    """VMs whose state no rule asked to change, and allocations that shrank unasked."""
+    """Faults for state changes and reduced allocations that no rule requested."""
     first = {step.vm: step.before for step in reversed([s for s in steps if s.vm and not s.ongoing])}
     last = {step.vm: step.after for step in steps if step.vm}
     wanted: set[str] = set()

@@ -1,9 +1,9 @@
-"""The judge of plans carried out by their dependencies: every order of starts and ends that these allow.
+"""Checks a plan in every order of starts and ends that its dependencies allow.
 
-An action starts at any time after what it depends on has ended, and takes as long as it likes. A set of
-events (starts and ends) that contains what precedes each of them is an instant of some execution, and every
-instant is such a set: the most a node may have to hold is a closure of largest weight, found by a flow. Where
-breaking a rule takes two VMs, all pairs of what they may hold together are judged.
+An action may start at any time after its dependencies have ended, and may take any time. The reachable
+instants are exactly the sets of events (starts and ends) that are closed under precedence. So a host's peak
+load is a maximum-weight closure, found by a flow. For rules that take two VMs to break, all pairs of
+simultaneous locations are checked.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ from lucos.placement.verification.common import (
     rules_of,
 )
 from lucos.placement.verification.replay import Replay
-from lucos.placement.verification.timeline import Fault, Step, VmStatus, carried_out, malformed
+from lucos.placement.verification.timeline import Fault, Step, VmStatus, malformed, replay_steps
 from lucos.placement.verification.traffic import limits_on
 
 
 class Stage(msgspec.Struct, frozen=True):
-    """A stage in the life of a VM or node: between two of its steps, or while one is under way.
+    """A stage in the life of a VM or host: between two of its steps, or while one is under way.
 
     `last` is the step that started or ended last, `next` the one that will start or end next; -1: none.
-    `nodes` are those that a VM holds, `image` is the node of its image.
+    `nodes` are those that a VM holds, `image` is the host of its image.
     """
 
     last: int = -1
@@ -60,7 +60,7 @@ def check_orders(problem: Problem, plan: Plan) -> list[Fault]:
     """
     if faults := malformed(problem, plan, by_time=False):
         return faults
-    steps, faults = carried_out(problem, plan, by_time=False)
+    steps, faults = replay_steps(problem, plan, by_time=False)
     if faults:
         return faults
     replay = Replay.started(problem, plan)
@@ -94,11 +94,11 @@ Event = tuple[int, bool]
 
 
 class _Orders:
-    """Which step must have ended before which starts: bit i of `_before[j]` says so of step i and step j."""
+    """The precedence relation. Bit i of `_before[j]` is set if step i ends before step j starts."""
 
     def __init__(self, steps: list[Step], units: Units) -> None:
         self.steps, self._units = steps, units
-        # What takes steps, as (VM, "") or ("", node).
+        # The steps of each VM, keyed (VM, ""), and of each host, keyed ("", host).
         self.chains: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
         # The last place is for -1, no step: nothing precedes it.
         self._before = [0] * (len(steps) + 1)
@@ -114,7 +114,7 @@ class _Orders:
         for vm, stages in self.movers.items():
             for node in dict.fromkeys(chain.from_iterable((*s.nodes, s.image) for s in stages)):
                 self.visitors[node][vm] = None
-        # (node, resource): how many units each event adds there, or takes.
+        # (host, resource): how many units each event adds there, or takes.
         self.changes: defaultdict[tuple[str, str], Counter[Event]] = defaultdict(Counter)
         for i, step in enumerate(steps):
             if not step.ongoing:
@@ -122,8 +122,8 @@ class _Orders:
             self._add_change((i, True), step.during, step.after)
 
     def _add_change(self, event: Event, old: VmStatus | None, new: VmStatus | None) -> None:
-        for stand, sign in ((old, -1), (new, 1)) if old is not new else ():
-            for node, amounts in stand.held if stand is not None else ():
+        for status, sign in ((old, -1), (new, 1)) if old is not new else ():
+            for node, amounts in status.held if status is not None else ():
                 for resource, amount in amounts.items():
                     self.changes[node, resource][event] += sign * self._units.whole(amount, resource)
 
@@ -142,11 +142,11 @@ class _Orders:
         return i >= 0 and bool(self._before[j] >> i & 1)
 
     def together(self, p: Stage, q: Stage) -> bool:
-        """Whether two VMs or nodes can be in these stages at one instant."""
+        """Whether two VMs or hosts can be in these stages at one instant."""
         return not (self.precedes(p.next, q.last) or self.precedes(q.next, p.last))
 
     def overlaps(self) -> Iterator[Fault]:
-        """Steps on one VM or node that do not wait for each other."""
+        """Steps on one VM or host that do not wait for each other."""
         for (vm, node), indexes in self.chains.items():
             for i, j in pairwise(indexes):
                 if not self.precedes(i, j):
@@ -159,14 +159,14 @@ class _Orders:
         return min((self.steps[i].start_s for i in indexes if i >= 0), default=0.0)
 
 
-def _stage(last: int, following: int, stand: VmStatus | None) -> Stage:
-    if stand is None:
+def _stage(last: int, following: int, status: VmStatus | None) -> Stage:
+    if status is None:
         return Stage(last, following)
-    return Stage(last, following, frozenset(node for node, _ in stand.held), stand.image)
+    return Stage(last, following, frozenset(node for node, _ in status.held), status.image)
 
 
 def _peak(orders: _Orders, changes: Mapping[Event, int], room: int) -> tuple[int, list[int]]:
-    """The most that a sum may grow by, where that may be more than `room`, and the steps that do."""
+    """The worst-case growth of a sum, and the steps that cause it; (0, []) if all gains fit in `room`."""
     events = list(changes)
     gains = {k: changes[event] for k, event in enumerate(events) if changes[event] > 0}
     if sum(gains.values()) <= room:
@@ -186,7 +186,7 @@ def _peak(orders: _Orders, changes: Mapping[Event, int], room: int) -> tuple[int
 
 
 def _capacity_faults(orders: _Orders, origin: Replay, capacities: Capacities) -> Iterator[Fault]:
-    """Nodes that may come to hold more than they offer (or than they held at first)."""
+    """Hosts that may come to hold more than they offer (or than they held at first)."""
     for (node, resource), changes in orders.changes.items():
         base = origin.units.whole(origin.used[node].get(resource, 0.0), resource)
         room = max(capacities.units(node, resource) - base, 0)
@@ -198,7 +198,7 @@ def _capacity_faults(orders: _Orders, origin: Replay, capacities: Capacities) ->
 
 
 def _node_faults(orders: _Orders, origin: Replay) -> Iterator[Fault]:
-    """VMs that may be on a node while it is off, or have their image there when it is shut down."""
+    """VMs that may be on a host while it is off, or have their image there when it is shut down."""
     for node in {node: None for _, node in orders.chains} | dict.fromkeys(orders.visitors):
         stages = orders.stages.get(("", node), [Stage()])
         shut = [q for q in stages if q.last >= 0 and not orders.steps[q.last].boots]
@@ -220,14 +220,14 @@ def _node_faults(orders: _Orders, origin: Replay) -> Iterator[Fault]:
 
 
 def _limit_faults(orders: _Orders, limits: Limits) -> Iterator[Fault]:
-    """More migrations that may run at once than are allowed: in all, out of a node, into one."""
+    """Faults for concurrency limits that migrations may exceed: in total, per source, per destination."""
     groups: defaultdict[tuple[str, int], list[int]] = defaultdict(list)
     for i, step in enumerate(orders.steps):
         if isinstance(action := step.planned.action, Migrate):
             for where, _, limit in limits_on(action, limits):
                 groups[where, limit].append(i)
     for (where, most_allowed), migrations in groups.items():
-        # What is under way already may be more than that.
+        # Ongoing migrations may already exceed the limit.
         limit = max(most_allowed, sum(orders.steps[i].ongoing for i in migrations))
         if _in_turns(orders, migrations, limit):
             continue
@@ -240,7 +240,7 @@ def _limit_faults(orders: _Orders, limits: Limits) -> Iterator[Fault]:
 
 
 def _in_turns(orders: _Orders, steps: list[int], limit: int) -> bool:
-    """Whether the steps are seen at once to follow one another in so many rows."""
+    """A quick sufficient test: whether the steps form at most `limit` sequential chains."""
     rows: list[int] = []
     for i in steps:
         row = next((k for k, last in enumerate(rows) if orders.precedes(last, i)), None)
@@ -264,7 +264,7 @@ def _instant_faults(rule: HardRule, orders: _Orders, origin: Replay) -> Iterator
 
 
 def _plan_faults(rule: HardRule, orders: _Orders, plan: Plan, cluster: Cluster) -> Iterator[Fault]:
-    """At most one fault: what a rule about actions says of them, but for their times."""
+    """Check a rule on the plan's actions, ignoring their planned times. Yields at most one fault."""
     constraint, text = rule.constraint, ""
     plans: Iterable[Plan] = [plan]
     if rule.kind.ordered:
@@ -278,7 +278,7 @@ def _plan_faults(rule: HardRule, orders: _Orders, plan: Plan, cluster: Cluster) 
 
 
 def _pairs_of_steps(constraint: Constraint, orders: _Orders) -> Iterator[Plan]:
-    """Pairs of actions of a rule's VMs, at times that show their order: at once when they have none."""
+    """Two-action plans for a rule's VMs, timed to reflect their order. Unordered actions overlap."""
     indexes = [i for vm in constraint.vms for i in orders.chains.get((vm, ""), ())]
     for i, j in combinations(indexes, 2):
         first, second = orders.precedes(i, j), orders.precedes(j, i)
@@ -292,7 +292,7 @@ def _pairs_of_steps(constraint: Constraint, orders: _Orders) -> Iterator[Plan]:
 
 
 def _sum_faults(rule: HardRule, orders: _Orders, origin: Replay) -> Iterator[Fault]:
-    """Whether a sum over nodes may exceed its limit."""
+    """Whether a sum over hosts may exceed its limit."""
     constraint, nodes = rule.constraint, dict.fromkeys(rule.nodes)
     changes: defaultdict[Event, int] = defaultdict(int)
     units, resource = origin.units, constraint.resource
@@ -317,9 +317,10 @@ def _sum_faults(rule: HardRule, orders: _Orders, origin: Replay) -> Iterator[Fau
 
 
 def _breaches(rule: HardRule, orders: _Orders, origin: Replay) -> Iterator[tuple[Breach, int]]:
-    """How one VM that moves, or two together, may break a rule, and during which step.
+    """The violations that one or two moving VMs may cause, each with its step.
 
-    To hold more nodes never mends a rule: when it holds though each VM is wherever it may come, all is well.
+    Occupying more hosts never fixes a rule. So a rule is safe if it holds with each VM on all its hosts at
+    once.
     """
     movers, hosts = _scope(rule, orders, origin)
 
@@ -349,7 +350,7 @@ def _breaches(rule: HardRule, orders: _Orders, origin: Replay) -> Iterator[tuple
 
 
 def _scope(rule: HardRule, orders: _Orders, origin: Replay) -> tuple[list[str], dict[str, frozenset[str]]]:
-    """The VMs that move and may break a rule, and what is held by those that stay and matter to it."""
+    """The moving VMs that may break a rule, and the hosts of the stationary VMs that matter to it."""
     named = dict.fromkeys(rule.constraint.members)
     movers = {vm: None for vm in named if vm in orders.movers}
     hosts = {vm: origin.of(vm) for vm in named if vm not in orders.movers}

@@ -15,8 +15,7 @@ from lucos.placement.moment import Moment
 def broken(rule: Constraint, moment: Moment) -> str:
     """Why `rule` does not hold at `moment`; empty when it does.
 
-    Of VMs and nodes that the moment's cluster does not know nothing is said; kinds that this version does not
-    know hold.
+    VMs and hosts outside the moment's cluster are ignored. Kinds that this release does not know always hold.
     """
     known = narrowed(rule, moment.cluster.vms, moment.cluster.nodes).rule
     breach = meaning_of(known).broken(known, moment) if known is not None else None
@@ -24,14 +23,14 @@ def broken(rule: Constraint, moment: Moment) -> str:
 
 
 class Narrowed(msgspec.Struct, frozen=True):
-    """A rule narrowed to a part of the cluster, or None. `blind`: VMs or nodes outside can break it too."""
+    """A rule narrowed to a part of the cluster, or None. `blind`: VMs or hosts outside can break it too."""
 
     rule: Constraint | None
     blind: bool = False
 
 
 def narrowed(rule: Constraint, vms: Container[str], nodes: Iterable[str]) -> Narrowed:
-    """`rule` for those who know these VMs and nodes only, and know that nobody else is on these nodes."""
+    """Restrict `rule` to the known VMs and hosts. Assumes that no other VM runs on these hosts."""
     here = dict.fromkeys(nodes)
     kept = msgspec.structs.replace(
         rule,
@@ -43,9 +42,9 @@ def narrowed(rule: Constraint, vms: Container[str], nodes: Iterable[str]) -> Nar
     kind = meaning_of(rule)
     if rule.members and max(len(kept.vms), len(kept.sets)) < kind.fewest:
         return Narrowed(None)
-    # Those that count VMs on nodes miss none of them that are on other nodes.
+    # Unknown VMs are on other hosts, so they do not affect a total over the known hosts.
     seen = msgspec.structs.replace(kept, vms=rule.vms) if kind.total else kept
-    # Known VMs are on known nodes, so the other nodes that they may use cannot break the rule.
+    # Known VMs are on known hosts, so the other hosts that they may use cannot break the rule.
     seen = msgspec.structs.replace(seen, nodes=rule.nodes, groups=rule.groups) if kind.confines else seen
     blind = not kind.local and seen != rule
     if (rule.nodes or rule.groups) and not (kept.nodes or kept.groups):
@@ -64,7 +63,7 @@ def _of(names: tuple[str, ...], known: Container[str]) -> tuple[str, ...]:
 
 @lru_cache(maxsize=4096)
 def _one(names: tuple[str, ...]) -> tuple[str, ...]:
-    """Equal tuples as one: the checker caches by identity."""
+    """Intern equal tuples, because the checker caches by identity."""
     return names
 
 

@@ -17,10 +17,10 @@ from lucos.placement.verification.timeline import Step, VmStatus
 
 
 class Replay(Moment):
-    """A moment whose mappings live on. `present[node][vm]` is what a VM holds there, `used[node]` their sum.
+    """A mutable `Moment`. `present[node][vm]` is a VM's allocation on a host, and `used[node]` is the sum.
 
-    `usable` nodes may hold VMs, those in `shut` were shut down by the plan. `images[node]` are the VMs whose
-    memory is saved there.
+    `usable` hosts may run VMs. The plan has shut down the hosts in `shut`. `images[node]` are the VMs whose
+    memory is saved on a host.
     """
 
     hosts: dict[str, frozenset[str]]
@@ -35,7 +35,7 @@ class Replay(Moment):
 
     @classmethod
     def started(cls, problem: Problem, plan: Plan | None = None) -> Self:
-        """The problem's cluster as it is, before the plan. O(nodes + VMs)."""
+        """The problem's cluster as it is, before the plan. O(hosts + VMs)."""
         cluster = problem.cluster
         online = {name for name, node in cluster.nodes.items() if node.online}
         replay = cls({}, cluster, online=online, usable=set(online))
@@ -55,7 +55,7 @@ class Replay(Moment):
         return replay
 
     def snapshot(self) -> Self:
-        """This instant, to keep."""
+        """An independent copy of the current state."""
         return msgspec.structs.replace(
             self,
             hosts=dict(self.hosts),
@@ -77,7 +77,7 @@ class Replay(Moment):
         return super().allocated(vm, resource) if here is None else here.get(resource, 0.0)
 
     def begin(self, step: Step) -> tuple[str, ...]:
-        """A step starts. The nodes on which something changed."""
+        """Apply the start of a step. Returns the affected hosts."""
         if step.node:
             if step.boots:
                 self.online.add(step.node)
@@ -90,7 +90,7 @@ class Replay(Moment):
         return self._change(step.vm, step.before, step.during)
 
     def finish(self, step: Step) -> tuple[str, ...]:
-        """A step ends. The nodes on which something changed."""
+        """Apply the end of a step. Returns the affected hosts."""
         if step.node:
             if step.boots:
                 self.usable.add(step.node)

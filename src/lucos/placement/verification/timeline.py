@@ -34,11 +34,11 @@ PLACES = {
     kind: tuple(field for field in kind.__struct_fields__ if field in ("node", "source", "destination"))
     for kind in get_args(AnyAction)
 }
-"""The fields of each kind of action that name nodes."""
+"""The fields of each kind of action that name hosts."""
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """A fault of a plan: its time, the broken rule (None: the cluster itself), and its nodes and VMs."""
+    """A fault of a plan: its time, the broken rule (None: the cluster itself), and its hosts and VMs."""
 
     at_s: float
     text: str
@@ -52,7 +52,7 @@ class Fault(msgspec.Struct, frozen=True):
 
 
 class VmStatus(msgspec.Struct, frozen=True, gc=False):
-    """A VM's state, its allocation, the amounts it holds on nodes, and the node with its saved memory."""
+    """A VM's state, its allocation, the amounts it holds on hosts, and the host with its saved memory."""
 
     state: VmState
     amounts: Quantities
@@ -61,7 +61,7 @@ class VmStatus(msgspec.Struct, frozen=True, gc=False):
 
     @classmethod
     def of(cls, vm: Vm) -> VmStatus:
-        """How a VM of a cluster stands."""
+        """The initial status of a VM."""
         place = vm.node or ""
         if vm.state in HOLDING:
             return cls(vm.state, vm.demand, ((place, vm.demand),))
@@ -69,14 +69,14 @@ class VmStatus(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def place(self) -> str:
-        """The node it holds between actions, or its image's; empty when there is none."""
+        """The host that runs the VM between actions, or stores its saved memory; "" if there is none."""
         return self.held[0][0] if self.held else self.image
 
 
 class Step(msgspec.Struct, frozen=True, gc=False):
     """A valid action, with its VM's status before, during and after it.
 
-    An action on a node has `node` and no status. Times are rounded to microseconds, so that consecutive
+    An action on a host has `node` and no status. Times are rounded to microseconds, so that consecutive
     actions do not seem to overlap. An `ongoing` action started before the plan.
     """
 
@@ -95,17 +95,17 @@ class Step(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def boots(self) -> bool:
-        """Of an action on a node: whether it boots it."""
+        """Whether this step boots a host."""
         return isinstance(self.planned.action, BootNode)
 
 
 def kind_of(action: AnyAction) -> str:
-    """`migrate`, `boot_node`, ..."""
+    """The action's tag: `migrate`, `boot_node`, ..."""
     return str(type(action).__struct_config__.tag)
 
 
 def outcome(action: AnyAction, now: VmStatus) -> tuple[VmStatus, VmStatus] | str:
-    """How the VM of `action` stands during it and after it; in words why it cannot be done."""
+    """The VM's status during and after `action`, or a message if the action is impossible."""
     kind, vm = kind_of(action), action.vm
     if isinstance(action, Allocate):
         state = now.state if now.state in HOLDING else None
@@ -113,9 +113,9 @@ def outcome(action: AnyAction, now: VmStatus) -> tuple[VmStatus, VmStatus] | str
         state = VM_LIFE.get((now.state, kind))
     if state is None:
         return f"{vm} is {now.state}, it cannot be the subject of {kind}"
-    place, said = now.place, _place_said(action, now)
-    if said != place:
-        return f"{vm} is on {place or 'no node'}, not on {said or 'none'}"
+    place, expected = now.place, _expected_host(action, now)
+    if expected != place:
+        return f"{vm} is on {place or 'no node'}, not on {expected or 'none'}"
     amounts = now.amounts
     if isinstance(action, (Boot, Resume, Migrate, Allocate)) and action.amounts:
         amounts = amounts | dict(action.amounts)
@@ -137,8 +137,8 @@ def outcome(action: AnyAction, now: VmStatus) -> tuple[VmStatus, VmStatus] | str
             return now, VmStatus(state, amounts, now.held if state in HOLDING else ())
 
 
-def _place_said(action: AnyAction, now: VmStatus) -> str:
-    """Where the action takes its VM to be."""
+def _expected_host(action: AnyAction, now: VmStatus) -> str:
+    """The host on which the action expects its VM to be."""
     match action:
         case Boot():
             return ""
@@ -153,25 +153,25 @@ def _place_said(action: AnyAction, now: VmStatus) -> str:
 
 
 def read(problem: Problem, plan: Plan) -> tuple[list[Step], list[Fault]]:
-    """The steps of a plan at its times, and what is wrong with it whatever loads and rules are.
+    """A plan's steps in time order, and the faults that do not depend on loads or rules.
 
-    There are no steps when it makes no sense; one that is impossible when it is due is a fault and left out.
+    A malformed plan has no steps. An action that is impossible at its time is reported and omitted.
     """
     faults = malformed(problem, plan)
-    return ([], faults) if faults else carried_out(problem, plan)
+    return ([], faults) if faults else replay_steps(problem, plan)
 
 
 def malformed(problem: Problem, plan: Plan, *, by_time: bool = True) -> list[Fault]:
-    """Names, numbers, amounts, dependencies and (when they matter) times that make no sense."""
+    """Faults for invalid names, numbers, amounts, dependencies and, with `by_time`, times."""
     faults = [fault for step in (*problem.ongoing, *plan.actions) for fault in _action_faults(problem, step)]
     return faults or _dependency_faults(problem, plan, by_time)
 
 
-def carried_out(problem: Problem, plan: Plan, *, by_time: bool = True) -> tuple[list[Step], list[Fault]]:
-    """The steps of a plan that makes sense, what was ongoing first, and its actions that are impossible.
+def replay_steps(problem: Problem, plan: Plan, *, by_time: bool = True) -> tuple[list[Step], list[Fault]]:
+    """The steps of a well-formed plan, ongoing actions first, and faults for its impossible actions.
 
-    They come in the order of their times, or in one that their dependencies allow. An action is impossible
-    when its VM or node is not in the place or state for it, or another is still under way; it is left out.
+    Steps are ordered by time, or else by dependencies. An action is impossible, and omitted, if its VM or
+    host is in the wrong place or state, or is busy with another action.
     """
     ongoing = [Step(step, 0.0, round(step.end_s, 6), True) for step in problem.ongoing]
     planned = [Step(step, round(step.start_s, 6), round(step.end_s, 6), False) for step in plan.actions]
@@ -204,7 +204,7 @@ def _action_faults(problem: Problem, step: PlannedAction) -> Iterator[Fault]:
     if isinstance(action, Migrate) and not 0 <= action.bandwidth_mibps < math.inf:
         wrong.append(f"{action.bandwidth_mibps} is no bandwidth")
     if not (math.isfinite(step.start_s) and math.isfinite(step.end_s)):
-        wrong.append("its times are no times")
+        wrong.append("its start or end time is not finite")
     elif step.end_s < step.start_s:
         wrong.append(f"it ends at {step.end_s:g} s, before it starts")
     elif step.start_s < 0 and step not in problem.ongoing:
@@ -249,10 +249,10 @@ def _dependency_faults(problem: Problem, plan: Plan, by_time: bool) -> list[Faul
 
 
 def _replay(problem: Problem, due: list[Step], by_time: bool) -> tuple[list[Step], list[Fault]]:
-    """Each action in turn, from how what came before left its VM or node."""
+    """Apply the actions in order, tracking the status of each VM and host."""
     steps: list[Step] = []
     faults: list[Fault] = []
-    stands: dict[str, VmStatus] = {}
+    statuses: dict[str, VmStatus] = {}
     online: dict[str, bool] = {}
     busy_until_s: dict[tuple[str, str], float] = {}
     for one in due:
@@ -267,18 +267,18 @@ def _replay(problem: Problem, due: list[Step], by_time: bool) -> tuple[list[Step
                 why = f"{node} is already {'online' if boots else 'offline'}"
             online[node] = boots
         else:
-            now = stands.get(action.vm) or VmStatus.of(problem.cluster.vms[action.vm])
+            now = statuses.get(action.vm) or VmStatus.of(problem.cluster.vms[action.vm])
             then = outcome(action, now)
             if isinstance(then, str):
                 why = then
             else:
-                during, stands[action.vm] = then
+                during, statuses[action.vm] = then
         if why:
             text = f"action {one.planned.number}: {why}"
             fault = Fault(one.start_s, text, nodes=(node,) * bool(node), vms=(action.vm,) * bool(action.vm))
             faults.append(fault)
             continue
         busy_until_s[action.vm, node] = one.end_s
-        after = stands.get(action.vm)
+        after = statuses.get(action.vm)
         steps.append(Step(one.planned, one.start_s, one.end_s, one.ongoing, node, now, during, after))
     return steps, faults

@@ -20,7 +20,7 @@ Hop = tuple[str, str, Place | None]
 
 
 def limits_on(action: Migrate, limits: Limits) -> Iterator[tuple[str, tuple[str, ...], int]]:
-    """Each limit that counts this migration: its scope in words, its node if it has one, and its value."""
+    """Each limit that counts this migration: its scope in words, its host if it has one, and its value."""
     if limits.migrations is not None:
         yield "", (), limits.migrations
     if limits.out_per_node is not None:
@@ -39,23 +39,23 @@ class Traffic:
         self._capacity_mbps = _capacities(self._network) if self._network is not None else {}
         self._count: Counter[str] = Counter()
         self._used_mbps: defaultdict[Hop, float] = defaultdict(float)
-        self._told: set[str | Hop] = set()
+        self._reported: set[str | Hop] = set()
 
     def take(self, happened: Iterable[tuple[Step, bool]]) -> None:
-        """Steps start (True) or end."""
+        """Record that these steps start (True) or end (False)."""
         for step, begins in happened:
             self._add(step.planned.action, 1 if begins else -1)
 
     def judge(self, happened: Sequence[tuple[Step, bool]], at_s: float) -> Iterator[Fault]:
-        """What is exceeded once these steps started (True) or ended; one fault for each limit."""
+        """Record these starts (True) and ends, and yield one fault for each exceeded limit."""
         self.take(happened)
         for step, begins in happened:
             action = step.planned.action
             if not (begins and step.end_s > at_s and isinstance(action, Migrate)):
                 continue
             for where, nodes, limit in limits_on(action, self._limits):
-                if self._count[where] > limit and where not in self._told:
-                    self._told.add(where)
+                if self._count[where] > limit and where not in self._reported:
+                    self._reported.add(where)
                     text = f"{self._count[where]} migrations{where} at once, the limit is {limit}"
                     yield Fault(at_s, text, nodes=nodes, vms=(action.vm,))
             yield from self._judge_route(action, at_s)
@@ -69,8 +69,8 @@ class Traffic:
             yield Fault(at_s, text, nodes=(action.source, action.destination), vms=(action.vm,))
         for hop in route or ():
             used, room = self._used_mbps[hop], self._capacity_mbps[hop[:2]]
-            if used > room + ROUNDING_MBPS and hop not in self._told:
-                self._told.add(hop)
+            if used > room + ROUNDING_MBPS and hop not in self._reported:
+                self._reported.add(hop)
                 where = f"{hop[0]} {hop[1]}" + (f" from {hop[2][1]}" if hop[2] else "")
                 yield Fault(at_s, f"{where} would carry {used:.10g} of {room:.10g} Mbit/s", vms=(action.vm,))
 
@@ -93,7 +93,7 @@ def _capacities(network: Network) -> dict[tuple[str, str], float]:
 class _Routes:
     """Given routes, else shortest paths over switches; of equally short ones, that of the links named first.
 
-    Nodes without a link are not bounded by the network.
+    Hosts without a link are not bounded by the network.
     """
 
     def __init__(self, network: Network) -> None:
@@ -107,7 +107,7 @@ class _Routes:
         self._known: dict[tuple[str, str], list[Hop] | None] = {}
 
     def between(self, source: str, destination: str) -> list[Hop] | None:
-        """The hops from one node to another; None when there is no path."""
+        """The hops from one host to another; None when there is no path."""
         key = (source, destination)
         if key not in self._known:
             given = self._given.get(source, {}).get(destination)
@@ -128,7 +128,7 @@ class _Routes:
                 there = _across(link, here)
                 if there not in came:
                     came[there] = (here, link)
-                    # Nodes do not forward.
+                    # Hosts do not forward.
                     queue += [there] if there[0] == "switch" else []
         if b not in came:
             return None

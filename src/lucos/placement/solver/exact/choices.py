@@ -1,7 +1,7 @@
-"""Which VMs a model places and where each may go; which primitives speak about a VM.
+"""The VMs that a model places, their candidate hosts, and the primitives that concern each VM.
 
-VMs that are alike may share a row: then the model says how many of them are on a node, and who that is shows
-afterwards. There are fewer variables, and no results that differ in names only.
+Interchangeable VMs may share a row. The model then only counts them per host, and individual VMs are assigned
+afterwards. This saves variables and removes symmetric solutions.
 """
 
 from __future__ import annotations
@@ -44,7 +44,8 @@ class Scope:
         self._about_nodes = [
             i for i, p in enumerate(arrays.primitives) if isinstance(p, Total | Online | Margin)
         ]
-        # No rule relates them to others, and they lose nothing by staying: only how many are where counts.
+        # VMs that may share a row: no rule relates them to other VMs, and staying in place costs them
+        # nothing.
         self._countable = np.isin(arrays.state, (RUNNING, READY)) & (arrays.need == arrays.use).all(axis=1)
         for i, side in parts:
             if arrays.primitives[i].weight or not isinstance(arrays.primitives[i], Allow):
@@ -55,11 +56,11 @@ class Scope:
         self._traits = np.column_stack([arrays.need, arrays.state, *costs])
 
     def slots(self, vm: int) -> Ints:
-        """The sides this VM is on; two VMs with the same slots are bound alike."""
+        """The ids of the primitives' VM sets that contain this VM. Equal slots mean equal constraints."""
         return self._slot[self._first[vm] : self._first[vm + 1]]
 
     def alike(self, vms: Ints, candidates: Sequence[Ints] | None) -> list[list[int]]:
-        """Positions in `vms`: each alone, or with those that a model need not tell from it."""
+        """Partition the positions in `vms` into groups of interchangeable VMs."""
         found: dict[object, list[int]] = {}
         for i, vm in enumerate(vms.tolist()):
             key: object = vm
@@ -85,43 +86,43 @@ def grouped(values: Indexes, key: Indexes) -> Iterator[tuple[int, Indexes]]:
 
 
 class Choices(msgspec.Struct, eq=False):
-    """F rows of VMs are placed by the model, each at its nodes: P pairs in all, sorted by row.
+    """The model's decision variables: F rows of VMs, and P pairs of row and candidate host, sorted by row.
 
-    A row is one VM, or several that are alike. These have two pairs for a node on which some of them run:
-    for those that stay and for those that arrive.
+    A row is one VM, or several interchangeable VMs. A shared row has two pairs for a host on which some of
+    its VMs run: one for VMs that stay, and one for VMs that arrive.
     """
 
     members: list[Ints]  # [F] the VMs of each row
-    vms: Ints  # [F] the first of them
+    vms: Ints  # [F] the first VM of each row
     row: Ints  # [P]
     node: Ints  # [P]
-    vm: Ints  # [P] one of the row's VMs; of several one to which this happens
-    most: Ints  # [P] how many of them this may happen to; 1: the pair is a literal
-    first: Ints  # [F + 1] where the pairs of each begin
+    vm: Ints  # [P] a representative VM of the row to which the pair applies
+    most: Ints  # [P] the maximum number of VMs for the pair; 1: the pair is a literal
+    first: Ints  # [F + 1] the index of each row's first pair
     row_of: Ints  # [V] -1: not placed by the model
-    fixed: Ints  # [V] where the others run in the result; NOWHERE for those the model places
-    load: Amounts  # [N, R] what the others take
+    fixed: Ints  # [V] the final host of each fixed VM; NOWHERE for VMs that the model places
+    load: Amounts  # [N, R] the load of the fixed VMs
 
     def pairs(self, row: int) -> range:
         return range(int(self.first[row]), int(self.first[row + 1]))
 
     def pairs_of(self, vms: Ints) -> Ints:
-        """The pairs of those of `vms` that the model places."""
+        """The pairs of `vms`, skipping VMs that the model does not place."""
         rows = self.row_of[vms]
         parts = [np.arange(self.first[r], self.first[r + 1], dtype=np.int32) for r in rows[rows >= 0]]
         return np.concatenate(parts) if parts else ints([])
 
     def fixed_nodes(self, vms: Ints) -> Ints:
-        """Where those of `vms` run that the model does not place."""
+        """The hosts of the fixed VMs among `vms`."""
         nodes = self.fixed[vms]
         return np.unique(nodes[nodes != NOWHERE])
 
     def by_node(self, pairs: Indexes) -> Iterator[tuple[int, Indexes]]:
-        """Each node with its share of the pairs, nodes ascending."""
+        """Each host with its share of the pairs, hosts ascending."""
         return grouped(pairs, self.node[pairs])
 
     def counts(self, arrays: Arrays, place: Ints) -> Indexes:
-        """[P] to how many VMs each pair happens when all are at `place`."""
+        """[P] the value of each pair's variable for the placement `place`."""
         found: Indexes = (place[self.vm] == self.node).astype(np.int64)
         for row, vms in enumerate(self.members):
             if len(vms) > 1:
@@ -135,7 +136,7 @@ class Choices(msgspec.Struct, eq=False):
         return found
 
     def places(self, arrays: Arrays, counts: Indexes) -> Ints:
-        """[V] where all run when each pair happens so many times; of VMs that are alike, who can stays."""
+        """[V] the placement for these pair counts. Interchangeable VMs keep their hosts where possible."""
         place = self.fixed.copy()
         chosen = np.flatnonzero(counts)
         for row, pairs in grouped(chosen, self.row[chosen]):
@@ -158,9 +159,9 @@ def choices_of(
     *,
     counted: bool = False,
 ) -> Choices:
-    """Where `free` VMs may go, by capacity and hard Allow rules; the others are where `start` has them.
+    """The candidate hosts of `free` VMs, by capacity and hard Allow rules. Other VMs are fixed as in `start`.
 
-    `counted`: VMs that are alike share a row.
+    `counted`: interchangeable VMs share a row.
     """
     runs = arrays.runs
     here = np.where(arrays.runs_now & runs, arrays.host, NOWHERE)
@@ -190,7 +191,7 @@ def choices_of(
         primitive = arrays.primitives[number]
         if isinstance(primitive, Allow):
             bound = np.zeros(len(vms) + 1, dtype=np.bool_)
-            bound[row_of[primitive.vms]] = True  # the last entry takes those not placed here
+            bound[row_of[primitive.vms]] = True  # fixed VMs (row -1) land in the spare last entry
             keep &= ~bound[row] | primitive.nodes[node]
     row, node = row[keep], node[keep]
     vm, most = vms[row], np.ones(len(row), dtype=np.int32)
@@ -203,7 +204,7 @@ def choices_of(
 def _counted(
     arrays: Arrays, members: list[Ints], pairs: tuple[Ints, Ints], load: Amounts
 ) -> tuple[Ints, Ints, Ints, Ints]:
-    """Row, node, VM and count of each pair; VMs that are alike are split into who stays and who arrives."""
+    """Row, host, VM and maximum count of each pair. Shared rows split into staying and arriving VMs."""
     row, node = pairs
     first = np.searchsorted(row, np.arange(len(members) + 1))
     parts = []
@@ -220,7 +221,7 @@ def _counted(
         at = np.searchsorted(hosts, nodes).clip(max=len(hosts) - 1)
         here = np.flatnonzero(there)
         parts.append((number, nodes[here], vms[one[at[here]]], np.minimum(room, there)[here]))
-        # One that is elsewhere: the first host's, or on that host another's.
+        # Pick a representative from elsewhere: from the first host, or for that host, from the last.
         other = np.where(nodes == hosts[0], len(hosts) - 1, 0)
         came = np.flatnonzero(hosts[other] != nodes)
         parts.append((number, nodes[came], vms[one[other[came]]], room[came]))

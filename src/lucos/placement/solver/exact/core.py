@@ -1,6 +1,6 @@
-"""Why there is no result: a minimal set of rules and capacities that cannot hold together.
+"""Explains infeasibility with a minimal set of rules and capacities that cannot hold together.
 
-Shortages that sums show are found at once; else QuickXplain (Junker, AAAI 2004) halves what is at fault.
+Shortages that show in totals are found directly. Otherwise QuickXplain (Junker, AAAI 2004) bisects.
 """
 
 from __future__ import annotations
@@ -27,11 +27,12 @@ Element = int | Capacity
 """A rule by its index, or a capacity."""
 
 Group = tuple[Ints, Mask, list[Allow]]
-"""VMs, the nodes that are left to them, the rules that leave them these."""
+"""VMs, their allowed hosts, and the rules that restrict them to these hosts."""
 
-# Capacities up to which each is tried; those of a shortage are all needed, for without one room is endless.
+# Up to this many capacities are tested individually. All capacities of a shortage belong in the core, because
+# dropping one makes the total unlimited.
 _TRIED_MAX = 64
-# Sets of nodes up to which VMs bound to a part of one count for the whole.
+# Up to this many host sets, VMs that are restricted to a subset also count towards its supersets.
 _NESTED_MAX = 200
 
 
@@ -42,9 +43,9 @@ def clash_core(arrays: Arrays) -> Core:
 
 
 def conflict(problem: Problem, feasible: Feasible) -> Core:
-    """A minimal core of a problem that has no result.
+    """A minimal core of an infeasible problem.
 
-    What `feasible` does not know counts as needed, so the core is then sound but may not be minimal.
+    If `feasible` returns None, the element is kept. The core is then sound, but may not be minimal.
     """
     arrays = arrays_of(problem)
     if arrays.clashes:
@@ -77,7 +78,7 @@ def _core(problem: Problem, elements: Iterable[Element]) -> Core:
 def _quick_xplain(
     kept: list[Element], grown: bool, elements: list[Element], fails: Callable[[list[Element]], bool]
 ) -> list[Element]:
-    """The elements that, with `kept`, cannot hold: none of them can be left out."""
+    """A minimal subset of `elements` that is infeasible together with `kept`."""
     if (grown and fails(kept)) or not elements:
         return []
     if len(elements) == 1:
@@ -91,7 +92,7 @@ def _quick_xplain(
 def _reduced(problem: Problem, kept: list[Element]) -> Problem:
     """The problem with these rules and capacities only; other capacities hold all VMs at once.
 
-    What nodes are overbooked by is part of their capacity.
+    What hosts are overbooked by is part of their capacity.
     """
     rules = tuple(r for i, r in enumerate(problem.constraints) if i in kept or meaning_of(r).overbooks)
     limited = {(e.node, e.resource) for e in kept if isinstance(e, Capacity)}
@@ -128,9 +129,9 @@ class Shortage(msgspec.Struct, frozen=True, eq=False):
 
 
 def aggregate_conflict(arrays: Arrays) -> Core | None:
-    """A shortage that sums show: of a resource on all usable nodes, or on those that rules leave to some VMs.
+    """A core from totals: a resource shortage on all usable hosts, or on the hosts allowed for some VMs.
 
-    Sound, and in its capacities minimal; `conflict` leaves out rules that are not needed.
+    The core is sound, and minimal in its capacities. `conflict` also removes unnecessary rules.
     """
     found = _shortage(arrays)
     if found is None:
@@ -147,7 +148,7 @@ def _shortage(arrays: Arrays) -> Shortage | None:
         if short.any():
             resource = int(np.argmax(short))
         else:
-            # A VM may stay on an overbooked node that it could not enter.
+            # A VM may stay on an overbooked host that it could not enter.
             home = arrays.place_now[vms]
             stays = ((home >= 0) & nodes[home])[:, None]
             entered = _for_one(arrays)[nodes].max(axis=0, initial=0)
@@ -161,7 +162,7 @@ def _shortage(arrays: Arrays) -> Shortage | None:
 
 
 def _for_one(arrays: Arrays) -> Amounts:
-    """[N, R] what one VM that enters a node may have."""
+    """[N, R] the maximum size of a single VM that enters a host."""
     most = arrays.capacity.copy() if arrays.physical else arrays.capacity
     for key, amount in arrays.physical.items():
         most[key] = amount
@@ -169,7 +170,7 @@ def _for_one(arrays: Arrays) -> Amounts:
 
 
 def _fragmented(needed: Amounts, offered: Amounts) -> Mask:
-    """[R] whether the nodes cannot even hold as many VMs of the smallest size."""
+    """[R] whether the VMs would not fit even if all had the smallest size."""
     smallest = np.where(needed > 0, needed, np.iinfo(np.int64).max).min(
         axis=0, initial=np.iinfo(np.int64).max
     )
@@ -177,7 +178,7 @@ def _fragmented(needed: Amounts, offered: Amounts) -> Mask:
 
 
 def _bound_groups(arrays: Arrays, runs: Ints, usable: Mask) -> list[Group]:
-    """All VMs with all usable nodes; then VMs with the same nodes left to them by hard Allow rules."""
+    """All VMs with all usable hosts; then VMs with the same hosts left to them by hard Allow rules."""
     found: list[Group] = [(runs, usable, [])]
     allows: list[Allow] = [p for p in arrays.primitives if isinstance(p, Allow) and not p.weight]
     # What overbooking forbids is part of the capacities, not a rule of a core.
@@ -202,7 +203,7 @@ def _bound_groups(arrays: Arrays, runs: Ints, usable: Mask) -> list[Group]:
 
 
 def _with_nested(group: Group, groups: list[Group]) -> Group:
-    """The group with the VMs that may only be on a part of its nodes."""
+    """Extend the group with the VMs that are restricted to a subset of its hosts."""
     mask = group[1]
     if not group[2]:
         return group
@@ -214,7 +215,7 @@ def _with_nested(group: Group, groups: list[Group]) -> Group:
 def _rules_behind(
     arrays: Arrays, vms: Ints, nodes: Mask, resource: int, allows: list[Allow]
 ) -> tuple[int, ...]:
-    """The rules that want these VMs to run, so large, here, and other nodes to be empty."""
+    """The rules behind a shortage: they start, enlarge or confine these VMs, or close other hosts."""
     behind = {allow.rule for allow in allows}
     for vm in vms.tolist():
         behind.update(arrays.target_rules.get(vm, ()))
@@ -248,7 +249,7 @@ def sentence(core: Core, problem: Problem) -> str:
 
 
 def _kept_awake(arrays: Arrays) -> str:
-    """A node that is to go off keeps the memory of a VM that sleeps in the result."""
+    """Explain if a host must go offline but stores a suspended VM's memory; "" otherwise."""
     sleeping = np.flatnonzero((arrays.target == SLEEPING) & (arrays.host >= 0))
     for vm in sleeping[arrays.node_target[arrays.host[sleeping]] == 0].tolist():
         node = arrays.nodes[arrays.host[vm]]
@@ -270,7 +271,7 @@ def _dead_end(arrays: Arrays, core: Core) -> str:
 
 
 def _contradiction(core: Core, cluster: Cluster) -> str:
-    """Of which VM or node two of the rules want what cannot be, where they name several."""
+    """Explain which VM or host the core's rules conflict on, if they name several; "" otherwise."""
     names = {name for rule in core.constraints for name in (*rule.vms, *rule.nodes)}
     told = contradictions(core.constraints, cluster) if len(names) > 1 else []
     return f"; {told[0].rpartition(': ')[2]}" if told else ""
@@ -307,7 +308,7 @@ def _shortage_text(arrays: Arrays, found: Shortage) -> str:
 
 
 def _names(names: Iterable[str], cluster: Cluster) -> str:
-    """Nodes in few words: `N1..N4` when they follow one another in the cluster."""
+    """Format host names, as `N1..N4` if they are consecutive in the cluster."""
     names = list(names)
     order = list(cluster.nodes)
     if len(names) > 2:

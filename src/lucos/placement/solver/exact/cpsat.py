@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-# First, for the next loads it from native code, where an interrupt by the user becomes an ImportError.
+# Import this first: the next import loads it from native code, which turns Ctrl-C into an ImportError.
 import ortools.util.python.sorted_interval_list  # noqa: F401
 from ortools.sat.python import cp_model_helper as cp
 
@@ -39,7 +39,7 @@ class Effort(msgspec.Struct, frozen=True):
     workers: int = 1
 
     def without(self, spent: Answer) -> Effort:
-        """What is left after a call."""
+        """The budget that remains after a solver call."""
         time_s = None if self.time_s is None else max(self.time_s - spent.time_s, 0.0)
         work = None if self.work is None else max(self.work - spent.work, 0.0)
         return Effort(time_s, work, self.seed, self.workers)
@@ -65,7 +65,7 @@ def negated(literal: int) -> int:
 
 
 class Model:
-    """Variables and rows. `given` are literals: the row binds when all of them are true."""
+    """A CP-SAT model. `given` are enforcement literals: a constraint applies only if all are true."""
 
     def __init__(self) -> None:
         self.proto = cp.CpModelProto()
@@ -79,7 +79,7 @@ class Model:
         return range(first, self.size)
 
     def counts(self, most: Row) -> range:
-        """New variables from 0 to each of these."""
+        """New integer variables, each from 0 to its entry in `most`."""
         first = self.size
         known = {1: _BOOLEAN}
         for high in set(most) - {1}:
@@ -113,7 +113,7 @@ class Model:
         self._row(()).exactly_one.literals.extend(literals)
 
     def at_most_one(self, literals: Row, given: Row = ()) -> None:
-        """Each literal once."""
+        """Allow at most one true literal. `literals` must have no duplicates."""
         if not given:
             self._row(()).at_most_one.literals.extend(literals)
             return
@@ -178,7 +178,10 @@ class Model:
         )
 
     def _trivial_bound(self) -> int:
-        """CP-SAT says 0 when it had no time to find any bound, whatever the signs."""
+        """A bound from the variable domains.
+
+        Without a bound, CP-SAT reports 0 even for negative objectives.
+        """
         objective, total = self.proto.objective, 0
         for variable, factor in zip(objective.vars, objective.coeffs, strict=True):
             domain = self.proto.variables[variable].domain

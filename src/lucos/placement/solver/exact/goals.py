@@ -1,4 +1,4 @@
-"""Objectives as sums over the variables of the model; those of time by a lower bound."""
+"""Objectives as linear sums of model variables. Time objectives are represented by lower bounds."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Sum(msgspec.Struct, eq=False):
 
 
 def action_ticks(arrays: Arrays, vms: Indexes, nodes: Indexes) -> Amounts:
-    """How long the action of each VM takes when it runs at the node in the result; 0: it has none."""
+    """How long the action of each VM takes when it runs at the host in the result; 0: it has none."""
     host, state = arrays.host[vms], arrays.state[vms]
     stays = host == nodes
     changed = np.any(arrays.need[vms] != arrays.use[vms], axis=1)
@@ -57,7 +57,7 @@ def action_ticks(arrays: Arrays, vms: Indexes, nodes: Indexes) -> Amounts:
 
 
 def ticks_of(arrays: Arrays, vms: Indexes, nodes: Indexes) -> Amounts:
-    """When that action ends at the earliest: a node that is off must boot first."""
+    """The earliest end of each VM's action, including the boot of an offline destination."""
     return action_ticks(arrays, vms, nodes) + np.where(arrays.online[nodes], 0, arrays.node_ticks[nodes])
 
 
@@ -99,7 +99,7 @@ class Goals:
         return np.asarray(arrays.change_ticks[~arrays.runs & (arrays.target != arrays.state)], np.int64)
 
     def node_changes(self) -> Sum:
-        """How many nodes are switched, as far as that is free."""
+        """The number of hosts that the model chooses to power on or off."""
         total = Sum()
         for node in np.flatnonzero(self.online >= 0):
             total.add([int(self.online[node])], [-1 if self.arrays.online[node] else 1])
@@ -107,7 +107,7 @@ class Goals:
         return total
 
     def _switched(self) -> Indexes:
-        """The nodes that are switched whatever the model decides."""
+        """The hosts that are switched whatever the model decides."""
         on = self.online == self.encoder.ON
         off = self.online == self.encoder.OFF
         return np.flatnonzero(np.where(self.arrays.online, off, on))
@@ -160,7 +160,7 @@ class Goals:
         for node, there in self.choices.by_node(pairs):
             some = self.encoder.any_of(there.tolist())
             total.add([some], [1])
-            # Follows from the rest; with it the relaxation knows how much a node can take.
+            # Redundant, but gives the linear relaxation the host's capacity.
             for resource, room in enumerate(self.arrays.capacity[node].tolist()):
                 mine, amounts, _, most = self._load(node, there, resource)
                 if most > room:
@@ -168,7 +168,7 @@ class Goals:
         return total
 
     def _load(self, node: int, pairs: Indexes, resource: int) -> tuple[list[int], list[int], int, int]:
-        """What a node holds: pairs, amounts, what is there anyway, and the most that the pairs can add."""
+        """A host's load as (pairs, their amounts, the fixed load, the maximum load that the pairs add)."""
         amounts = self.arrays.need[self.choices.vm[pairs], resource]
         pairs, amounts = pairs[amounts > 0], amounts[amounts > 0]
         most = int((amounts * self.choices.most[pairs]).sum())
@@ -193,7 +193,7 @@ class Goals:
         return total
 
     def _energy(self) -> Sum:
-        """An online node costs its idle power, and what its power at its load (whole percents) adds."""
+        """An online host costs its idle power, and what its power at its load (whole percents) adds."""
         arrays, total, cpu = self.arrays, Sum(), cpu_resource(self.arrays)
         there = dict(self.choices.by_node(np.arange(len(self.choices.node))))
         for node, table in enumerate(milliwatts(arrays)):
@@ -227,7 +227,7 @@ class Goals:
         added = (table - table[0]).tolist()
         power = self.model.integer(min(added), max(added))
         self.model.lookup(percent, added, power)
-        # The steepest line below the table: what the relaxation knows of it.
+        # The steepest line below the table, as a bound for the linear relaxation.
         slope = min(added[p] // p for p in range(1, PERCENT + 1))
         self.model.linear([power, percent], [1, -slope], low=0)
         total.add([power], [1])

@@ -1,6 +1,6 @@
-"""Where VMs run in the result, decided by CP-SAT: every rule and capacity, no time.
+"""Computes the final placement with CP-SAT, under all rules and capacities but without timing.
 
-What is continuous binds here only as far as the result shows it; the planner answers for every instant.
+Continuous rules are enforced only in the final state. The planner enforces them at every instant.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ from lucos.placement.solver.exact.cpsat import Answer, Effort, Model, negated
 from lucos.placement.solver.exact.goals import Goals, Sum
 from lucos.placement.solver.exact.rules import Encoder
 
-# Objectives that any needless action makes worse; after others, needless actions are taken away.
-_THRIFTY = (Objective.SUM_OF_ENDS, Objective.MIGRATIONS, Objective.MIGRATED_MEMORY)
+# Objectives that penalise every needless action. Other objectives get an extra stage that removes such
+# actions.
+_ACTION_COSTS = (Objective.SUM_OF_ENDS, Objective.MIGRATIONS, Objective.MIGRATED_MEMORY)
 _UNLIMITED = Effort()
 # Measured on overloaded clusters: a strong relaxation proves in 0.1 s what the defaults do not in 6 s;
 # probing and symmetry only cost. Presolve pays beyond this many pairs.
@@ -28,10 +29,10 @@ _OPTIONS = {"linearization_level": 2, "cp_model_probing_level": 0, "symmetry_lev
 
 
 class PlaceResult(msgspec.Struct, frozen=True):
-    """`values` and `bounds` by objective, in arrays' units (see `objectives`); what it cost.
+    """A placement, its `values` and `bounds` per objective (array units, see `objectives`), and work spent.
 
-    Optimal: each objective is proved least given those before it. Bounds after the first that is not proved
-    are those of its own stage, so only valid for the values fixed before.
+    Optimal means that each objective is proved minimal, given the earlier objectives. After the first
+    unproved objective, bounds are valid only for the values that earlier stages fixed.
     """
 
     status: Status
@@ -55,17 +56,17 @@ def place(
     effort: Effort = _UNLIMITED,
     scope: Scope | None = None,
 ) -> PlaceResult:
-    """The best result in which only `free` VMs (None: all) may differ from `start` (None: as it is now).
+    """The best placement in which only `free` VMs (None: all) differ from `start` (None: the current state).
 
-    `candidates[i]`: nodes allowed to `free[i]` (None: all). `at_most`: objectives that may not exceed.
-    `forbidden`: results that contain all of these (VM -> node) are none. `at_once`: nobody who arrives
-    somewhere waits for others to leave. Rules that speak of no free VM,
-    and nodes that none may reach, are taken as they are; soft rules bind when PENALTY is an objective.
-    Give `scope` (made once) when arrays are large and calls are many.
+    `candidates[i]`: the hosts allowed for `free[i]` (None: all). `at_most`: upper limits on objectives.
+    `forbidden`: partial placements (VM -> host) that the result must not contain.
+    `at_once`: no arriving VM may have to wait for a departure.
+    Rules without a free VM, and hosts that no free VM may reach, are not checked. Soft rules apply when
+    PENALTY is an objective. Pass a shared `scope` for many calls on large arrays.
     """
     scope = scope or Scope(arrays)
     wanted = {*objective, *(at_most or {})}
-    # A result that is set aside names VMs, and the last end is that of one.
+    # Forbidden placements and the makespan depend on individual VMs, so VMs cannot share rows then.
     counted = not forbidden and Objective.MAKESPAN not in wanted
     choices = choices_of(arrays, start, free, candidates, scope, counted=counted)
     if (np.diff(choices.first) == 0).any() or (arrays.node_target[arrays.image_nodes] == 0).any():
@@ -81,7 +82,7 @@ def place(
         terms = goals.of(name)
         model.linear(terms.variables, terms.factors, high=limit - terms.constant)
     stages = [goals.of(name) for name in objective]
-    if not objective or objective[-1] not in _THRIFTY:
+    if not objective or objective[-1] not in _ACTION_COSTS:
         stages.append(_needless(goals))
     elif objective[-1] is not Objective.SUM_OF_ENDS and (encoder.online >= 0).any():
         stages.append(goals.node_changes())
@@ -91,7 +92,7 @@ def place(
 
 
 def node_states(arrays: Arrays, choices: Choices, model: Model, wanted: set[Objective]) -> Ints:
-    """For each node on or off, or the variable that says so where that is free and matters."""
+    """Each host's final power state: ON, OFF, or a variable if the state is free and matters."""
     on = np.where(arrays.online, Encoder.ON, Encoder.OFF).astype(np.int32)
     free = (arrays.node_target == -1) & arrays.online & (Objective.ENERGY in wanted)
     for rule in arrays.primitives:
@@ -142,7 +143,7 @@ def _forbid(choices: Choices, model: Model, result: Mapping[int, int]) -> None:
 
 
 def _order_alike(arrays: Arrays, choices: Choices, model: Model, scope: Scope, named: set[int]) -> None:
-    """Of VMs that are alike on one node, the first ones stay: other results are renamings of these."""
+    """Break symmetry: among interchangeable VMs on one host, the first VMs stay."""
     last: dict[tuple[object, ...], int] = {}
     for row in np.flatnonzero(arrays.runs_now[choices.vms]).tolist():
         vm = int(choices.vms[row])
@@ -166,7 +167,7 @@ def _order_alike(arrays: Arrays, choices: Choices, model: Model, scope: Scope, n
 
 
 def _needless(goals: Goals) -> Sum:
-    """Migrations and switched nodes that the objectives do not count."""
+    """Migrations and switched hosts that the objectives do not count."""
     total, nodes = goals.of(Objective.MIGRATIONS), goals.node_changes()
     total.add(nodes.variables, nodes.factors)
     return total

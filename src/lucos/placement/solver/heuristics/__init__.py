@@ -1,1 +1,1 @@
-"""Quick ways to a result, without proof: repair and local search."""
+"""Fast placement heuristics without optimality proofs: repair and local search."""

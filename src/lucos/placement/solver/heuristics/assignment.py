@@ -1,4 +1,4 @@
-"""A tentative result that repair changes one VM at a time, with what each node would hold kept up to date."""
+"""A tentative placement that repair changes one VM at a time. Host loads are updated incrementally."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ from lucos.placement.solver.satisfaction import flattened, holds, total_on
 
 
 class Assignment:
-    """`place` of every VM, the `load` of every node, and the rules that say where a VM may go.
+    """The `place` of every VM, the `load` of every host, and the rules that say where a VM may go.
 
-    `peak` is what a node would hold if all that was there when the plan begins stayed until its end: an
-    arrival that fits under it need not wait for anybody. Soft rules whose numbers are `kept` bind like hard.
+    `peak` is a host's load if none of its initial VMs left before the plan's end. An arrival that fits on top
+    of `peak` need not wait. Soft rules whose numbers are in `kept` are treated as hard.
     """
 
     def __init__(self, arrays: Arrays, kept: frozenset[int] = frozenset()) -> None:
@@ -49,7 +49,7 @@ class Assignment:
         for node, vm, _ in arrays.leaving:
             self.peak[node] += arrays.use[vm]
         self.hard = [rule for rule in arrays.primitives if not rule.weight or rule.rule in kept]
-        # What nodes may hold in the result; limits on one node's resource are capacities by another name.
+        # Host capacities in the result. A resource limit on a single host is folded into its capacity.
         self.capacity = arrays.capacity.copy()
         for rule in self.hard:
             if _limits_one_node(rule):
@@ -71,7 +71,7 @@ class Assignment:
             self.guests[arrays.host[guest]].append(int(guest))
 
     def put_all(self, place: Ints) -> None:
-        """Place every VM as there."""
+        """Adopt the placement `place` for all VMs."""
         for vm in np.flatnonzero(self.place != place).tolist():
             self.put(vm, int(place[vm]))
 
@@ -98,7 +98,7 @@ class Assignment:
         return int(self.arrays.host[vm]) if self.arrays.state[vm] == RUNNING else NOWHERE
 
     def allowed(self, vm: int) -> Mask:
-        """[N] nodes that the rules let `vm` run on while all others are where they are; capacity aside."""
+        """[N] hosts that the rules let `vm` run on while all others are where they are; capacity aside."""
         arrays, place = self.arrays, self.place
         mask = self.online & ~arrays.closed
         for rule in self.rules_of[vm]:
@@ -125,12 +125,12 @@ class Assignment:
         return mask
 
     def others(self, rule: Apart, vm: int) -> Ints:
-        """The VMs of the other sides."""
+        """The VMs that the rule keeps apart from `vm`."""
         vms, sides = self._flat[id(rule)]
         return np.asarray(vms[sides != sides[vms == vm][0]])
 
     def _counted(self, total: Total, vm: int) -> int:
-        """What counts against the limit, `vm` aside."""
+        """The usage that counts against a Total's limit, excluding `vm`."""
         place = self.place.copy()
         place[vm] = NOWHERE
         return total_on(total, self.arrays, place)
@@ -151,41 +151,41 @@ class Assignment:
                 mask &= ~np.isin(rule.group_of, taken)
 
     def fits(self, vm: int, nodes: Ints) -> Mask:
-        """Which of the nodes have room for `vm` in the result (where it is now counts without it)."""
+        """Which hosts have capacity for `vm` in the result. Its current host does not count it twice."""
         need = self.arrays.need[vm]
         mask = (self.load[nodes] + need <= self.room[nodes]).all(axis=1)
         home, here = self._home(vm), int(self.place[vm])
         if here >= 0 and here != home:
             mask[nodes == here] = (self.load[here] <= self.room[here]).all()
         if home >= 0:
-            # Staying is not receiving: only the capacity counts.
+            # Headroom does not apply to a VM that stays: only the capacity counts.
             load = self.load[home] if here == home else self.load[home] + need
             mask[nodes == home] = (load <= self.capacity[home]).all()
         return np.asarray(mask)
 
     def fits_at_once(self, vm: int, nodes: Ints) -> Mask:
-        """Which of the nodes could take `vm` when the plan begins, without waiting for a departure."""
+        """Which of the hosts could take `vm` when the plan begins, without waiting for a departure."""
         after = self.peak[nodes] + self.arrays.need[vm]
         return np.asarray((after <= self.arrays.capacity[nodes]).all(axis=1))
 
     def fullness(self, vm: int, nodes: Ints) -> np.ndarray:
-        """The fullest resource of each of the nodes, 1 when used up, with `vm` on it."""
+        """The utilisation of each host's fullest resource with `vm` added; 1 means full."""
         after = self.load[nodes] + self.arrays.need[vm]
         return np.asarray((after / np.maximum(self.arrays.capacity[nodes], 1)).max(axis=1, initial=0.0))
 
     def emptiest(self, count: int) -> Ints:
-        """The `count` nodes whose fullest resource is least full."""
+        """The `count` hosts whose fullest resource is least full."""
         full = self.arrays.fullness(self.load)
         return np.argsort(full, kind="stable")[:count].astype(np.int32)
 
     def sides(self, rule: Apart) -> tuple[frozenset[int], ...]:
-        """The sides as sets, to ask for members."""
+        """The VM sets of an Apart rule, cached for membership tests."""
         if id(rule) not in self._sets:
             self._sets[id(rule)] = tuple(frozenset(int(vm) for vm in side) for side in rule.sides)
         return self._sets[id(rule)]
 
     def clashes(self, place: Ints) -> list[tuple[Apart, int]]:
-        """Each rule and node on which two of its sides meet; all rules at once."""
+        """All violations of Apart rules, as (rule, host)."""
         if not self.aparts:
             return []
         rules, vms, sides = self._sides
@@ -200,7 +200,7 @@ class Assignment:
         ]
 
     def overloaded(self) -> np.ndarray:
-        """Nodes that hold more than their capacity in the result."""
+        """Hosts that hold more than their capacity in the result."""
         return np.flatnonzero((self.load > self.capacity).any(axis=1))
 
     def sound(self) -> bool:
@@ -225,7 +225,7 @@ def _limits_one_node(rule: AnyPrimitive) -> TypeGuard[Total]:
 
 
 def _joined(flat: list[tuple[Ints, Ints]]) -> tuple[Ints, Ints, Ints]:
-    """All rules at once: which rule, which VM, which of its sides."""
+    """Concatenate flattened Apart rules into parallel arrays of rule, VM and side."""
     if not flat:
         return ints([]), ints([]), ints([])
     rules = np.repeat(ints(range(len(flat))), [len(vms) for vms, _ in flat])
@@ -233,6 +233,6 @@ def _joined(flat: list[tuple[Ints, Ints]]) -> tuple[Ints, Ints, Ints]:
 
 
 def usable_amounts(arrays: Arrays) -> Amounts:
-    """[N, R] capacity of the nodes that may be online in the result, 0 for others."""
+    """[N, R] capacity of the hosts that may be online in the result, 0 for others."""
     usable = (arrays.node_target != 0) & ~arrays.closed
     return np.where(usable[:, None], arrays.capacity, 0)

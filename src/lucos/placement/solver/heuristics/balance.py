@@ -1,40 +1,40 @@
-"""Even loads with few moves, from a result in which nothing is violated."""
+"""Balances load with few migrations, starting from a valid placement."""
 
 from __future__ import annotations
 
 import numpy as np
 
-from lucos.placement.objectives import balanced_nodes, fair_shares, node_worth, result_value
+from lucos.placement.objectives import balanced_nodes, fair_shares, mean_host_capacity, result_value
 from lucos.placement.problem import Objective
 from lucos.placement.solver.heuristics.assignment import Assignment
 from lucos.placement.solver.heuristics.local_search import Aim, approach
 
-# By how much of an average node a migration has to even out loads. Where the first brake lets nothing move,
-# all stay; else it is released step by step until the result clearly beats making every move that helps.
-BRAKES = (0.02, 0.01, 0.005, 0.0025, 0.0)
-CLEARLY = 0.75
+# Thresholds for the balance gain of a migration, as fractions of an average host. If no migration reaches the
+# first, all VMs stay. Otherwise the threshold is lowered until the result clearly beats greedy balancing.
+GAIN_THRESHOLDS = (0.02, 0.01, 0.005, 0.0025, 0.0)
+CLEAR_WIN_RATIO = 0.75
 
 
 def balance(state: Assignment, moves_max: int | None = None, *, stays: bool = False) -> bool:
-    """Bring loads nearer to an even spread; whether anything changed. Rules and capacities keep holding.
+    """Balance the load without breaking rules or capacities. Returns whether anything changed.
 
-    With `moves_max` the best single moves are made until so many VMs are migrated. What is where it runs
-    already `stays` if migrations count for more than loads.
+    With `moves_max`, the best single migrations are made until that many VMs have moved. With `stays`, VMs on
+    their original host stay there, because fewer migrations matter more than balance.
     """
     if stays:
-        return _even_out(state, BRAKES[0], stays=True)
+        return _even_out(state, GAIN_THRESHOLDS[0], stays=True)
     if moves_max is not None:
-        return _even_out(state, BRAKES[0], exchanges=False, moves_max=moves_max)
+        return _even_out(state, GAIN_THRESHOLDS[0], exchanges=False, moves_max=moves_max)
     before = state.place.copy()
-    if not _even_out(state, BRAKES[0]):
+    if not _even_out(state, GAIN_THRESHOLDS[0]):
         return False
     braked = state.place.copy()
     state.put_all(before)
     _even_out(state, 0.0, exchanges=False)
     greedy, reached = state.place.copy(), _unevenness(state)
     state.put_all(braked)
-    for brake in BRAKES[1:]:
-        if _unevenness(state) <= CLEARLY * reached:
+    for brake in GAIN_THRESHOLDS[1:]:
+        if _unevenness(state) <= CLEAR_WIN_RATIO * reached:
             return True
         _even_out(state, brake)
     if _unevenness(state) > reached:
@@ -55,8 +55,8 @@ def _even_out(
     moves_max: int | None = None,
     stays: bool = False,
 ) -> bool:
-    """Moves, and exchanges, while one is worth it; whether there was any."""
+    """Move and swap VMs while the gain exceeds the threshold `brake`. Returns whether any VM moved."""
     nodes = np.flatnonzero(balanced_nodes(state.arrays)).astype(np.int32)
-    worth = int(brake * node_worth(state.arrays))
+    worth = int(brake * mean_host_capacity(state.arrays))
     aim = Aim(*fair_shares(state.arrays))
     return approach(state, nodes, aim, worth, exchanges=exchanges, moves_max=moves_max, stays=stays)

@@ -1,6 +1,6 @@
-"""Few nodes in use: the nodes to keep are chosen first, then all VMs are brought to fit them.
+"""Consolidation: chooses the hosts to keep, then packs all VMs onto them.
 
-Sums say how few nodes could do.
+Resource totals give a lower bound on the number of hosts.
 """
 
 from __future__ import annotations
@@ -14,29 +14,29 @@ from lucos.placement.solver.heuristics.assignment import Assignment
 from lucos.placement.solver.heuristics.local_search import BLOCK
 from lucos.placement.solver.heuristics.tight_fit import crowd, relieve
 
-# Numbers of nodes that are tried, from the fewest that sums allow.
+# How many host counts to try, starting at the lower bound.
 COUNTS_TRIED = 4
-# What the nodes that are kept offer beyond what is needed, as a part of it: some room makes it easy to fit.
+# Spare capacity of the kept hosts, as a fraction of the demand. Some slack makes packing easier.
 SPARE = (0.02, 0.005, 0.0)
-# Work of choosing them.
-CHOOSING = 0.05
+# The work budget for choosing the hosts.
+SELECTION_WORK = 0.05
 
 
 def use_fewer_nodes(state: Assignment) -> bool:
-    """Empty as many nodes as sums allow, or nearly; whether any is."""
+    """Consolidate onto nearly the minimum number of hosts. Returns whether any host was emptied."""
     before = state.place.copy()
     used = len(np.unique(before[before >= 0]))
     least = nodes_needed(state.arrays)
     named = np.zeros(len(state.arrays.nodes), dtype=np.bool_)
     for count in range(least, min(used, least + max(COUNTS_TRIED, least // 16))):
-        # Of many nodes one more is little, and saves the search for the last bit of room.
+        # With many hosts, one more matters little and avoids searching for an exact fit.
         for spare in SPARE if count <= BLOCK else SPARE[:-1]:
             while (kept := _nodes_to_keep(state, count, named, spare)) is not None:
                 outside = np.flatnonzero((state.place != NOWHERE) & ~np.isin(state.place, kept))
-                homeless = crowd(state, ints(outside), kept)
-                if homeless is None and relieve(state, kept) and state.sound():
+                unplaced = crowd(state, ints(outside), kept)
+                if unplaced is None and relieve(state, kept) and state.sound():
                     return True
-                allowed = None if homeless is None else state.allowed(homeless)
+                allowed = None if unplaced is None else state.allowed(unplaced)
                 state.put_all(before)
                 if allowed is None:
                     break
@@ -47,7 +47,7 @@ def use_fewer_nodes(state: Assignment) -> bool:
 
 
 def _nodes_to_keep(state: Assignment, count: int, named: Mask, spare: float) -> Ints | None:
-    """So many nodes, those named among them, that offer a part more than is needed and hold most VMs."""
+    """Choose at most `count` hosts, including `named`, with `spare` extra capacity and the most VMs."""
     # Imported late, as everywhere: most problems need no model.
     from lucos.placement.solver.exact.cpsat import Effort, Model
 
@@ -62,12 +62,12 @@ def _nodes_to_keep(state: Assignment, count: int, named: Mask, spare: float) -> 
     for mask in [*_masks(state), *(named & (np.arange(len(named)) == n) for n in np.flatnonzero(named))]:
         model.at_least_one(np.flatnonzero(mask[nodes]).tolist())
     model.minimize(kept, [-len(state.guests[node]) for node in nodes.tolist()])
-    answer = model.solve(Effort(work=CHOOSING))
+    answer = model.solve(Effort(work=SELECTION_WORK))
     return nodes[np.flatnonzero(answer.values)].astype(np.int32) if answer.solved else None
 
 
 def _masks(state: Assignment) -> list[Mask]:
-    """The nodes left to VMs by rules that name nodes, each set once, the smallest first."""
+    """The distinct sets of hosts that Allow rules permit for VMs, smallest first."""
     found: dict[bytes, Mask] = {}
     for vm in np.flatnonzero(state.arrays.runs).tolist():
         rules = [rule for rule in state.rules_of[vm] if isinstance(rule, Allow)]

@@ -1,6 +1,6 @@
-"""Local search for loads near an aim: the best single move of all until none is worth it, then exchanges.
+"""Local search towards target loads: the best single moves until none gains enough, then swaps.
 
-What a move gains is kept up to date for all VMs and nodes at once, so that a step costs two columns.
+The gain of every (VM, host) move is kept in a matrix, so that a step updates only two columns.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from lucos.placement.objectives import moves_of
 from lucos.placement.primitives import Allow, Amounts, Ints, Mask, ints
 from lucos.placement.solver.heuristics.assignment import Assignment
 
-# Nodes that are looked at together: the fullest and the emptiest of those that are left.
+# The number of hosts searched together: the fullest and the emptiest of the remaining hosts.
 BLOCK = 64
-# Nodes with which one exchanges VMs: those that lack most what it has too much of.
+# The number of swap partners per host. Hosts with the most complementary loads are chosen.
 PARTNERS = 12
 NEVER = np.iinfo(np.int64).max // 4
 
 
 class Aim(msgspec.Struct, frozen=True, eq=False):
-    """The loads that are wanted; a unit away from them counts `weight`.
+    """Target loads. Each unit of deviation costs `weight`.
 
-    `relief`: only what is above counts, and nodes may hold more than their capacity until it is gone.
+    `relief`: only load above the target counts, and hosts may exceed their capacity during the search.
     """
 
     loads: Amounts  # [N, R]
@@ -41,10 +41,10 @@ def approach(
     moves_max: int | None = None,
     stays: bool = False,
 ) -> bool:
-    """Bring the loads of these nodes nearer to the aim; whether anything changed.
+    """Move the loads of these hosts towards `aim`. Returns whether anything changed.
 
-    A VM leaves the node on which it runs when the plan begins only if that gains more than `worth`, and not
-    at all if it `stays`. With `moves_max` single moves end when so many VMs have left theirs.
+    A VM leaves its original host only for a gain above `worth`, and never with `stays`. With `moves_max`,
+    single moves stop when that many VMs have left their original hosts.
     """
     held = _held(state, stays)
     above = ((state.load - aim.loads) * aim.weight).sum(axis=1)[nodes]
@@ -62,7 +62,7 @@ def approach(
 
 
 class _Block:
-    """Some nodes, the VMs on them, and what moving each VM to each node changes (below 0: better)."""
+    """A subset of hosts, their VMs, and the cost change of each possible move (negative is better)."""
 
     def __init__(self, state: Assignment, nodes: Ints, aim: Aim, worth: int, held: Mask) -> None:
         self.state, self.nodes = state, nodes
@@ -80,16 +80,16 @@ class _Block:
         self.moves_max: int | None = None
         self.entering = np.zeros((len(self.vms), len(nodes)), dtype=np.int64)
         self.leaving = np.zeros(len(self.vms), dtype=np.int64)
-        self._look_at(range(len(nodes)))
+        self._update_costs(range(len(nodes)))
 
     def _off(self, load: Amounts, column: np.ndarray | int) -> Amounts:
-        """How far loads are from what is wanted of these nodes."""
+        """The weighted deviation of `load` from the target loads of these hosts."""
         away = load - self.wanted[column]
         away = away.clip(min=0) if self.aim.relief else np.abs(away)
         return np.asarray((away * self.aim.weight).sum(axis=-1))
 
-    def _look_at(self, columns: range | tuple[int, ...]) -> None:
-        """The loads of these nodes changed."""
+    def _update_costs(self, columns: range | tuple[int, ...]) -> None:
+        """Recompute the move costs for these hosts after their loads changed."""
         load, room = self.state.load[self.nodes], self.room
         for column in columns:
             now = self._off(load[column], column)
@@ -101,14 +101,14 @@ class _Block:
             self.leaving[here] = self._off(load[column] - self.need[here], column) - now
 
     def approach(self, exchanges: bool) -> bool:
-        """Moves while one is worth it, then exchanges, until neither is."""
+        """Make single moves, then swaps, until neither gains anything."""
         changed = False
         while len(self.vms):
             moved = self._moves() or (exchanges and self._exchanges())
             if moved:
                 changed = True
             elif self.refused.any():
-                # The moves since may have ended what the rules had against some.
+                # Later moves may have made some rejected moves legal.
                 self.refused[:] = False
                 if not self._moves():
                     break
@@ -117,11 +117,11 @@ class _Block:
         return changed
 
     def _moved(self) -> Amounts:
-        """[VMs, nodes] what being there costs for having been moved."""
+        """[VMs, hosts] the migration penalty for each VM on each host."""
         return np.asarray((self.nodes[None] != self.host[:, None]) * self.worth[:, None])
 
     def _moves(self) -> bool:
-        """The best single move that the rules allow, and so on; whether there was any."""
+        """Repeatedly make the best allowed single move. Returns whether any VM moved."""
         rows, changed = np.arange(len(self.vms)), False
         moved = self._moved()
         while self.moves_max is None or moves_of(self.state.arrays, self.state.place) < self.moves_max:
@@ -148,10 +148,10 @@ class _Block:
         before = int(self.at[row])
         self.state.put(int(self.vms[row]), int(self.nodes[column]))
         self.at[row] = column
-        self._look_at((before, column))
+        self._update_costs((before, column))
 
     def _exchanges(self) -> bool:
-        """For each node the best exchange of one of its VMs for one of another; whether there was any."""
+        """Make each host's best VM swap with another host. Returns whether any swap was made."""
         changed, moved = False, self._moved()
         for column in np.unique(self.at).tolist():
             load, room = self.state.load[self.nodes], self.room
@@ -176,7 +176,7 @@ class _Block:
         return changed
 
     def _swap(self, one: int, other: int) -> bool:
-        """Exchange two VMs if the rules allow it; else neither goes there again."""
+        """Swap two VMs if the rules allow it. Otherwise mark both moves as rejected."""
         here, there = int(self.at[one]), int(self.at[other])
         state, vm = self.state, int(self.vms[other])
         state.put(vm, NOWHERE)
@@ -191,12 +191,12 @@ class _Block:
             return False
         state.put(vm, int(self.nodes[here]))
         self.at[one], self.at[other] = there, here
-        self._look_at((here, there))
+        self._update_costs((here, there))
         return True
 
 
 def _held(state: Assignment, stays: bool) -> Mask:
-    """[VMs] that a rule allows only the node where they are, and with `stays` all that are where they run."""
+    """[VMs] the immovable VMs: pinned by a rule or, with `stays`, still on their original host."""
     arrays = state.arrays
     held: Mask = np.asarray((state.place == arrays.host) & arrays.runs_now & stays)
     for rule in state.hard:

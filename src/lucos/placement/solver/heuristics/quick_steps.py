@@ -1,7 +1,7 @@
-"""Quick steps towards few nodes or even loads, from a result in which nothing is violated.
+"""Fast consolidation and load balancing, starting from a valid placement.
 
-Where the fewest nodes that sums allow cannot be made to hold everything, consolidation empties the emptiest
-nodes into others that are in use, one node all or nothing.
+If the VMs cannot be packed onto the minimum number of hosts, consolidation evacuates the emptiest hosts onto
+other used hosts. Each host is evacuated completely or not at all.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def _within(state: Assignment, moves_max: int | None) -> bool:
 
 
 def _turn_off(state: Assignment) -> bool:
-    """Switch off the nodes that hold nothing, keep no image and need not be on."""
+    """Switch off the hosts that hold nothing, keep no image and need not be on."""
     arrays = state.arrays
     busy = np.asarray([bool(there) for there in state.guests])
     busy[arrays.image_nodes] = True
@@ -64,7 +64,7 @@ def _consolidate(state: Assignment, moves_max: int | None) -> bool:
 
 
 def _empty(state: Assignment, node: int, guests: list[int]) -> bool:
-    """Move all guests to other used nodes, each to the fullest that takes it; all or none."""
+    """Move all guests to other used hosts, each to the fullest that takes it; all or none."""
     size = state.arrays.need.sum(axis=1)
     moved: list[int] = []
     for vm in sorted(guests, key=lambda vm: (-size[vm], vm)):

@@ -1,8 +1,8 @@
-"""Vectorised repair: a first result in milliseconds. What violates something moves, and what makes room.
+"""Vectorised repair: a first placement in milliseconds. VMs move only to fix violations or to free capacity.
 
-What must leave each node is chosen exactly (see `covers`), the largest VMs are placed first, each on the node
-that is emptiest after the move (or fullest, for a second try), on one that need not wait for a departure if
-there is one. A VM that finds no room takes that of a smaller one that can go elsewhere.
+`covers` chooses the VMs that must leave each host. The largest VMs are placed first, each on the host that is
+emptiest afterwards (or fullest, on a second try). Hosts that need not wait for a departure are preferred. A
+VM that fits nowhere displaces a smaller VM that can go elsewhere.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from lucos.placement.solver.bounds import Leavers, leavers
 from lucos.placement.solver.heuristics.assignment import Assignment
 from lucos.placement.solver.satisfaction import holds, total_on
 
-# Rounds of choosing leavers and placing them; each round may uncover what the last one moved into.
+# Rounds of choosing and placing VMs. A round may find violations that the previous round caused.
 ROUNDS_MAX = 6
-# On large clusters this many of the emptiest nodes are looked at first, chosen again after so many moves.
+# On large clusters the FEW emptiest hosts are tried first. They are chosen again every FEW_RENEWED moves.
 FEW = 512
 FEW_RENEWED = 128
-# Nodes and their guests that are looked at to make room for one VM.
+# How many hosts and guests are tried to free capacity for one VM.
 NODES_TRIED = 12
 SWAPS_TRIED = 40
 
@@ -51,9 +51,9 @@ class Style(StrEnum):
 def repair(
     state: Assignment, cost: Amounts, style: Style = Style.EMPTIEST, first: Leavers | None = None
 ) -> list[int]:
-    """Change `state` until nothing is violated; the VMs that could not be placed (empty: repaired).
+    """Change `state` until nothing is violated. Returns the VMs that could not be placed; empty on success.
 
-    cost[V] is what moving a VM is worth avoiding; `first` the leavers of the start when they are known.
+    cost[V] is each VM's migration cost. `first` is the result of `leavers` for the initial state, if known.
     """
     _boot_nodes(state)
     tried: set[int] = set()
@@ -72,7 +72,7 @@ def repair(
 
 
 def _place_all(state: Assignment, movers: list[int], style: Style) -> list[int]:
-    """Take all movers off, then place each, the largest first. Those that fit nowhere stay off."""
+    """Unassign all `movers`, then place them, largest first. Returns the VMs that fit nowhere."""
     arrays = state.arrays
     origin = {vm: int(state.place[vm]) for vm in movers}
     for vm in movers:
@@ -91,7 +91,7 @@ def _place_all(state: Assignment, movers: list[int], style: Style) -> list[int]:
 
 
 def _units(state: Assignment, movers: list[int]) -> list[list[int]]:
-    """The movers, those that must share a node as one."""
+    """Partition `movers` into units of VMs that must share a host."""
     left = dict.fromkeys(movers)
     units = []
     for vm in movers:
@@ -107,12 +107,12 @@ def _units(state: Assignment, movers: list[int]) -> list[list[int]]:
 
 
 def _one_node_each(rule: AnyPrimitive) -> TypeGuard[Together]:
-    """A gather: every node is a group of its own."""
+    """A gather: every host is a group of its own."""
     return isinstance(rule, Together) and int(rule.group_of.max(initial=-1)) + 1 == len(rule.group_of)
 
 
 def _place_together(state: Assignment, unit: list[int], style: Style) -> bool:
-    """Put VMs that must share a node on one that takes them all; False when there is none."""
+    """Put VMs that must share a host on one that takes them all; False when there is none."""
     allowed = np.logical_and.reduce([state.allowed(vm) for vm in unit])
     need = state.arrays.need[unit].sum(axis=0)
     nodes = np.flatnonzero(allowed & np.all(state.load + need <= state.room, axis=1)).astype(np.int32)
@@ -125,10 +125,10 @@ def _place_together(state: Assignment, unit: list[int], style: Style) -> bool:
 
 
 def _place(state: Assignment, vm: int, style: Style, origin: int, few: Ints) -> bool:
-    """Put `vm` on the best node, looking at `few` first; False when none can take it."""
+    """Put `vm` on the best host, looking at `few` first; False when none can take it."""
     allowed = state.allowed(vm)
     if origin >= 0 and allowed[origin] and state.fits(vm, ints([origin]))[0]:
-        # Where it was is fine again: others left.
+        # The VM fits on its previous host again, because other VMs left.
         state.put(vm, origin)
         return True
     for turn, nodes in enumerate((few[allowed[few]], np.flatnonzero(allowed).astype(np.int32))):
@@ -146,7 +146,7 @@ def _best(state: Assignment, vm: int, nodes: Ints, style: Style) -> int:
 
 
 def _make_room(state: Assignment, vm: int, allowed: Mask, style: Style) -> bool:
-    """Push one guest of an allowed node elsewhere, so that `vm` fits."""
+    """Push one guest of an allowed host elsewhere, so that `vm` fits."""
     arrays = state.arrays
     nodes = np.flatnonzero(allowed)
     lack = (state.load + arrays.need[vm] - state.room)[nodes].clip(min=0)
@@ -172,7 +172,7 @@ def _make_room(state: Assignment, vm: int, allowed: Mask, style: Style) -> bool:
 
 
 def _boot_nodes(state: Assignment) -> None:
-    """Nodes that may be online but are not are booted only when the others cannot hold all VMs."""
+    """Hosts that may be online but are not are booted only when the others cannot hold all VMs."""
     arrays = state.arrays
     needed = arrays.need[arrays.target == RUNNING].sum(axis=0)
     sleeping = [int(n) for n in np.flatnonzero(~state.online & (arrays.node_target == -1) & ~arrays.closed)]
@@ -181,7 +181,7 @@ def _boot_nodes(state: Assignment) -> None:
 
 
 def _rule_movers(state: Assignment) -> list[int]:
-    """VMs to move for rules that bind several nodes at once (those of one node are `leavers`)."""
+    """VMs to move for rules that bind several hosts at once (those of one host are `leavers`)."""
     return [vm for rule in state.hard for vm in _culprits(state, rule)]
 
 
@@ -203,7 +203,7 @@ def _culprits(state: Assignment, rule: AnyPrimitive) -> list[int]:
 
 
 def _outside(state: Assignment, vms: list[int], group_of: np.ndarray) -> list[int]:
-    """Those that are not in the group where most are; everyone when none is in a group."""
+    """The VMs outside the group that holds the most of `vms`; all placed VMs if none is in a group."""
     groups = {vm: int(group_of[state.place[vm]]) for vm in vms if state.place[vm] >= 0}
     known = sorted(group for group in groups.values() if group >= 0)
     if not known:
@@ -213,7 +213,7 @@ def _outside(state: Assignment, vms: list[int], group_of: np.ndarray) -> list[in
 
 
 def _surplus(state: Assignment, rule: Total) -> list[int]:
-    """The largest VMs on the limited nodes, until the rest is within the limit."""
+    """The largest VMs on the limited hosts, until the rest is within the limit."""
     need = np.ones(len(state.place), np.int64) if rule.resource < 0 else state.arrays.need[:, rule.resource]
     over = total_on(rule, state.arrays, state.place) - rule.limit
     chosen: list[int] = []
@@ -232,7 +232,7 @@ def _surplus(state: Assignment, rule: Total) -> list[int]:
 
 
 def _with_groups(state: Assignment, movers: list[int]) -> list[int]:
-    """Movers, and those that must stay in one group with them when that group cannot take the mover back."""
+    """`movers`, plus the VMs that share a single-host group with a mover and must follow it."""
     wanted = dict.fromkeys(movers)
     for vm in movers:
         for rule in state.rules_of[vm]:

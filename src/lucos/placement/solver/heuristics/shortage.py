@@ -1,4 +1,4 @@
-"""Spreads a shortage: the VMs that move or start anyway go where their share of it is least."""
+"""Spreads a resource shortage: VMs that migrate or start anyway go to the least overloaded hosts."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PASSES_MAX = 4
 
 
 def spread(search: Search) -> None:
-    """Replace the best plan by one that moves the same VMs, and loads nodes more evenly by `nominal`."""
+    """Replace the best plan by one that moves the same VMs, and loads hosts more evenly by `nominal`."""
     arrays, best = search.arrays, search.best
     if best is None or not best.direct:
         return
@@ -42,7 +42,7 @@ def spread(search: Search) -> None:
 
 
 def _nominal(arrays: Arrays) -> Amounts:
-    """[N, R] what nodes really have."""
+    """[N, R] the real capacities of hosts, from `Problem.nominal`."""
     amounts = arrays.capacity.copy()
     for name, by_node in arrays.problem.nominal.items():
         for node, amount in by_node.items() if name in arrays.resources else ():
@@ -52,12 +52,12 @@ def _nominal(arrays: Arrays) -> Amounts:
 
 
 def _shares(load: Amounts, nominal: Amounts) -> list[float]:
-    """How full the nodes are, the fullest first."""
+    """How full the hosts are, the fullest first."""
     return sorted((load / nominal).max(axis=1, initial=0.0).tolist(), reverse=True)
 
 
 def _settle(state: Assignment, nominal: Amounts, vm: int) -> bool:
-    """Put `vm` on the node that is least full with it. False if it stays where it is."""
+    """Put `vm` on the host that is least full with it. False if it stays where it is."""
     was = int(state.place[vm])
     nodes = ints(np.flatnonzero(state.allowed(vm)))
     nodes = nodes[state.fits(vm, nodes) & (nodes != was)]

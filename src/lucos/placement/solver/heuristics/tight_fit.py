@@ -1,4 +1,4 @@
-"""Fits VMs on full nodes: overfills them first, then moves and swaps VMs until all fit."""
+"""Fits VMs on full hosts: overfills them first, then moves and swaps VMs until all fit."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from lucos.placement.primitives import Amounts, Ints
 from lucos.placement.solver.heuristics.assignment import Assignment
 from lucos.placement.solver.heuristics.local_search import BLOCK, Aim, approach
 
-# Parts of a node's capacity that loads are counted in, so that resources weigh alike.
+# The resolution to which a host's capacity is normalised, so that all resources weigh the same.
 PARTS = 1 << 40
 
 
 def crowd(state: Assignment, vms: Ints, nodes: Ints) -> int | None:
-    """Put the VMs on these nodes, full or not, the largest first; the first one that rules allow on none."""
+    """Place VMs on these hosts, largest first, ignoring capacity. Returns the first VM that rules reject."""
     among = np.zeros(len(state.arrays.nodes), dtype=np.bool_)
     among[nodes] = True
     part = state.arrays.need[vms] / np.maximum(state.capacity[nodes].sum(axis=0), 1)
@@ -26,7 +26,7 @@ def crowd(state: Assignment, vms: Ints, nodes: Ints) -> int | None:
 
 
 def relieve(state: Assignment, nodes: Ints) -> bool:
-    """Move and exchange VMs among these nodes until none holds too much; whether that was possible."""
+    """Move and exchange VMs among these hosts until none holds too much; whether that was possible."""
     weight = np.maximum(PARTS * len(nodes) // np.maximum(state.capacity[nodes].sum(axis=0), 1), 1)
     relief = Aim(state.room, weight, relief=True)
     approach(state, nodes, relief)
@@ -37,6 +37,6 @@ def relieve(state: Assignment, nodes: Ints) -> bool:
 
 
 def _even(state: Assignment, nodes: Ints) -> Amounts:
-    """[N, R] the loads of these nodes when all are equally full."""
+    """[N, R] the loads of these hosts when all are equally full."""
     total = np.maximum(state.capacity[nodes].sum(axis=0), 1)
     return np.asarray(state.capacity * (state.load.sum(axis=0) / total), dtype=np.int64)

@@ -1,6 +1,6 @@
-"""Schedules: from where a cluster is to where it should be, every rule holding on the way.
+"""Schedules the actions that take a cluster to a target placement, keeping every rule on the way.
 
-`schedule` orders the actions towards a given target. List scheduling answers almost always at once.
+`schedule` is the entry point. List scheduling almost always succeeds immediately.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from lucos.placement.solver.planner.bypass import Detours, planned
 from lucos.placement.solver.planner.deadlock import Deadlock
 from lucos.placement.solver.planner.list_scheduler import (
     Times,
+    dependent_steps,
     drop_ample_pools,
-    entangled,
     least_sum_of_ends,
     list_schedule,
 )
@@ -25,23 +25,23 @@ from lucos.placement.solver.planner.sequences import shortest_sequence
 
 __all__ = ["Deadlock", "schedule"]
 
-# How often steps that got stuck are preferred and everything is tried again.
+# How many times list scheduling is tried, with priority for the steps that got stuck.
 RETRIES = 3
-# Steps that depend on each other up to which CP-SAT decides their times, and its share of the work: when
-# list scheduling got stuck, and when it did not but some wait.
+# The maximum number of interdependent steps that CP-SAT schedules, and its share of the work. EXACT applies
+# when list scheduling got stuck; BETTER applies when it succeeded but some steps wait.
 EXACT_STEPS_MAX, EXACT_SHARE = 500, 0.2
 BETTER_STEPS_MAX, BETTER_SHARE = 150, 0.05
-# VMs times nodes up to which detours are searched exhaustively, and how many of their places are looked at
-# per unit of work, in all configurations together.
+# Detours are searched exhaustively up to this many VMs times hosts. PLACES_PER_WORK limits the (VM, host)
+# pairs examined per unit of work, over all configurations.
 SEARCHED_PAIRS_MAX = 160
 PLACES_PER_WORK = 100_000
 
 
 def schedule(arrays: Arrays, target: Target, *, work: float = 1.0, seed: int = 0) -> Plan | Deadlock:
-    """A plan that leads from now to `target`, or which VMs wait for each other for ever.
+    """A plan from the current state to `target`, or the deadlock that prevents it.
 
-    `work` (about seconds of one core) bounds what breaking deadlocks and shortening waits may cost; with 0
-    list scheduling alone decides.
+    `work` (about seconds of one core) limits the effort to break deadlocks and shorten waits. With 0, only
+    list scheduling is used.
     """
     network = arrays.problem.cluster.network
     wires = Wires(arrays, network) if network is not None else None
@@ -67,7 +67,7 @@ def schedule(arrays: Arrays, target: Target, *, work: float = 1.0, seed: int = 0
 
 
 def _listed(todo: Work, wires: Wires | None) -> tuple[Times, list[int]]:
-    """Times of the steps and those that are stuck, after a few tries in which these go first."""
+    """Run list scheduling, retrying with stuck steps first. Returns the times and the stuck steps."""
     first: frozenset[int] = frozenset()
     for _ in range(RETRIES):
         times = list_schedule(todo, wires, first)
@@ -93,7 +93,7 @@ def _improved(
     if not stuck and (wires is not None or worth(times)[1] <= least_sum_of_ends(todo)):
         return times, stuck
     steps_max, share = (EXACT_STEPS_MAX, EXACT_SHARE) if stuck else (BETTER_STEPS_MAX, BETTER_SHARE)
-    if len(entangled(todo)) > steps_max:
+    if len(dependent_steps(todo)) > steps_max:
         return times, stuck
     # Imported late: CP-SAT costs more time and memory than most schedules do.
     from lucos.placement.solver.exact.cpsat import Effort

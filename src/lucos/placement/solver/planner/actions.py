@@ -1,8 +1,8 @@
-"""Turns the difference between the present and a target into steps that take and release capacity.
+"""Turns the difference between the current state and a target into steps that take and release capacity.
 
-Room is counted in pools. Pool `node * R + r` is what resource `r` of a node can still take; others count
-rules (`rules.py`), limits and links (`network.py`). A step takes from pools when it starts and gives to
-pools when it ends, so that taking at the start and holding on until the end are one thing for all of them.
+Free capacity is counted in pools. Pool `node * R + r` is the free amount of resource `r` on a host. Other
+pools model rules (`rules.py`), limits and links (`network.py`). All pools work alike: a step takes capacity
+when it starts, and releases capacity when it ends.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ _STOPS: dict[int, type[Suspend] | type[Shutdown] | type[Kill]] = {
 
 
 class Step(msgspec.Struct, eq=False):
-    """An action to schedule. `source`: the node it leaves at its end; `node`: the one it enters at its start.
+    """An action to schedule. Its VM enters `node` at the start, and leaves `source` at the end.
 
-    Both are NOWHERE for what neither leaves nor enters; `image`: the node that gives up the VM's image
-    at its end. `after` are steps (by position) that end before it starts; `latest` bounds its start,
-    `deadline` its end (ticks). `path` are the pools of the links it crosses: it takes from each the bandwidth
-    that is free when it starts. `ongoing` steps are under way since before the plan, with this `number`.
+    Either is NOWHERE if it does not apply. `image`: the host that releases the VM's saved memory at the end.
+    `after`: the positions of steps that must end first. `latest` limits the start, and `deadline` the end
+    (ticks). `path`: the pools of the links crossed; the step takes the bandwidth that is free at its start.
+    An `ongoing` step started before the plan, as action `number`.
     """
 
     action: AnyAction
@@ -63,12 +63,11 @@ class Step(msgspec.Struct, eq=False):
 
 
 class Work(msgspec.Struct, eq=False):
-    """Steps, the room of each pool when the plan begins, and sets of steps that start at one instant.
+    """A scheduling problem: steps, each pool's initial free capacity, and sets of steps that start together.
 
-    Pools in `loose` are bandwidth: migrations share it while they run, so it causes no dependency.
-    `turns` only bound how many run at once. With `ordered`, the steps of VMs are in an order in which they
-    could run one by one; a VM may then have several, else it has one. `hopeless` says in words why some VMs
-    cannot make their step in any order.
+    Pools in `loose` are bandwidth, which concurrent migrations share, so they cause no dependencies. Pools in
+    `turns` only limit concurrency. With `ordered`, the VM steps are in a valid sequential order, and a VM may
+    have more than one step. `hopeless` explains why some VMs cannot make their step in any order.
     """
 
     arrays: Arrays
@@ -81,7 +80,7 @@ class Work(msgspec.Struct, eq=False):
     ordered: bool = False
 
     def pool(self, room: int, *, loose: bool = False) -> int:
-        """A new pool with this much room."""
+        """Add a pool with this free capacity, and return its index."""
         self.free.append(room)
         if loose:
             self.loose.add(len(self.free) - 1)
@@ -103,17 +102,17 @@ def start_together(work: Work, steps: list[int]) -> None:
 
 
 def room_now(arrays: Arrays) -> Amounts:
-    """[N, R] what each node can still take; 0 on an overloaded node, which may stay so until relieved."""
+    """[N, R] each host's free capacity; 0 on an overloaded host, which may stay so until VMs leave."""
     return np.asarray(np.maximum(arrays.capacity - usage_now(arrays)[:, :-1], 0))
 
 
 def work_between(arrays: Arrays, target: Target) -> Work:
-    """The steps that lead from now to `target`, with the room of the nodes."""
+    """The scheduling problem that leads from the current state to `target`."""
     return work_of(arrays, target, vm_steps(arrays, target))
 
 
 def work_of(arrays: Arrays, target: Target, steps: list[Step], *, ordered: bool = False) -> Work:
-    """These steps of VMs, with those of nodes and the room of the nodes."""
+    """A scheduling problem of these VM steps, plus ongoing actions and host boots and shutdowns."""
     work = Work(arrays, steps, room_now(arrays).ravel().tolist(), ordered=ordered)
     _add_ongoing(work)
     _add_node_steps(work, target)
@@ -121,7 +120,7 @@ def work_of(arrays: Arrays, target: Target, steps: list[Step], *, ordered: bool 
 
 
 def vm_steps(arrays: Arrays, target: Target) -> list[Step]:
-    """One step for each VM whose state, node or allocation changes; those that come to nodes first."""
+    """One step for each VM whose state, host or allocation changes. Arrivals come first."""
     runs, runs_now, place = arrays.runs, arrays.runs_now, target.place
     refit = np.any(arrays.need != arrays.use, axis=1)
     comes = runs & (~runs_now | ((place != arrays.host) & (place != NOWHERE)))
@@ -149,9 +148,9 @@ def step_of(
     gets: list[int],
     amounts: NamedAmounts,
 ) -> Step:
-    """The step that brings a VM from one (state, node) to another, and its holding from `had` to `gets`.
+    """The step that changes a VM's (state, host), and its allocation from `had` to `gets`.
 
-    `amounts` is what the action says about it.
+    `amounts` is the new allocation as the action records it.
     """
     (was, here), (will, there), name, nodes = before, after, arrays.vms[vm], arrays.nodes
     if will != RUNNING:
@@ -190,7 +189,7 @@ def vm_ticks(arrays: Arrays, kind: str, vm: int) -> int:
     """How long an action takes that the VM's target does not ask for: `pause`, `suspend` on a detour."""
     problem = arrays.problem
     seconds = problem.durations.of_vm(kind, problem.cluster.vms[arrays.vms[vm]])
-    # Pauses come before what follows them by their own rules, and may take no time.
+    # Explicit dependencies order pauses, so a pause may take zero ticks.
     return arrays.lasts(seconds) if kind == "suspend" else arrays.ticks(seconds)
 
 
@@ -201,13 +200,13 @@ def amounts_of(arrays: Arrays, vm: int) -> NamedAmounts:
 
 
 def room_of(arrays: Arrays, node: int, amounts: list[int]) -> Room:
-    """These amounts (one per resource) of a node, as pools; those not above 0 are left out."""
+    """Convert a host's amounts, one per resource, to (pool, amount) pairs. Only positive amounts are kept."""
     first = node * len(arrays.resources)
     return [(first + r, amount) for r, amount in enumerate(amounts) if amount > 0]
 
 
 def _add_ongoing(work: Work) -> None:
-    """What is under way: it still holds the node it leaves, and its VM waits for its end."""
+    """Add ongoing actions. Each still occupies its source host, and its VM's other steps wait for it."""
     arrays = work.arrays
     left = {vm: node for node, vm, _ in arrays.leaving}
     for planned in arrays.problem.ongoing:
@@ -223,7 +222,7 @@ def _add_ongoing(work: Work) -> None:
 
 
 def _add_node_steps(work: Work, target: Target) -> None:
-    """Nodes go on before anybody enters them, and off when everybody and every image has left them."""
+    """Boot hosts before any VM enters, and shut them down after all VMs and saved memory have left."""
     arrays = work.arrays
     turned = {
         arrays.node_index[step.action.node]: i

@@ -1,7 +1,7 @@
-"""Breaks cycles with a detour over a pivot node or with a suspension, and builds the plan of such hops.
+"""Breaks cycles with a detour over a pivot host or with a suspension, and builds the plan of such hops.
 
-Small problems are searched exhaustively (`sequences.py`). In large ones everything that can move does, one by
-one; when nothing can, the cheapest detour that lets another VM move is taken.
+Small problems are searched exhaustively (`sequences.py`). In large problems, VMs move one by one until none
+can. Then the cheapest detour that unblocks another VM is taken.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Detours:
         return self.path
 
     def _direct(self, vm: int) -> list[Hop]:
-        """What brings the VM where it is to be, its group included; empty when it is there."""
+        """The hops that take the VM and its group directly to the target; empty if it is already there."""
         place, (state, node) = self.state[vm], self.moves.goal[vm]
         if self.moves.there(vm, place):
             return []
@@ -96,7 +96,7 @@ class Detours:
         return None
 
     def _places(self, vm: int) -> Iterator[Place]:
-        """Where a detour may lead: the emptiest nodes, then asleep."""
+        """Detour candidates: the emptiest hosts, then suspension."""
         here = self.state[vm]
         places = [place for place, _ in self.moves.options(vm, here)]
         pivots = [p for p in places if p[0] == RUNNING and p[1] not in (here[1], self.moves.goal[vm][1])]
@@ -144,9 +144,9 @@ def planned(
 
 
 def compacted(work: Work, wires: Wires | None, sets: list[list[int]]) -> tuple[Work, Times] | None:
-    """Times of steps that could run one set after the other, as early as that order allows.
+    """Schedule steps that have a valid sequential order as early as their dependencies allow.
 
-    What each step depends on in that order makes any execution safe, so also the earliest.
+    The dependencies derived from that order make every execution safe, including the earliest.
     """
     own = [list(step.after) for step in work.steps]
     for before, then in pairwise(sets):

@@ -24,7 +24,7 @@ class Deadlock(msgspec.Struct, frozen=True):
     def of(
         cls, work: Work, steps: list[int], times: Times | None = None, *, proved: bool = False
     ) -> Deadlock:
-        """Of steps (by position) that never start, or not at times that are early enough."""
+        """Describe the deadlock of these steps (by position), which never start or are too late."""
         names = tuple(dict.fromkeys(work.steps[i].action.vm for i in steps if work.steps[i].vm >= 0))
         if times is not None and (late := _late(work, steps, times)):
             return cls(names, late, proved)

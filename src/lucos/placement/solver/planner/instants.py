@@ -1,4 +1,4 @@
-"""Rules over a timeline: who waits for whom to leave, groups that move as one, orders, limits."""
+"""Encodes rules over a timeline: waits for departures, group relocations, orderings and limits."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from lucos.placement.solver.exact.cpsat import negated
 from lucos.placement.solver.planner.rules import conflict, standing
 from lucos.placement.solver.planner.timeline import Act, Timeline
 from lucos.placement.solver.planner.timing import Span
-from lucos.placement.solver.planner.vjobs import is_paused, together_asleep
+from lucos.placement.solver.planner.vjobs import is_paused, vjob_transitions
 
 
 def bind_instants(timeline: Timeline) -> None:
-    """Everything that holds at every instant, and every timing."""
+    """Add all continuous rules, capacities and timing constraints to the model."""
     arrays = timeline.arrays
     always = standing(arrays)
     timeline.bind_room([rule for rule in always if isinstance(rule, Total)])
@@ -49,7 +49,7 @@ def bind_instants(timeline: Timeline) -> None:
 
 
 def _held_now(timeline: Timeline, vms: list[int]) -> Iterator[tuple[int, int, int]]:
-    """(VM, node, when it ends to hold it if it leaves) for places held when the plan begins."""
+    """(VM, host, variable for the departure time) for each host that these VMs occupy initially."""
     known = set(vms)
     for vm in vms:
         act = timeline.acts.get(vm)
@@ -81,7 +81,10 @@ def _keep_out(timeline: Timeline, rule: AnyPrimitive) -> None:
 
 
 def _relocate(timeline: Timeline, rule: Together) -> None:
-    """All who migrate to another group start at one instant; who stops in the old one ends by then."""
+    """Start all migrations to another group together.
+
+    VMs that stop in the old group do so before these end.
+    """
     model, group_of = timeline.model, rule.group_of
     acts = [timeline.acts[vm] for vm in rule.members if vm in timeline.acts]
     away: list[tuple[Act, int]] = []
@@ -144,9 +147,9 @@ def _timing(timeline: Timeline, rule: Timing) -> None:
 
 
 def _vjobs(timeline: Timeline) -> None:
-    """VMs of a vjob stop at one instant before any is saved, and go on at one when all are resumed."""
+    """Pause a vjob's VMs together before any is saved, and unpause them together after all are resumed."""
     model, arrays = timeline.model, timeline.arrays
-    asleep, awake = together_asleep(arrays)
+    asleep, awake = vjob_transitions(arrays)
     for vms in asleep:
         paused = [timeline.pause(vm, "pause") for vm in vms if not is_paused(arrays, vm)]
         for start, end in paused:
@@ -164,7 +167,7 @@ def _vjobs(timeline: Timeline) -> None:
 
 
 def _limits(timeline: Timeline) -> None:
-    """Migrations at once: in all, out of a node, into a node."""
+    """Limit concurrent migrations: in total, per source host and per destination."""
     limits, model = timeline.arrays.problem.limits, timeline.model
     if limits == Limits():
         return

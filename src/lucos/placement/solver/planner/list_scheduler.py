@@ -1,7 +1,7 @@
-"""List scheduling: every step starts as soon as what it waits for has happened and its room is free.
+"""List scheduling: each step starts as soon as its dependencies have ended and its capacity is free.
 
-Driven by events. A step that lacks room waits in the queue of the first pool that lacks it and is looked at
-again only when that pool is given something, so that time goes with the steps that wait, not with all.
+The scheduler is event-driven. A blocked step queues on the first pool that lacks capacity, and is retried
+only when that pool gains some. So the cost depends on the waiting steps, not on all steps.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Times(msgspec.Struct, eq=False):
 
 
 def drop_ample_pools(work: Work) -> None:
-    """Forget the pools that can take everything that comes, whatever leaves when: nobody waits for them."""
+    """Drop the pools that can hold all arrivals without any departure. No step waits for them."""
     asked: dict[int, int] = {}
     for step in work.steps:
         for pool, amount in step.takes:
@@ -50,7 +50,7 @@ def drop_ample_pools(work: Work) -> None:
         step.gives = [(pool, amount) for pool, amount in step.gives if pool in tight]
 
 
-def entangled(work: Work) -> list[int]:
+def dependent_steps(work: Work) -> list[int]:
     """The steps whose times depend on others; all others start as early as they can."""
     waited = {before for step in work.steps for before in step.after}
     grouped = {i for members in work.together for i in members}
@@ -62,10 +62,10 @@ def entangled(work: Work) -> list[int]:
 
 
 def least_sum_of_ends(work: Work) -> int:
-    """What the ends of the steps sum up to at least (ticks), after `drop_ample_pools`; O(takes log takes).
+    """A lower bound on the sum of end times in ticks, after `drop_ample_pools`. O(takes log takes).
 
-    Each waits for what it comes after; of those that enter one pool, all but as many of the smallest as fit
-    at first wait for the first departure. A step counts in one of the pools of its node: that adds up.
+    Each step waits for its predecessors. Of the steps that enter a pool, the smallest that fit start at once,
+    and the rest wait for the first departure. Only one pool per host is counted, so the waits add up.
     """
     earliest = [0] * len(work.steps)
     for i, step in enumerate(work.steps):
@@ -93,7 +93,7 @@ def least_sum_of_ends(work: Work) -> int:
 
 
 def list_schedule(work: Work, wires: Wires | None = None, first: frozenset[int] = frozenset()) -> Times:
-    """Times of the steps, those in `first` preferred; those that wait for each other never start.
+    """Schedule the steps, with priority for the steps in `first`. Deadlocked steps never start.
 
     O((steps + waits) log steps).
     """
@@ -117,7 +117,7 @@ class _Run:
         self.rank = self._ranks(first)
 
     def _ranks(self, first: frozenset[int]) -> list[int]:
-        """Steps bound in time, then those that make room for others, then small and short ones."""
+        """Priorities: steps with time limits, then steps that unblock others, then small, short steps."""
 
         def key(i: int) -> tuple[bool, bool, bool, float, int, int]:
             step = self.steps[i]
@@ -151,7 +151,7 @@ class _Run:
         return Times(self.start, self.end, self.rate)
 
     def _end(self, i: int, fresh: list[int], given: set[int]) -> None:
-        """The end of a step: what it gives, and who waited for nothing else."""
+        """Finish a step: release its capacity, and add the followers that it unblocks to `fresh`."""
         step = self.steps[i]
         for pool, amount in step.gives:
             self.free[pool] += amount
@@ -175,7 +175,7 @@ class _Run:
                 heappush(self.queues.setdefault(pool, []), entry)
 
     def _try(self, i: int, now: int) -> None:
-        """Start the step and those that start with it, or let it wait for the first pool without room."""
+        """Start the step and its synchronised steps, or queue it on the first pool that lacks capacity."""
         members = self.group.get(i, [i])
         if any(self.waits[m] or self.start[m] != NEVER for m in members):
             return
@@ -187,7 +187,7 @@ class _Run:
             self._begin(member, now)
 
     def _lacking(self, members: list[int]) -> int | None:
-        """The first pool without room for these steps; None when all fit, then bandwidths are set."""
+        """The first pool that lacks capacity for these steps. If all fit, set bandwidths and return None."""
         asked: dict[int, int] = {}
         for i in members:
             for pool, amount in self.steps[i].takes:

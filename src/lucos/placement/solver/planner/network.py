@@ -47,7 +47,10 @@ class Wires:
         self._known_ticks: dict[tuple[int, int], int | None] = {}
 
     def connect(self, work: Work) -> None:
-        """Give each migration its path; those that no path or bandwidth can carry become hopeless."""
+        """Assign each migration its path.
+
+        Migrations without a path or enough bandwidth go into `hopeless`.
+        """
         # Pools belong to one schedule.
         self._pools, self._room = {}, {}
         for step in work.steps:
@@ -71,17 +74,17 @@ class Wires:
             if self._ticks(step.vm, top) is None:
                 work.hopeless[step.vm] = _refusal(vm, a, b, mibps(top))
             else:
-                # What it takes at best, for priorities and bounds.
+                # The best-case duration, for priorities and bounds.
                 step.ticks = self.ticks(step, top)
 
     def top(self, step: Step) -> int:
-        """The bandwidth of its path when nobody else uses it; 0 without a path."""
+        """The bandwidth of the step's path when it is idle; 0 without a path."""
         return min((self._room[pool] for pool in step.path), default=0)
 
     def fastest(self, vm: int, a: str, b: str) -> int | None:
-        """Ticks of the VM's migration from node `a` to node `b` when nobody else uses the network.
+        """The ticks to migrate the VM from host `a` to host `b` on an idle network.
 
-        None when no path or bandwidth carries it; 0 when the network does not decide.
+        None without a path or enough bandwidth; 0 if the network model does not apply.
         """
         own = self._vms[self._names[vm]]
         if "migrate" in own.durations_s or not own.memory_used_mib:
@@ -97,7 +100,7 @@ class Wires:
         return min(int(step.action.bandwidth_mibps * BPS_PER_MIBPS), self.top(step))
 
     def useful(self, step: Step, rate_bps: int, sharing: int = 1) -> bool:
-        """Whether to start with this bandwidth: half of what its share of the path can give, and enough."""
+        """Whether this bandwidth is at least half of the step's share, and lets the migration converge."""
         return 2 * rate_bps >= self.top(step) // sharing > 0 and self._ticks(step.vm, rate_bps) is not None
 
     def ticks(self, step: Step, rate_bps: int) -> int:
@@ -124,9 +127,9 @@ class Wires:
         return self._pools[hop]
 
     def route(self, a: str, b: str) -> list[Port | str] | None:
-        """Directed links and bounded switches from node `a` to node `b`; None when there is no way.
+        """Directed links and bounded switches from host `a` to host `b`; None when there is no way.
 
-        Nodes that have no link are not bounded by the network.
+        Hosts that have no link are not bounded by the network.
         """
         fixed = self._network.routes.get(a, {}).get(b)
         if fixed is not None:
@@ -150,7 +153,7 @@ class Wires:
         return None if best is None else self._with_switches(best)
 
     def _tree(self, root: str) -> dict[str, tuple[str, Port] | None]:
-        """From each switch that can be reached, the one before it and the link between, breadth first."""
+        """The breadth-first tree from `root`: each reachable switch's parent, and the link to it."""
         if root not in self._trees:
             tree: dict[str, tuple[str, Port] | None] = {root: None}
             queue = deque([root])
@@ -164,7 +167,7 @@ class Wires:
         return self._trees[root]
 
     def _walk(self, a: str, names: tuple[str, ...]) -> list[Port | str]:
-        """The directions of the links of a given route from node `a`."""
+        """The directions of the links of a given route from host `a`."""
         path: list[Port] = []
         here, at_node = a, True
         for name in names:

@@ -1,8 +1,8 @@
-"""From times to a plan: numbers, what each action depends on, and why it waits, in words.
+"""Builds a plan from scheduled times: action numbers, dependencies, and reasons for waiting.
 
-An action that enters a pool which cannot hold everything at once depends on the shortest series of
-departures, in the order of their ends, that makes room for it and for all that entered before it. Then
-whatever has started, in whatever order and however long it takes, fits: the latest of it saw it all coming.
+An action that enters a contended pool depends on the first departures, in order of end time, that free enough
+capacity for it and for all earlier arrivals. So any set of started actions fits, whatever their real order
+and duration: the dependencies of the latest arrival cover all the earlier ones.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ SHOWN_MAX = 3
 
 
 def plan_of(work: Work, times: Times, why: dict[int, str]) -> Plan:
-    """The plan; all steps have times. `why` are reasons by VM."""
+    """Build the plan from fully scheduled steps. `why` has the reason for each VM."""
     steps = work.steps
     planned = [i for i, step in enumerate(steps) if not step.ongoing]
     planned.sort(key=lambda i: (times.start[i], times.end[i], i))
@@ -67,7 +67,7 @@ def _with_rate(action: AnyAction, rate_bps: int) -> AnyAction:
 
 def dependencies(work: Work, times: Times, order: list[int]) -> dict[int, list[int]]:
     """For each step (in `order` of their starts) the steps that must end before it starts."""
-    # What a relocation asked for more strictly than its rule may have been given up.
+    # Relocations add stricter precedences than their rule needs, which the schedule may not keep.
     waits = {i: [b for b in work.steps[i].after if times.end[b] <= times.start[i]] for i in order}
     enters: dict[int, list[tuple[int, int]]] = {}
     for i in order:
@@ -92,7 +92,7 @@ def dependencies(work: Work, times: Times, order: list[int]) -> dict[int, list[i
 
 
 def _shared(work: Work, times: Times, waits: dict[int, list[int]]) -> dict[int, list[int]]:
-    """Steps that start as one wait for the same; each is named once."""
+    """Give steps that start together the same dependencies, and remove duplicates."""
     for members in work.together:
         for at in {times.start[i]: None for i in members}:
             same = [i for i in members if times.start[i] == at]
@@ -102,7 +102,7 @@ def _shared(work: Work, times: Times, waits: dict[int, list[int]]) -> dict[int, 
 
 
 def _turns(work: Work, times: Times, order: list[int]) -> dict[int, list[int]]:
-    """For each step, whose place it takes where only so many may run at once."""
+    """For each step, the steps whose slot it takes over under a concurrency limit."""
     waits: dict[int, list[int]] = {i: [] for i in order}
     running: dict[int, list[tuple[int, int]]] = {pool: [] for pool in work.turns}
     ongoing = [i for i, step in enumerate(work.steps) if step.ongoing]
@@ -131,7 +131,7 @@ def _reason(work: Work, times: Times, i: int, waits: list[int], why: dict[int, s
 
 
 def _event(step: Step, for_vm: int) -> str:
-    """What the end of a step means to the VM (or node) that waits for it."""
+    """What the end of a step means to the VM (or host) that waits for it."""
     if step.vm == for_vm != NOWHERE:
         return "its action before has ended"
     match step.action:

@@ -1,8 +1,7 @@
-"""The shortest sequence of single actions to a target, bypasses included; or the proof that there is none.
+"""Finds the shortest sequence of single actions to a target, detours included, or proves that none exists.
 
-Best-first search over configurations: each action moves one VM (or a group that relocates as one) while all
-others stand still. What can be done at all can be done one by one, so that a search that ends without
-success proves that nothing leads to the target.
+Best-first search over configurations: each action moves only one VM, or one relocating group. Any reachable
+target can be reached sequentially, so an exhausted search proves that the target is unreachable.
 """
 
 from __future__ import annotations
@@ -22,22 +21,23 @@ from lucos.placement.solver.planner.network import Wires
 from lucos.placement.solver.planner.rules import conflict, standing
 
 Place = tuple[int, int, bool]
-"""A VM's state, its node (running on, or image kept on; NOWHERE) and whether it has what it is to get."""
+"""A VM's state, its host (or its saved memory's; or NOWHERE), and whether it has its final allocation."""
 Places = tuple[Place, ...]
-"""The places of all VMs; then, as (ON or OFF, node, False), the nodes that the target switches."""
+"""The places of all VMs; then, as (ON or OFF, host, False), the hosts that the target switches."""
 Hop = tuple[int, Place, Place]
-"""A VM (or the position of a node in the state), its place before and after."""
+"""A VM (or the position of a host in the state), its place before and after."""
 
 ON, OFF = 10, 11
 
-# One action more weighs more than any duration.
+# The cost of one action, which outweighs any duration.
 ONE = 1 << 40
 
 
 class Found(msgspec.Struct, frozen=True):
-    """`hops` lead to the target, or are None; `exhausted`: all configurations in reach were looked at.
+    """A search result. `hops` lead to the target, or are None. `exhausted`: all reachable states were
+    visited.
 
-    `exact`: what was searched is all that could be done, so that exhausting it proves that there is no way.
+    `exact`: the search covered every possible action, so exhausting it proves the target unreachable.
     """
 
     hops: list[list[Hop]] | None
@@ -46,7 +46,7 @@ class Found(msgspec.Struct, frozen=True):
 
 
 def shortest_sequence(arrays: Arrays, target: Target, wires: Wires | None, states_max: int) -> Found:
-    """The fewest actions that lead to `target`, among these the shortest; each entry at one instant."""
+    """The fewest actions to `target`, with ties broken by duration. The hops of one entry start together."""
     search = Moves(arrays, target, wires)
     start = search.start()
     cost = {start: 0}
@@ -83,7 +83,7 @@ def _path(before: dict[Places, tuple[Places, list[Hop]]], state: Places) -> list
 
 
 class Held(msgspec.Struct):
-    """What nodes hold in a configuration: load[N][R], and the VMs that run on each."""
+    """What hosts hold in a configuration: load[N][R], and the VMs that run on each."""
 
     load: list[list[int]]
     guests: list[list[int]]
@@ -98,13 +98,13 @@ class Held(msgspec.Struct):
 
 
 class Moves:
-    """What one action, or a group that relocates, can do in a configuration on the way to a target."""
+    """Generates and validates the single actions and group relocations on the way to a target."""
 
     def __init__(self, arrays: Arrays, target: Target, wires: Wires | None) -> None:
         self.arrays, self.wires = arrays, wires
         self.use, self.need = arrays.use.tolist(), arrays.need.tolist()
         same = np.all(arrays.need == arrays.use, axis=1)
-        # On a detour a VM has the less of what it had and what it is to get, when one of them is the less.
+        # On a detour, a VM has the smaller of its old and new allocations, if the two are comparable.
         self.light = np.all(arrays.need <= arrays.use, axis=1)
         comparable = same | self.light | np.all(arrays.use <= arrays.need, axis=1)
         now = usage_now(arrays)[:, :-1]
@@ -124,7 +124,7 @@ class Moves:
         self.groups = [p for p in always if isinstance(p, Together) and p.relocate]
         self.onlines = [p for p in always if isinstance(p, Online)]
         self.totals = [p for p in always if isinstance(p, Total)]
-        # Whether only VMs of the same node can clash, the VMs concerned, and which places do.
+        # Per rule: whether conflicts need a shared host, the rule's VMs, and the conflict predicate.
         self.clashes: list[tuple[bool, frozenset[int], Callable[..., bool]]] = [
             (isinstance(p, Apart), frozenset(p.members), conflict(p))
             for p in always
@@ -133,9 +133,9 @@ class Moves:
         self.exact = bool(comparable.all()) and not self.groups and self._settled(target)
 
     def _settled(self, target: Target) -> bool:
-        """Whether nothing can be done but what is searched.
+        """Whether the search covers every possible action.
 
-        Paused VMs could be put to sleep and come back running, nodes be switched for a while only.
+        The search neither suspends and resumes paused VMs, nor powers hosts on or off temporarily.
         """
         arrays = self.arrays
         idle = ~arrays.online & ~target.online
@@ -158,7 +158,7 @@ class Moves:
         return place[0] == state and (state != RUNNING or (place[1] == node and place[2]))
 
     def missing(self, state: Places) -> int:
-        """How many VMs and nodes are not as they are to be: each needs an action of its own at least."""
+        """How many VMs and hosts differ from the target. Each needs at least one action."""
         return sum(not self.there(vm, place) for vm, place in enumerate(state))
 
     def amounts(self, vm: int, place: Place) -> list[int]:
@@ -175,7 +175,7 @@ class Moves:
         return held
 
     def hops(self, state: Places) -> Iterator[tuple[list[Hop], int]]:
-        """What can be done next, and what it costs."""
+        """The possible next hops from `state`, with their costs."""
         held = self.held(state)
         for vm, place in enumerate(state):
             for after, ticks in self.options(vm, place):
@@ -188,7 +188,7 @@ class Moves:
                 yield hops, ONE * len(hops)
 
     def relocation(self, group: Together, state: Sequence[Place]) -> list[Hop]:
-        """The migrations of all of the group that run and are not where they are to be."""
+        """The migrations of the group's running VMs that are not yet on their target hosts."""
         return [
             (vm, state[vm], (RUNNING, self.goal[vm][1], True))
             for vm in group.vms.tolist()
@@ -196,7 +196,7 @@ class Moves:
         ]
 
     def options(self, vm: int, place: Place) -> Iterator[tuple[Place, int]]:
-        """Places that one action leads to, with its duration; whether there is room is not asked."""
+        """The places that one action leads to, with its duration. Capacity is not checked."""
         arrays = self.arrays
         now, node, fitted = place
         if vm >= len(arrays.vms):
@@ -265,7 +265,7 @@ class Moves:
         )
 
     def _within(self, total: Total, held: Held, extra: dict[int, list[int]], hops: list[Hop]) -> bool:
-        """Whether a sum may grow by this much."""
+        """Whether the hops stay within the limit of a Total."""
         r, nodes = total.resource, np.flatnonzero(total.nodes).tolist()
         if r >= 0:
             more = sum(amounts[r] for node, amounts in extra.items() if total.nodes[node])
@@ -274,7 +274,7 @@ class Moves:
         return not more or sum(len(held.guests[node]) for node in nodes) + more <= total.limit
 
     def _switches(self, state: Sequence[Place], after: Place) -> bool:
-        """Whether a node can go on, or off, now."""
+        """Whether a host can be powered on or off in this state."""
         new, node, _ = after
         if new == OFF:
             return all(place[1] != node or place[0] not in (RUNNING, SLEEPING) for place in state)
@@ -288,7 +288,7 @@ class Moves:
         return True
 
     def _apart(self, state: Sequence[Place], held: Held, vm: int, node: int, moving: set[int]) -> bool:
-        """Whether `vm` may come to `node` with the others where they are (its own node included)."""
+        """Whether `vm` may come to `node` with the others where they are (its own host included)."""
         for local, members, clash in self.clashes:
             if vm not in members:
                 continue

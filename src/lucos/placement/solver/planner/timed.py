@@ -1,6 +1,6 @@
-"""Placement and schedule in one CP-SAT model: what proves the optimum over plans of one action per VM.
+"""Placement and schedule in one CP-SAT model. It proves optimality among plans with one action per VM.
 
-The placement is that of `exact`, its rows unchanged; `timeline` and `instants` add when everything happens.
+The placement constraints are those of `exact`, unchanged. `timeline` and `instants` add the timing.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from lucos.placement.solver.planner.plans import plan_of
 from lucos.placement.solver.planner.rules import bind_rules
 from lucos.placement.solver.planner.timeline import Timeline
 from lucos.placement.solver.planner.timing import TimedModel
-from lucos.placement.solver.planner.vjobs import together_asleep
+from lucos.placement.solver.planner.vjobs import vjob_transitions
 
 
 class TimedResult(PlaceResult, frozen=True):
-    """Its status speaks of plans with one action per VM.
+    """The joint model's result. The status refers only to plans with one action per VM.
 
-    Over a network the model takes each migration as if it were alone: there are bounds, but no plan.
+    With a network, the model ignores bandwidth contention, so it gives bounds but no plan.
     """
 
     plan: Plan | None = None
@@ -105,12 +105,12 @@ def _pair_ticks(arrays: Arrays, choices: Choices) -> tuple[Amounts, Mask]:
 
 
 def _scale(arrays: Arrays, pair_ticks: Amounts) -> tuple[int, int]:
-    """The unit of time, and when the last action ends at the latest when nobody waits in vain."""
+    """The model's time unit, and an upper bound on the makespan of a schedule without needless waits."""
     stops = arrays.change_ticks[~arrays.runs & (arrays.target != arrays.state)].tolist()
     switches = arrays.node_ticks[~arrays.online | (arrays.node_target != 1)].tolist()
     paused = [
         vm_ticks(arrays, kind, vm)
-        for groups in together_asleep(arrays)
+        for groups in vjob_transitions(arrays)
         for vms in groups
         for vm in vms
         for kind in ("pause", "unpause")

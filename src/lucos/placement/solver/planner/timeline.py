@@ -1,7 +1,8 @@
-"""Time over a model of placement: when each VM and node acts, what is held meanwhile, and by whom.
+"""Adds time to a placement model: when each VM and host acts, and which resources are in use meanwhile.
 
-A VM holds its node until its action ends (what it keeps, from then on), and its new node from the start of
-the action. Cumulatives judge every instant; the rows of `exact.rules` judge the result.
+A VM occupies its old host until its action ends, and its new host from the action's start. A VM that stays
+has its new allocation from the action's end. Cumulative constraints cover every instant; `exact.rules` covers
+the final state.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ Literals = tuple[int, ...]
 
 
 class Act(msgspec.Struct, eq=False):
-    """The one action a VM may take. `stays`: the literal that it keeps its node; None: it does not.
+    """The one action a VM may take. `stays`: the literal that it keeps its host; None: it does not.
 
-    `comes` are (literal, node) of the nodes it may enter. `host` is the node it runs on now, or NOWHERE.
+    `comes` are (literal, host) of the hosts it may enter. `host` is the host it runs on now, or NOWHERE.
     """
 
     vm: int
@@ -39,12 +40,12 @@ class Act(msgspec.Struct, eq=False):
 
     @property
     def leaves(self) -> Literals:
-        """Given when it leaves its node, or comes to one from none."""
+        """Enforcement literals that are true unless the VM stays on its host."""
         return () if self.stays is None else (negated(self.stays),)
 
 
 class PowerSwitch(msgspec.Struct, eq=False):
-    """A node that may be switched on or off; `given` is true when it is."""
+    """A host that may be switched on or off; `given` is true when it is."""
 
     node: int
     start: int
@@ -53,7 +54,7 @@ class PowerSwitch(msgspec.Struct, eq=False):
 
 
 class Holding(msgspec.Struct, eq=False):
-    """Intervals with what they hold of a node, [R + 1] (the last counts VMs); `most`: all at once."""
+    """Intervals with their usage of a host, [R + 1] (the last counts VMs). `most` is the worst-case total."""
 
     spans: list[tuple[int, list[int]]] = []
     most: list[int] = []
@@ -66,7 +67,7 @@ class Timeline:
         self.encoder, self.model, self.arrays = encoder, model, encoder.arrays
         self.choices, self.pair_ticks = encoder.choices, pair_ticks
         self._busy = {step.action.vm: self.arrays.ticks(step.end_s) for step in self.arrays.problem.ongoing}
-        # Nodes that are being booted already, and for how long yet (ticks).
+        # The remaining ticks of each host that is already booting.
         self.booting = {
             self.arrays.node_index[step.action.node]: self.arrays.ticks(step.end_s)
             for step in self.arrays.problem.ongoing
@@ -85,7 +86,7 @@ class Timeline:
         return self.model.units_up(self._busy.get(self.arrays.vms[vm], 0))
 
     def _placed(self, row: int) -> None:
-        """The action of a VM that the model places; none when it can but stay as it is."""
+        """Add the action of a VM that the model places, unless the VM can only stay unchanged."""
         arrays, model = self.arrays, self.model
         vm = int(self.choices.vms[row])
         pairs = self.choices.pairs(row)
@@ -120,7 +121,7 @@ class Timeline:
         self.acts[vm] = act
 
     def _switches(self) -> Iterator[tuple[int, PowerSwitch]]:
-        """Nodes are on before anybody enters, and off after everybody and every image has left."""
+        """Boot hosts before any VM enters, and shut them down after all VMs and saved memory have left."""
         arrays, model = self.arrays, self.model
         for node in range(len(arrays.nodes)):
             on, was_on = int(self.encoder.online[node]), bool(arrays.online[node])
@@ -146,7 +147,7 @@ class Timeline:
         return int(self.arrays.host[vm]) if self.arrays.state[vm] == SLEEPING else NOWHERE
 
     def _holdings(self) -> dict[int, Holding]:
-        """What acts hold of each node."""
+        """The intervals in which acting VMs occupy each host."""
         arrays, model = self.arrays, self.model
         use = np.hstack([arrays.use, np.ones((len(arrays.vms), 1), np.int64)])
         need = np.hstack([arrays.need, np.ones((len(arrays.vms), 1), np.int64)])
@@ -180,7 +181,10 @@ class Timeline:
         return found
 
     def bind_room(self, totals: list[Total]) -> None:
-        """Capacities and standing totals at every instant; no node gets fuller than it was or may be."""
+        """Enforce capacities and continuous totals at every instant.
+
+        An overloaded host may not get fuller.
+        """
         arrays, now = self.arrays, usage_now(self.arrays)
         still = now.copy()
         for act in self.acts.values():
@@ -212,7 +216,7 @@ class Timeline:
         self.model.cumulative(spans, room)
 
     def bind_online(self, rule: Online) -> None:
-        """A node counts from the start of its boot, and until the end of its shutdown."""
+        """A host counts from the start of its boot, and until the end of its shutdown."""
         model, spans, kept = self.model, list[Span](), 0
         for node in np.flatnonzero(rule.nodes).tolist():
             switch = self.switches.get(node)

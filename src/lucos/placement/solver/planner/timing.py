@@ -1,7 +1,8 @@
-"""CP-SAT models with intervals, and the best times of steps whose actions are known.
+"""CP-SAT models with intervals, and optimal times for a fixed set of steps.
 
-Each pool is a cumulative. A step holds what it gives from 0 to its end, and what it takes from its start
-to the horizon. Times are divided by what all durations have in common, which makes domains small.
+Each pool is a cumulative constraint. A step occupies the capacity that it releases from 0 to its end, and the
+capacity that it takes from its start to the horizon. Times are divided by the GCD of all durations, to keep
+domains small.
 """
 
 from __future__ import annotations
@@ -12,15 +13,15 @@ from math import gcd
 from lucos.placement.problem import Objective
 from lucos.placement.solver.exact.cpsat import Effort, Model
 from lucos.placement.solver.planner.actions import Room, Work
-from lucos.placement.solver.planner.list_scheduler import Times, entangled
+from lucos.placement.solver.planner.list_scheduler import Times, dependent_steps
 from lucos.placement.solver.planner.network import Wires
 
 Span = tuple[int, int]
-"""A number of an interval and the amount it holds."""
+"""An interval's index and its demand."""
 
 
 Affine = tuple[int | None, int, int]
-"""A variable, its factor, and what is added."""
+"""An affine expression: variable, factor and offset."""
 
 
 class TimedModel(Model):
@@ -51,7 +52,7 @@ class TimedModel(Model):
         return ticks // self.unit
 
     def until(self, end: int, given: Sequence[int] = ()) -> int:
-        """A new interval from 0 to the instant `end`; like all, present when the literal given is true."""
+        """A new interval from 0 to `end`. Like all intervals, it is present only if `given` is true."""
         return self._interval((None, 0, 0), (end, 1, 0), (end, 1, 0), given)
 
     def since(self, start: int, given: Sequence[int] = ()) -> int:
@@ -101,7 +102,7 @@ def best_times(
 
     Migrations over a network take all that their path can give.
     """
-    chosen = entangled(work)
+    chosen = dependent_steps(work)
     ticks = [step.ticks for step in work.steps]
     model = TimedModel(gcd(*ticks), min(work.arrays.horizon, sum(ticks)))
     start, end = _variables(model, work, chosen)
@@ -114,7 +115,7 @@ def best_times(
         last = model.time(max((step.ticks for step in work.steps), default=0))
         for instant in ends:
             model.after(last, instant)
-        # Among plans that end at once, the one in which the others wait least.
+        # Break makespan ties by the sum of end times.
         model.minimize([last, *ends], [len(ends) * model.horizon + 1, *[1] * len(ends)])
     else:
         model.minimize(ends, [1] * len(ends))
@@ -161,7 +162,7 @@ def _bind_pools(
     start: dict[int, int],
     end: dict[int, int],
 ) -> None:
-    """One cumulative for each pool; where limits and links are concerned, of the actions themselves."""
+    """Add one cumulative constraint per pool. Limits and links are occupied only while an action runs."""
     spans: dict[int, list[Span]] = {}
     room = dict[int, int]()
 

@@ -13,8 +13,8 @@ from lucos.placement.numeric.arrays import NOWHERE, RUNNING, SLEEPING, Arrays
 from lucos.placement.solver.planner.actions import Step, Work, start_together, vm_ticks
 
 
-def together_asleep(arrays: Arrays) -> tuple[list[list[int]], list[list[int]]]:
-    """The VMs of each vjob that go to sleep in the result, and of each that wake up; two or more."""
+def vjob_transitions(arrays: Arrays) -> tuple[list[list[int]], list[list[int]]]:
+    """The VMs to suspend and the VMs to resume, grouped by vjob. Only groups of two or more count."""
     asleep = np.flatnonzero((arrays.state == RUNNING) & (arrays.target == SLEEPING))
     awake = np.flatnonzero((arrays.state == SLEEPING) & (arrays.target == RUNNING))
     return _by_vjob(arrays, asleep.tolist()), _by_vjob(arrays, awake.tolist())
@@ -41,7 +41,7 @@ def bind_vjobs(work: Work) -> None:
     for vms in _by_vjob(work.arrays, list(suspends)):
         _stop_together(work, [suspends[vm] for vm in vms])
     for vms in _by_vjob(work.arrays, list(resumes)):
-        _go_on_together(work, [resumes[vm] for vm in vms])
+        _resume_together(work, [resumes[vm] for vm in vms])
 
 
 def _stop_together(work: Work, suspends: list[int]) -> None:
@@ -58,7 +58,7 @@ def _stop_together(work: Work, suspends: list[int]) -> None:
         work.steps[i].after = [*work.steps[i].after, *pauses]
 
 
-def _go_on_together(work: Work, resumes: list[int]) -> None:
+def _resume_together(work: Work, resumes: list[int]) -> None:
     pauses, unpauses = list[int](), list[int]()
     for i in resumes:
         step = work.steps[i]
