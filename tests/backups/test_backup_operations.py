@@ -263,9 +263,9 @@ def test_a_prune_that_keeps_waiting_for_a_session_is_named(host):
         repository.sessions._begin(sessions.Begun(sessions.Session("a" * 12, "backup", "shop", "h9")))
     host.do(requests.PruneBackups(remove=(host.do(requests.RunBackup("shop"))[0].image,)))
     host.prune()
-    assert "the prune of nas frees no room, as it waits for the backup of shop on h9" in host.findings()
+    assert "the prune of nas frees no space, as it waits for the backup of shop on h9" in host.findings()
     assert host.do(requests.PruneBackups(abandon=("a" * 12,))).freed_bytes
-    assert "no room" not in str(host.findings())
+    assert "no space" not in str(host.findings())
 
 
 def test_a_damaged_manifest_is_listed_and_can_be_removed(host):
@@ -283,7 +283,7 @@ def test_a_restore_needs_room_in_the_store(host):
     with host.open() as repository:
         ve = repository.document(repository.backup(made), "ve")
         large = repository.write("shop", None, {"ve": ve + b" " * ROOM_BYTES}).id
-    with pytest.raises(Refused, match="has room for"):
+    with pytest.raises(Refused, match=r"the image store has .* free"):
         host.do(requests.RestoreBackup(backup=large, name="test"))
     host.do(requests.RestoreBackup(backup=large, name="test", force=True))
 

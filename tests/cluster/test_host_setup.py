@@ -14,7 +14,7 @@ from lucos.api.errors import Ending, write_ending
 from lucos.cluster import etcd
 from lucos.cluster.etcd import KnownRegistry, known, use
 from lucos.cluster.join import config_files, host_detection, init_and_join, leave, setup, systemd
-from lucos.cluster.join.former_luc import check_heir
+from lucos.cluster.join.former_luc import check_successor
 from lucos.cluster.join.revocation import Removed
 from lucos.cluster.join.setup import SetupOptions
 from lucos.cluster.join.token import Token
@@ -56,7 +56,7 @@ def test_init_twice_changes_nothing(tmp_path: Path, server: list[str]) -> None:
     init_and_join.begin(tmp_path / "luc", options(tmp_path, node="other"), said.append)
     assert {path.name: path.read_bytes() for path in (tmp_path / "luc").iterdir()} == before
     assert said == [
-        "h1 is the first host of a new LUC, at 192.0.2.1",
+        "h1 is the first host of a new cluster, at 192.0.2.1",
         "this host is a member already: h1 at 192.0.2.1",
     ]
 
@@ -97,7 +97,7 @@ def test_an_interrupted_init_goes_on(
 def test_a_member_of_another_luc_must_leave_first(tmp_path: Path, server: list[str]) -> None:
     init_and_join.begin(tmp_path / "luc", options(tmp_path), print)
     foreign = Token(b"f" * 14, b"x" * 14).text()
-    with pytest.raises(Refused, match="this host is h1 of another LUC") as caught:
+    with pytest.raises(Refused, match="this host is h1 of another cluster") as caught:
         init_and_join.join(tmp_path / "luc", options(tmp_path), "192.0.2.9", foreign, print)
     assert "luc leave" in caught.value.hint
 
@@ -109,7 +109,7 @@ def test_a_host_that_was_removed_is_sent_to_luc_leave_at_once(
     init_and_join.begin(tmp_path / "luc", options(tmp_path), print)
     server.clear()
     monkeypatch.setattr(setup, "refuse_other", lambda *_: None)
-    ending = Ending(Removed.__name__, "h1 was removed from its LUC", "luc leave, then luc join again")
+    ending = Ending(Removed.__name__, "h1 was removed from its cluster", "luc leave, then luc join again")
     monkeypatch.setattr(init_and_join, "read_ending", lambda _socket: ending)
     with pytest.raises(Refused, match="h1 was removed") as caught:
         init_and_join.join(
@@ -167,7 +167,7 @@ def test_leaving_makes_room_for_another_luc(
     assert known(config).id == "7"
 
     # Removed by the others, it needs nobody's leave.
-    write_ending(socket, Removed("h1 was removed from its LUC"))
+    write_ending(socket, Removed("h1 was removed from its cluster"))
     leave.leave(directory, print, force=False, images=False)
     assert [path.name for path in directory.iterdir()] == ["notes"]
     assert [path.name for path in state.iterdir()] == ["store"]
@@ -184,12 +184,12 @@ def test_a_host_that_leaves_with_disks_remembers_which_luc_can_read_them(
     (state / GUESTS / "disk").mkdir(parents=True)
     (state / GUESTS / "disk" / MIRROR_STATE).touch()
     leave.leave(directory, print, force=True, images=True)
-    assert check_heir(state, authority)
+    assert check_successor(state, authority)
     with pytest.raises(Refused, match="1 disk"):
-        check_heir(state, b"another")
+        check_successor(state, b"another")
 
 
 def test_copies_of_another_authority_are_not_overwritten(tmp_path: Path, server: list[str]) -> None:
     create_authority(tmp_path / "luc")
-    with pytest.raises(Refused, match="the authority of another LUC"):
+    with pytest.raises(Refused, match="the CA of another cluster"):
         setup.refuse_copies(tmp_path / "luc", Token(b"f" * 14, b"x" * 14))

@@ -191,7 +191,7 @@ def test_a_host_with_disks_joins_only_a_luc_that_can_read_them(tmp_path: Path) -
     async def story() -> None:
         async with inviting(tmp_path) as h1:
             token = await h1.join_server.invite()
-            with pytest.raises(Refused, match="1 disk of the LUC that it left"):
+            with pytest.raises(Refused, match="1 disk of the cluster that it left"):
                 await h1.enter(tmp_path / "h2", token)
             assert not h1.events
             (tmp_path / "h1/state").mkdir(exist_ok=True)
@@ -240,7 +240,7 @@ def test_joining_again_after_an_interruption_keeps_the_name(tmp_path: Path) -> N
 
 
 def test_tokens_that_do_not_let_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Expired, of another LUC, made up: each says so, and nothing is written."""
+    """Expired, of another cluster, made up: each says so, and nothing is written."""
 
     async def refused(h1: Inviter, token: str) -> LucError:
         with pytest.raises(LucError) as caught:
@@ -260,10 +260,10 @@ def test_tokens_that_do_not_let_in(tmp_path: Path, monkeypatch: pytest.MonkeyPat
                 "luc invite on h1 prints a new line",
             )
             error = await refused(h1, made_up(h1, b"x" * 14))
-            assert error.message == "this LUC knows no invitation with this token"
+            assert error.message == "this cluster knows no invitation with this token"
             foreign = Token(b"f" * 14, b"x" * 14).text()
             error = await refused(h1, foreign)
-            assert error.message == "h1 at 127.0.0.1 belongs to another LUC than the token"
+            assert error.message == "h1 at 127.0.0.1 belongs to another cluster than the token"
 
     def made_up(h1: Inviter, seed: bytes) -> str:
         authority = x509.load_pem_x509_certificate(Path(h1.config.security.ca).read_bytes())
@@ -322,7 +322,7 @@ def test_a_host_that_was_removed_needs_a_new_certificate(tmp_path: Path) -> None
             assert await h1.roster.remove("h2", "h1", time.time())
 
             h2 = Watching(h1, tmp_path / "h2", "h2")
-            with pytest.raises(Removed, match="h2 was removed from its LUC") as caught:
+            with pytest.raises(Removed, match="h2 was removed from its cluster") as caught:
                 await h2.exclusion.start()
             h2.exclusion.close()
             assert caught.value.hint == "luc leave, then luc join again"
@@ -466,7 +466,7 @@ def test_a_member_without_the_authority_cannot_let_anybody_in(tmp_path: Path) ->
             await impostor._open(60.0)
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(server_module.pki, "sign_request", sign)
-                with pytest.raises(Refused, match="a certificate that its authority did not make"):
+                with pytest.raises(Refused, match="a certificate that its CA did not make"):
                     await h1.enter(tmp_path / "h3", token, "h3", "127.0.0.3")
             assert not (tmp_path / "h3/agent.toml").exists()
             impostor.close()
@@ -495,7 +495,7 @@ def test_a_mistyped_token_is_told_from_an_expired_one() -> None:
     for wrong, told in (
         (text[:-1], "42 characters instead of 43"),
         (f"{text[:-1]}{'2' if text[-1] != '2' else '3'}", "its check sum is wrong"),
-        (f"0{text[1:]}", "'0' is in none"),
+        (f"0{text[1:]}", "'0' is not a valid character"),
     ):
         with pytest.raises(InputError, match=told):
             read_token(wrong)
@@ -540,7 +540,7 @@ def test_a_host_with_disks_comes_back_to_a_luc_that_has_another_authority(tmp_pa
             h1.join_server.load_certificate()
             authority = fingerprint(pki.read_authority(tmp_path / "h1").certificate)
             for token in (earlier, Token(authority, read_token(earlier).seed).text()):
-                with pytest.raises(Refused, match="has changed its authority since the token was made"):
+                with pytest.raises(Refused, match="has changed its CA since the token was made"):
                     await h1.enter(tmp_path / "h2", token)
             h2 = await h1.enter(tmp_path / "h2", await h1.join_server.invite())
             assert former_luc(state) == setup.authority_of(h2) == luc
@@ -576,7 +576,7 @@ def test_a_host_that_was_off_past_the_end_of_its_certificate_gets_a_new_one(
             assert KeyFiles(h2.security).secrets()
 
             await h1.roster.remove("h2", "h1", time.time())
-            with pytest.raises(Refused, match="h2 was removed from this LUC"):
+            with pytest.raises(Refused, match="h2 was removed from this cluster"):
                 await again()
 
     asyncio.run(story())

@@ -136,7 +136,7 @@ def test_guests_write_data(servers: Servers) -> None:
     )
     write(servers, "first")
     guest(servers, "vault.db", SEAL)
-    assert "the LUC has no target" in sh(servers, "h1", "luc ps")
+    assert "the cluster has no target" in sh(servers, "h1", "luc ps")
 
 
 def test_a_folder_that_one_host_has_gets_backups_by_schedule_and_by_hand(servers: Servers) -> None:

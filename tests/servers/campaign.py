@@ -143,7 +143,7 @@ def main() -> None:
     try:
         began_s = time.monotonic()
         servers = make_servers(bed)
-        print(f"{HOSTS} servers are one LUC after {time.monotonic() - began_s:.0f} s", flush=True)
+        print(f"{HOSTS} hosts are one cluster after {time.monotonic() - began_s:.0f} s", flush=True)
         say = partial(print, flush=True)
         ground = ServersGround(servers)
         ground.kinds = tuple(asked.only or ground.kinds)

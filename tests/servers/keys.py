@@ -119,7 +119,9 @@ def wait_for_the_authority(servers: Servers, host: str) -> None:
 
 
 def wait_for_its_notice(host: Machine) -> None:
-    wait_until(lambda: "was removed from its LUC" in host.sh("luc ps 2>&1 || true"), PATIENCE_S, "its notice")
+    wait_until(
+        lambda: "was removed from its cluster" in host.sh("luc ps 2>&1 || true"), PATIENCE_S, "its notice"
+    )
 
 
 def test_the_only_host_changes_its_authority_unseen(servers: Servers) -> None:
@@ -180,7 +182,7 @@ def test_the_authority_and_the_key_of_membership_change_unseen(servers: Servers)
         assert before.strip() not in now
     move_both(servers)
     events = servers.luc("h1", "events", "--limit", "1000")
-    assert "member.dead" not in events[events.rindex("the authority changes: hosts accept") :]
+    assert "member.dead" not in events[events.rindex("the CA changes: hosts accept") :]
 
 
 def test_a_host_that_is_off_holds_a_change_up_and_comes_back_after_its_certificate_ended(

@@ -34,15 +34,15 @@ def test_a_server_leaves_and_what_is_typed_wrong_does_not_bring_it_back(servers:
     servers.luc("h1", "node", "drain", "h3")
     servers.luc("h3", "backup target add usb /mnt/usb")
     said = servers.luc("h3", "leave", "--yes")
-    assert "h3 left its LUC" in said
+    assert "h3 left its cluster" in said
     assert "usb: no other host can open /mnt/usb" in said
     servers.luc("h1", "backup target rm usb --yes")
     assert statuses(servers)["h3"] == "left"
-    assert "this host is in no LUC" in servers.luc("h3", "leave", "--yes")
+    assert "this host is in no cluster" in servers.luc("h3", "leave", "--yes")
     join, address, token = line_to_join(servers)
 
     servers.luc("h3", "init")
-    assert "this host is h3 of another LUC" in servers.refused("h3", join, address, token)
+    assert "this host is h3 of another cluster" in servers.refused("h3", join, address, token)
     servers.luc("h3", "leave", "--yes")
 
     wrong = token[:-1] + ("2" if token[-1] != "2" else "3")
@@ -86,7 +86,9 @@ def test_a_server_that_was_removed_must_join_again(servers: Servers) -> None:
     h3.start()
     h3.wait()
     wait_until(
-        lambda: "was removed from its LUC" in h3.sh("luc ps 2>&1 || true"), PATIENCE_S, "the end of its agent"
+        lambda: "was removed from its cluster" in h3.sh("luc ps 2>&1 || true"),
+        PATIENCE_S,
+        "the end of its agent",
     )
     assert "hint: luc leave, then luc join again" in servers.refused("h3", "ps")
     wait_until(lambda: "node.refused" in servers.luc("h1", "events"), PATIENCE_S, "word of it")

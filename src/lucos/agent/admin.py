@@ -1,7 +1,7 @@
-"""What root does on a host without asking its agent: run it, set it up, upgrade or repair it, leave the LUC.
+"""Host administration that bypasses the local API: run the agent, set up, upgrade, repair, leave the cluster.
 
-This is all that the command line may import of `lucos.agent`; the rest goes through `lucos.api`.
-Each function imports what it needs, so `luc` starts quickly, and `luc --help` works where there is no Linux.
+This is the only module of `lucos.agent` that the CLI may import; the rest goes through `lucos.api`. Each
+function imports what it needs, so `luc` starts quickly, and `luc --help` works without Linux.
 """
 
 from __future__ import annotations
@@ -52,12 +52,12 @@ def agent_socket(config: Path) -> str:
 
 
 def images_socket(config: Path) -> str:
-    """Like `agent_socket`; "" also if the agent may not reach the store as this process does."""
+    """Like `agent_socket`, but also "" if the agent may lack this process's access to the image store."""
     from lucos.agent.config import load_config
 
     if socket := agent_socket(config):
         settings = load_config(config)
-        if not all(url.startswith("luc:") for url in settings.images.stores):  # else `luc` loads far less
+        if not all(url.startswith("luc:") for url in settings.images.stores):  # avoids slow imports
             from lucos.agent.disks import needs_own_credentials, temporary_store
 
             if temporary_store(settings) or needs_own_credentials(settings):
@@ -72,7 +72,7 @@ def state_dir(config: Path) -> Path:
 
 
 def open_images(config: Path, user: str) -> ImageOperations:
-    """The images of this host's LUC, in this process. The caller closes them."""
+    """Open the cluster's image store in this process. The caller closes it."""
     from lucos.agent.config import load_config
     from lucos.agent.image_worker import operations_of
 
@@ -93,14 +93,14 @@ def write_files(directory: Path, options: HostOptions, seeds: Sequence[str], say
 
 
 def init(directory: Path, options: HostOptions, say: Say) -> str:
-    """Make this host the first of a new LUC, and start its services. Returns the socket of its agent."""
+    """Create a cluster with this host, and start its services. Returns the agent's socket."""
     from lucos.cluster.join import init_and_join, setup
 
     return init_and_join.begin(directory, setup.SetupOptions(**options), say).agent.socket
 
 
 def put_authority(directory: Path, access: TargetAccess, backup: str) -> BackupRow:
-    """Before `init`: give this host an authority for the LUC in a backup, the newest if none is named."""
+    """Before `init`: install a CA for the cluster saved in a backup (default: the newest)."""
     from lucos.backups.control import cluster_backup
     from lucos.cluster.join.host_detection import check_root
 
@@ -130,7 +130,7 @@ def leave(directory: Path, say: Say, *, force: bool, images: bool) -> None:
 
 
 def recover_registry(config: Path, confirm: Callable[[], None]) -> None:
-    """Let this host keep the registry alone. `confirm` is called before anything changes, and may raise."""
+    """Make this host the registry's only voter. `confirm` is called before any change, and may raise."""
     from lucos.agent.config import load_config
     from lucos.cluster import etcd
     from lucos.cluster.join import systemd
@@ -157,7 +157,7 @@ def upgrade(
     ignore: tuple[str, ...],
     timeout_s: float | None,
 ) -> str:
-    """Take all hosts to a package. This process leads, as it must outlast its own host's agent."""
+    """Run a rolling upgrade. This process coordinates it, because the local agent restarts."""
     from lucos.api.client import Client
     from lucos.api.login import SCHEME
     from lucos.cluster.upgrade.lead import leading
@@ -175,7 +175,7 @@ def upgrade(
 
 
 def examine(config: Path) -> list[Finding]:
-    """What can be found on this host while its agent does not answer."""
+    """Run the doctor checks that work while the local agent is down."""
     from lucos.monitoring.doctor import examine_host
 
     return examine_host(config)

@@ -75,7 +75,7 @@ class Api:
         await self.stop()
 
     async def stop(self) -> None:
-        """End all connections. Operations with an id go on."""
+        """Close all connections. Operations with an id continue."""
         if self._server is not None:
             self._server.close()
         for task in list(self._open):
@@ -88,11 +88,11 @@ class Api:
         reader: asyncio.StreamReader,  # noqa: ARG002
         writer: asyncio.StreamWriter,
     ) -> AbstractAsyncContextManager[Caller]:
-        """Who is at the other end, for as long as the connection is served."""
+        """A context that identifies the caller, and lasts while the connection is served."""
         return nullcontext(_peer(writer))
 
     def watched(self, context: Context, request: Request[object]) -> AbstractAsyncContextManager[Context]:  # noqa: ARG002
-        """Surrounds the work on a request."""
+        """Hook for subclasses: a context around the handling of one request."""
         return nullcontext(context)
 
     async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -152,7 +152,7 @@ class Api:
             await line({"ok": True, "result": result})
 
     async def _carry(self, context: Context, request: Request[Any], tell_id: Callable[[str], None]) -> None:
-        """The handler writes the answer itself, and the raw bytes after it."""
+        """Serve a streaming request. The handler writes the reply itself, then the raw bytes."""
         if self._carried >= CARRIED_MAX:
             hint = "close some consoles or connections to VMs"
             raise Busy(f"the agent already carries {CARRIED_MAX} connections", hint=hint)
@@ -164,13 +164,13 @@ class Api:
                 tell_id(run.row.id)
                 await run.result()
             else:
-                await _in_any_case(context, request)
+                await _answer_ignoring_case(context, request)
         finally:
             self._carried -= 1
 
 
 def _peer(writer: asyncio.StreamWriter) -> Caller:
-    """The user whose process has connected, as the kernel tells."""
+    """Identify the connected user by SO_PEERCRED."""
     ucred = struct.Struct("iII")
     told = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, ucred.size)
     pid, uid, _gid = ucred.unpack(told)
@@ -186,7 +186,7 @@ async def _result(
 ) -> T:
     entry, key = TABLE[type(request)], envelope.key
     if entry.reads or not (entry.recorded or key):
-        return await _while_connected(_in_any_case(context, request), reader)
+        return await _while_connected(_answer_ignoring_case(context, request), reader)
     run = await _started(context, request, key)
     if isinstance(run, str):
         tell_id(run)
@@ -195,7 +195,7 @@ async def _result(
     try:
         result: T = await _while_connected(run.result(), reader)
     except ConnectionError:
-        if not (key or envelope.detach):  # who gives a key means to come back
+        if not (key or envelope.detach):  # a client with an idempotency key will reconnect
             run.cancel("its client went away")
         raise
     context.receipt.failed = run.row.error is not None
@@ -203,7 +203,7 @@ async def _result(
 
 
 async def _started(context: Context, request: Request[Any], key: str) -> Run | str:
-    """As `Journal.start`."""
+    """Check permissions and start the request as a journaled operation; see `Journal.start`."""
     entry = TABLE[type(request)]
     check_permission(context, request)
 
@@ -213,7 +213,7 @@ async def _started(context: Context, request: Request[Any], key: str) -> Run | s
             await context.emit(event)
 
         own = replace(context, id=run.row.id, emit=emit, cancellation=run.cancellation)
-        return await _in_any_case(own, request)
+        return await _answer_ignoring_case(own, request)
 
     run = await context.agent.journal.start(
         context.caller.name,
@@ -227,12 +227,12 @@ async def _started(context: Context, request: Request[Any], key: str) -> Run | s
     return run
 
 
-async def _in_any_case(context: Context, request: Request[T]) -> T:
+async def _answer_ignoring_case(context: Context, request: Request[T]) -> T:
     """If a name is unknown, retry with its letter case corrected."""
     try:
         return await answer(context, request)
     except UnknownObject:
-        if context.caller.confined_to:  # its rules have tried that, among its own names
+        if context.caller.confined_to:  # already tried, among the caller's own objects
             raise
         corrected = await respelled(context, request)
         if corrected == request:

@@ -14,7 +14,7 @@ def machine() -> Resources:
 
 
 def capacity(host: Host, whole: Resources) -> tuple[Resources, Resources]:
-    """The most that the LUC's VMs may use, and the room that they share with unmanaged VMs."""
+    """The limit for managed VMs, and the capacity that they share with unmanaged VMs."""
     kept_mib = min(host.reserve_mib, whole.memory_mib / 2)
     free = Resources(whole.cpu_pct, whole.memory_mib - kept_mib)
     most = Resources(100.0 * host.cpus or free.cpu_pct, host.memory_mib or free.memory_mib)

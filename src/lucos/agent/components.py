@@ -42,6 +42,6 @@ class AgentComponents(AgentContext, Protocol):
     async def image_room(self, images: list[str]) -> dict[str, int]: ...
 
     def mark_leaving(self, leaving: bool) -> None:
-        """Tell all hosts whether their replicas must leave this one."""
+        """Announce whether this host is leaving, so that other hosts move their replicas off it."""
 
     def stop_soon(self) -> None: ...

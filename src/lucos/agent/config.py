@@ -40,17 +40,17 @@ NotNegative = Annotated[float, msgspec.Meta(ge=0)]
 
 
 class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """[agent]: who this host is, and where its agent keeps things.
+    """[agent]: the host's identity, and the agent's ports and paths.
 
-    `node`: the host's name in the LUC.
-    `listen`: the address at which other hosts reach it.
-    `site`: its site. Copies of images, the registry and replicas with `other-site` spread over sites.
+    `node`: the host's name in the cluster.
+    `listen`: the address at which other hosts reach this host.
+    `site`: the host's site. Image copies, voters and replicas with `other-site` are spread over sites.
     `transport_port`: TCP port of the agents, and UDP port of WireGuard.
-    `membership_port`: UDP port of membership.
-    `seeds`: `ADDRESS:PORT` (membership) of some other hosts; the agent finds the rest through them.
-    `state_dir`: folder of disks, images and all that survives a restart.
-    `socket`: the local API.
-    `log`: file of the log; empty: standard error.
+    `membership_port`: UDP port of the gossip protocol.
+    `seeds`: `ADDRESS:PORT` (gossip) of some other hosts; the agent finds the rest through them.
+    `state_dir`: folder for disks, images and other persistent state.
+    `socket`: Unix socket of the local API.
+    `log`: log file; empty: standard error.
     """
 
     node: str
@@ -67,10 +67,10 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Security(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """[security]: the keys of this host, as PEM files.
 
-    `ca`: certificate of the LUC's authority.
-    `certificate`: certificate of this host.
-    `key`: its private key.
-    `keyring`: base64 AES keys of membership, one a line. The first encrypts, all decrypt.
+    `ca`: the cluster's CA certificate.
+    `certificate`: the host's certificate.
+    `key`: the host's private key.
+    `keyring`: gossip keys (AES, base64), one per line. The first encrypts, all decrypt.
     """
 
     ca: str = "/etc/luc/ca.pem"
@@ -80,12 +80,12 @@ class Security(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Host(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """[host]: what VMs may use of this host.
+    """[host]: the resources that this host offers to VMs.
 
     `cpus`: cores; 0: all.
     `memory_mib`: memory; 0: all but `reserve_mib`.
-    `reserve_mib`: memory that stays with the host, at most half of it. VMs that libvirt runs without LUC OS,
-    and huge pages, count as used.
+    `reserve_mib`: memory reserved for the host, at most half of the total. VMs that libvirt runs without LUC
+    OS, and huge pages, count as used.
     """
 
     cpus: float = 0.0
@@ -94,17 +94,17 @@ class Host(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class HypervisorConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """[hypervisor]: how VMs run and move.
+    """[hypervisor]: how VMs run and migrate.
 
     `driver`: `libvirt`, `command`, or the name of an installed one: see [Hypervisors](hypervisors.md).
     `program`: the absolute path of the program that the driver `command` runs.
-    `uri`: libvirt's address.
-    `migration_address`: the address at which VMs come in; empty: `listen`.
+    `uri`: libvirt's connection URI.
+    `migration_address`: the address for incoming live migrations; empty: `listen`.
     `accel`: `auto` (KVM if it works), `kvm` or `tcg` (emulation).
-    `bandwidth_mibps`: the most that one migration uses, and the copy of each disk after it; 0: no limit.
-    `migration_timeout_s`: a migration that takes longer ends; 0: no limit while it makes progress.
-    `post_copy`: set on both hosts, a VM that writes too much moves before all of its memory is copied. If a
-    host or the network fails in that time, the VM is lost.
+    `bandwidth_mibps`: bandwidth limit for each migration, and for each disk copy after it; 0: no limit.
+    `migration_timeout_s`: a migration that takes longer is aborted; 0: no limit while it makes progress.
+    `post_copy`: if set on both hosts, a VM that dirties memory too fast switches hosts before all of its
+    memory is copied. If a host or the network fails in that time, the VM is lost.
     """
 
     uri: str = "qemu+unix:///system?socket=/run/libvirt/libvirt-sock"
@@ -118,13 +118,11 @@ class HypervisorConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RegistryConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """[registry]: where VEs, leases and queues are kept; the same for all agents.
+    """[registry]: the cluster database, which stores VEs, leases and queues; the same for all agents.
 
     `path`: SQLite file that the agents of one machine share.
-    `etcd`: members of an etcd that you keep, such as `https://h1:2379`, the nearest first. It replaces
-    `path`.
-    `managed`: the LUC keeps an etcd of its own on some of its hosts; `luc init` sets this. It replaces `path`
-    and `etcd`.
+    `etcd`: endpoints of an external etcd, such as `https://h1:2379`, the nearest first. Overrides `path`.
+    `managed`: the cluster runs its own etcd on some hosts; `luc init` sets this. Overrides `path` and `etcd`.
     """
 
     path: str = "/var/lib/luc/registry.db"
@@ -133,15 +131,15 @@ class RegistryConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Images(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """[images]: where images are kept, and the port at which hosts pass disks on.
+    """[images]: the image store, and the port for disk traffic between hosts.
 
-    `stores`: `luc:`, which `luc init` sets: the hosts that `offer` it. Or a shared folder,
-    `s3://BUCKET/PREFIX?endpoint=URL`, or certain hosts, `luc://HOST:PORT?tls=/etc/luc`: the first of these
-    also keeps names and versions. The same on all hosts. Empty: `state_dir/store`.
-    `replicas`: how many of the stores keep each chunk; with `luc:` it follows from the number of hosts.
-    `offer`: other hosts may keep chunks here.
-    `port`: TCP port of disks, images and migrations.
-    `address`: the address at which other hosts read images from this one; empty: `listen`.
+    `stores`: `luc:`, which `luc init` sets: all hosts with `offer`. Or a shared folder,
+    `s3://BUCKET/PREFIX?endpoint=URL`, or specific hosts, `luc://HOST:PORT?tls=/etc/luc`: the first of these
+    also stores names and versions. The same on all hosts. Empty: `state_dir/store`.
+    `replicas`: number of stores that hold each chunk; with `luc:` it follows from the number of hosts.
+    `offer`: other hosts may store chunks here.
+    `port`: TCP port for disks, images and migrations.
+    `address`: the address at which other hosts read images from this host; empty: `listen`.
     """
 
     stores: tuple[str, ...] = ()
@@ -152,11 +150,11 @@ class Images(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Relay(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """[network.relay]: the host through which one behind NAT reaches the LUC; `luc join --nat` sets it.
+    """[network.relay]: the relay that connects a host behind NAT to the cluster; `luc join --nat` sets it.
 
     `node`: the relay's name.
-    `address`: the IPv4 address at which this host reaches it.
-    `port`: its `transport_port`.
+    `address`: the IPv4 address at which this host reaches the relay.
+    `port`: the relay's `transport_port`.
     """
 
     node: str
@@ -165,14 +163,14 @@ class Relay(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class NetworkConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """[network]: what VMs can be connected to.
+    """[network]: LANs, bandwidth sharing and encryption for VM traffic.
 
-    `lans`: names of LANs, each with the interface of this host that leads there: `eth1`, a bridge such as
-    `br0`, or a VLAN such as `eth1.20`.
-    `link_mbps`: the interfaces that VMs share by `network_shares`, each with the Mbit/s that it can send.
-    `encrypt`: to which hosts the traffic of VMs goes through WireGuard: `between-sites`, `always` or `never`.
-    Two hosts encrypt if one of them wants to. `luc init` and `luc join` write `between-sites`.
-    `relay`: for a host behind NAT: `node`, `address` (IPv4) and `port` of the host that relays for it.
+    `lans`: maps each LAN name to an interface of this host: `eth1`, a bridge such as `br0`, or a VLAN such as
+    `eth1.20`.
+    `link_mbps`: the interfaces that VMs share by `network_shares`, each with its egress rate in Mbit/s.
+    `encrypt`: when VM traffic between hosts goes through WireGuard: `between-sites`, `always` or `never`. Two
+    hosts encrypt if either requires it. `luc init` and `luc join` write `between-sites`.
+    `relay`: for a host behind NAT: `node`, `address` (IPv4) and `port` of its relay.
     """
 
     lans: dict[LanName, Device] = {}
@@ -184,8 +182,8 @@ class NetworkConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Ganglia(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """[ganglia]: a gmond from which the schedulers take [the load of guests](../how-to/ganglia.md).
 
-    `address`: its IP address; empty: none is asked.
-    `port`: that of its `tcp_accept_channel`.
+    `address`: gmond's IP address; empty: Ganglia is not used.
+    `port`: the port of gmond's `tcp_accept_channel`.
     """
 
     address: str = ""
@@ -218,10 +216,14 @@ def load_config(path: Path) -> AgentConfig:
         raise document.error("hypervisor.accel", "hypervisor.accel: must be auto, kvm or tcg")
     if config.hypervisor.program and config.hypervisor.driver == LIBVIRT_DRIVER:
         raise document.error(
-            "hypervisor.program", "hypervisor.program: libvirt runs none", 'add driver = "command"'
+            "hypervisor.program",
+            "hypervisor.program: the libvirt driver runs no program",
+            'add driver = "command"',
         )
     if config.hypervisor.post_copy and config.hypervisor.driver == "command":
-        raise document.error("hypervisor.post_copy", "hypervisor.post_copy: the driver command has none")
+        raise document.error(
+            "hypervisor.post_copy", "hypervisor.post_copy: not supported by the driver command"
+        )
     if (relay := config.network.relay) and (not is_address(relay.address) or ":" in relay.address):
         said = f"network.relay.address: {relay.address!r} is not an IPv4 address"
         raise document.error("network.relay.address", said)

@@ -20,7 +20,7 @@ class AgentContext(Protocol):
 
     @property
     def whole(self) -> bool:
-        """Whether `members` has all hosts of the LUC."""
+        """Whether `members` lists all hosts of the cluster, rather than a partial view."""
 
     def members(self) -> list[Member]: ...
 

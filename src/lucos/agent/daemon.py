@@ -1,4 +1,4 @@
-"""One agent: the trackers of a host, wired to the ports of the real world."""
+"""The agent of one host: wires its actors to the real adapters."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ FIND_TIMEOUT_S = 3.0
 ASIDE_TIMEOUT_S = 6.0
 # How often a host with a partial view reads the addresses of all hosts.
 MEET_S = 600.0
-# For so long after a host has come or gone, the keeper looks often whether disks are at risk.
+# For this long after a membership change, `VolumeKeeper` checks often for degraded disks.
 RISK_S = 30.0
 
 
@@ -347,7 +347,7 @@ class Agent:
         self._web.keys_changed()
 
     def _inquire(self, question: bytes, addresses: Sequence[str]) -> None:
-        """See `Exclusion`. By default it goes to the hosts that keep the registry, and to the seeds."""
+        """Send a removal inquiry (see `Exclusion`), by default to the voters and the seed hosts."""
         me = self.config.agent
         urls = (*self.keeper.endpoints, *(f"//{seed}" for seed in me.seeds))
         for host in filter(is_address, addresses or [urlsplit(url).hostname or "" for url in urls]):
@@ -358,7 +358,7 @@ class Agent:
             self._datagrams.send_plain(answer, source)
 
     def _locate(self, node: str) -> str:
-        """See `Disks.locate`. For threads."""
+        """A host's storage address; see `Disks.locate`. Call from a worker thread."""
         found = asyncio.run_coroutine_threadsafe(member_of(self, node), self.runtime.loop)
         with suppress(TimeoutError):  # the agent stops
             if member := found.result(2 * LOOKUP_S):
@@ -372,7 +372,7 @@ class Agent:
         self.stopped.set()
 
     def refuse(self, error: LucError) -> None:
-        """Stop, as this host cannot take part: `refusal` says why."""
+        """Stop the agent because this host cannot be a cluster member. `refusal` holds the reason."""
         self.refusal = error
         self.stopped.set()
 
@@ -400,7 +400,7 @@ class Agent:
             try:
                 await asyncio.wait_for(farewell.wait(), LEAVE_TIMEOUT_S)
             except TimeoutError:
-                log.warning("the farewell took too long")
+                log.warning("timed out announcing the shutdown to other hosts")
         await self.keeper.close()
         await self._encryption.close()
         self.runtime.close()
@@ -438,14 +438,14 @@ class Agent:
         return self._membership is None or self._membership.whole
 
     def present(self) -> list[str]:
-        """Names of the members that are alive or only suspect, this node included."""
+        """Names of the members that are alive or only suspect, this host included."""
         return sorted({self.node, *(m.node for m in self.members() if m.present)})
 
     def _all_keep_volumes(self) -> bool:
         return all(VOLUMES_TAG in member.tags for member in self.members() if member.present)
 
     async def check_image(self, name: str) -> dict[str, str]:
-        """The image's `about`. Raises `UnknownObject` naming the images there are."""
+        """The image's `about` metadata. Raises `UnknownObject`, which lists the existing images."""
         return await asyncio.to_thread(self.hypervisor.disks.describe, name)
 
     async def image_sizes(self, images: list[str]) -> dict[str, int]:
@@ -453,7 +453,7 @@ class Agent:
         return await asyncio.to_thread(self.hypervisor.disks.sizes, images)
 
     async def image_room(self, images: list[str]) -> dict[str, int]:
-        """How many bytes each image takes in the store, besides what it began as."""
+        """The bytes that each image uses in the store, excluding its base."""
         return await asyncio.to_thread(self.hypervisor.disks.room, images)
 
     # --- wiring -----------------------------------------------------------------------------------------
@@ -528,7 +528,7 @@ class Agent:
         self._on_event(Event(time.time(), self.node, kind, subject or self.node, text))
 
     def _on_fatal(self, actor: str, error: BaseException) -> None:
-        log.critical("actor %s failed for good: %r", actor, error)
+        log.critical("actor %s failed permanently: %r", actor, error)
         self.failure = error
         self.stopped.set()
 

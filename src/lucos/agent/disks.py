@@ -1,7 +1,7 @@
-"""The host's disk service, a process beside the agent that outlives it: VMs need their disks at all times.
+"""Manages the disk service, a separate process that outlives the agent because VMs always need their disks.
 
-`python -m lucos.agent.disks CONFIG` is that process, as the unit luc-disks.service starts it. With the
-id of that process as a further word, it starts a successor.
+luc-disks.service starts it as `python -m lucos.agent.disks CONFIG`. With the running service's pid as a
+second argument, the command starts a replacement.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ PEERS_MAX, SITE_PEERS = 32, 4
 IMAGES, SHARED_IMAGES = "store", "images"
 """The folders of images: this machine's own store, and the store that hosts share."""
 TEMPORARY = (Path("/tmp"), Path("/var/tmp"))
-"""The agent's unit has folders of its own there, which go when it stops. That of the disk service has not."""
+"""The agent's unit has private copies of these, deleted when it stops. The disk service's unit does not."""
 GUESTS = "guests"
 """The folder of disks."""
 STORAGE_TAG = "storage"
 """A member's tag with its address for image traffic, if that differs from its main address."""
 LEAVES_TAG = "leaves"
-"""The tag of a member in `luc leave`: the replicas that it keeps must go to other hosts."""
+"""Tags a member that is running `luc leave`: its replicas must move to other hosts."""
 
 log = logging.getLogger("lucos.disks")
 
@@ -108,15 +108,13 @@ def member_names(config: AgentConfig) -> set[str]:
     from lucos.cluster.join.roster import NAMES
 
     if not any(_registry(config)):
-        raise Unreachable("no registry says which hosts the LUC has: registry.path is empty")
+        raise Unreachable("no registry lists the cluster's hosts: registry.path is empty")
     with closing(service_settings(config).connect(_registry(config))) as connection:
         reply = connection.answer(RegistryGet(0, NAMES), time.monotonic() + ANSWER_S)
     names = {record.key.removeprefix(NAMES) for record in reply.records}
     if reply.error or config.agent.node not in names:
         why = reply.error or f"it does not know {config.agent.node}"
-        raise Unreachable(
-            f"the registry cannot say which hosts the LUC has: {why}", hint="luc doctor says why"
-        )
+        raise Unreachable(f"the registry cannot list the cluster's hosts: {why}", hint="luc doctor says why")
     return names
 
 
@@ -148,7 +146,7 @@ def service_command(config: AgentConfig) -> list[str]:
 
 
 def open_images(config: AgentConfig) -> Library:
-    """The images of this host's LUC; the caller closes them."""
+    """Open the cluster's image store. The caller closes it."""
     return Library(Path(config.agent.state_dir), service_settings(config).open_blobs())
 
 
@@ -171,7 +169,7 @@ def storage_address(member: Member) -> str:
 
 
 def peers_of(me: Member, members: Iterable[Member], port: int) -> list[Peer]:
-    """The nearest present hosts, the nearest few of each site however far it is, and all that leave."""
+    """Choose storage peers: the nearest live hosts, the nearest few of each site, and all leaving hosts."""
     peers = [
         Peer(
             other.node,
@@ -210,7 +208,7 @@ class DiskService:
         self._endpoints: list[str] = []
         self._voided: Mapping[str, float] | None = None
         self._closing = Event()
-        self._watch = Thread(target=self._look_after, name="disks", daemon=True)
+        self._watch = Thread(target=self._supervise, name="disks", daemon=True)
 
     def start(self) -> None:
         """Start the service unless it runs, and wait until it answers. Raises `OperationFailed`."""
@@ -218,7 +216,7 @@ class DiskService:
         self._watch.start()
 
     def introduce(self, members: list[Member]) -> None:
-        """Tell the service of other hosts, which serve it images and keep its replicas; blocks."""
+        """Send the service its peers, which serve images and hold replicas; blocks."""
         if (me := next((member for member in members if member.node == self._node), None)) is None:
             return
         others = peers_of(me, members, self._port)
@@ -229,7 +227,7 @@ class DiskService:
                 control.ask(self._folder, protocol.Know(others))
 
     def hold(self, images: list[str]) -> None:
-        """Make the service keep local copies of these images, for restarting VMs; blocks."""
+        """Make the service keep local copies of these images, for failover; blocks."""
         with suppress(LucError):
             control.ask(self._folder, protocol.Hold(images))
 
@@ -255,8 +253,8 @@ class DiskService:
             raise Refused(text, hint="systemctl restart luc-disks") from None
 
     def stay(self) -> None:
-        """Take back a hand-over; blocks."""
-        with suppress(control.Unsupported, control.NoAnswer):  # a service that starts has none
+        """Cancel the handover of this host's images; blocks."""
+        with suppress(control.Unsupported, control.NoAnswer):  # a restart cancels it too
             control.ask(self._folder, protocol.Stay())
 
     def forget_host(self, node: str) -> None:
@@ -319,7 +317,7 @@ class DiskService:
                 raise OperationFailed("the host's disk service did not start", hint=self._hint)
             time.sleep(0.05)
 
-    def _look_after(self) -> None:
+    def _supervise(self) -> None:
         while not self._closing.is_set():
             try:
                 # This call blocks until the service ends.
@@ -343,7 +341,7 @@ def main(config: AgentConfig) -> None:
     if config.network.relay:
         from lucos.cluster.key_exchange import keys_file, open_tunnel
 
-        if not keys_file(config).exists():  # from then on the tunnel is the agent's
+        if not keys_file(config).exists():  # afterwards the agent manages the tunnel
             asyncio.run(open_tunnel(config))
     while control.answers(folder):
         announce()

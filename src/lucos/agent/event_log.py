@@ -1,4 +1,4 @@
-"""The event log of a node: bounded in memory and on disk, and followed from any other node."""
+"""A host's event log. It is bounded in memory and on disk, and other hosts can subscribe to it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ EVENTS_KEPT = 5_000
 FILE_BYTES_MAX = 8 * 1024 * 1024
 FOLLOWER_EVENTS_MAX = 2_000
 FOLLOW_LEASE_S = 10.0
-# One host emits the queue's events for all, so other hosts keep copies.
+# Only the queue leader emits these events, so other hosts keep copies.
 COPIED, COPIES = ("vjob.", "switch.", EventKind.QUEUE_LEADER), 2
 
 
@@ -50,7 +50,7 @@ class EventCopied(Message, frozen=True):
 
 
 class EventLog:
-    """Port `events`: records this node's events, answers queries, pushes to followers here and elsewhere."""
+    """Port `events`: records this host's events, answers queries, pushes to local and remote subscribers."""
 
     def __init__(
         self, node: str, file: Path, send: Callable[[str, Message], None], now_s: Callable[[], float]
@@ -66,7 +66,7 @@ class EventLog:
         self._load()
 
     def _load(self) -> None:
-        """Events of earlier runs of the agent; a line cut short by a crash is passed over."""
+        """Load the events of earlier agent runs. Skips lines truncated by a crash."""
         for path in (self._file.with_suffix(".1"), self._file):
             if path.exists():
                 for line in path.read_bytes().splitlines()[-EVENTS_KEPT:]:
@@ -90,7 +90,7 @@ class EventLog:
             self._send(address(host, EVENTS), EventCopied(event))
 
     def _write(self, event: Event) -> None:
-        """Plain appends. What a full or read-only drive refuses is written with a later event."""
+        """Append to the log file. If the drive is full or read-only, the next event retries the write."""
         self._unwritten.append(event)
         with suppress(OSError):
             if self._file.exists() and self._file.stat().st_size > FILE_BYTES_MAX:
@@ -129,7 +129,7 @@ class EventLog:
         return found[-limit:] if limit > 0 else []
 
     def follow(self) -> asyncio.Queue[Event]:
-        """A queue of all events from now on, of this node and of those that were asked to push."""
+        """Subscribe to new events of this host, and of the peers given to `ask_peers`."""
         queue: asyncio.Queue[Event] = asyncio.Queue(FOLLOWER_EVENTS_MAX)
         self._queues.add(queue)
         return queue

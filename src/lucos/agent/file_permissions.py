@@ -12,7 +12,7 @@ from lucos.cluster.join.config_files import CONFIG, OURS
 
 
 def keep_private(config: AgentConfig) -> None:
-    """Close the folders of this host to other users; QEMU's user reaches its sockets by their names."""
+    """Deny other users access to the agent's folders. QEMU's user can still open its sockets by path."""
     private_folder(Path(config.agent.state_dir))
     keys, run, node = (
         Path(config.security.keyring).parent,

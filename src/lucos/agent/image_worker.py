@@ -34,14 +34,14 @@ if TYPE_CHECKING:
     from lucos.api.requests import Request
 
 STOP_S = 10.0
-"""For a worker that was told to stop. Then it is killed, which harms the store no more than a power cut."""
+"""Grace period between SIGTERM and SIGKILL. A kill harms the store no more than a power cut."""
 CLIENT_SILENCE_S = 86_400.0
 
 T = TypeVar("T")
 
 
 class Task(msgspec.Struct, frozen=True):
-    """`connection`: the descriptor of the client's socket, or -1."""
+    """The worker's input. `connection` is the descriptor of the client's socket, or -1."""
 
     config: AgentConfig
     user: str
@@ -52,7 +52,7 @@ class Task(msgspec.Struct, frozen=True):
 
 @ready
 class Report(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Has one of its fields. Only an event is followed by more."""
+    """One line of worker output: a progress event, or the final error or result."""
 
     event: Event | None = None
     error: Failure | None = None
@@ -66,7 +66,7 @@ async def run_worker(
     emit: Callable[[Event], Awaitable[None]],
     connection: int = -1,
 ) -> T:
-    """The answer to a request, from a new worker. Cancelling this stops the worker as ctrl-C would."""
+    """Run a request in a new worker and return the result. Cancellation interrupts the worker."""
     task = Task(config, user, request.op, msgspec.json.encode(request), connection)
     worker = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-m", __name__),
@@ -110,12 +110,12 @@ async def _stop(worker: asyncio.subprocess.Process) -> None:
 
 
 def operations_of(config: AgentConfig, user: str) -> ImageOperations:
-    """For the images of this host's LUC. The caller closes it."""
+    """Open the cluster's image store for `user`. The caller closes it."""
     return ImageOperations(open_images(config), user, partial(member_names, config))
 
 
 def _carry(operations: ImageOperations, request: Request[Any], descriptor: int) -> object:
-    """Talk to the client. An error is left to the agent, which sends it as the last line."""
+    """Stream an import or export over the client's socket. The agent sends any error as the last line."""
     with socket.socket(fileno=descriptor) as connection:
         # With a time-out the descriptor stays non-blocking, as the agent needs it.
         connection.settimeout(CLIENT_SILENCE_S)
@@ -160,5 +160,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    with suppress(KeyboardInterrupt, BrokenPipeError):  # the agent wants no answer any more
+    with suppress(KeyboardInterrupt, BrokenPipeError):  # the agent cancelled the request, or exited
         main()

@@ -24,19 +24,19 @@ from lucos.model.events import PROGRESS_KINDS
 
 # The agent reports at least each minute while it works.
 SILENCE_S = 600.0
-# Between two lines on the progress of one VM.
+# Minimum interval between progress lines for one VM.
 PROGRESS_S = 10.0
 
 
 def shuts_down() -> bool:
-    """Whether systemd is ending everything, and not just a unit of ours."""
+    """Whether the whole system is shutting down, rather than one unit."""
     command = ["systemctl", "is-system-running"]
     said = subprocess.run(command, capture_output=True, text=True, check=False).stdout
     return said.strip() == "stopping"
 
 
 def progress_printer(say: Callable[[str], None]) -> Callable[[Event], None]:
-    """Says events as lines, and the progress of one subject only now and then."""
+    """Return a callback that prints events, and rate-limits progress events per subject."""
     due_s: dict[str, float] = {}
 
     def tell(event: Event) -> None:

@@ -75,7 +75,7 @@ def _stop_in_time(code: int) -> None:
 
     def give_up() -> None:
         busy = sorted(thread.name for thread in threading.enumerate() if not thread.daemon)
-        logging.getLogger("lucos.agent").warning("the agent ends while there is work in %s", ", ".join(busy))
+        logging.getLogger("lucos.agent").warning("the agent exits with busy threads: %s", ", ".join(busy))
         os._exit(code)
 
     timer = threading.Timer(STOPPING_S, give_up)

@@ -1,1 +1,1 @@
-"""What makes hosts one LUC: their certificates, joining and leaving, and etcd."""
+"""Cluster management: certificates, joining and leaving, etcd members and upgrades."""

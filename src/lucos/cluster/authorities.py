@@ -1,7 +1,7 @@
-"""The text of ca.pem: the authorities that a host accepts, with the one in use first.
+"""The format of ca.pem: the CA certificates that a host trusts, the active one first.
 
-Once a LUC has changed its authority, a comment line keeps what identified the LUC before. TLS libraries skip
-that line, and it travels with the file to new hosts and into backups.
+After a CA rotation, a comment line preserves the cluster's identity. TLS libraries skip that line, and it is
+copied with the file to new hosts and into backups.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _EARLIER = re.compile(rb"^# luc \w+, earlier authorities:((?: [0-9a-f]{28})+)\s*
 
 
 class Authorities(NamedTuple):
-    """`certificates` and `earlier` go by fingerprint, in hexadecimal. `earlier[0]` began the LUC."""
+    """The trusted CA `certificates` and the `earlier` CAs, oldest first, by hexadecimal fingerprint."""
 
     certificates: dict[str, x509.Certificate]
     mark: str
@@ -34,14 +34,14 @@ class Authorities(NamedTuple):
 
     @property
     def luc(self) -> bytes:
-        """What identifies the LUC for good: the fingerprint of its first authority."""
+        """The cluster's permanent id: the fingerprint of its first CA."""
         return bytes.fromhex((*self.earlier, self.used)[0])
 
     def has_or_had(self, authority: bytes) -> bool:
         return authority.hex() in (*self.certificates, *self.earlier)
 
     def signer_of(self, certificate: x509.Certificate) -> str:
-        """The authority that has signed it; "" if none of these has."""
+        """The fingerprint of the trusted CA that issued the certificate, or ""."""
         return next((key for key, one in self.certificates.items() if _signed(certificate, one)), "")
 
     def with_new(self, new: x509.Certificate) -> Authorities:
@@ -50,7 +50,7 @@ class Authorities(NamedTuple):
         return Authorities(self.certificates | {fingerprint(new).hex(): new}, self.mark, tuple(earlier))
 
     def text(self, keys: Iterable[str]) -> bytes:
-        """The file with these of the certificates, in this order."""
+        """Render ca.pem with the certificates whose fingerprints are `keys`, in that order."""
         comment = f"# luc {self.mark}, earlier authorities: {' '.join(self.earlier)}\n"
         return comment.encode() + b"".join(self.certificates[key].public_bytes(Encoding.PEM) for key in keys)
 

@@ -1,4 +1,4 @@
-"""Exchanges WireGuard keys with other agents, and keeps this host's device as `Keys` plans it."""
+"""Exchanges WireGuard keys with other agents, and applies the plan of `Keys` to the local device."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from lucos.networks.encryption import KEY_BYTES, RENEW_S, Endpoint, Keys, Offer,
 from lucos.networks.underlay import MTU_USUAL
 from lucos.overlay import Member
 
-LOOK_S = 0.5
+POLL_S = 0.5
 RETRY_S = 3.0
 # Other programs may delete routes, and no event says so.
 REPAIR_S = 60.0
-# A relay that has booted has new keys, and cannot call the hosts behind it.
+# Hosts behind NAT poll their relay: after a reboot it has new keys, and cannot connect to them.
 ASK_RELAY_S = 5.0
 EXCHANGES_MAX = 16
 
@@ -40,7 +40,7 @@ Exchange = Callable[[str, str, bytes], Awaitable[bytes]]
 
 
 def keys_file(config: AgentConfig) -> Path:
-    """It must not survive a reboot, so that no drive has the keys."""
+    """The WireGuard key file. It is in the runtime folder, so the keys are never written to a drive."""
     return Path(config.agent.socket).with_name("wireguard.json")
 
 
@@ -48,7 +48,7 @@ def own_endpoint(config: AgentConfig) -> Endpoint:
     me = config.agent
     # Agents on loopback share one machine, and its routes.
     able = is_address(me.listen) and not ip_address(me.listen).is_loopback
-    # An earlier release has set up a host without the setting. Its firewall may drop WireGuard.
+    # Without the setting, an earlier release set the host up, and its firewall may drop WireGuard.
     encrypt, relay = (config.network.encrypt or "never") if able else "", config.network.relay
     inside = inside_address(relay.address) if relay else ""
     return Endpoint(
@@ -57,10 +57,11 @@ def own_endpoint(config: AgentConfig) -> Endpoint:
 
 
 class KeyExchange:
-    """`exchange(node, where, question)` asks another agent's `answer` over mutual TLS.
+    """Negotiates WireGuard keys with peers, and configures the device.
 
-    `members` are the hosts that this one knows, and `removals` is `Exclusion.voided`. `trouble` says why the
-    device does not work, and `complain` gets each new reason.
+    `exchange(node, where, question)` calls another agent's `answer` over mutual TLS. `members` lists the
+    known hosts, and `removals` is `Exclusion.voided`. `trouble` is the device's current error, and `complain`
+    is called with each new error.
     """
 
     def __init__(
@@ -91,7 +92,7 @@ class KeyExchange:
         self._following: asyncio.Task[None] | None = None
 
     def link_mtu(self) -> int:
-        """Of the link by which this host reaches the others."""
+        """The MTU of the link to the other hosts."""
         me = self.keys.me
         if me.relay:
             return link_mtu(me.inside.partition("/")[0]) if me.inside else MTU_USUAL
@@ -111,20 +112,20 @@ class KeyExchange:
             self._watch.close()
 
     async def cover(self, addresses: Iterable[str]) -> None:
-        """Call this before frames go to these hosts. It raises if some might go in plain text."""
+        """Call before sending VM frames to these hosts. Raises if required encryption cannot be enforced."""
         self._in_use = frozenset(addresses)
         if self.keys.me.encrypt:
             async with self._turn:
                 await self._guard()
 
     async def answer(self, node: str, question: bytes) -> bytes:
-        """This host's offer for the offer of `node`. The device has the new key when this returns."""
+        """Answer the key offer of `node` with this host's offer. The new key is installed on return."""
         ours = self.keys.offer(node)
         await self._agree(node, ours, question)
         return msgspec.json.encode(ours)
 
     async def reach_relay(self) -> None:
-        """On a host behind NAT, take its address, and try once to open the tunnel if it never was open."""
+        """Behind NAT: assign the tunnel address, and try one key exchange with the relay if none was made."""
         if self.keys.relay:
             hold_address(self.keys.me.address)
             await self._arrange()
@@ -170,7 +171,7 @@ class KeyExchange:
             for host in (*relay, *self.keys.due(self._members())):
                 if host.node not in self._asking:
                     self._asking[host.node] = asyncio.create_task(self._ask(host))
-            await asyncio.sleep(RETRY_S if self.trouble else LOOK_S)
+            await asyncio.sleep(RETRY_S if self.trouble else POLL_S)
 
     async def _arrange(self) -> None:
         async with self._turn:
@@ -225,7 +226,7 @@ class KeyExchange:
 
 
 async def open_tunnel(config: AgentConfig) -> None:
-    """For the disk service of a host behind NAT: it starts before the agent, and needs the registry."""
+    """Open the relay tunnel for the disk service, which starts before the agent and needs the registry."""
     security = config.security
     secrets = Secrets(
         *(Path(file).read_bytes() for file in (security.ca, security.certificate, security.key))
@@ -237,7 +238,7 @@ async def open_tunnel(config: AgentConfig) -> None:
 
 
 def _load(file: Path, me: Endpoint) -> Keys:
-    """The keys of this boot, or new ones."""
+    """Load the keys generated since boot, or generate new ones."""
     with suppress(OSError, msgspec.MsgspecError):
         keys = msgspec.json.decode(file.read_bytes(), type=Keys)
         if keys.me.node == me.node:

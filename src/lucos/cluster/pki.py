@@ -1,9 +1,9 @@
-"""A LUC's authority, its hosts' certificates and the membership keyring, as files.
+"""The files of a cluster's CA, host certificates and gossip keyring.
 
-The authority is `ca.pem` and `ca.key` in one directory; a host's certificate is `NODE.pem` and `NODE.key`
-beside them and serves both ends of mutual TLS. While the authority changes, its two files hold several. A
-keyring has one base64 AES key a line: the first encrypts, all decrypt. Nothing here overwrites a file: that
-raises `AlreadyExists`.
+The CA is `ca.pem` and `ca.key` in one directory; a host's certificate is `NODE.pem` and `NODE.key` beside
+them and serves both ends of mutual TLS. During a CA rotation, the CA files hold several entries. A keyring
+has one base64 AES key per line: the first encrypts, all decrypt. Nothing here overwrites a file: that raises
+`AlreadyExists`.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ HOST_DAYS = 1825
 WEB_DAYS = 90
 """Apple's systems refuse a server certificate that is valid for more than 825 days."""
 LOW_DAYS = 60
-"""With less time left, the renewal of a certificate has failed for long."""
+"""Warning threshold. A certificate this close to expiry has failed to renew for a long time."""
 CLOCK_SKEW = datetime.timedelta(hours=1)
 KEY_BYTES = 32
 
@@ -57,7 +57,7 @@ def create_authority(directory: Path) -> tuple[Path, Path]:
 
 
 def next_authority(old: x509.Certificate) -> Authority:
-    """A successor of the authority `old`. Its name is new, so that no TLS library mixes the two up."""
+    """Create the successor of the CA `old`, with a new subject so that no TLS library confuses them."""
     return _authority(f"LUC authority {os.urandom(4).hex()}", _prolonged(old, AUTHORITY_DAYS))
 
 
@@ -77,7 +77,7 @@ def _root_builder(
 def issue_certificate(directory: Path, node: str, addresses: Iterable[str]) -> tuple[Path, Path]:
     """Issue the certificate of host `node`, reached at IP `addresses`: (NODE.pem, NODE.key).
 
-    Raises `InputError` for a bad name or address, or when `directory` holds no usable authority.
+    Raises `InputError` for a bad name or address, or when `directory` holds no usable CA.
     """
     names = _alternatives(node, addresses)
     certificate_path, key_path = directory / f"{node}.pem", directory / f"{node}.key"
@@ -135,9 +135,9 @@ def sign_request(
 def renew_certificate(
     authority: Authority, old: x509.Certificate, public: ec.EllipticCurvePublicKey
 ) -> bytes:
-    """A successor of a host's certificate, for a new key, as PEM text.
+    """Renew a host certificate for a new key. Returns PEM text.
 
-    It has the same `issued_s`, so a removal that voids one of them voids both.
+    `issued_s` stays the same, so removing the host revokes both certificates.
     """
     certificate = _certify(authority, _alternatives_of(old), name_of(old), public, _prolonged(old, HOST_DAYS))
     return certificate.public_bytes(serialization.Encoding.PEM)
@@ -283,7 +283,7 @@ def _validity(days: int, from_s: float = 0.0) -> _Validity:
 
 
 def _prolonged(old: x509.Certificate, days: int) -> _Validity:
-    """It includes all the time of `old`, so a wrong clock here locks nobody out."""
+    """A validity period that contains that of `old`, so that a wrong local clock locks nobody out."""
     return old.not_valid_before_utc, max(old.not_valid_after_utc, _validity(days)[1])
 
 
@@ -317,17 +317,17 @@ def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
 
 
 def read_authority(directory: Path) -> Authority:
-    """The authority in use in `directory`; raises `InputError` when there is none that can be used."""
+    """Load the active CA and its key from `directory`. Raises `InputError` if there is no usable CA."""
     certificate_path, key_path = directory / "ca.pem", directory / "ca.key"
     try:
         certificate = x509.load_pem_x509_certificate(certificate_path.read_bytes())
         keys = read_keys(key_path.read_bytes())
     except FileNotFoundError as error:
-        hint = "use a host that keeps the registry; for a new LUC, luc init makes the authority"
+        hint = "use a host that is a registry member; for a new cluster, luc init makes the CA"
         raise InputError("this host has no certificate authority", file=error.filename, hint=hint) from None
     except ValueError as error:
-        hint = "copy ca.pem and ca.key from another host that keeps the registry"
-        raise InputError(f"not an authority: {error}", file=str(directory), hint=hint) from None
+        hint = "copy ca.pem and ca.key from another registry member"
+        raise InputError(f"not a CA: {error}", file=str(directory), hint=hint) from None
     key = next((key for key in keys if key.public_key() == certificate.public_key()), None)
     if key is None:
         hint = "copy ca.pem and ca.key from the same host"
@@ -336,7 +336,7 @@ def read_authority(directory: Path) -> Authority:
 
 
 def read_keys(text: bytes) -> list[ec.EllipticCurvePrivateKey]:
-    """The keys in a PEM text that are of the kind which LUC OS makes. Raises `ValueError`."""
+    """The EC private keys in a PEM text; other key types are skipped. Raises `ValueError`."""
     try:
         keys = [serialization.load_pem_private_key(block, password=None) for block in _KEY.findall(text)]
     except TypeError as error:  # it has a password

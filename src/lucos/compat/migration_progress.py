@@ -10,7 +10,7 @@ from lucos.hypervisors.adapters import Hypervisor
 
 
 class AskProgress(Message, frozen=True):
-    """To the agent of the host that a VM leaves; answered by `Progress`."""
+    """Ask a migration's source host for its progress; answered by `Progress`."""
 
     call_id: int
     vm: str

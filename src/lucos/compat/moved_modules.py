@@ -1,4 +1,4 @@
-"""What earlier releases offered and new programs should avoid: it works, with a `DeprecationWarning`."""
+"""Keeps the module paths and names of earlier releases importable, with a `DeprecationWarning`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any
 
-# A released path, and the modules that have its names now.
+# Maps each released module path to the modules that now define its names.
 MOVED: dict[str, tuple[str, ...]] = {
     "lucos.agent.client": ("lucos.api.client",),
     "lucos.agent.cluster.etcd": ("lucos.cluster.etcd",),

@@ -1,6 +1,6 @@
-"""Which hosts still run 0.2.0 or an earlier release, and the refusal of what they would lose.
+"""Finds the hosts that still run 0.2.0 or earlier, and refuses settings that they would lose.
 
-Such a host drops the fields that it does not know from each record that it writes.
+Such a host drops unknown fields from each record that it writes.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from lucos.resources.records import TIMEOUT_S, failure, write
 from lucos.volumes.keeper import VOLUMES_TAG
 
 UPGRADED = "upgraded/"
-"""A record for each host of a later release, which speaks for it while it is off or out of view."""
+"""Key prefix that marks upgraded hosts, so their status is known while they are off or outside the view."""
 
 
 async def older_hosts(agent: AgentContext) -> list[str]:
-    """Also those that are off, as they may come back. Raises `Unreachable`."""
+    """The hosts on 0.2.0 or earlier, including offline ones, which may return. Raises `Unreachable`."""
     if not _is_real(agent):
         return []
     members = {member.node: member for member in agent.members()}
@@ -42,12 +42,12 @@ async def check_upgraded(agent: AgentContext, what: str) -> None:
     if older := await older_hosts(agent):
         raise Refused(
             f"{what}: LUC OS on {listed(older, 3)} is too old for that",
-            hint="luc upgrade FILE.deb upgrades all hosts; luc node remove forgets one that is gone for good",
+            hint="luc upgrade FILE.deb upgrades all hosts; luc node remove forgets a permanently lost one",
         )
 
 
 def lost_on_older_hosts(ve: VirtualEnvironment) -> str:
-    """What older hosts would drop of the VE, as `check_upgraded` takes it; "" if nothing."""
+    """A message for `check_upgraded` about a VE setting that older hosts would drop; "" if none."""
     if entry := next((entry for entry in ve.published if entry.ipv6 or entry.protocol == UDP), None):
         return (
             f"{ve.name} cannot publish port {port_name(entry.port, entry.protocol)}" + " by IPv6" * entry.ipv6
@@ -68,7 +68,7 @@ def lost_on_older_hosts(ve: VirtualEnvironment) -> str:
 
 
 async def hold_collections(agent: AgentContext) -> list[str]:
-    """Let this host collect the store only when there are no older hosts. Returns those."""
+    """Block this host's image garbage collection while there are older hosts. Returns their names."""
     older = await older_hosts(agent)
     if _is_real(agent):
         hold(Path(agent.config.agent.state_dir), listed(older, 3))
@@ -76,7 +76,7 @@ async def hold_collections(agent: AgentContext) -> list[str]:
 
 
 def _is_real(agent: AgentContext) -> bool:
-    """Simulated hosts have no tags."""
+    """Whether this is a real agent. Simulated hosts have no membership tags."""
     return any(member.node == agent.node and VOLUMES_TAG in member.tags for member in agent.members())
 
 

@@ -10,12 +10,12 @@ from lucos.api.releases import HostRelease
 from lucos.cluster.upgrade.package import FILE, FOLDER, LOG, NAME, UNIT, Package, install_command, last_lines
 from lucos.common.errors import OperationFailed
 
-# It asks nothing, and trusts no host whose key root does not know yet.
+# Never prompt, and trust only host keys that root already knows.
 _OPTIONS = ("BatchMode=yes", "StrictHostKeyChecking=yes", "ConnectTimeout=10", "ServerAliveInterval=15")
 
 
 def install_by_ssh(host: HostRelease, package: Package) -> str:
-    """Returns why root cannot log in there; "" when the package is installed. Raises `OperationFailed`."""
+    """Install the package over ssh. Returns "", or why root cannot log in. Raises `OperationFailed`."""
     if not shutil.which("ssh"):
         return "this host has no ssh"
     refusals = []
@@ -35,7 +35,7 @@ def install_by_ssh(host: HostRelease, package: Package) -> str:
         if (done := _run([*ssh, script], package.path.read_bytes())).returncode:
             raise OperationFailed(
                 f"{host.node} was not upgraded: {_said(done)}",
-                hint=f"{FOLDER / LOG} there says more; the same command goes on afterwards",
+                hint=f"{FOLDER / LOG} there says more; the same command continues afterwards",
             )
         return ""
     return refusals[0]

@@ -1,4 +1,4 @@
-"""What the loss of a host would cost now. Listings, doctor, alerts, metrics and the web UI all ask here."""
+"""Which data a host failure would lose now. Used by listings, doctor, alerts, metrics and the web UI."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _NO_COUNT = StoreCopies(
 
 
 class ClusterRedundancy:
-    """Joins the reports of hosts. Unless they are `partial`, a missing count means that nothing is safe."""
+    """Merges the hosts' redundancy reports. A missing copy count means degraded, unless `partial`."""
 
     def __init__(self, snapshots: Mapping[str, Snapshot], *, partial: bool = False) -> None:
         self._reports = [it.redundancy for _, it in sorted(snapshots.items()) if it.redundancy]
@@ -38,10 +38,10 @@ class ClusterRedundancy:
         self._stopped = {name: why for report in self._reports for name, why in report.stopped.items()}
 
     def degradations(self) -> list[Degradation]:
-        """All but the replicas of running VMs, which are in `VmView.at_risk`."""
+        """Everything that is degraded, except the replicas of running VMs: see `VmView.at_risk`."""
         found = {each.subject: each for report in self._reports[::-1] for each in report.degraded}
         more = [
-            Degradation("disk", said(name), f"{said(name)} is at risk: {why}", "luc disk ls")
+            Degradation("disk", said(name), f"{said(name)} is degraded: {why}", "luc disk ls")
             for name, why in sorted(self._stopped.items())
         ]
         if (store := self._store).problem:
@@ -60,7 +60,7 @@ class ClusterRedundancy:
         return losses
 
     def volume_risk(self, image: str) -> str:
-        """Why the part of a volume that no running VM has written is not safe; "" if it is."""
+        """Why a volume's data at rest (not a running VM's writes) is degraded; "" if it is not."""
         return self._stopped.get(image) or self._store.risk(image)
 
     def stopped_risk(self, vm: VmSpec) -> str:
@@ -69,7 +69,7 @@ class ClusterRedundancy:
 
 
 class AskRisk(Message, frozen=True):
-    """To the agent of the host of a VM, about all its disks or one data `disk`; answered by `Risk`."""
+    """Ask a VM's host for the unsaved data of all its disks, or of one data `disk`; answered by `Risk`."""
 
     call_id: int
     vm: str
@@ -102,13 +102,13 @@ async def risk_of(hypervisor: Hypervisor, question: AskRisk) -> Risk:
     return Risk(question.call_id)
 
 
-async def tell_risk(
+async def risk_facts(
     runtime: RealRuntime, vm: str, node: str, disk: str = "", *, at_risk: bool = False
 ) -> dict[str, str]:
     """The facts about unsaved data for `luc info`; empty if the host does not report them."""
     with suppress(LucError):  # an older release
         risk = await runtime.ask(address(node, AGENT), lambda c: AskRisk(c, vm, disk), _ANSWER_S)
         if isinstance(risk, Risk) and risk.known:
-            lost = "unknown while it is at risk" if at_risk and not risk.size_bytes else str(risk)
+            lost = "unknown while it is degraded" if at_risk and not risk.size_bytes else str(risk)
             return {"lost with its host": lost} | ({"replicated to": risk.replicas} if risk.replicas else {})
     return {}

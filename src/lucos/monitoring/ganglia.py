@@ -25,7 +25,7 @@ IDLE, WAITING = "cpu_idle", "cpu_wio"
 
 
 class _Reader:
-    """`busy` has the share of its CPUs that each of gmond's hosts wants."""
+    """Parses gmond's XML. `busy` has each machine's CPU demand, as a fraction of its CPUs."""
 
     def __init__(self) -> None:
         self.busy: dict[str, float] = {}
@@ -57,12 +57,12 @@ class _Reader:
     def _end(self, tag: str) -> None:
         self._depth -= 1
         if tag == "HOST" and IDLE in self._pct:
-            # The rest includes stolen time: the demand that a full host hides.
+            # The remainder includes steal time, so it shows the demand on an overloaded host too.
             self.busy[self._host] = min(max(1 - sum(self._pct.values()) / 100, 0.0), 1.0)
 
 
 def read_loads(source: Ganglia) -> dict[str, float]:
-    """By lower-case name, the share of its CPUs that each guest wants. Blocks. Raises `Unreachable`."""
+    """Each guest's CPU demand (0 to 1), by lower-case name. Blocks. Raises `Unreachable`."""
     reader, size_bytes, until_s = _Reader(), 0, time.monotonic() + READ_S
     try:
         with socket.create_connection((source.address, source.port), READ_S) as line:

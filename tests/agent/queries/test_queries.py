@@ -93,7 +93,7 @@ def test_without_the_registry_it_is_said_whose_events_are_missing() -> None:
     agent.others_answer = False
     hosts, unknown = asyncio.run(all_hosts(agent))  # type: ignore[arg-type]
     assert hosts == ["h1", "h2"]
-    assert unknown == ["the hosts that h1 does not know, as the registry is silent"]
+    assert unknown == ["the hosts that h1 does not know, as the registry is unreachable"]
 
 
 def test_whether_a_host_runs_that_this_one_does_not_know() -> None:

@@ -94,7 +94,7 @@ def test_a_vm_says_that_it_is_at_risk_until_it_has_another_replica() -> None:
     (row,) = story.do(requests.Ps())
     assert row.at_risk.startswith("copying it to")
     agent = story.agent()
-    assert f"{DB}: at risk: {row.at_risk}"[:30] in agent.run(examine_volumes(agent))[0].text  # type: ignore[arg-type]
+    assert f"{DB}: degraded: {row.at_risk}"[:30] in agent.run(examine_volumes(agent))[0].text  # type: ignore[arg-type]
     story.pass_time(300.0)
     risk, safe = story.events("vm.at-risk", "vm.safe")
     assert (risk.startswith("vm.at-risk"), safe) == (True, f"vm.safe: replicated to {story.replica()}")
@@ -138,7 +138,7 @@ def test_a_host_leaves_only_when_its_replicas_are_elsewhere() -> None:
 
 
 @pytest.mark.parametrize(
-    ("nodes", "why"), [(2, "no other host answers"), (3, "no other host has room for 20.0 GiB")]
+    ("nodes", "why"), [(2, "no other host answers"), (3, "no other host has free space for 20.0 GiB")]
 )
 def test_a_host_stays_if_no_other_can_take_its_replica(nodes: int, why: str) -> None:
     story = Story(nodes, shop())

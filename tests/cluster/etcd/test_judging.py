@@ -53,10 +53,11 @@ def test_files_are_rewritten_one_by_one_and_the_leaders_last() -> None:
 
 def test_what_a_luc_survives_is_said_plainly() -> None:
     assert survival(["h1"], ["h1", "h2"]) == (
-        "h1 keeps the registry: while it is down, VMs on h2 run, but nothing can be changed, and leased VMs "
+        "h1 is the registry's only voter: while it is down, VMs on h2 run, "
+        "but nothing can be changed, and leased VMs "
         "freeze. With a third host any one of them may be lost."
     )
-    assert survival(["h3", "h1", "h2"]) == "h1, h2 and h3 keep the registry: one of them may be down."
+    assert survival(["h3", "h1", "h2"]) == "h1, h2 and h3 are the registry's voters: one of them may be down."
 
 
 def test_health_names_the_command_for_each_lost_member() -> None:
@@ -64,7 +65,7 @@ def test_health_names_the_command_for_each_lost_member() -> None:
     found = judge("managed", [*well, MemberHealth("h3", "https://h3", error="refused")])
     assert found.works
     assert [problem.command for problem in found.problems] == [
-        "systemctl restart luc-registry on h3, or luc node remove h3 if that host is gone for good"
+        "systemctl restart luc-registry on h3, or luc node remove h3 if that host is permanently lost"
     ]
     lost = [MemberHealth(host, "", error="refused") for host in ("h2", "h3")]
     left = MemberHealth("h1", "https://h1", version="3.4", error="it follows no leader")
@@ -79,7 +80,7 @@ def test_a_member_that_answers_without_a_leader_is_a_problem() -> None:
     well = [MemberHealth(host, "", version="3.4") for host in ("h1", "h2")]
     found = judge("managed", [*well, MemberHealth("h3", "", version="3.4", error="no leader")])
     assert [problem.text for problem in found.problems] == [
-        "h3 keeps the registry and cannot vote: no leader"
+        "h3 is a registry voter and cannot vote: no leader"
     ]
 
 

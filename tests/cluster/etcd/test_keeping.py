@@ -343,7 +343,7 @@ def test_the_dead_member_of_a_host_with_a_new_address_is_reported_and_replaced(t
         h3.join(h1)
         await until(lambda: len(h1.keeper.endpoints) == 3, "three members")
         await h3.cut_power()
-        assert "h3 keeps the registry and does not answer" in await degraded()
+        assert "h3 is a registry voter and does not answer" in await degraded()
 
         for file in (tmp_path / "authority").glob("h3.*"):
             file.unlink()

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.cluster.renewal import plan
-from lucos.cluster.renewal.plan import Duty, Holdings, Kind, Renewal
+from lucos.cluster.renewal.plan import Duty, HostKeys, Kind, Renewal
 
 AUTHORITY, MEMBERSHIP = Kind
 YEAR_S = 365 * plan.DAY_S
@@ -28,8 +28,8 @@ class Host:
     noted: frozenset[str] = frozenset()
     agent: Iterator[None] | None = field(default=None, repr=False)
 
-    def holdings(self, kind: Kind) -> Holdings:
-        return Holdings(self.accepted[kind], self.secrets, self.signer, self.registry and self.noted)
+    def holdings(self, kind: Kind) -> HostKeys:
+        return HostKeys(self.accepted[kind], self.secrets, self.signer, self.registry and self.noted)
 
 
 class Luc:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from lucos.cluster.upgrade.package import latest_package, misfit, read_package
+from lucos.cluster.upgrade.package import incompatibility, latest_package, read_package
 from lucos.common.errors import InputError
 
 ROOT = Path(__file__).parents[3]
@@ -29,9 +29,11 @@ def built(folder: Path, name: str = "luc", program: str = "opt/luc/bin/luc", day
 
 def test_a_host_takes_the_package_unless_it_is_older_or_for_other_processors(tmp_path: Path) -> None:
     package = read_package(built(tmp_path))
-    assert not misfit(package, "h2", "amd64", "0.1.0", "", package.version)
-    assert misfit(package, "h2", "arm64") == "the package is for amd64, and h2 is arm64"
-    assert "h2 has 0.1.0+20270102: a host cannot go back" in misfit(package, "h2", "", "0.1.0+20270102")
+    assert not incompatibility(package, "h2", "amd64", "0.1.0", "", package.version)
+    assert incompatibility(package, "h2", "arm64") == "the package is for amd64, and h2 is arm64"
+    assert "h2 has 0.1.0+20270102: a host cannot go back" in incompatibility(
+        package, "h2", "", "0.1.0+20270102"
+    )
 
 
 def test_of_several_packages_the_latest_counts(tmp_path: Path) -> None:

@@ -165,7 +165,7 @@ def test_it_stops_at_a_host_that_does_not_get_the_package(hosts: Hosts, back: An
         ({"version": "0.1.0+3"}, "a host cannot go back"),
         ({"architecture": "arm64"}, "h3 is arm64"),
         ({"obstacle": "it came by pip"}, "it came by pip"),
-        ({"needed": "the registry does not work without h3"}, "h3 cannot reboot unnoticed"),
+        ({"needed": "the registry does not work without h3"}, "h3 cannot reboot without downtime"),
         ({"version": ""}, "h3 does not answer"),
     ],
 )
@@ -193,7 +193,7 @@ def test_a_host_waits_for_a_vm_that_moves_however_long(hosts: Hosts) -> None:
     hosts.moves_until_s = 5000.0
     hosts.upgrade()
     assert hosts.back_s["h1"] > hosts.moves_until_s
-    assert "  waiting: a.b moves to h3" in hosts.said
+    assert "  waiting: a.b migrates to h3" in hosts.said
 
 
 def test_a_host_waits_for_its_backups_unless_they_are_ignored(hosts: Hosts) -> None:

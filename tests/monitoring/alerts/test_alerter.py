@@ -192,7 +192,7 @@ def test_silence_ends_no_alert():
 
 @pytest.mark.parametrize("place", [0, -1], ids=["the sender", "no heir"])
 def test_both_sides_of_a_cut_tell_their_own_and_both_end(place, monkeypatch):
-    monkeypatch.setattr(alerter, "HEIRS", 1)
+    monkeypatch.setattr(alerter, "STANDBYS", 1)
     luc = Luc.of(4)
     luc.cut([alone := luc.line[place]])
     assert luc.news(150) == [f"firing host-lost {alone}", "firing registry registry"]
@@ -286,7 +286,7 @@ def test_the_ledger_is_bounded_and_counts_the_rest():
 def test_hosts_that_a_survey_has_not_reached_are_not_called_lost():
     sight = Sight("h1", EPOCH_S, Surveyed(0, {}, ("the hosts after h1",), ()), ["h2"], None, {})
     assert not [*sight.troubles()]
-    assert sight.is_blind_to(Alert("host-lost", "h2", "", ""))
+    assert sight.lacks_data_for(Alert("host-lost", "h2", "", ""))
 
 
 def test_a_host_that_was_away_for_long_brings_no_alert_back():

@@ -24,7 +24,7 @@ from lucos.hypervisors.common.kvm_probe import Verdict
 from lucos.hypervisors.libvirt import driver
 from lucos.monitoring.doctor import examine_host, host
 from lucos.monitoring.doctor.checks import machine, services
-from lucos.monitoring.doctor.checks.certificates import Papers, judge_certificates
+from lucos.monitoring.doctor.checks.certificates import CertificateInfo, judge_certificates
 from lucos.monitoring.doctor.findings import ok, run_checks
 
 
@@ -60,7 +60,9 @@ def _examined(config: AgentConfig, folder: Path) -> dict[str, Finding]:
 def test_a_removed_host_is_told_to_join_again_and_nothing_else_of_its_old_luc(
     config: AgentConfig, tmp_path: Path
 ) -> None:
-    write_ending(config.agent.socket, Removed("h1 was removed from its LUC", hint="luc leave, then luc join"))
+    write_ending(
+        config.agent.socket, Removed("h1 was removed from its cluster", hint="luc leave, then luc join")
+    )
     found = _examined(config, tmp_path)
     assert found["agent"].fix == "luc leave, then luc join"
     assert "registry" not in found
@@ -193,7 +195,9 @@ def test_certificates_that_age() -> None:
 
     def judged(begins_days: int, ends_days: int, signed: bool = True) -> Finding:
         begins, ends = (now + datetime.timedelta(days) for days in (begins_days, ends_days))
-        return judge_certificates(Identity("h1", "192.0.2.1"), Papers(("h1",), begins, ends, signed), now)[0]
+        return judge_certificates(
+            Identity("h1", "192.0.2.1"), CertificateInfo(("h1",), begins, ends, signed), now
+        )[0]
 
     assert judged(-9, 900).status is Status.OK
     assert (judged(-9, 20).status, judged(-9, 20).text) == (Status.WARNING, "expires in 20 days")

@@ -9,9 +9,9 @@ import msgspec
 import pytest
 
 from lucos.api.answers import Finding, Status
-from lucos.monitoring.doctor.host_pairs import CheckedHost, Visit, judge_keepers, judge_stopped, judge_visits
+from lucos.monitoring.doctor.host_pairs import CheckedHost, Visit, judge_stopped, judge_visits, judge_voters
 from lucos.monitoring.doctor.messages import About, Sight
-from lucos.monitoring.doctor.packets import Ear, Voice
+from lucos.monitoring.doctor.packets import PacketListener, PacketSender
 
 H1, H2 = CheckedHost("h1", "192.0.2.1"), CheckedHost("h2", "192.0.2.2")
 ABOUT = About("1.0", 0.0, "AuthenticAMD", "AMD EPYC", "r1")
@@ -41,11 +41,11 @@ def test_two_boards_with_one_uuid() -> None:
 
 def test_a_registry_on_too_few_hosts_is_named_with_its_cause() -> None:
     mixed = {"h1": "3.5", "h2": "3.4", "h3": "3.4"}
-    assert judge_keepers("h1", mixed, ["h1", "h2", "h3"]) == []
-    found = judge_keepers("h1", mixed, ["h1"])
+    assert judge_voters("h1", mixed, ["h1", "h2", "h3"]) == []
+    found = judge_voters("h1", mixed, ["h1"])
     assert [finding.node for finding in found] == ["h2", "h3"]
     assert "on only 1 of 3 hosts: the etcd 3.4 of h2 cannot join the registry's etcd 3.5" in found[0].text
-    (unknown,) = judge_keepers("h1", {"h1": "3.5", "h2": "", "h3": ""}, ["h1"])
+    (unknown,) = judge_voters("h1", {"h1": "3.5", "h2": "", "h3": ""}, ["h1"])
     assert "luc events" in unknown.fix
 
 
@@ -97,7 +97,7 @@ def test_hosts_that_do_not_match() -> None:
 
 def test_an_ear_hears_how_long_packets_may_be() -> None:
     async def heard() -> int:
-        with Ear("127.0.0.1") as ear, Voice("127.0.0.1", (576, 1400)) as voice:
+        with PacketListener("127.0.0.1") as ear, PacketSender("127.0.0.1", (576, 1400)) as voice:
             if ear.longest_bytes == 0:
                 voice.speak()
                 async with asyncio.timeout(10):

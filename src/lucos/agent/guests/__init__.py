@@ -1,1 +1,1 @@
-"""The ways into guests: commands, consoles, forwarded ports and batch jobs."""
+"""Guest access: commands, consoles, forwarded ports and batch jobs."""

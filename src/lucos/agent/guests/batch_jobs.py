@@ -35,9 +35,9 @@ READ_BYTES = 32 * PIECE_BYTES
 TERM_S = 10.0
 
 Shell = Callable[[str, str, bytes], Awaitable[Ran]]
-"""Runs a line of the shell in a VM, with standard input."""
+"""Runs a shell command in a VM, with standard input."""
 
-# $state is in memory: a full disk cannot hide the end, and a reboot deletes it.
+# $state is in memory: the exit status can be written even on a full disk, and a reboot deletes it.
 _STATUS = """
 if read -r pid <$state/wrapper && kill -0 $pid && [ ! -s $state/end ]; then
     echo running; [ -e $state/pid ] || echo waiting for cloud-init, or unpacking its input
@@ -72,11 +72,11 @@ class _Silent(LucError):
 
 
 class _Broken(LucError):
-    """Another try would not help."""
+    """A permanent failure: retrying would not help."""
 
 
 class Jobs:
-    """Paths in guests begin with `root`."""
+    """Runs batch tasks in this host's guests. `root` is prefixed to all guest paths."""
 
     def __init__(
         self, shell: Shell, files: JobFiles, send: Callable[[str, Message], None], root: str = ""

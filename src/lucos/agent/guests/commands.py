@@ -1,4 +1,4 @@
-"""Commands in the guests of VMs, wherever these run; a VM may move meanwhile."""
+"""Runs commands in guests on any host. A VM may migrate while its command runs."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ PART_S, SHORT_PART_S = 5.0, 0.5
 MOVING_S = 1.0
 # Concurrent requests per host. More would queue on the host and time out.
 PER_HOST, PER_HOST_WITH_DATA = 24, 4
-# What all guests together may print: the answer is one line of the API.
+# Limit on the total output of all guests, since the API reply is a single line.
 PRINTED_BYTES_MAX = 48 * 1024 * 1024
 CUT = "more was printed than can be shown"
 
@@ -41,7 +41,7 @@ async def run_in_guests(agent: AgentContext, request: Exec) -> list[GuestRan]:
     """Run a shell line in each VM of `target`, which may contain `*` and `?`."""
     survey, target = await survey_of(agent), request.target
     where = locations(survey)
-    # Skip stopped VMs. VMs on silent hosts stay in, and are reported as errors.
+    # Skip stopped VMs. VMs on unreachable hosts are included, and reported as errors.
     awake = {*known_vms(survey)} - {vm for ve in survey.ves for vm in ve.off}
     if request.vms:
         vms = list(request.vms)
@@ -99,7 +99,7 @@ async def run_in_guest(
     shell: Shell = "sh",
     piece: FilePiece | None = None,
 ) -> Ran:
-    """Run a line with `data` as its input, and wait for its end. Each request holds the semaphore `turn`."""
+    """Run a command with `data` as stdin until it exits. Each request holds the semaphore `turn`."""
     now_s, until_s, pid, asked = asyncio.get_running_loop().time, 0.0, 0, False
     while True:
         if not node:
@@ -125,6 +125,6 @@ async def run_in_guest(
         elif answer.ran.code is not None:
             return answer.ran
         elif now_s() > until_s:
-            raise Unreachable(f"it has not ended within {timeout_s:g} s, and goes on in the guest")
+            raise Unreachable(f"the command has not ended within {timeout_s:g} s, and continues in the guest")
         else:
             pid, line, data = answer.ran.pid, "", b""

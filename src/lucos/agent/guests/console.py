@@ -1,4 +1,4 @@
-"""The serial line and the screen of a guest, carried raw between a client's socket and the guest's host."""
+"""Relays a guest's serial or graphical console between a client's socket and the guest's host."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from lucos.agent.guests.streams import OPENED, READ_BYTES, ByteStream, SocketStr
 from lucos.common.errors import LucError
 
 BACKLOG_BYTES_MAX = 256 * 1024
-"""A viewer that is further behind another one misses the oldest output."""
+"""A client that lags by more than this loses the oldest output."""
 
 
 class Terminal:
-    """The open pty of a guest's serial line, for one viewer.
+    """The open pty of a guest's serial console, for one client.
 
-    A pty gives each byte to one reader, which may serve a lost client. So who reads tells the other viewers.
+    A pty delivers each byte to one reader, whose client may be gone. So each reader copies to the others.
     """
 
     _open: ClassVar[set[Terminal]] = set()
@@ -75,7 +75,7 @@ class Terminal:
 
 
 async def open_line(agent: AgentComponents, kind: str, vm: str) -> ByteStream:
-    """The `console` or the `screen` of a VM on this host."""
+    """Open the serial (`console`) or graphical (`screen`) console of a VM on this host."""
     if kind == "console":
         return Terminal(await agent.hypervisor.console(vm))
     return SocketStream(*await asyncio.open_unix_connection(sock=await agent.hypervisor.screen(vm)))

@@ -43,7 +43,7 @@ async def call_from(agent: AgentComponents, node: str, called: Called) -> ByteSt
     tunnel = await agent.transport.tunnel(node, CALL, msgspec.json.encode(called).decode())
     try:
         if not await tunnel.read():
-            raise Unreachable(f"{node} ended the call", hint="luc events shows what happened there")
+            raise Unreachable(f"{node} closed the connection", hint="luc events shows what happened there")
     except BaseException:
         await tunnel.close()
         raise
@@ -55,7 +55,7 @@ async def answer_call(agent: AgentComponents, argument: str, tunnel: ByteStream)
     try:
         called = msgspec.json.decode(argument, type=Called)
     except msgspec.MsgspecError as error:
-        raise InputError(f"not a call: {error}") from None
+        raise InputError(f"invalid forwarding request: {error}") from None
     vm = await call(agent, called)
     await tunnel.write(b"answered")
     await pump(tunnel, vm, SILENCE_S)

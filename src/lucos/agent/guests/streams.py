@@ -1,4 +1,4 @@
-"""Carries raw bytes between a client and a guest: for consoles, screens and connections to ports."""
+"""Relays raw bytes between a client and a guest, for consoles and forwarded ports."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from lucos.common.jsonlines import encode_line
 
 READ_BYTES = 65536
 OPENED = encode_line({"ok": True, "result": None})
-"""The answer to a client, after which the guest's bytes come."""
+"""The success reply to a client. The guest's raw bytes follow it."""
 
 
 class ByteStream(Protocol):
     async def read(self) -> bytes: ...
     async def write(self, data: bytes) -> None: ...
     async def finish(self) -> None:
-        """Nothing more will be written."""
+        """Half-close: signal the end of writing."""
 
     async def close(self) -> None: ...
 
@@ -47,9 +47,9 @@ class SocketStream:
 
 
 async def pump(client: ByteStream, guest: ByteStream, linger_s: float = 0.0) -> None:
-    """Carry bytes both ways until either side ends, then close `guest`.
+    """Relay bytes both ways until either side closes, then close `guest`.
 
-    With `linger_s`, the guest is told when the client has said all, and is heard until it is silent so long.
+    With `linger_s`, the client's EOF only half-closes `guest`, which is read until idle for that long.
     """
 
     async def send() -> None:

@@ -23,7 +23,7 @@ from lucos.resources.records import value_of
 log = logging.getLogger("lucos.links")
 
 PERIOD_S = 10.0
-# In how many periods a host reads the records of all hosts once, with a whole and with a partial view.
+# Periods between reads of all hosts' records, with a full and with a partial membership view.
 HOSTS_PERIODS, MANY_HOSTS_PERIODS = 3, 60
 
 
@@ -38,7 +38,7 @@ async def read_hosts(agent: AgentContext) -> dict[str, HostNetworks]:
 
 
 class UplinkSync:
-    """The last filter is kept on disk, for an agent that starts while the registry is unreachable."""
+    """Syncs the uplink filter. Caches it on disk, in case the registry is unreachable at the next start."""
 
     def __init__(self, agent: AgentContext, links: LinuxLinks) -> None:
         self._agent = agent

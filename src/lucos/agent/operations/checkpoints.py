@@ -62,14 +62,14 @@ async def forget(context: Context, request: requests.Forget) -> None:
 
 @operation(requests.Restore, needs=Permission.OPERATE)
 async def restore(context: Context, request: requests.Restore) -> list[Outcome]:
-    """End the VMs of a VE and start them from a checkpoint."""
+    """Stop the VMs of a VE and start them from a checkpoint."""
     ve = request.ve
     chosen = choose(await _found(context, ve), ve, request.checkpoint)
     await check_name(context, ve)
     lineages = await lineages_of(context.agent)
     for name, image in locate(chosen, lineages).items():
         try:
-            if not (name in lineages and lineages[name].busy):  # else its image may get that name yet
+            if not (name in lineages and lineages[name].busy):  # if busy, the image may still appear
                 await context.agent.check_image(image)
         except UnknownObject as error:
             why = f"checkpoint {chosen.number} of {ve} is not whole any more: {error.message}"

@@ -1,4 +1,4 @@
-"""What a handler knows besides its request: the agent, who asks, and how to tell progress."""
+"""A handler's request context: the agent, the caller, and the progress channel."""
 
 from __future__ import annotations
 
@@ -19,18 +19,19 @@ from lucos.model.events import EventKind
 
 class Permission(StrEnum):
     LOOK = "look"
-    """See the LUC. Changes nothing."""
+    """Read-only access to the cluster."""
     OPERATE = "operate"
-    """Change VEs, disks, images and jobs, and enter guests."""
+    """Change VEs, disks, images and jobs, and access guests."""
     GOVERN = "govern"
-    """Change hosts, and what concerns all owners."""
+    """Change hosts and cluster-wide settings."""
 
 
 @dataclass(frozen=True)
 class Caller:
-    """Who asks. `uid` is that of a process on this host. Under `sudo`, `name` is who logged in.
+    """The identity behind a request.
 
-    Who asks by HTTPS has the name of a `token`, and an `address`.
+    Local callers have a `uid`; under `sudo`, `name` is the login user. HTTPS callers have a `token` name and
+    an `address`.
     """
 
     name: str
@@ -41,19 +42,19 @@ class Caller:
 
     @property
     def confined_to(self) -> str:
-        """The owner whose objects are all that the caller reaches; "" for who may see the whole LUC."""
+        """The owner to whose objects the caller is restricted; "" if the caller sees the whole cluster."""
         operates_only = Permission.OPERATE in self.permissions and Permission.GOVERN not in self.permissions
         return self.name if operates_only else ""
 
     @classmethod
     def local(cls, uid: int, pid: int = 0) -> Caller:
-        """A user of this host. Whoever can open the agent's socket has all permissions."""
+        """A local user. Access to the agent's socket grants all permissions."""
         return cls(login_name(pid, uid), uid, frozenset(Permission))
 
 
 @dataclass
 class Receipt:
-    """For the audit trail: the `id` that a request has got, and whether it has `failed` for some VMs."""
+    """For the audit trail: a request's operation `id`, and whether it `failed` for some VMs."""
 
     id: str = ""
     failed: bool = False
@@ -61,7 +62,7 @@ class Receipt:
 
 @dataclass(frozen=True)
 class Context:
-    """`emit` sends the client an event as progress. `id` is the operation's, if it has a record."""
+    """Per-request state. `emit` sends progress events to the client. `id` is the operation id, if any."""
 
     agent: AgentComponents
     caller: Caller
@@ -72,13 +73,13 @@ class Context:
     receipt: Receipt = field(default_factory=Receipt)
     unconfined: AgentComponents | None = None
     uplink: bool = True
-    """Whether the caller's VEs may have one."""
+    """Whether the caller's VEs may have an uplink."""
     own_names: dict[str, float] = field(default_factory=dict)
-    """Those in the account of a confined caller, for a handler that confines itself."""
+    """The object names in a confined caller's account, for handlers that check ownership themselves."""
 
     @property
     def whole_agent(self) -> AgentComponents:
-        """For what all callers share. `agent` shows a confined caller only its own VEs."""
+        """The unfiltered agent, for shared state. `agent` shows a confined caller only its own VEs."""
         return self.unconfined or self.agent
 
     @property
@@ -94,10 +95,10 @@ class Context:
     def require(self, permission: Permission, what: str) -> None:
         if not self.may(permission):
             why = f"{self.caller.name} lacks the permission to {permission}, which {what} needs"
-            raise Forbidden(why, hint="ask whoever governs this LUC")
+            raise Forbidden(why, hint="ask an admin of this cluster")
 
     def begin_step(self) -> None:
-        """Call before hosts get an order that they finish anyway. A cancelled operation ends here."""
+        """Call before sending hosts a command that runs to completion. Raises if already cancelled."""
         if self.cancellation.why:
             raise asyncio.CancelledError
         self.cancellation.begun = True

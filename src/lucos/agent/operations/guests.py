@@ -1,4 +1,4 @@
-"""Operations on what runs in guests, and the ways into them."""
+"""Operations for guest access: commands, workloads, consoles and connections."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from lucos.agent.guests.streams import OPENED, pump
 from lucos.agent.operations.arguments.selection import selected
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import executed, locate, narrated
+from lucos.agent.operations.trackers import executed, locate, with_progress
 from lucos.agent.queries.listings import address_of
 from lucos.agent.queries.trackers import (
     survey_of,
@@ -36,7 +36,7 @@ from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.vm.workload import check_workload
 
-AGAIN_S = 0.5
+RETRY_S = 0.5
 LOADS_AT_ONCE = 8
 
 
@@ -73,7 +73,7 @@ async def load(context: Context, request: requests.Load) -> Outcome:
             text = f"{spec.id} does not answer yet: waiting until it has started, {wait_s:.0f} s at most"
             await context.emit(Event(time.time(), node, EventKind.VM_STARTING, spec.id, text))
             told = True
-        await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(RETRY_S)
 
 
 @operation(requests.Workload, needs=Permission.OPERATE, interruptible=True, recorded=False)
@@ -81,7 +81,7 @@ async def set_workloads(context: Context, request: requests.Workload) -> list[Ou
     check_workload(request.workload)
     target, where = request.target, locations(await survey_of(context.agent))
     vms = [vm for vm in where if ve_of(vm) == target] or [vm for vm in where if where[vm] == target]
-    if not vms:  # one VM, or a name of which `load` knows what to say
+    if not vms:  # a single VM, or an unknown name, which `load` reports
         return [await load(context, requests.Load(target, request.workload, request.wait_s))]
     turn = asyncio.Semaphore(LOADS_AT_ONCE)
 
@@ -92,7 +92,7 @@ async def set_workloads(context: Context, request: requests.Workload) -> list[Ou
             except LucError as error:
                 return Outcome(vm, False, node=where[vm], error=error.message)
 
-    return list(await narrated(context, asyncio.gather(*map(one, sorted(vms))), set()))
+    return list(await with_progress(context, asyncio.gather(*map(one, sorted(vms))), set()))
 
 
 @operation(requests.Console, needs=Permission.OPERATE, recorded=False)

@@ -16,9 +16,9 @@ from lucos.common.errors import Unreachable
 from lucos.compat.older_hosts import hold_collections
 
 WORKERS_MAX = 8
-"""So many transfers of disks run at once, and so many other requests. Further ones wait."""
+"""Concurrency limit, counted separately for disk transfers and other requests. Further requests wait."""
 ALL_OWNERS_WORKERS_MAX, OWNER_WORKERS_MAX = 6, 2
-"""Of those. A slow client keeps its worker for hours, and must not lock out the others."""
+"""Limits for confined callers, together and each. A slow client can hold a worker for hours."""
 
 T = TypeVar("T")
 
@@ -102,7 +102,7 @@ async def delete_image(context: Context, request: requests.DeleteImage) -> answe
 
 @operation(requests.CollectImages, needs=Permission.GOVERN)
 async def collect_images(context: Context, request: requests.CollectImages) -> answers.ImageCollection:
-    with suppress(Unreachable):  # what was last known holds
+    with suppress(Unreachable):  # the last known state still applies
         await hold_collections(context.agent)
     return await _in_worker(context, request)
 

@@ -1,4 +1,4 @@
-"""The operation `info`: all that is known of one object."""
+"""The operation `info`: the details of one object."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ from lucos.environments.vefile.recorded import recorded_file
 from lucos.model import Detail
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.redundancy import AT_RISK
-from lucos.monitoring.data_at_risk import tell_risk
+from lucos.monitoring.data_at_risk import risk_facts
 
 
 @operation(requests.Info, needs=Permission.LOOK)
 async def info(context: Context, request: requests.Info) -> Info:
-    """A data disk is found by `NAME+disk`, or by a name that nothing else has."""
+    """Describe an object. A data disk matches `NAME+disk`, or its plain name if no other object has it."""
     name = request.name.removesuffix(OF_DISK)
     try:
         found = await _describe(context, request.name)
@@ -59,23 +59,23 @@ async def info(context: Context, request: requests.Info) -> Info:
             facts |= {"node": row.node, "in store": f"{row.room_mib:.1f} MiB"}
             facts |= {"owner": row.owner, "tags": list(row.tags)}
             if row.node:
-                facts |= await tell_risk(
+                facts |= await risk_facts(
                     context.agent.runtime, row.vm, row.node, name, at_risk=AT_RISK in row.safety
                 )
     return Info("disk", name, facts=facts)
 
 
 def _without_secrets(found: Info) -> Info:
-    """`user_data` often has passwords, also where it stands in the file. `host_seed` gives ssh host keys.
+    """Remove the cloud-init settings, the VE's files, and the revision, which is a digest of both.
 
-    The revision is a digest of all these.
+    `user_data` often contains passwords, and the ssh host keys derive from `host_seed`.
     """
     spec = found.spec and replace(found.spec, cloud_init=None)
     return replace(found, spec=spec, file="", files={}, revision="")
 
 
 async def _describe(context: Context, name: str) -> Info:
-    """A VE, a host, a job or a VM."""
+    """Describe the VE, host, job or VM with this name."""
     survey = await survey_of(context.agent)
     rows = vm_rows(survey, stopped=True)
     members = [*survey.members, *context.agent.members()]
@@ -123,7 +123,7 @@ async def _describe(context: Context, name: str) -> Info:
         return Info("vjob", name, vjobs[name], vms=mine)
     known = [*known_vms(survey), *nodes, *(v.name for v in survey.ves), *vjobs]
     if name not in known and not any(vm.partition(".")[2] == name for vm in known):
-        raise unknown("VM, VE, vjob or node", name, known)
+        raise unknown("VM, VE, vjob or host", name, known)
     vm = resolve_vm(survey, name)
     vm_row = next((r for r in rows if r.id == vm), None)  # none while it waits for a host
     running = instances_of(survey).get(vm)
@@ -133,5 +133,5 @@ async def _describe(context: Context, name: str) -> Info:
     if vm_row is None:
         facts["node"] = f"none that answers; luc info {spec.ve} shows the state of its VE"
     elif vm_row.node and not spec.adopted:
-        facts |= await tell_risk(context.agent.runtime, vm, vm_row.node, at_risk=bool(vm_row.at_risk))
+        facts |= await risk_facts(context.agent.runtime, vm, vm_row.node, at_risk=bool(vm_row.at_risk))
     return Info("vm", vm, vm_row, spec, spec.constraints, facts=facts)

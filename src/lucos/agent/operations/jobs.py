@@ -73,7 +73,7 @@ async def submit(context: Context, request: requests.Submit) -> list[VjobRow]:
     if any(vjob.user != context.caller.name for vjob in asked):
         context.require(Permission.GOVERN, "a job on the share of another user")
     if len(await _ask(context, ListVjobs)) + len(asked) > VJOBS_MAX:
-        raise Refused(f"the queue has room for {VJOBS_MAX} vjobs", hint="luc queue ls lists the jobs")
+        raise Refused(f"the queue is limited to {VJOBS_MAX} vjobs", hint="luc queue ls lists the jobs")
     if not asked:
         return []
     vjobs = await _completed(context, asked)
@@ -91,9 +91,7 @@ async def submit(context: Context, request: requests.Submit) -> list[VjobRow]:
         check_placeable(survey, VirtualEnvironment(vjob.name, vjob.vms, tuple(rules)))
         bars = [bar for node in nodes if (bar := node.kept_terms.bar(vjob.name))]
         if bars and never_fits(vjob, nodes):
-            text = (
-                f"{vjob.array or vjob.name} does not fit on the hosts that the rules of the LUC leave to it"
-            )
+            text = f"{vjob.array or vjob.name} does not fit on the hosts that the rules of the cluster allow"
             raise Refused(f"{text}: {bars[0]}", hint="luc rules show lists them")
         if never_fits(vjob, nodes):
             memory_mib = sum(vm.memory_mib for vm in vjob.vms)
@@ -117,7 +115,7 @@ async def submit(context: Context, request: requests.Submit) -> list[VjobRow]:
 
 
 async def _completed(context: Context, vjobs: Sequence[Vjob]) -> tuple[Vjob, ...]:
-    """The jobs with what their files leave to the agent. Raises if an image is missing."""
+    """Fill in the jobs' memory, hardware, SMBIOS UUIDs, time and key. Raises if an image is missing."""
     asked = [vm for vjob in vjobs for vm in vjob.vms]
     await check_images(context.agent, asked)
     seed = secrets.randbits(64)
@@ -196,7 +194,7 @@ def _check_strategy(context: Context) -> None:
     strategy = context.agent.config.scheduler.strategy
     if strategy != "queue":
         raise Refused(
-            f"this LUC has no queue: its scheduler is {strategy}",
+            f"this cluster has no queue: its scheduler is {strategy}",
             hint='strategy = "queue" under [scheduler] of every agent\'s configuration switches it on; '
             "in a lab, luc lab up --scheduler queue",
         )

@@ -44,21 +44,21 @@ from lucos.resources.records import TIMEOUT_S, failure, record_of, value_of, wri
 JOURNAL = "journal"
 PREFIX = "operation/"
 KEPT_MAX = 500
-"""The registry keeps about so many operations with a key, and as many without."""
+"""Approximate number of records retained, separately for operations with and without an idempotency key."""
 PRUNE_EVERY = 32
 RUNS_MAX = 256
 RESULT_BYTES_MAX = 16 * 1024
 TEXT_MAX = 2000
 ASK_S = 3.0
 RETRY_S = 2.0
-# An answer waits no longer for its record, so that it also comes without a registry.
+# Maximum time that a reply waits for the record's write, so that replies also work without the registry.
 RECORD_WAIT_S = 1.0
 
 log = logging.getLogger("lucos.api")
 
 
 class AskOperation(Message, frozen=True):
-    """Ask the host of an operation how it stands. With a reason to `cancel`, it cancels it first."""
+    """Query an operation's state on its host. A non-empty `cancel` reason cancels the operation first."""
 
     call_id: int
     id: str
@@ -73,7 +73,7 @@ class OperationTold(Message, frozen=True):
 
 
 class _Stored(msgspec.Struct, frozen=True):
-    """`digest` is that of the request, if it had a key. The request itself may have secrets."""
+    """An operation's registry record. Of a keyed request only the `digest` is stored: it may have secrets."""
 
     row: OperationRow
     digest: str = ""
@@ -81,10 +81,11 @@ class _Stored(msgspec.Struct, frozen=True):
 
 @dataclass
 class Cancellation:
-    """`why`: somebody wants the operation to end. `begun`: the hosts have got an order.
+    """The cancellation state of an operation.
 
-    `abortable`: the handler can take its order back. It does so when a user sets `abort`; Ctrl-C does not.
-    `outcome`: what came of that.
+    `why`: the reason, once cancelled. `begun`: a command was sent to the hosts. `abortable`: the handler can
+    abort that command, and does so when `abort` is set (Ctrl-C does not set it). `outcome`: the result of the
+    abort.
     """
 
     interruptible: bool = True
@@ -96,13 +97,13 @@ class Cancellation:
 
     @property
     def ordered(self) -> bool:
-        """Whether the handler must go on, to learn what comes of its order."""
+        """Whether the handler must keep running, to collect the result of a command already sent."""
         return self.begun and not self.interruptible
 
 
 @dataclass
 class Run:
-    """An operation of this agent. `work` has the whole result, and `row` what all may see of it."""
+    """An operation on this agent. `work` yields the full result; `row` is the public summary."""
 
     row: OperationRow
     digest: str
@@ -126,16 +127,16 @@ class Run:
             self.work.cancel()
 
     def abort(self, why: str) -> None:
-        """As `cancel`, but the handler also takes its order back if it can."""
+        """Like `cancel`, but also abort work already started on the hosts, if possible."""
         if self.work.done() or not self.cancellation.abortable:
             self.cancel(why)
             return
         self.cancellation.why = why
         self.cancellation.abort.set()
-        self.row = replace(self.row, note=f"{why}; a move that the hosts cannot abort goes on to its end")
+        self.row = replace(self.row, note=f"{why}; a migration that cannot be aborted runs to completion")
 
     async def result(self) -> Any:
-        """Raises what the handler raised. To cancel this wait does not cancel the operation."""
+        """Wait for the handler's result or exception. Cancelling the wait does not cancel the operation."""
         await asyncio.wait([self.work])
         await asyncio.wait([self.keeping], timeout=RECORD_WAIT_S)
         if self.raised:
@@ -154,10 +155,10 @@ class Journal:
         self._pruning: set[asyncio.Task[None]] = set()
         self._claiming = asyncio.Lock()
         self._claimed: OperationRow | None = None
-        # Claims without an answer. They started nothing, but the registry may have their records.
+        # Key claims whose write got no reply. They started nothing, but the registry may have their records.
         self._void: dict[str, OperationRow] = {}
         self._freeing: set[asyncio.Task[None]] = set()
-        # One write at a time: a silent registry must not keep all connections from the host's leases.
+        # One write at a time, so that a hung registry leaves connections free for the host's lease renewals.
         self._writing = asyncio.Lock()
 
     # --- running ----------------------------------------------------------------------------------------
@@ -190,7 +191,7 @@ class Journal:
         return run
 
     async def close(self) -> None:
-        """End all handlers, and try to record that."""
+        """Cancel all handlers, and try to record their end."""
         runs = list(self._runs.values())
         for run in runs:
             run.cancellation.why = ""
@@ -254,7 +255,7 @@ class Journal:
                         await self._free(name)
 
     async def _free(self, name: str) -> None:
-        """Delete the record of a void claim, or its key would answer `unknown` for ever."""
+        """Delete the record of an unconfirmed claim. Otherwise its key would report `unknown` forever."""
         if name not in self._void:
             return
         record = record_of(await self._ask(partial(RegistryGet, prefix=PREFIX + name)), PREFIX + name)
@@ -268,13 +269,13 @@ class Journal:
         await asyncio.wait([run.work])
         await self._record(run)
         del self._runs[run.row.id]
-        # By chance, as no host knows how many operations the others have run.
+        # Prune at random, since no host knows how many operations the others have run.
         if random.randrange(PRUNE_EVERY) == 0 and not self._pruning:
             self._pruning.add(task := asyncio.create_task(self._prune()))
             task.add_done_callback(self._pruning.discard)
 
     async def _record(self, run: Run) -> None:
-        """Write the row as it is then. Tries until the registry has it."""
+        """Write the operation's current row to the registry. Retries until it succeeds."""
         while True:
             async with self._writing:
                 stored = _Stored(replace(run.row, progress=None), run.digest)
@@ -293,7 +294,7 @@ class Journal:
             await self._delete_oldest()
 
     async def _delete_oldest(self) -> None:
-        """Operations that still run keep their records."""
+        """Delete the oldest records beyond `KEPT_MAX`, except those of running operations."""
         records = (await self._ask(partial(RegistryGet, prefix=PREFIX))).records
         found = sorted(((value_of(r, _Stored), r) for r in records), key=lambda pair: pair[0].row.started_s)
         for keyed in (False, True):
@@ -301,7 +302,7 @@ class Journal:
                 if (await self._now(stored.row)).state is not OperationState.RUNNING:
                     await self._ask(write(record.key, None, record.version))
 
-    # --- telling ----------------------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------------
 
     def receive(self, message: Message, sender: str) -> None:
         if isinstance(message, AskOperation):
@@ -316,7 +317,7 @@ class Journal:
         return sorted(await asyncio.gather(*map(self._now, found.values())), key=lambda row: row.started_s)
 
     async def find(self, name: str, cancel: str = "") -> OperationRow:
-        """How an operation stands. With a reason to `cancel`, its host cancels it first."""
+        """An operation's current state. A non-empty `cancel` reason cancels the operation first."""
         if here := self._here(name, cancel):
             return here
         for row in await self._read(name):
@@ -332,7 +333,7 @@ class Journal:
         return self._runs[name].row
 
     async def _now(self, row: OperationRow, cancel: str = "") -> OperationRow:
-        """How the operation of a record stands now."""
+        """Refresh a stored row that says `running`, by asking the operation's host."""
         agent = self._agent
         if row.state is not OperationState.RUNNING:
             return row
@@ -389,7 +390,7 @@ def _note_end(run: Run, keeps_result: bool, work: asyncio.Task[Any]) -> None:
         run.raised = run.row.error.error() if run.row.error else None
         return
     if work.cancelled():
-        hint = "what it has done stays done; luc events shows that"
+        hint = "completed steps are not rolled back; luc events shows them"
         why = "; ".join(filter(None, (run.cancellation.why, run.cancellation.outcome)))
         error = run.raised = OperationFailed(f"{row.op} has ended early: {why}", hint=hint)
         state, row = OperationState.CANCELLED, replace(row, note="")
@@ -398,7 +399,7 @@ def _note_end(run: Run, keeps_result: bool, work: asyncio.Task[Any]) -> None:
         if error is not raised:
             log.error("request failed", exc_info=raised)
         if isinstance(error, Unreachable) and run.cancellation.begun:
-            state = OperationState.UNKNOWN  # the hosts may have gone on
+            state = OperationState.UNKNOWN  # the hosts may have continued
     else:
         error, result = _trouble(work.result()), msgspec.json.encode(work.result())
         state = OperationState.FAILED if error else OperationState.DONE
@@ -409,7 +410,7 @@ def _note_end(run: Run, keeps_result: bool, work: asyncio.Task[Any]) -> None:
 
 
 def _trouble(result: object) -> LucError | None:
-    """The error, if a result tells of VMs for which the operation failed."""
+    """An error that summarises the failed VMs in a result, or None."""
     if isinstance(result, DrainReport):
         failed = result.stuck
     else:

@@ -18,11 +18,11 @@ from lucos.agent.config import TRANSPORT_PORT
 from lucos.agent.disks import shares_images
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import abort_moves, executed, managed, narrated, until_abort
+from lucos.agent.operations.trackers import abort_moves, executed, managed, until_abort, with_progress
 from lucos.agent.queries.event_history import tell_events
 from lucos.agent.queries.listings import node_rows
 from lucos.agent.queries.trackers import (
-    glance_at,
+    best_effort_survey,
     lineages_of,
     member_of,
     survey_of,
@@ -70,7 +70,7 @@ from lucos.volumes.messages import TendVolumes
 REMOVAL_TIMEOUT_S = 10.0
 EVACUATIONS_MAX = 3
 DRAIN_IDLE_S = 300.0
-LAST_LOOK_S = 2.0
+FINAL_CHECK_S = 2.0
 
 
 @operation(requests.Ping, needs=Permission.LOOK)
@@ -100,7 +100,7 @@ async def exposure(context: Context, request: requests.Exposure) -> Exposure:
 @operation(requests.Nodes, needs=Permission.LOOK)
 async def nodes(context: Context, request: requests.Nodes) -> list[NodeRow]:
     return node_rows(
-        await glance_at(context.agent, context.emit, quick=request.quick), context.agent.members()
+        await best_effort_survey(context.agent, context.emit, quick=request.quick), context.agent.members()
     )
 
 
@@ -148,7 +148,7 @@ async def depart(context: Context, request: requests.Depart) -> None:
     behind = [m.node for m in context.agent.members() if m.present and m.tags.get(RELAY_TAG) == me]
     if behind and not request.force:
         raise Refused(
-            f"{me} is the relay of {', '.join(behind)}, which would lose the LUC",
+            f"{me} is the relay of {', '.join(behind)}, which would be cut off from the cluster",
             hint="name another under [network.relay] in their agent.toml, and restart their agents",
         )
     if (
@@ -157,7 +157,7 @@ async def depart(context: Context, request: requests.Depart) -> None:
         and not (request.force or shares_images(context.agent.config))
     ):
         raise Refused(
-            f"{me} keeps the images of this LUC: {', '.join(others)} could start no VM",
+            f"{me} keeps the images of this cluster: {', '.join(others)} could start no VM",
             hint="luc image export saves them; luc leave --force leaves anyway",
         )
     try:
@@ -185,7 +185,7 @@ async def depart(context: Context, request: requests.Depart) -> None:
 
 
 async def _warn_of_targets(context: Context, others: list[str]) -> None:
-    """Name the backup targets that none of the `others` can open."""
+    """Warn about backup targets that none of the `others` can open."""
     for target, _ in await targets(context.agent) if others else ():
         if (await hosts_without(context.agent, target.name)).keys() >= {*others}:
             text = f"no other host can open {target.access.address}, so backups to it will fail"
@@ -195,7 +195,7 @@ async def _warn_of_targets(context: Context, others: list[str]) -> None:
 async def _hand_images_over(context: Context, *, alone: bool) -> None:
     """Wait until other hosts have verified copies of all that this host stores. Raises `Refused`."""
     me, images = context.agent.node, context.agent.disk_service
-    await asyncio.to_thread(images.stay)  # what an earlier try has verified may be outdated
+    await asyncio.to_thread(images.stay)  # an earlier attempt's verification may be stale
     try:
         while (done_pct := await asyncio.to_thread(images.hand_over, alone=alone)) < 100:
             text = f"copying images to other hosts and verifying them: {done_pct}%"
@@ -225,7 +225,7 @@ async def remove(context: Context, request: requests.Remove) -> None:
     named = await context.agent.roster.knows(node)
     member = await member_of(context.agent, node)
     if not member and not named:
-        # A host of an earlier release may have removed it, or it has left without its LUC.
+        # An earlier release may have removed the host, or it left while the cluster was unreachable.
         lineages = (await lineages_of(context.agent)).values()
         if not any(node in volume.hosts for lineage in lineages for volume in lineage.volumes):
             raise unknown("host", node, {member.node for member in context.agent.members()})
@@ -242,13 +242,13 @@ async def remove(context: Context, request: requests.Remove) -> None:
     await context.agent.roster.remove(
         node, context.agent.node, now_s, context.agent.renewer.notice(node, now_s)
     )
-    context.agent.renewer.hurry()  # the record of the removal calls for new keys
-    text, by = "was removed from the LUC", context.caller.name
+    context.agent.renewer.hurry()  # the removal record triggers a key rotation
+    text, by = "was removed from the cluster", context.caller.name
     context.agent.events.record(
         Event(time.time(), context.agent.node, EventKind.NODE_REMOVED, node, text, {BY: by})
     )
     await asyncio.to_thread(context.agent.disk_service.forget_host, node)
-    context.agent.runtime.deliver(ENVIRONMENTS, TendVolumes(), HOST)  # frees what no volume waits for
+    context.agent.runtime.deliver(ENVIRONMENTS, TendVolumes(), HOST)  # frees unneeded data
 
 
 async def _check_empty(context: Context) -> None:
@@ -263,7 +263,7 @@ async def _check_empty(context: Context) -> None:
 async def _snapshot_of(context: Context, node: str) -> Snapshot:
     snapshots = (await survey_of(context.agent)).snapshots
     if node not in snapshots:
-        raise unknown("live node", node, snapshots)
+        raise unknown("live host", node, snapshots)
     return snapshots[node]
 
 
@@ -284,13 +284,13 @@ async def drain(context: Context, request: requests.Drain) -> DrainReport:
 
 
 async def _abort_drain(context: Context, node: str, before: Snapshot) -> str:
-    """Take a drain back, and say what came of that. What was under way `before` it goes on."""
+    """Undo a drain and describe the result. Migrations already running in the snapshot `before` continue."""
     if before.node.draining:
-        return f"{node} was drained before, so its VMs go on leaving: luc node undrain {node} ends that"
+        return f"{node} was drained before, so its VMs continue to leave: luc node undrain {node} stops that"
     await executed(context, node, lambda c: SetDraining(c, False, by=context.caller.name), 5.0)
     earlier = {view.instance.spec.id for view in before.vms if view.migrating_to}
     quiet = 0
-    while quiet < 3:  # a scheduler's plan may begin its next move when one has failed
+    while quiet < 3:  # after an aborted migration, the scheduler may start the next one
         now = await _snapshot_of(context, node)
         moving = {view.instance.spec.id for view in now.vms if view.migrating_to} - earlier
         quiet = 0 if moving else quiet + 1
@@ -302,10 +302,10 @@ async def _drain(context: Context, request: requests.Drain, snapshot: Snapshot) 
     before = {instance.spec.id: instance for instance in snapshot.instances}
     began_s = asyncio.get_running_loop().time()
     work = _drained(context, request.node, set(before), request.wait, request.timeout_s)
-    report: DrainReport = await narrated(context, work, {request.node, *before})
+    report: DrainReport = await with_progress(context, work, {request.node, *before})
     if request.wait:
         spent_s = asyncio.get_running_loop().time() - began_s
-        left_s = None if request.timeout_s is None else max(request.timeout_s - spent_s, LAST_LOOK_S)
+        left_s = None if request.timeout_s is None else max(request.timeout_s - spent_s, FINAL_CHECK_S)
         stuck = await _disks_gone(context, request.node, left_s)
         report = DrainReport(
             report.node, tuple(vm for vm in report.moved if vm not in stuck), stuck | report.stuck

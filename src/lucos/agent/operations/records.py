@@ -1,4 +1,4 @@
-"""Operations on operations: list, show, wait, cancel."""
+"""Handlers that list, show, wait for and cancel journaled operations."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from lucos.model.events import EventKind
 
 POLL_S = 0.5
 ABORT_S = 5.0
-"""How long `cancel` waits for the end of a move that it aborts."""
+"""How long `cancel` waits for an aborted migration to stop."""
 _ABORTED = ("migrate", "drain")
 T = TypeVar("T")
 
@@ -48,7 +48,9 @@ async def wait(context: Context, request: requests.WaitOperation) -> OperationRo
             row = await _ended(context, row.id) if _runs(row) else row
     except TimeoutError:
         why = f"operation {request.id} has not ended after {request.timeout_s:g} s"
-        raise Unreachable(why, hint=f"it goes on; luc operation show {request.id} shows how far") from None
+        raise Unreachable(
+            why, hint=f"it continues; luc operation show {request.id} shows its progress"
+        ) from None
     if error := _seen(context, row).error:
         raise error.error()
     return row
@@ -73,7 +75,7 @@ async def cancel(context: Context, request: requests.CancelOperation) -> Operati
 
 
 async def repeated(context: Context, request: requests.Request[T], name: str) -> T:
-    """The answer to a request whose key was seen: that of the operation `name`, when it has ended."""
+    """Answer a request with a repeated idempotency key: wait for operation `name` and return its result."""
     if context.caller.confined_to:  # an earlier user of this name may have used the key
         await answer(context, requests.ShowOperation(name))
     row = await _ended(context, name)
@@ -85,7 +87,7 @@ async def repeated(context: Context, request: requests.Request[T], name: str) ->
 
 
 async def _ended(context: Context, name: str) -> OperationRow:
-    """Pass on the operation's progress until it runs no longer."""
+    """Forward the operation's progress events until it stops running."""
     clock = asyncio.get_running_loop().time
     told, told_s = None, clock()
     while _runs(row := await context.agent.journal.find(name)):
@@ -100,7 +102,7 @@ async def _ended(context: Context, name: str) -> OperationRow:
 
 
 def _seen(context: Context, row: OperationRow) -> OperationRow:
-    """An error in a request may quote it, and so a secret of a VE file."""
+    """Hide input errors from viewers: the text may quote a secret from a VE file."""
     if context.may(Permission.OPERATE) or not row.error or row.error.kind is not ErrorKind.INPUT_ERROR:
         return row
     return replace(row, error=Failure(row.error.kind, "its request had an error"))

@@ -89,7 +89,7 @@ async def apply_rules(context: Context, request: requests.ApplyRules) -> list[Ou
 
 
 async def _read(change: RulesChange) -> RulesChange:
-    await asyncio.to_thread(compiled, LucRules())  # to load the parser would stall the loop
+    await asyncio.to_thread(compiled, LucRules())  # importing the parser would stall the loop
     return change if change.text is None else replace(change, text=cleaned(change.text))
 
 

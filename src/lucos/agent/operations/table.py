@@ -16,13 +16,14 @@ Handler = TypeVar("Handler", bound=Callable[[Context, Any], Awaitable[Any]])
 
 @dataclass(frozen=True)
 class Entry:
-    """`recorded`: each request gets an id and a record with its result.
+    """An operation's handler, permission and flags.
 
-    Otherwise only a request with a key gets a record, without its result.
-    `interruptible`: the handler ends as soon as it is cancelled, even in the middle of a step.
-    `reads`: it changes nothing, whatever permission it needs.
-    `local`: it is a step of a command that runs on a host, and HTTPS does not offer it.
-    `open_to_owners`: the handler confines itself. Otherwise owners need a rule in `owners/rules.py`.
+    `recorded`: each request gets an id and a record with its result. Otherwise only a request with a key gets
+    a record, without its result.
+    `interruptible`: the handler stops as soon as it is cancelled, even in the middle of a step.
+    `reads`: read-only, whatever permission it needs.
+    `local`: a step of a command that runs on a host; not offered over HTTPS.
+    `open_to_owners`: the handler checks ownership itself. Otherwise owners need a rule in `owners/rules.py`.
     """
 
     handler: Callable[[Context, Any], Awaitable[Any]]
@@ -47,7 +48,7 @@ def operation(
     local: bool = False,
     open_to_owners: bool = False,
 ) -> Callable[[Handler], Handler]:
-    """Enter a function in the table as the handler of `request`. See `Entry`."""
+    """Register a function as the handler of `request`. See `Entry`."""
     reads = reads or needs is Permission.LOOK
 
     def enter(handler: Handler) -> Handler:

@@ -1,4 +1,4 @@
-"""Asks the trackers for the handlers, and passes their events on to the client."""
+"""Helpers with which handlers call the trackers and forward their events to the client."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ from lucos.model import Event, Migrate, VmSpec, VmState
 from lucos.model.events import EventKind
 from lucos.resources.messages import HOST, Execute, Executed
 
-# Clients give up on an agent that says nothing, so it is never quiet for longer than this.
+# Keep-alive interval: clients time out if the agent sends nothing.
 QUIET_S = 60.0
 UNDER_WAY = "under way"
-ABORT_AGAIN_S = 0.5
+ABORT_RETRY_S = 0.5
 
 
-async def narrated(context: Context, work: Awaitable[Any], about: set[str]) -> Any:
-    """Await `work` and pass on the events `about` it. `shop.*` and `*.web1` stand for VMs."""
+async def with_progress(context: Context, work: Awaitable[Any], about: set[str]) -> Any:
+    """Await `work`, forwarding events whose subject is in `about`. `shop.*` and `*.web1` match VMs."""
     log = context.agent.events
     queue = log.follow()
     log.ask_peers(context.agent.present())
@@ -76,7 +76,7 @@ async def narrated(context: Context, work: Awaitable[Any], about: set[str]) -> A
 async def managed(
     context: Context, question: Callable[[int], Any], about: set[str], limit_s: float | None = None
 ) -> list[Outcome]:
-    """Wait for the environments tracker as long as it works, or as long as the client has said."""
+    """Send a request to the environments tracker, and wait while it works, up to `limit_s` if given."""
     confined = bool(context.caller.confined_to)
     async with reusing_names(context, question(0)):
         context.begin_step()
@@ -87,9 +87,9 @@ async def managed(
                     lambda c: ForUser(context.caller.name, question(c), confined),
                     ACTION_TIMEOUT_S,
                 )
-                answer = await narrated(context, asked, about)
+                answer = await with_progress(context, asked, about)
         except TimeoutError:
-            hint = "the hosts go on; luc events --follow shows what they do"
+            hint = "the hosts continue; luc events --follow shows what they do"
             raise Unreachable(f"{min(about)} is not done after {limit_s:g} s", hint=hint) from None
         assert isinstance(answer, Managed)
         if answer.error:
@@ -100,7 +100,7 @@ async def managed(
 async def placed(
     context: Context, question: Callable[[int], Any], about: set[str], limit_s: float | None = None
 ) -> list[Outcome]:
-    """As `managed`, for a request that gives VMs to hosts."""
+    """Like `managed`, for a request that places VMs. Also warns about overloaded hosts."""
     outcomes = await managed(context, question, about, limit_s)
     nodes = (outcome.node for outcome in outcomes if outcome.ok and outcome.state == VmState.RUNNING)
     await warn_of_overloads(context.agent, nodes, context.emit)
@@ -132,7 +132,7 @@ async def ask_hosts(
         image = f"{vm}@{done.version}" if done.version else ""
         return Outcome(vm, True, node=node, image=image, note=done.note)
 
-    return list(await narrated(context, asyncio.gather(*map(one, vms)), set(vms)))
+    return list(await with_progress(context, asyncio.gather(*map(one, vms)), set(vms)))
 
 
 async def executed(context: Context, node: str, question: Callable[[int], Any], timeout_s: float) -> Executed:
@@ -156,17 +156,17 @@ async def until_abort(context: Context, work: asyncio.Task[Any]) -> bool:
 
 
 async def abort_moves(context: Context, node: str, vms: Iterable[str]) -> None:
-    """Order VMs to stay on `node`. It aborts their moves, unless they have switched to the other host.
+    """Abort the VMs' live migrations from `node`, unless they have already switched over.
 
-    The order goes to that host itself, so it never brings back a VM that has left. Its answer tells nothing.
+    The command goes to the source host, so it never brings back a VM that has left. The reply is ignored.
     """
 
     async def stay(vm: str) -> None:
         order = partial(Execute, action=Migrate(vm, node, node), cause="asked to stay")
         with suppress(LucError):
-            await executed(context, node, order, ABORT_AGAIN_S)
+            await executed(context, node, order, ABORT_RETRY_S)
 
-    await asyncio.gather(*map(stay, vms), asyncio.sleep(ABORT_AGAIN_S))
+    await asyncio.gather(*map(stay, vms), asyncio.sleep(ABORT_RETRY_S))
 
 
 async def locate(context: Context, vm: str) -> tuple[VmSpec, str]:

@@ -34,7 +34,7 @@ from lucos.resources.records import TIMEOUT_S, failure, write
 from lucos.volumes.keeper import VOLUMES_TAG
 
 LEADER = "upgrade"
-"""The record whose lease the leading host holds."""
+"""Registry key of the lease held by the host that coordinates the upgrade."""
 ASKED_MAX = 32
 DESCRIBE_S, STATE_S, ORDER_S = 3.0, 15.0, 100.0
 PIECE_BYTES_MAX = 1 << 20

@@ -16,7 +16,7 @@ from lucos.agent.operations.arguments.ve_files import fleet_from, launched, ve_f
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import check_name
 from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import managed, narrated, placed, switch
+from lucos.agent.operations.trackers import managed, placed, switch, with_progress
 from lucos.agent.queries.listings import ve_rows
 from lucos.agent.queries.nearness import nearness_of
 from lucos.agent.queries.trackers import (
@@ -88,9 +88,9 @@ async def _run(context: Context, described: VirtualEnvironment, timeout_s: float
     await _warn_of_waiting(context, ve)
     nodes = tuple(sorted({o.node for o in outcomes}))
     row = VeRow(ve.name, "running", len(ve.vms), len(outcomes), nodes)
-    with suppress(LucError):  # the command has done its work all the same
+    with suppress(LucError):  # the operation itself has succeeded
         for record in await documents_of(context.agent, PREFIX + ve.name, VirtualEnvironment):
-            if record.name == ve.name:  # one that was stopped has kept its owner
+            if record.name == ve.name:  # a previously stopped VE keeps its owner
                 return replace(row, owner=record.owner, tags=record.tags or ())
     return row
 
@@ -148,7 +148,7 @@ async def tag_ve(context: Context, request: requests.TagVe) -> Outcome:
 
 
 async def _warn_of_cpus(context: Context, ve: VirtualEnvironment) -> None:
-    """Say so when a VM has more CPUs than any host. Such a VM runs, so its file stays valid."""
+    """Warn if a VM has more CPUs than any host. Such a VM runs, so its file stays valid."""
     largest = max(ve.vms, key=lambda vm: vm.cpu, default=None)
     if largest and largest.cpu > (context.agent.config.host.cpus or os.cpu_count() or 1):
         hosts = (await survey_of(context.agent)).snapshots.values()
@@ -166,23 +166,26 @@ async def _warn_of_older_hosts(context: Context, ve: VirtualEnvironment) -> None
 
 
 async def _warn_of_waiting(context: Context, ve: VirtualEnvironment) -> None:
-    """Say which VMs with a `restart` are not replicated, as the LUC has too few hosts."""
+    """Warn about VMs with a `restart` policy that are not replicated for lack of hosts."""
     if not any(vm.waits_for_host for vm in ve.vms):
         return
-    with suppress(LucError):  # the command has done its work all the same
+    with suppress(LucError):  # the operation itself has succeeded
         vms = (find_ve(await survey_of(context.agent, ve.name), ve.name) or replace(ve, vms=())).vms
         if waiting := [
             vm.id for vm in vms if vm.waits_for_host and has_kept_disks(vm) and vm.durability != REPLICATED
         ]:
             text = (
-                f"{listed(waiting, 3)}: not replicated, as the LUC has too few hosts. "
+                f"{listed(waiting, 3)}: not replicated, as the cluster has too few hosts. "
                 'A VM whose host is lost waits for it; durability = "host" restarts it with older data'
             )
             await context.warn(ve.name, text)
 
 
 async def checked(context: Context, ve: VirtualEnvironment, *, warn: bool = True) -> VirtualEnvironment:
-    """The VE with its VMs' memory. Raises if the LUC lacks what it names, or a batch job has its name."""
+    """Validate a VE against the cluster, and fill in its VMs' default memory and hardware.
+
+    Raises if a referenced object is missing, or if a batch job has the VE's name.
+    """
     if lost := lost_on_older_hosts(ve):
         await check_upgraded(context.agent, lost)
     if ve.after:
@@ -190,7 +193,7 @@ async def checked(context: Context, ve: VirtualEnvironment, *, warn: bool = True
             ve, after=checked_after(ve, await documents_of(context.agent, PREFIX, VirtualEnvironment))
         )
     checking = check_images(context.agent, ve.vms)
-    await (narrated(context, checking, {vm.image for vm in ve.vms}) if warn else checking)
+    await (with_progress(context, checking, {vm.image for vm in ve.vms}) if warn else checking)
     await check_name(context, ve.name)
     if warn:
         await _warn_of_cpus(context, ve)

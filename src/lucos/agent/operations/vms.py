@@ -1,4 +1,4 @@
-"""Operations on VMs: list, power, move."""
+"""Operations on VMs: listing, power state and live migration."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import abort_moves, ask_hosts, managed, placed, switch, until_abort
 from lucos.agent.queries.listings import vm_rows
 from lucos.agent.queries.trackers import (
-    glance_at,
+    best_effort_survey,
     survey_of,
 )
 from lucos.agent.storage.image_checks import check_cd
@@ -50,7 +50,7 @@ from lucos.resources.host.orders import SILENCE_S
 @operation(requests.Ps, needs=Permission.LOOK)
 async def ps(context: Context, request: requests.Ps) -> list[VmRow]:
     ve = request.ve
-    survey = await glance_at(context.agent, context.emit, quick=request.quick)
+    survey = await best_effort_survey(context.agent, context.emit, quick=request.quick)
     rows = vm_rows(survey, ve, stopped=request.stopped)
     if ve and not rows and not survey.error and find_ve(survey, ve) is None:
         vjobs = await vjobs_of(context)
@@ -178,7 +178,7 @@ async def release(context: Context, request: requests.Release) -> Outcome:
 @operation(requests.Migrate, needs=Permission.OPERATE)
 async def migrate(context: Context, request: requests.Migrate) -> Outcome:
     if request.force:
-        context.require(Permission.GOVERN, "a move by force")
+        context.require(Permission.GOVERN, "a forced migration")
     survey = await survey_of(context.agent, request.vm.rpartition(".")[0])
     full = resolve_vm(survey, request.vm)
     question = partial(MoveVm, vm=full, node=request.node, force=request.force)
@@ -187,7 +187,7 @@ async def migrate(context: Context, request: requests.Migrate) -> Outcome:
     try:
         if not await until_abort(context, moving):
             return (await moving)[0]
-        while not moving.done():  # its move may not have begun yet
+        while not moving.done():  # the migration may not have started yet
             going = ""
             with suppress(Unreachable):
                 going = moves_of(await survey_of(context.agent, ve_of(full))).get(full, "")

@@ -1,4 +1,4 @@
-"""Operations on volumes: list them, bring back or delete those that are set aside, undo."""
+"""Operations on volumes: list, recover or delete from the trash, undo."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from lucos.agent.components import AgentComponents
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import check_name
 from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import managed, narrated, placed
+from lucos.agent.operations.trackers import managed, placed, with_progress
 from lucos.agent.queries.trackers import documents_of, lineages_of, reports_of, survey_of
 from lucos.agent.storage.image_checks import update_images
 from lucos.api import requests
@@ -38,7 +38,7 @@ from lucos.volumes.safety import REASONS, UNTRACKED, safety
 
 
 class VolumeRows:
-    """The rows of volumes, with what their hosts say now."""
+    """Builds listing rows from volume records and live host reports."""
 
     def __init__(
         self, agent: AgentComponents, lineages: Mapping[str, Lineage], redundancy: ClusterRedundancy
@@ -55,7 +55,7 @@ class VolumeRows:
         reports = await reports_of(self._agent, hosts & {*answering})
         self._absent = hosts - reports.keys()
         self._disks = {(host, disk.disk): disk for host, report in reports.items() for disk in report.disks}
-        with suppress(LucError):  # the store is away
+        with suppress(LucError):  # the store is unreachable
             self._sizes = await self._agent.image_sizes(images) if images else {}
 
     def row(self, name: str, volume: Volume) -> DiskRow:
@@ -84,7 +84,7 @@ class VolumeRows:
 async def disks(context: Context, request: requests.Disks) -> list[DiskRow]:
     if request.set_aside:
         if request.tags:
-            raise InputError("disks that are set aside have no tags", hint="leave --tag out")
+            raise InputError("disks in the trash have no tags", hint="leave --tag out")
         return await _volume_rows(context, aside=True)
     every = await documents_of(context.agent, DISKS, DiskRecord)
     found = [record for record in every if has_tags(record.tags, request.tags)]
@@ -119,7 +119,7 @@ async def disks(context: Context, request: requests.Disks) -> list[DiskRow]:
 
 
 async def _volume_rows(context: Context, *, aside: bool) -> list[DiskRow]:
-    """The volumes that have names, or those that are set `aside`."""
+    """Rows for the current volumes, or with `aside` for the volumes in the trash."""
     lineages, survey = await lineages_of(context.agent), await survey_of(context.agent)
     volumes = [
         (name, volume)
@@ -152,7 +152,7 @@ async def _volume_rows(context: Context, *, aside: bool) -> list[DiskRow]:
 async def _unrecorded_rows(context: Context, vms: list[str]) -> list[DiskRow]:
     """The disks of VMs that an earlier release has stopped. They get a record at their next start."""
     sizes: dict[str, int] = {}
-    with suppress(LucError):  # the store is away
+    with suppress(LucError):  # the store is unreachable
         sizes = await context.agent.image_sizes(vms) if vms else {}
     return [
         DiskRow(vm, 0, vm, size_mib=sizes[vm] / 2**20, kind="vm", safety=UNTRACKED)
@@ -196,7 +196,7 @@ async def undo(context: Context, request: requests.Undo) -> list[Outcome]:
 
 @operation(requests.Store, needs=Permission.OPERATE, recorded=False)
 async def store(context: Context, request: requests.Store) -> None:
-    await narrated(context, update_images(context.agent, [request.image]), {request.image})
+    await with_progress(context, update_images(context.agent, [request.image]), {request.image})
 
 
 @operation(requests.Losses, needs=Permission.LOOK)

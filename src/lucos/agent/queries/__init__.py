@@ -1,1 +1,1 @@
-"""What an agent asks trackers and other agents, and the listings that it makes of the answers."""
+"""Queries to trackers and other agents, and the listings built from their replies."""

@@ -16,7 +16,7 @@ from lucos.common.errors import Unreachable
 from lucos.model import Event
 from lucos.model.events import PROGRESS_KINDS
 
-# In a large LUC, the host first has to connect to hosts outside its view.
+# In a large cluster, the host first has to connect to hosts outside its membership view.
 EVENTS_S, MANY_EVENTS_S = 2.0, 10.0
 
 
@@ -61,7 +61,7 @@ async def past_events(
 
     past: list[Event] = []
     silent = []
-    # Merge each answer as it arrives, to bound the memory in a large LUC.
+    # Merge each answer as it arrives, to bound the memory in a large cluster.
     for answered in asyncio.as_completed([ask(host) for host in hosts]):
         host, found = await answered
         if found is None:

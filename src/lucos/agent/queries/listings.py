@@ -1,4 +1,4 @@
-"""Turns a survey of the LUC into the rows of listings."""
+"""Turns a cluster survey into listing rows."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from lucos.resources.repair_problem import holding
 
 
 def vm_rows(survey: Surveyed, ve: str = "", *, stopped: bool = False) -> list[VmRow]:
-    """All VMs, of one VE if given; those on record that no host has or expects are `lost`.
+    """Rows for all VMs, or for one VE. A registered VM that no host runs or expects is `lost`.
 
-    `stopped` includes those that are off.
+    `stopped` includes stopped VMs.
     """
     rows: dict[str, VmRow] = {}
     for record in survey.ves:
@@ -35,7 +35,7 @@ def vm_rows(survey: Surveyed, ve: str = "", *, stopped: bool = False) -> list[Vm
         if vm in rows:
             rows[vm] = _row(specs[vm], state, node)
     for node, snapshot in survey.snapshots.items():
-        # Between leaving its source and being seen at its destination a VM is on its way, not lost.
+        # A migrating VM may briefly appear on neither host. It is not lost.
         rows.update({vm: _row(specs[vm], "running", node) for vm in snapshot.incoming if vm in specs})
     for node, snapshot in survey.snapshots.items():
         rows.update({view.instance.spec.id: present_row(view, node) for view in snapshot.vms})
@@ -148,7 +148,7 @@ def ways_to(ve: VirtualEnvironment, host: str, vm: str = "") -> dict[str, Detail
         facts["log in"] = f"ssh {address_of(on_lan[0])}"
     allow = ve.network.allowed(vm) if ve.network and vm else None
     if allow is not None:
-        facts["allowed"] = [*allow, "the LUC's hosts"]
+        facts["allowed"] = [*allow, "the cluster's hosts"]
     for spec in ve.vms:
         if spec.id == vm and spec.lan_allow is not None:
             facts["allowed on LANs"] = list(spec.lan_allow) or "nobody"

@@ -1,4 +1,4 @@
-"""Asks the follower of a VE what it knows."""
+"""Queries the host that evaluates a VE's `near` rule."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from lucos.resources.records import TIMEOUT_S
 
 
 async def nearness_of(agent: AgentContext, name: str) -> Nearness:
-    """`name` is that of a VE, or of one of its VMs."""
+    """The status of a VE's `near` rule. `name` is the VE or one of its VMs."""
     ves = {ve.name: ve for ve in await documents_of(agent, PREFIX, VirtualEnvironment)}
     if (ve := ves.get(ve_of(name))) is None:
         raise unknown("VE", name, ves)

@@ -40,20 +40,20 @@ Emit = Callable[[Event], Awaitable[None]]
 
 
 async def survey_of(agent: AgentContext, ve: str = "") -> Surveyed:
-    """All hosts that answer and all VEs on record, or at least those of `ve`. Raises `Unreachable`."""
+    """Survey the reachable hosts and registered VEs; `ve` may narrow the survey. Raises `Unreachable`."""
     answer = await _survey(agent, ve)
     if answer.error:
         raise await explained(agent, ErrorKind.REGISTRY_FAILED, answer.error)
     return answer
 
 
-async def glance_at(agent: AgentContext, emit: Emit, *, quick: bool = False) -> Surveyed:
-    """A survey for listings: it returns what is known, and warns through `emit` of what did not answer."""
+async def best_effort_survey(agent: AgentContext, emit: Emit, *, quick: bool = False) -> Surveyed:
+    """A best-effort survey for listings. Warns through `emit` if hosts or the registry are unreachable."""
     answer = await _survey(agent, quick=quick)
     if answer.error:
         text = (
-            f"{await _blame(agent, answer.error)}: VMs without a host are missing here, and VEs cannot be "
-            "changed; luc doctor says what to do"
+            f"{await _describe_outage(agent, answer.error)}: VMs without a host are missing here, "
+            "and VEs cannot be changed; luc doctor says what to do"
         )
         await emit(Event(time.time(), agent.node, EventKind.WARNING, "registry", text))
     await warn_of_silent(agent, answer.silent, emit)
@@ -67,13 +67,13 @@ async def warn_of_silent(agent: AgentContext, silent: Sequence[str], emit: Emit)
 
 
 async def warn_of_overloads(agent: AgentContext, nodes: Iterable[str], emit: Emit) -> None:
-    """Tell which of these hosts, which have just got VMs, are short of CPU; the worst first."""
+    """Warn about CPU overload on hosts that have just received VMs, the worst first."""
 
     async def ask(node: str) -> Overload | None:
         try:
             room = await agent.runtime.ask(address(node, HOST), AskRoom, ROOM_TIMEOUT_S)
         except LucError:
-            return None  # the command has done its work all the same
+            return None  # the operation itself has succeeded
         assert isinstance(room, Room)
         return overload_of(node, room.load_pct, room.capacity_pct)
 
@@ -98,7 +98,7 @@ async def all_hosts(agent: AgentContext) -> tuple[list[str], list[str]]:
     try:
         others = (await agent.roster.addresses()).keys() - known
     except Unreachable:
-        return present, [f"the hosts that {agent.node} does not know, as the registry is silent"]
+        return present, [f"the hosts that {agent.node} does not know, as the registry is unreachable"]
     return sorted({*present, *others}), []
 
 
@@ -134,12 +134,12 @@ async def _survey(agent: AgentContext, ve: str = "", *, quick: bool = False) -> 
 async def explained(agent: AgentContext, kind: str, error: str, hint: str = "") -> LucError:
     """Turn a tracker's error into one for users. A registry failure names the members that are down."""
     if kind == ErrorKind.REGISTRY_FAILED:
-        return Unreachable(await _blame(agent, error), hint=hint or "luc doctor says what to do")
+        return Unreachable(await _describe_outage(agent, error), hint=hint or "luc doctor says what to do")
     return from_wire(kind, error, hint)
 
 
-async def _blame(agent: AgentContext, error: str) -> str:
-    """The error text, naming the registry's silent members if there are any."""
+async def _describe_outage(agent: AgentContext, error: str) -> str:
+    """The error text, naming the unreachable etcd members if there are any."""
     members = (await asyncio.to_thread(health, agent.config, HEALTH_S)).members
     silent = [member.host for member in members if member.error and not member.version]
     if not silent:
@@ -155,7 +155,7 @@ async def lineages_of(agent: AgentContext) -> dict[str, Lineage]:
 
 
 async def reports_of(agent: AgentContext, hosts: Iterable[str]) -> dict[str, VolumesChecked]:
-    """The disks of those hosts that answer."""
+    """Disk reports by host. Hosts that fail to report are omitted."""
     found = {}
 
     async def ask(host: str) -> None:

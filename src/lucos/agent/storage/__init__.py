@@ -1,1 +1,1 @@
-"""What the agent itself does about images and replicas."""
+"""The agent's storage tasks: image checks, standby images and replica handover."""

@@ -26,7 +26,7 @@ USUAL_MIB, WINDOWS_MIB = 1024, 4096
 
 
 async def with_memory(agent: AgentComponents, vms: Sequence[VmSpec]) -> tuple[VmSpec, ...]:
-    """Give each VM whose file names no memory as much as suits its image, or its CD if it has none."""
+    """Choose the default memory of VMs that specify none, from the image or else the first CD."""
     # A program may have changed the size since it read the file.
     vms = [vm if vm.memory_mib == SMALL_MIB else replace(vm, unset=()) for vm in vms]
     media = {vm.id: vm.image or next(iter(vm.cdroms), "") for vm in vms if "memory_mib" in vm.unset}
@@ -35,7 +35,7 @@ async def with_memory(agent: AgentComponents, vms: Sequence[VmSpec]) -> tuple[Vm
 
 
 def _sized(vm: VmSpec, about: dict[str, str]) -> VmSpec:
-    if "memory_min_mib" in about:  # the mini image, and those that were made of it
+    if "memory_min_mib" in about:  # the mini image, or one derived from it
         memory_mib = max(SMALL_MIB, int(about["memory_min_mib"]))
     else:
         memory_mib = WINDOWS_MIB if vm.hardware.settled(about).os == "windows" else USUAL_MIB
@@ -56,7 +56,7 @@ async def with_hardware(agent: AgentComponents, vms: Sequence[VmSpec]) -> tuple[
 
 
 async def update_images(agent: AgentComponents, images: Iterable[str]) -> None:
-    """Wait until the store has those that are the disks of stopped VMs. It may not know them before."""
+    """Flush any `images` that are disks of stopped VMs to the store, where they may not exist yet."""
     if names := tuple(sorted(set(filter(may_be_volume, images)))):
         answer = await agent.runtime.ask(ENVIRONMENTS, partial(StoreImages, images=names), ACTION_TIMEOUT_S)
         assert isinstance(answer, Managed)
@@ -75,7 +75,10 @@ async def check_images(agent: AgentComponents, vms: Sequence[VmSpec]) -> None:
 
 
 async def warn_of_firmware(agent: AgentComponents, vms: Sequence[VmSpec], emit: Emit) -> None:
-    """Only warn: UEFI also finds loaders outside EFI partitions, and a guest may have installed one."""
+    """Warn if a VM's boot media seem to lack a loader for its firmware.
+
+    This is no error: UEFI also finds loaders outside EFI partitions, and a guest may have installed one.
+    """
     kinds = {(vm.hardware.firmware, vm.image, vm.cdroms): vm for vm in reversed(vms)}
     for vm in kinds.values():
         firmware, media = vm.hardware.firmware, [image for image in (vm.image, *vm.cdroms[:1]) if image]

@@ -1,4 +1,4 @@
-"""The replicas that a host keeps for others, when it is drained, shuts down or leaves."""
+"""Handles the disk replicas on a host that is drained, shuts down or leaves."""
 
 from __future__ import annotations
 
@@ -23,29 +23,29 @@ from lucos.resources.messages import HOST, KEEPER, Snapshot, TakeSnapshot
 from lucos.volumes.lineage import Lineage, said
 from lucos.volumes.messages import CheckVolumes
 
-LOOK_S = 5.0
+POLL_S = 5.0
 UNANSWERED_MAX = 6
 FORCE = "luc leave --force leaves anyway"
 
 
 async def warn_of_replicas(agent: AgentComponents, survey: Surveyed, node: str, emit: Emit) -> None:
-    """Name the VMs whose replicas stay on a host that is about to go off."""
+    """Warn about VMs whose replicas stay on a host that is about to shut down."""
     views = (view for snapshot in survey.snapshots.values() for view in snapshot.vms)
     if vms := sorted(view.instance.spec.id for view in views if node in view.replicas):
-        text = f"{node} has replicas of {listed(vms, NAMED_MAX)}: at risk for a while when it is off"
+        text = f"{node} has replicas of {listed(vms, NAMED_MAX)}: degraded for a while when it is off"
         await emit(Event(time.time(), agent.node, EventKind.WARNING, node, text))
 
 
 async def stay_if_undrained(agent: AgentComponents) -> None:
-    """End what an interrupted `luc leave` began, once this host is undrained. Raises `Unreachable`."""
+    """Clear the tag of an interrupted `luc leave` once this host is undrained. Raises `Unreachable`."""
     if any(member.node == agent.node and LEAVES_TAG in member.tags for member in agent.members()):
-        snapshot = await agent.runtime.ask(HOST, TakeSnapshot, LOOK_S)
+        snapshot = await agent.runtime.ask(HOST, TakeSnapshot, POLL_S)
         if isinstance(snapshot, Snapshot) and not snapshot.node.draining:
             agent.mark_leaving(False)
 
 
 async def hand_replicas_over(agent: AgentComponents, emit: Emit) -> None:
-    """Wait until no other host has a replica in step on this one, which is drained. Raises `Refused`."""
+    """Wait until this drained host holds no in-sync replica for another host. Raises `Refused`."""
     agent.mark_leaving(True)
     me, seen, unanswered, thorough = agent.node, set[str](), 0, True
     while True:
@@ -68,21 +68,21 @@ async def hand_replicas_over(agent: AgentComponents, emit: Emit) -> None:
         for host, disk in kept:
             name = disk.volume
             if disk.vm:
-                # Once its copy has begun, that takes room itself.
+                # Check free space only once: the new replica uses it up while it is copied.
                 _check_successor(me, survey, host, disk, 0 if name in seen else disk.moved_bytes)
             elif why := reports[host].failed.get(name):
                 raise Refused(
                     f"{me} has the replica of {said(name)}, which {host} cannot store: {why}", hint=FORCE
                 )
             elif name in lineages and (volume := lineages[name].of_disk(disk.disk, host)):
-                # Its VM has ended, and it needs no replica once the store has it.
+                # The VM has stopped. Its disk needs no replica once it is in the store.
                 agent.runtime.deliver(address(host, KEEPER), CheckVolumes(0, (name,), (volume.id,)), AGENT)
             seen.add(name)
             how = disk.progress or disk.at_risk or f"{host} makes another"
             text = f"waiting until the replica of {said(name)} is elsewhere: {how}"
             await emit(Event(time.time(), me, EventKind.VM_PROGRESS, me, text))
         if not (thorough := not (kept or silent)):
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
 
 
 def check_primaries(me: str, survey: Surveyed, lineages: Mapping[str, Lineage]) -> None:
@@ -94,7 +94,9 @@ def check_primaries(me: str, survey: Surveyed, lineages: Mapping[str, Lineage]) 
         away = volume.hosts and survey.snapshots.keys().isdisjoint(volume.hosts)
         if away or volume.state is VolumeState.LOST:
             hint = f"start its VM, or bring its host back; {FORCE}"
-            raise Refused(f"{me} may have the only replica of {said(name)}, whose host is away", hint=hint)
+            raise Refused(
+                f"{me} may have the only replica of {said(name)}, whose host is unreachable", hint=hint
+            )
     others = [snapshot for name, snapshot in survey.snapshots.items() if name != me]
     if len(others) == 1 and not others[0].tracks:  # an earlier release
         for vm in (vm.spec for vm in others[0].instances if vm.spec.durability == REPLICATED):
@@ -113,7 +115,7 @@ def _check_successor(me: str, survey: Surveyed, host: str, disk: LocalDisk, size
         which, setting = f"no other host of another site than {host}'s answers", 'replica = "near"'
     if others:
         others = [node for node in others if node.drive_room_mib >= size_bytes >> 20]
-        which = f"no other host has room for {amount(size_bytes)}"
+        which = f"no other host has free space for {amount(size_bytes)}"
     if not others:
         hint = f"add a host, or write {setting} into the file of {disk.vm} and luc apply that; {FORCE}"
         raise Refused(f"{me} has the replica of {said(disk.volume)}, and {which}", hint=hint)

@@ -1,4 +1,4 @@
-"""Keeps local copies of the images that this host would need to restart VMs."""
+"""Keeps local copies of the images that this host would need for failover."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from lucos.environments.records import checkpoints
 from lucos.environments.records.ves import PREFIX as VES
 from lucos.model import Restart, RestartFrom, VeCheckpoint, VeState, VirtualEnvironment
 
-LOOK_S = 10.0
+POLL_S = 10.0
 MANY_HOSTS = 10
-"""Each further MANY_HOSTS hosts add LOOK_S to the polling interval."""
+"""Each further MANY_HOSTS hosts add POLL_S to the polling interval."""
 
 
 def images_to_hold(ves: Iterable[VirtualEnvironment], found: Sequence[VeCheckpoint]) -> list[str]:
@@ -41,4 +41,4 @@ async def keep_holding(agent: AgentContext, disks: DiskService) -> None:
             found = await documents_of(agent, checkpoints.PREFIX, VeCheckpoint)
             await asyncio.to_thread(disks.hold, images_to_hold(ves, found))
         hosts, _ = await all_hosts(agent)
-        await asyncio.sleep(LOOK_S * (1 + len(hosts) / MANY_HOSTS))
+        await asyncio.sleep(POLL_S * (1 + len(hosts) / MANY_HOSTS))

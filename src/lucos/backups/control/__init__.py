@@ -1,1 +1,1 @@
-"""What an agent does for backups: it reaches targets, keeps their records, and makes the scheduled ones."""
+"""Backup control in the agent: access to targets, their registry records, and scheduled runs."""

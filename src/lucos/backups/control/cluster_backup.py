@@ -1,6 +1,6 @@
-"""The backup of the LUC itself: who it is, and those records that mean something without its hosts.
+"""The cluster backup: the cluster's identity, and the registry records that do not depend on its hosts.
 
-It has no key by which hosts know each other: a stolen host has the target's key, and may still read there.
+It contains no keys that authenticate hosts: a stolen host has the target's key, and may still read backups.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ RECORDS = (
     SCHEDULES,
     TARGETS,
 )
-"""In the order in which they come back. Once a target is there, backups begin."""
+"""Key prefixes in restore order. Targets come last, because scheduled backups start once one exists."""
 
 
 class Saved(msgspec.Struct, frozen=True):
-    """`authorities` is ca.pem. `ves` are names: a VE comes back from a backup of its own."""
+    """A cluster backup. `authorities` is ca.pem. `ves` has only names: each VE has its own backups."""
 
     authorities: bytes
     records: dict[str, bytes]
@@ -83,7 +83,7 @@ def _authorities_in(directory: Path) -> Authorities | None:
 
 
 def put_authority(directory: Path, access: TargetAccess, backup: str) -> BackupRow:
-    """Write a successor of the backup's authority, with which `luc init` begins. It may be repeated."""
+    """Create a successor of the backup's CA, for `luc init` to use. Idempotent."""
     with Repository.open(target_of(access)) as repository:
         row = choose(rows_of(repository), OF_LUC, backup)
         old = parse_authorities(saved_in(repository, row.id).authorities)
@@ -92,7 +92,7 @@ def put_authority(directory: Path, access: TargetAccess, backup: str) -> BackupR
     there = [name for name in OURS if (directory / name).exists()]
     if CONFIG in there and not begun:
         hint = "luc leave takes it out; to restore only VEs here, use luc backup target add"
-        raise Refused("this host is a member of a LUC already", hint=hint)
+        raise Refused("this host is a member of a cluster already", hint=hint)
     if there and not begun:
         raise Refused(f"{directory / there[0]} is there already", hint="move it away")
     if CONFIG in there or "ca.key" in there:

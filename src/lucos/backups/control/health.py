@@ -1,4 +1,4 @@
-"""What `luc ps` and `luc doctor` say about backups. Records tell it, so no target has to answer."""
+"""Backup status for `luc ps` and `luc doctor`. It comes from the registry, so no target is contacted."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ASK_S = 3.0
 
 
 class Overview(NamedTuple):
-    """`gone` has the states of VEs that do not exist."""
+    """All backup targets and tasks. `gone` has the leftover states of deleted VEs."""
 
     targets: list[registry.Known]
     duties: list[Duty]
@@ -45,7 +45,7 @@ class Overview(NamedTuple):
 async def overview(agent: AgentContext, ves: Iterable[VirtualEnvironment] | None = None) -> Overview:
     targets, tagged = await registry.targets(agent), await registry.tag_schedules(agent)
     states = await registry.states(agent) if targets else []
-    if ves is None:  # after the states, or that of a new VE would seem to be left over
+    if ves is None:  # read after the states, or a new VE's state would look orphaned
         ves = await documents_of(agent, PREFIX, VirtualEnvironment)
     found = duties(ves, [each.record for each in targets], tagged, states)
     keys = {duty.state.key for duty in found}
@@ -53,7 +53,7 @@ async def overview(agent: AgentContext, ves: Iterable[VirtualEnvironment] | None
 
 
 async def _restoring(agent: AgentContext, seen: Overview) -> dict[str, tuple[Status, str]]:
-    """The VEs that still need a target for their data. Other checks say if the store is away."""
+    """The VEs that are still restoring data from a target. Other checks report an unreachable store."""
     by_ve: dict[str, list[Following]] = {}
     with suppress(LucError):
         for each in await restores(agent, ASK_S) if seen.targets else ():
@@ -72,7 +72,7 @@ async def _restoring(agent: AgentContext, seen: Overview) -> dict[str, tuple[Sta
 
 
 async def troubles_of(agent: AgentContext, ves: Iterable[VirtualEnvironment]) -> dict[str, str]:
-    """Why the backups of VEs are old or have failed, and what restores lack. Nothing without the registry."""
+    """By VE, any overdue or failed backup or unfinished restore. Empty if the registry is unreachable."""
     found: dict[str, list[str]] = {}
     with suppress(LucError):
         seen, now_s = await overview(agent, ves), time.time()
@@ -84,7 +84,7 @@ async def troubles_of(agent: AgentContext, ves: Iterable[VirtualEnvironment]) ->
 
 
 async def examine_backups(agent: AgentContext) -> list[Finding]:
-    """Nothing while the registry is away: another check says that."""
+    """Check the backups. Skipped if the registry is unreachable, which another check reports."""
     try:
         seen = await overview(agent)
     except LucError:
@@ -122,11 +122,11 @@ def _judge(seen: Overview, now_s: float) -> Iterator[tuple[Status, str, str]]:
             yield (
                 status,
                 why,
-                f"luc backup run makes whole ones; luc backup rm --target {target} deletes these",
+                f"luc backup run makes intact ones; luc backup rm --target {target} deletes these",
             )
         elif duty.state.stuck and not duty.state.error:
             abandon = f"luc backup prune --target {target} --abandon {min(duty.state.stuck)}"
-            yield Status.WARNING, why, f"if that host is gone for good, or has lost the target: {abandon}"
+            yield Status.WARNING, why, f"if that host is permanently lost, or has lost the target: {abandon}"
         elif name == PRUNE:
             other = "only if its credentials may not delete, add it again with --append-only"
             yield Status.WARNING, why, f"luc backup prune --target {target}; {other}"

@@ -51,12 +51,12 @@ async def read(agent: AgentContext, prefix: str) -> tuple[Record, ...]:
 
 
 async def add(agent: AgentContext, key: str, value: object) -> bool:
-    """Returns False if the key has a record."""
+    """Create a record. Returns False if the key exists."""
     return (await _ask(agent, write(key, value, 0))).ok
 
 
 async def amend(agent: AgentContext, key: str, kind: type[T], change: Callable[[T | None], T | None]) -> None:
-    """None stands for no record, in both directions."""
+    """Update a record by compare-and-swap. `change` receives or returns None for "no record"."""
     for _ in range(TRIES_MAX):
         record = next((each for each in await read(agent, key) if each.key == key), None)
         before = value_of(record, kind) if record else None
@@ -76,9 +76,9 @@ async def lease(agent: AgentContext, key: str, holder: str, ttl_s: float) -> Reg
 
 @asynccontextmanager
 async def leased(agent: AgentContext, key: str, what: str) -> AsyncIterator[None]:
-    """Hold the lease of a record. Raises `Refused` while another has it, also on this host.
+    """Hold a record's lease. Raises `Refused` while another task holds it, even on this host.
 
-    Work goes on if the lease is lost: a target takes several writers.
+    Work continues if the lease is lost, since a target supports concurrent writers.
     """
     holder = f"{agent.node} {secrets.token_hex(4)}"
     if not (reply := await lease(agent, key, holder, LEASE_S)).ok:
@@ -102,7 +102,7 @@ async def leased(agent: AgentContext, key: str, what: str) -> AsyncIterator[None
 
 @asynccontextmanager
 async def attempt(agent: AgentContext, target: str, name: str, what: str) -> AsyncIterator[str]:
-    """Put a backup or a prune on record, with a new id. It counts as failed until it has ended well."""
+    """Record a backup, prune or scrub attempt, and yield its id. It counts as failed until it succeeds."""
     new, began_s, own = State(target, name), time.time(), new_id()
 
     async def note(change: Callable[[State], State]) -> None:
@@ -126,14 +126,14 @@ async def attempt(agent: AgentContext, target: str, name: str, what: str) -> Asy
             with suppress(LucError):
                 await note(lambda state: replace(state, error=why, tried_s=time.time()))
             raise
-        with suppress(LucError):  # the target has it all the same
+        with suppress(LucError):  # the work on the target has succeeded anyway
             await note(
                 lambda s: replace(s, done_s=began_s, tried_s=began_s, failures=0, error="", unfinished=())
             )
 
 
 async def luc_id(agent: AgentContext) -> str:
-    """By it a LUC knows its own backups. One that begins from a backup gets a new id: the old may live."""
+    """The id that labels this cluster's backups. A restored cluster gets a new one: the old may still run."""
     if not (found := await read(agent, LUC_ID)):
         await add(agent, LUC_ID, secrets.token_hex(4))
         found = await read(agent, LUC_ID)
@@ -152,12 +152,14 @@ async def targets(agent: AgentContext) -> list[Known]:
 
 
 async def find_target(agent: AgentContext, name: str) -> Known:
-    """Without a `name`, the only one."""
+    """Look up a target by name. The name may be empty if there is only one target."""
     known = {each.record.name: each for each in await targets(agent)}
     if not known:
-        raise InputError("the LUC has no target for backups", hint="luc backup target add nas /mnt/nas/luc")
+        raise InputError(
+            "the cluster has no target for backups", hint="luc backup target add nas /mnt/nas/luc"
+        )
     if not name and len(known) > 1:
-        raise InputError(f"the LUC has the targets {listed(known)}", hint="name one with --target")
+        raise InputError(f"the cluster has the targets {listed(known)}", hint="name one with --target")
     if name and name.lower() not in known:
         raise unknown("target", name, known)
     return known[name.lower() or min(known)]
@@ -168,5 +170,5 @@ async def tag_schedules(agent: AgentContext) -> list[TagSchedule]:
 
 
 async def states(agent: AgentContext) -> list[tuple[State, bool]]:
-    """Each with whether a host is at work."""
+    """All backup states, each with whether an attempt is running."""
     return [(value_of(record, State), bool(record.holder)) for record in await read(agent, STATES)]

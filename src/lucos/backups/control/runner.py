@@ -1,7 +1,7 @@
-"""Makes the scheduled backups. Of the hosts that reach a target, the one with its lease does that.
+"""Runs scheduled backups. For each target, the host that holds its lease runs them.
 
-All that it knows is on record, so another host goes on where it has ended. It also carries out the requests
-of hosts that do not reach the target.
+All state is in the registry, so any other host that reaches the target can take over. The runner also serves
+requests for hosts that cannot reach the target.
 """
 
 from __future__ import annotations
@@ -39,33 +39,33 @@ from lucos.common.jsonlines import Failure, defect
 from lucos.model import Event
 from lucos.model.events import EventKind
 
-LOOK_S = 10.0
+POLL_S = 10.0
 LEASE_S = 45.0
 AT_ONCE = 2
-"""Backups of VEs to one target. Its prune, its scrub and the backup of the cluster wait for none of them."""
+"""Concurrent VE backups per target. Prune, scrub and the cluster backup are exempt from this limit."""
 SESSIONS_S = 3600.0
-"""How often a host ends the sessions of its dead processes, for which prunes on other hosts wait."""
+"""How often a host clears the repository sessions of its dead processes, which block other hosts' prunes."""
 _BESIDE = (PRUNE, SCRUB, OF_LUC)
 _SCHEDULE = Caller("schedule", permissions=frozenset(Permission))
 
 log = logging.getLogger("lucos.agent")
 
 
-async def _unheard(_event: Event) -> None:
+async def _ignore_event(_event: Event) -> None:
     pass
 
 
 class BackupRunner:
     def __init__(self, agent: AgentComponents) -> None:
         self._agent = agent
-        self._context = Context(agent, _SCHEDULE, _unheard)
+        self._context = Context(agent, _SCHEDULE, _ignore_event)
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  # by target and VE, or by kind and id
         self._had_targets = False
         self._room = asyncio.Event()
         self._tidied_s: dict[str, float] = {}
 
     def start(self) -> None:
-        self._begin(("+runner", ""), self._keep_looking())
+        self._begin(("+runner", ""), self._poll_targets())
 
     def close(self) -> None:
         for task in [*self._tasks.values()]:
@@ -93,10 +93,10 @@ class BackupRunner:
 
     # --- schedules --------------------------------------------------------------------------------------
 
-    async def _keep_looking(self) -> None:
+    async def _poll_targets(self) -> None:
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_S):
+                async with asyncio.timeout(POLL_S):
                     await self._room.wait()
             self._room.clear()
             with suppress(LucError):
@@ -104,7 +104,7 @@ class BackupRunner:
                 if targets or self._had_targets:
                     self._begin(("+keys", ""), self._hand_over(targets))
                 for known in targets:
-                    # Each by itself: a share that hangs must not hold up the others.
+                    # One task per target: a hung share must not block the others.
                     self._begin(("+look", known.record.name), self._look(known))
                     self._begin(("+sessions", known.record.name), self._end_dead_sessions(known.record))
 
@@ -126,11 +126,11 @@ class BackupRunner:
             duty for duty in due(seen.duties, name, time.time()) if (name, duty.state.name) not in self._tasks
         ]
         room = max(AT_ONCE - sum(target == name and ve not in _BESIDE for target, ve in self._tasks), 0)
-        if waiting:  # also without room: the backups under way may hang
+        if waiting:  # probe even if all slots are taken: the running backups may be hung
             try:
                 await probe(known.record.access)
             except LucError as error:
-                note(agent, EventKind.BACKUP_FAILED, name, f"{error.message}; another host may go on")
+                note(agent, EventKind.BACKUP_FAILED, name, f"{error.message}; another host may take over")
                 await registry.lease(agent, known.record.key, agent.node, 0.0)
                 return
         of_ves = [duty for duty in waiting if duty.state.name not in _BESIDE]
@@ -147,7 +147,7 @@ class BackupRunner:
         return (await registry.lease(agent, known.record.key, agent.node, LEASE_S)).ok
 
     async def _do(self, duty: Duty) -> None:
-        """As an operation, which users can see and cancel."""
+        """Run a due task as a journaled operation, which users can see and cancel."""
         name, target = duty.state.name, duty.state.target
         upkeep: dict[str, requests.Request[Any]] = {
             PRUNE: requests.PruneBackups(target),
@@ -174,7 +174,7 @@ class BackupRunner:
             self._room.set()
 
     async def _tidy(self, target: str, gone: list[State]) -> None:
-        """Forget VEs that are gone, and delete those that an interrupted `verify --boot` has left."""
+        """Delete the states of deleted VEs, and the test VEs left by an interrupted `verify --boot`."""
         for state in gone:
             if state.target == target:
                 await registry.delete(self._agent, state.key)
@@ -191,7 +191,7 @@ class BackupRunner:
 
     async def _carry_out(self, message: AskBackups, warnings: list[Event]) -> object:
         async def emit(event: Event) -> None:
-            if event.kind == EventKind.WARNING:  # the asker follows the other events by itself
+            if event.kind == EventKind.WARNING:  # the requesting host subscribes to other events itself
                 warnings.append(event)
 
         if (kind := requests.REQUESTS.get(message.op)) not in RELAYED:
@@ -220,7 +220,7 @@ class BackupRunner:
 async def _logged(work: Coroutine[Any, Any, None]) -> None:
     try:
         await work
-    except LucError as error:  # it is on record, or the next look tries again
+    except LucError as error:  # already recorded, or retried in the next round
         log.debug("backups: %s", error.message)
     except Exception:
         log.exception("backups")

@@ -1,4 +1,4 @@
-"""What an agent asks its disk service about backups."""
+"""Backup requests from the agent to its disk service."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 def in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
-    """Unlike a thread of the loop, it keeps neither the calls for disks nor the agent's end waiting."""
+    """Run `work` in a new daemon thread, so that a hang blocks neither the thread pool nor shutdown."""
     done: Future[T] = Future()
     done.set_running_or_notify_cancel()
 
@@ -53,15 +53,15 @@ async def ask_service(agent: AgentContext, request: control.Request[T], silence_
 
 
 async def hand_over(agent: AgentContext, targets: Iterable[TargetAccess]) -> None:
-    """Give this host's disk service what it needs to read restored disks."""
+    """Send the disk service the targets' addresses and keys, which it needs to read restored disks."""
     await ask_service(agent, protocol.UseTargets([*map(target_of, targets)]), ASK_S)
 
 
 async def restores(agent: AgentContext, silence_s: float = ASK_S) -> list[Following]:
-    """The restored disks of the whole LUC whose data is not all in the store."""
+    """All disks in the cluster whose restore is still copying data into the store."""
     return await ask_service(agent, protocol.Restores(), silence_s)
 
 
 async def store_room(agent: AgentContext) -> int | None:
-    """How many bytes more restores may bring. None if there is no limit."""
+    """The image store's free bytes for further restores. None if there is no limit."""
     return await ask_service(agent, protocol.RestoreRoom())

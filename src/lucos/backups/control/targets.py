@@ -1,4 +1,7 @@
-"""Work on a target. Short calls get threads of their own, as a share may hang. The disk service does jobs."""
+"""Access to backup targets. Short calls run in their own threads, because a share may hang.
+
+Long jobs run in the disk service.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ from lucos.model.events import EventKind
 PROBE_S = 20.0
 PROGRESS_S = 1.0
 CALLS_MAX = 16
-"""For one target. More than that hang."""
+"""Concurrent calls per target. At this limit the target counts as hung."""
 
 T = TypeVar("T")
 
@@ -41,7 +44,7 @@ async def at_address(where: str, work: Callable[[], T]) -> T:
 
     def ended(call: asyncio.Future[T]) -> None:
         _calls.subtract([where])
-        call.exception()  # nobody may wait for it any more
+        call.exception()  # mark it as retrieved: the caller may be gone
 
     _calls[where] += 1
     (call := service.in_thread(work)).add_done_callback(ended)
@@ -57,7 +60,7 @@ async def in_repository(access: TargetAccess, work: Callable[[Repository], T]) -
 
 
 async def probe(access: TargetAccess) -> None:
-    """Raise why this host cannot open the target."""
+    """Raise an error if this host cannot open the target."""
     try:
         await asyncio.wait_for(in_repository(access, lambda _: None), PROBE_S)
     except TimeoutError:
@@ -69,7 +72,7 @@ def _silent(where: str) -> Unreachable:
 
 
 async def hosts_without(agent: AgentComponents, target: str) -> dict[str, str]:
-    """The hosts that cannot open the target, each with why."""
+    """The hosts that cannot open the target, with their errors."""
 
     async def ask(node: str) -> str:
         try:
@@ -87,7 +90,7 @@ async def hosts_without(agent: AgentComponents, target: str) -> dict[str, str]:
 
 
 async def job(agent: AgentComponents, subject: str, request: Callable[[str], control.Request[T]]) -> T:
-    """The result of a job of the disk service, whose id `request` gets. To cancel this ends the job."""
+    """Run `request(job_id)` in the disk service, and report its progress. Cancellation stops the job."""
     name = secrets.token_hex(6)
     work = asyncio.ensure_future(service.ask_service(agent, request(name)))
     try:
@@ -99,7 +102,7 @@ async def job(agent: AgentComponents, subject: str, request: Callable[[str], con
                 text = f"{step}: {amount(done_bytes)} of {amount(total_bytes)}" if total_bytes else step
                 note(agent, EventKind.VM_PROGRESS, subject, text)
         return work.result()
-    except Unreachable as error:  # it is known to have failed
+    except Unreachable as error:  # a definite failure, not an unknown result
         raise OperationFailed(error.message, hint=error.hint) from None
     except asyncio.CancelledError:
         work.cancel()

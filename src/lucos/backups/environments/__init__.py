@@ -1,1 +1,1 @@
-"""What decides about backups: schedules, which backups stay, and how a VE comes back from one."""
+"""Backup logic: schedules, retention, and restoring VEs."""

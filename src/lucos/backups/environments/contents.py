@@ -1,4 +1,4 @@
-"""What the backup of a VE has, and what a VE is like that is made of one."""
+"""The contents of a VE's backup, and the changes made to a VE when it is restored."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from lucos.model.vm.durability import HOST
 from lucos.model.vm.near import USERS
 
 DOCUMENT = "ve"
-"""Has the VE's record."""
+"""Name of the backup document that holds the VE's record."""
 IMAGE = "image:"
-"""Begins the name of an image among the disks of a backup."""
+"""Name prefix that marks a backup's disk as an image."""
 _DISK_NAME_MAX = 20
 
 
 def kept_volumes(ve: VirtualEnvironment) -> list[str]:
-    """The volumes whose data outlasts a stop."""
+    """The VE's persistent volumes."""
     own = [vm.id for vm in ve.vms if not vm.fresh]
     return [*own, *(disk.kept for vm in ve.vms for disk in vm.disks)]
 
@@ -49,7 +49,7 @@ def needed_images(ve: VirtualEnvironment, volumes: Collection[str]) -> list[str]
 
 
 def with_images(ve: VirtualEnvironment, names: Mapping[str, str]) -> VirtualEnvironment:
-    """The VE with other `names` for some of its images."""
+    """The VE with its images renamed according to `names`."""
 
     def changed(vm: VmSpec) -> VmSpec:
         disks = tuple(replace(disk, image=names.get(disk.image, disk.image)) for disk in vm.disks)
@@ -60,7 +60,7 @@ def with_images(ve: VirtualEnvironment, names: Mapping[str, str]) -> VirtualEnvi
 
 
 def as_new(ve: VirtualEnvironment) -> VirtualEnvironment:
-    """The record without what its LUC was doing with it. Its VMs boot; those that were `off` stay so."""
+    """The VE's record without runtime state. Its VMs cold-boot, except those that were `off`."""
 
     def booting(vm: VmSpec) -> VmSpec:
         return replace(cold(vm), leases=(), disks=tuple(replace(disk, life="") for disk in vm.disks))
@@ -70,20 +70,20 @@ def as_new(ve: VirtualEnvironment) -> VirtualEnvironment:
 
 
 def without_rules(ve: VirtualEnvironment) -> VirtualEnvironment:
-    """Without all that names hosts or sites."""
+    """The VE without placement rules, which may refer to hosts or sites."""
     vms = tuple(replace(vm, constraints=(), near=UNSET, other_site=False) for vm in ve.vms)
     return replace(ve, vms=vms, constraints=())
 
 
 def without_network(ve: VirtualEnvironment) -> VirtualEnvironment:
-    """Its VMs reach each other at their addresses, and nothing else."""
+    """The VE, isolated: its VMs keep their addresses, and reach only each other."""
     ve = _unplugged(ve)
     vms = tuple(replace(vm, interface=vm.interface and replace(vm.interface, gateway="")) for vm in ve.vms)
     return replace(ve, vms=vms, network=ve.network and replace(ve.network, uplink=False))
 
 
 def _unplugged(ve: VirtualEnvironment) -> VirtualEnvironment:
-    """Without ports and LANs. A guest may know its address by heart, so its cards get no cable."""
+    """The VE without published ports and LANs. NICs are disconnected, as guests may have static IPs."""
 
     def changed(vm: VmSpec) -> VmSpec:
         cards = tuple(LanLink("", mac=link.mac) for link in vm.links)
@@ -106,14 +106,14 @@ def copy_of(
 ) -> tuple[VirtualEnvironment, dict[str, str]]:
     """A VE that can run beside the original, and the new name of each volume.
 
-    It has no file and no tags, so no command or schedule that means the original hits it.
+    The copy has no file and no tags, so commands and schedules for the original do not select it.
     """
     ve = _unplugged(ve)
     ids = {vm.id: f"{name}.{vm.id.partition('.')[2]}" for vm in ve.vms}
     disks = _disk_names([disk.name for vm in ve.vms for disk in vm.disks], disks_taken)
 
     def copied(vm: VmSpec) -> VmSpec:
-        # To cloud-init it is a new machine, for which it would run the user's scripts again.
+        # cloud-init sees a new instance, and would run the user's scripts again.
         told = vm.cloud_init and (vm.cloud_init if vm.fresh else replace(vm.cloud_init, user_data=""))
         return replace(
             vm,
@@ -138,7 +138,7 @@ def copy_of(
         off=tuple(ids[vm] for vm in ve.off if vm in ids),
         network=ve.network and _copied_network(ve.network, ve.name, name, ids),
     )
-    if copy.network and copy.network.uplink:  # hosts route it, so it needs addresses of its own
+    if copy.network and copy.network.uplink:  # a routed network needs unique addresses
         copy = replace(copy, vms=tuple(replace(vm, interface=None) for vm in copy.vms))
     return copy, ids | {old + OF_DISK: new + OF_DISK for old, new in disks.items()}
 
@@ -162,7 +162,7 @@ def _renamed(rule: Constraint, ids: Mapping[str, str]) -> Constraint:
 
 
 def _disk_names(names: Collection[str], taken: Collection[str]) -> dict[str, str]:
-    """`data` becomes `data-2`, or the next that is free."""
+    """Unused names for copied disks: `data` becomes `data-2`, or the next free number."""
     found: dict[str, str] = {}
     used = {name.lower() for name in (*taken, *names)}
     for name in names:

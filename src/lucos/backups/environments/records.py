@@ -13,11 +13,11 @@ TARGETS = "backup/target/"
 TARGETS_MAX = 16
 SCHEDULES = "backup/schedule/"
 STATES = "backup/state/"
-"""The host that has the lease of a state is at work."""
+"""The host that runs an attempt holds the lease of its state record."""
 TESTS = "backup/test/"
 """The VEs of `luc backup verify --boot`. One whose record has no lease was left behind."""
 PRUNE, SCRUB, DAMAGE = UPKEEP = "+prune", "+scrub", "+damage"
-"""In place of a VE's name: the daily prune and scrub of a target, and what its verification has found."""
+"""Reserved `State` names: a target's daily prune and scrub, and the damage that verification found."""
 SCRUB_DAYS = 30
 
 
@@ -42,13 +42,13 @@ class TagSchedule(msgspec.Struct, frozen=True):
 
 
 class State(msgspec.Struct, frozen=True):
-    """How the backups of one VE to one target stand. Times are Unix times.
+    """The status of one VE's backups to one target. Times are Unix times.
 
-    `done_s`: when the last one began that has ended well. `tried_s`: when the last one began.
-    `failures`: how many have begun since `done_s`, and `error` why the last of them has failed.
-    `unfinished`: the ids of these. The next one builds on what they have sent.
-    `waiting_for`: of a prune, the sessions in its way. `stuck`: those that were so the time before, too.
-    `cursor`: of a scrub, the last pack that it has read.
+    `done_s`: start of the last successful attempt. `tried_s`: start of the last attempt.
+    `failures`: attempts since `done_s`. `error`: why the last one failed.
+    `unfinished`: the ids of those attempts. The next attempt reuses the data that they sent.
+    `waiting_for`: the sessions that block a prune. `stuck`: those that also blocked the previous prune.
+    `cursor`: the last pack that a scrub has read.
     """
 
     target: str

@@ -1,7 +1,7 @@
-"""Makes a new VE of disks that have come from a backup, and deletes such a VE after a test.
+"""Creates a VE from restored disks, and deletes such a VE after a boot test.
 
-Until all volumes have their data, the VE's goal on record is to be removed. So if this host fails, the
-reconciler takes it away, and no VM ever starts with half of its disks.
+Until all volumes have their data, the VE's recorded goal is removal. So if this host fails, the reconciler
+removes the VE, and no VM ever starts with only some of its disks.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class CheckNewVe(Reminder, frozen=True):
 
 
 class CreateVe(Reminder, frozen=True):
-    """Make and start a VE whose volumes begin as these `sources` (`IMAGE@N`); answered by `Managed`."""
+    """Create and start a VE with volumes based on `sources` (`IMAGE@N`); answered by `Managed`."""
 
     call_id: int
     ve: VirtualEnvironment
@@ -59,7 +59,7 @@ class CreateVe(Reminder, frozen=True):
 
 
 class DiscardVe(Reminder, frozen=True):
-    """Delete a VE with all its disks, for good; answered by `Managed`."""
+    """Delete a VE and its disks permanently, bypassing the trash; answered by `Managed`."""
 
     call_id: int
     ve: str
@@ -71,9 +71,9 @@ async def check_new_ve(luc: Luc, request: CheckNewVe) -> tuple[Outcome, ...]:
 
 
 async def _checked(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
-    """The VE with its rules. Raises if it would take something from others, or has no place."""
+    """The VE with its rules resolved. Raises on a name or address conflict, or if it cannot be placed."""
     if find_ve(survey, ve.name):
-        hint = f"{_AS_COPY}; or luc rm {ve.name} first, which sets its disks aside"
+        hint = f"{_AS_COPY}; or luc rm {ve.name} first, which moves its disks to the trash"
         raise AlreadyExists(f"a VE called {ve.name} exists already", hint=hint)
     await _check_names(luc, ve)
     ve = await renewed(luc, with_rules(ve))
@@ -108,12 +108,12 @@ async def _check_names(luc: Luc, ve: VirtualEnvironment) -> None:
             lineages[name] = await finish_tasks(luc.calls, lineages[name])
             images |= (await look_up(luc.calls, [name])).images
         if images[name].version or (name in lineages and lineages[name].current):
-            hint = f"{_AS_COPY}; luc disk ls shows that disk, and luc disk rm sets it aside"
+            hint = f"{_AS_COPY}; luc disk ls shows that disk, and luc disk rm moves it to the trash"
             raise AlreadyExists(f"{said(name)} is left from before", hint=hint)
 
 
 def _taken(disk: DataDisk) -> AlreadyExists:
-    hint = f"{_AS_COPY}; or luc disk rm {disk.name} first, which sets it aside"
+    hint = f"{_AS_COPY}; or luc disk rm {disk.name} first, which moves it to the trash"
     return AlreadyExists(f"there is a disk {disk.name} already", hint=hint)
 
 
@@ -145,9 +145,9 @@ async def create_ve(luc: Luc, request: CreateVe) -> tuple[Outcome, ...]:
 
 
 async def _fill(luc: Luc, ve: VirtualEnvironment, request: CreateVe, made: list[str]) -> None:
-    """`made` gets the names of the new data disks, even when this raises."""
+    """Create the VE's volumes and store its record. Adds new data disks to `made`, even on failure."""
     for disk in (disk for vm in ve.vms for disk in vm.disks):
-        # Only this VM knows the disk by another name.
+        # The serial override applies only to this VM, so keep it out of the disk's record.
         if not await disk_claims.create(luc, replace(disk, serial=""), "create", ve.tags or (), ve.owner):
             raise _taken(disk)
         made.append(disk.name)

@@ -1,7 +1,7 @@
-"""Chooses among the backups of a target: the one that a user means, and those that stay at a prune.
+"""Backup selection and retention: which backup to restore, and which backups a prune keeps.
 
-Days, weeks, months and years are those of UTC. Only those that have a backup count, so no backup goes
-because time has passed.
+Days, weeks, months and years are in UTC. Only periods with a backup count, so the passing of time alone
+deletes no backup.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ BOARDS_MAX = 16
 
 
 def said(name: str) -> str:
-    return "the LUC" if name == OF_LUC else name
+    return "the cluster" if name == OF_LUC else name
 
 
 def boards_of(ve: VirtualEnvironment) -> tuple[str, ...]:
-    """What tells a VE from others of its name. Its VMs keep their mainboards through changes and restores."""
+    """Hashes of the VMs' SMBIOS UUIDs. They survive edits and restores, and tell same-named VEs apart."""
     uuids = sorted(vm.uuid for vm in ve.vms if vm.uuid)[:BOARDS_MAX]
     return tuple(blake2b(each.encode(), digest_size=4).hexdigest() for each in uuids)
 
@@ -39,7 +39,7 @@ def is_of(row: BackupRow, ve: VirtualEnvironment) -> bool:
 
 
 def in_order(rows: Iterable[BackupRow]) -> list[BackupRow]:
-    """By time, but those of one name by their numbers. It marks those of `earlier` VEs."""
+    """Sort backups by time, and within one name by number. Sets `earlier` for a former VE of that name."""
     rows, earlier = sorted(rows, key=lambda row: (row.time_s, row.id)), set[str]()
     newest: dict[tuple[str, str], BackupRow] = {}
     for series in sorted(_series(rows), key=lambda each: _age(each[0])):
@@ -56,7 +56,7 @@ def _age(row: BackupRow) -> tuple[int, float]:
 
 
 def _series(rows: Iterable[BackupRow]) -> list[list[BackupRow]]:
-    """The backups of each VE of each LUC, the newest first."""
+    """Group the backups by cluster and VE, the newest first."""
     found: list[list[BackupRow]] = []
     by_board: dict[tuple[str, str, str], list[BackupRow]] = {}
     for row in sorted(rows, key=_age):
@@ -102,7 +102,7 @@ def check_one_origin(rows: Sequence[BackupRow], subject: str) -> None:
 
 
 def choose(rows: Sequence[BackupRow], name: str, backup: str = "", *, salvage: bool = False) -> BackupRow:
-    """The `backup` whose id begins so, or the newest of a VE that only one cluster has backed up."""
+    """The backup with the id prefix `backup`, or the newest of a VE that only one cluster has backed up."""
     if not (name or backup):
         raise InputError("no VE and no backup is named", hint="luc backup ls lists them")
     rows, listing = of_name(rows, name), "luc backup ls" + f" {name}" * (name not in ("", OF_LUC))
@@ -135,7 +135,10 @@ def doubts(rows: Sequence[BackupRow], newest: BackupRow) -> list[str]:
 
 
 def plan_prune(rows: Sequence[BackupRow], rules: Callable[[BackupRow], Sequence[Keep]]) -> list[BackupRow]:
-    """The rows with why each is `kept`. `rules` gets the newest backup of each VE; without any, all stay."""
+    """Apply retention: set `kept` to the reasons to keep each backup.
+
+    `rules` returns the policies for a VE, given its newest backup. Without a policy, all backups are kept.
+    """
     kept = {backup: why for each in _series(rows) for backup, why in _kept(each, rules(each[0])).items()}
     return [replace(row, kept=tuple(dict.fromkeys(kept[row.id]))) for row in rows]
 
@@ -144,7 +147,7 @@ def _kept(newest_first: Sequence[BackupRow], rules: Sequence[Keep]) -> dict[str,
     if not rules or not all(rule.counts for rule in rules):
         return {row.id: ["no rule"] for row in newest_first}
     kept = {row.id: ["note"] if row.note else [] for row in newest_first}
-    # A damaged backup takes the place of no whole one.
+    # A damaged backup must not displace an intact one.
     whole = [row for row in newest_first if not (row.damaged or row.note)]
     for rule, count in (each for keep in rules for each in keep.counts.items()):
         for row in _newest_of_periods(whole, rule)[:count]:

@@ -1,4 +1,4 @@
-"""Which backups are due, and which are old. All times are Unix times."""
+"""Decides which backups are due or overdue. All times are Unix times."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ _TABLE = re.compile(r"^[ \t]*\[ *backup *\].*(\n(?![ \t]*\[).*)*\n?", re.MULTILI
 
 @dataclass(frozen=True)
 class Duty:
-    """What the schedules ask for one VE and one target. `schedules` has each with its tag, or with ""."""
+    """The backup task of one VE and one target. `schedules` pairs each schedule with its tag, or ""."""
 
     state: State
     schedules: tuple[tuple[str, Schedule], ...]
     running: bool = False
 
     def due_s(self, now_s: float) -> float:
-        """A backup that was missed is due at once, and only once."""
+        """When the next backup is due. Missed backups are caught up at once, with a single run."""
         state = self.state
         # A time in the future comes from a wrong clock. It must not put backups off.
         done_s, tried_s = (s if s <= now_s + CLOCKS_APART_S else 0.0 for s in (state.done_s, state.tried_s))
@@ -52,7 +52,7 @@ class Duty:
         return max(due_s, tried_s + min(RETRY_FIRST_S * 2.0 ** min(state.failures - 1, 16), RETRY_MAX_S))
 
     def trouble(self, now_s: float) -> str:
-        """Why its owner should look; "" if all is well. A backup is old when a whole interval was missed."""
+        """A description of any problem, or "". A backup is overdue when a whole interval was missed."""
         state = self.state
         if state.name == DAMAGE:
             return f"these backups on {state.target} are damaged: {state.error}"
@@ -62,7 +62,7 @@ class Duty:
             last = f"; the last good one is {age} old" if state.done_s else ""
             return f"the {what} failed: {state.error}{last}"
         if state.stuck:
-            return f"the {what} frees no room, as it waits for {listed(state.stuck.values(), 3)}"
+            return f"the {what} frees no space, as it waits for {listed(state.stuck.values(), 3)}"
         if not self.schedules or state.name in UPKEEP:
             return ""
         if not state.done_s:
@@ -80,12 +80,12 @@ def schedule_in(source: str) -> Schedule | None:
 def _parsed(source: str) -> Schedule | None:
     try:
         return msgspec.convert(parse_toml(source).get("backup"), Schedule | None)
-    except (InputError, ValueError):  # a program has sent a record with a text of its own
+    except (InputError, ValueError):  # an API client may send any text as the source
         return None
 
 
 def with_schedule_of(now: str, earlier: str) -> str:
-    """The text of an `earlier` file, with the [backup] that the file has `now`."""
+    """The VE file `earlier`, with its [backup] table replaced by the one in the file `now`."""
     if (schedule := schedule_in(now)) == schedule_in(earlier):
         return earlier
     table = {} if schedule is None else {"backup": msgspec.to_builtins(schedule)}
@@ -97,7 +97,7 @@ def with_schedule_of(now: str, earlier: str) -> str:
     with suppress(ValueError):
         if parse_toml(edited) == wanted:
             return edited
-    return to_toml(wanted)  # without its comments, as [backup] is not written in the usual way
+    return to_toml(wanted)  # [backup] has unusual syntax: regenerate the file, losing its comments
 
 
 def duties(
@@ -106,9 +106,9 @@ def duties(
     tagged: Sequence[TagSchedule],
     states: Iterable[tuple[State, bool]],
 ) -> list[Duty]:
-    """All that is scheduled, and all that was begun by hand. `states` has each with whether it is running.
+    """All backup tasks, scheduled or manual. `states` pairs each state with whether it is running.
 
-    A schedule whose target does not exist is a duty, too. Its state says so.
+    A schedule whose target does not exist is included, with an error in its state.
     """
     names = [target.name for target in targets]
     asked: dict[tuple[str, str], list[tuple[str, Schedule]]] = {}
@@ -127,7 +127,7 @@ def duties(
     known = {(s.target, s.name): (s, runs) for s, runs in states if s.target in names and s.name in existing}
     found = []
     for to, name in sorted({*asked, *(key for key in known if key[1] != SCRUB)}):
-        error = "" if to in names else "there is no such target" if to else "the LUC has no target"
+        error = "" if to in names else "there is no such target" if to else "the cluster has no target"
         state, running = known.get((to, name), (State(to or "a target", name, error=error), False))
         found.append(Duty(state, tuple(asked.get((to, name), ())), running))
     return found
@@ -142,7 +142,7 @@ def _schedules_of(ve: VirtualEnvironment, tagged: Sequence[TagSchedule]) -> Iter
 
 
 def due(all_duties: Iterable[Duty], target: str, now_s: float) -> list[Duty]:
-    """What the runner of a target is to begin, the most overdue first."""
+    """The tasks that are due for a target, the most overdue first."""
     mine = [duty for duty in all_duties if duty.state.target == target and duty.schedules]
     waiting = [duty for duty in mine if not duty.running and duty.due_s(now_s) <= now_s]
     return sorted(waiting, key=lambda duty: duty.state.done_s)

@@ -31,7 +31,7 @@ COMMAND_S = 30.0
 async def boot_test(
     context: Context, target: TargetRecord, row: BackupRow, timeout_s: float
 ) -> list[Outcome]:
-    """An outcome for each VM that ran at the backup, by its name then."""
+    """Test-boot a backup. Returns an outcome for each VM that was running, under its original name."""
     ve = contents.as_test(contents.without_network(await ve_in(target, row)))
     name = f"{ve.name[:40]}-verify-{secrets.token_hex(4)}"
     await registry.add(context.agent, TESTS + name, row.id)
@@ -41,7 +41,7 @@ async def boot_test(
             asked = (o for o in started if o.state == VmState.RUNNING or not o.ok)
             outcomes = await asyncio.gather(*(_answered(context, each, timeout_s) for each in asked))
         finally:
-            with suppress(LucError):  # the host of the schedules tries again
+            with suppress(LucError):  # the backup runner retries
                 await discard_test(context, name)
     return [replace(each, vm=f"{ve.name}.{each.vm.partition('.')[2]}") for each in outcomes]
 

@@ -1,4 +1,4 @@
-"""Has a request carried out where its target can be reached: here, or on another host."""
+"""Runs a backup request on a host that can reach its target: this host, or another."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import msgspec
 from lucos.actors import address
 from lucos.agent.operations.context import Context
 from lucos.agent.operations.journal import Cancellation
-from lucos.agent.operations.trackers import narrated, until_abort
+from lucos.agent.operations.trackers import until_abort, with_progress
 from lucos.api import requests
 from lucos.api.backups import BackupRow
 from lucos.backups.control import registry
@@ -40,9 +40,9 @@ Work = Callable[[Context, TargetRecord], Coroutine[Any, Any, T]]
 
 
 async def at_target(context: Context, request: requests.Request[T], target: str, work: Work[T]) -> T:
-    """The result of `work`, or of the `request` on another host.
+    """Run `work` here if the target is reachable. Otherwise forward `request` to another host.
 
-    It may take hours, so it goes on when its client goes away. `luc operation cancel` ends it.
+    The work may take hours, so it continues if the client disconnects. `luc operation cancel` stops it.
     """
     agent = context.agent
     record, runner = await registry.find_target(agent, target)
@@ -55,7 +55,7 @@ async def at_target(context: Context, request: requests.Request[T], target: str,
                 {*agent.present()} - {agent.node, *await hosts_without(agent, record.name)}, default=""
             )
         if not runner:
-            # Not as it is: after `UnknownObject`, the agent would try other spellings.
+            # Change the error's type: after `UnknownObject`, the agent would retry with other spellings.
             raise OperationFailed(f"{agent.node}: {error.message}", hint=error.hint) from None
         working = _relay(own, request, runner)
     else:
@@ -64,8 +64,8 @@ async def at_target(context: Context, request: requests.Request[T], target: str,
 
 
 async def cancellable(context: Context, working: Coroutine[Any, Any, T], subjects: set[str]) -> T:
-    """Await it until `luc operation cancel`, and pass on the events about these subjects."""
-    task = asyncio.create_task(narrated(context, working, subjects))
+    """Await `working`, forwarding events about `subjects`. `luc operation cancel` interrupts it."""
+    task = asyncio.create_task(with_progress(context, working, subjects))
     try:
         context.begin_step()
         if await until_abort(context, task):
@@ -105,7 +105,7 @@ def _manifests(_repository: str) -> dict[str, Backup]:
 
 
 def quiet(context: Context) -> Context:
-    """For steps of `work`, whose events `at_target` passes on already."""
+    """A context that emits no events, for steps whose events `at_target` already forwards."""
 
     async def emit(_event: object) -> None:
         pass

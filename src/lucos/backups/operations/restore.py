@@ -1,4 +1,4 @@
-"""Brings VEs back from backups, and the records of a LUC."""
+"""Restores VEs and cluster records from backups."""
 
 from __future__ import annotations
 
@@ -47,8 +47,8 @@ from lucos.model.vm.volume import OF_ASIDE, may_be_volume
 from lucos.monitoring.alerts.messages import ALERTER, ReadReceivers
 from lucos.resources.records import value_of
 
-TRIES, AWAY_S, ASK_S = 5, 3600.0, 10.0
-"""A restore that waits for its data has so many tries. Between two, the target may be away for `AWAY_S`."""
+TRIES, OUTAGE_S, ASK_S = 5, 3600.0, 10.0
+"""Attempts for a restore that copies all data first. Each retry waits up to `OUTAGE_S` for the target."""
 
 
 @operation(requests.RestoreBackup, needs=Permission.OPERATE)
@@ -65,7 +65,7 @@ async def restore_backup(context: Context, request: requests.RestoreBackup) -> l
         if not request.force:
             await _check_room(context, row)
         newest = [each for each in rows if (each.name, each.luc) == (row.name, row.luc)][-1]
-        if newest != row:  # an old [backup] might prune what a later one has kept
+        if newest != row:  # an old retention policy might prune backups that the newer one keeps
             with suppress(Damaged):
                 ve = replace(ve, source=with_schedule_of((await ve_in(target, newest)).source, ve.source))
             if request.name in ("", ve.name):
@@ -93,15 +93,13 @@ def _later_ones(row: BackupRow, newest: BackupRow) -> str:
 async def _check_room(context: Context, row: BackupRow) -> None:
     room_bytes = await store_room(context.agent)
     if room_bytes is not None and row.data_bytes > room_bytes:
-        why = (
-            f"{row.name} has {amount(row.data_bytes)}, and the image store has room for {amount(room_bytes)}"
-        )
-        raise Refused(why, hint="free some room, or add hosts; --force if the store has most of that data")
+        why = f"{row.name} has {amount(row.data_bytes)}, and the image store has {amount(room_bytes)} free"
+        raise Refused(why, hint="free some space, or add hosts; --force if the store has most of that data")
 
 
 async def ve_in(target: TargetRecord, row: BackupRow) -> VirtualEnvironment:
     if row.name == OF_LUC:
-        raise Refused(f"{row.id} is a backup of a LUC", hint="on a new server: luc init --from-backup")
+        raise Refused(f"{row.id} is a backup of a cluster", hint="on a new host: luc init --from-backup")
     document = await in_repository(
         target.access, lambda it: it.document(it.backup(row.id), contents.DOCUMENT)
     )
@@ -111,7 +109,7 @@ async def ve_in(target: TargetRecord, row: BackupRow) -> VirtualEnvironment:
 async def restore(
     context: Context, target: TargetRecord, row: BackupRow, ve: VirtualEnvironment, name: str
 ) -> list[Outcome]:
-    """Make the VE `name` of a backup. All that can be checked is, before any data is read."""
+    """Restore a backup as the VE `name`. All possible checks run before any data is copied."""
     agent = context.agent
     volumes = {volume: volume for volume in contents.kept_volumes(ve) if volume in row.disks}
     ve, images = await _images_for(context, target, row, ve)
@@ -122,7 +120,9 @@ async def restore(
     if ve.after:
         there = {each.name for each in await documents_of(agent, VES, VirtualEnvironment)}
         if absent := [each for each in ve.after if each not in there]:
-            await context.warn(name, f"{name} usually starts after {listed(absent)}, which this LUC lacks")
+            await context.warn(
+                name, f"{name} usually starts after {listed(absent)}, which this cluster lacks"
+            )
     await check_name(context, name)
     await managed(quiet(context), partial(CheckNewVe, ve=ve), {name})
     lacking = [*await older_hosts(agent)] or [*await hosts_without(agent, target.name)]
@@ -147,7 +147,7 @@ async def restore(
     for image, disk in images.items():
         with suppress(AlreadyExists):  # another restore was quicker
             await fetch(disk, image, "")
-    # The same names each time: a restore that is repeated finds what has arrived.
+    # Deterministic names, so that a repeated restore reuses the data already copied.
     ids = {each: blake2b(f"{row.id} {each}".encode(), digest_size=6).hexdigest() for each in volumes}
     try:
         sources = {}
@@ -166,7 +166,7 @@ async def restore(
 
 
 async def _wait_for(target: TargetRecord) -> None:
-    for _ in range(int(AWAY_S / ASK_S)):
+    for _ in range(int(OUTAGE_S / ASK_S)):
         await asyncio.sleep(ASK_S)
         with suppress(LucError):
             await probe(target.access)
@@ -176,7 +176,7 @@ async def _wait_for(target: TargetRecord) -> None:
 async def _images_for(
     context: Context, target: TargetRecord, row: BackupRow, ve: VirtualEnvironment
 ) -> tuple[VirtualEnvironment, dict[str, str]]:
-    """The VE with images that it will find, and for each that the LUC lacks its disk in the backup."""
+    """Resolve a restored VE's images. Returns the VE, and the backup's disk for each image to restore."""
 
     async def exists(image: str) -> bool:
         with suppress(UnknownObject):
@@ -198,7 +198,7 @@ async def _images_for(
         if saved and await is_another(image):
             names[image] = f"{re.sub('[@.+]', '-', image)[:100]}-{row.id[:6]}"
             await context.warn(
-                ve.name, f"this LUC lacks {image} as the backup has it: that is {names[image]} now"
+                ve.name, f"this cluster lacks {image} as the backup has it: that is {names[image]} now"
             )
         if await exists(names.get(image, image)):
             continue

@@ -1,4 +1,4 @@
-"""Makes backups. That of a VE is a checkpoint, which the disk service sends to the target."""
+"""Creates backups. A VE backup is a checkpoint that the disk service sends to the target."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ async def _of_ve(
     context: Context, target: TargetRecord, ve: VirtualEnvironment, labels: dict[str, str], backup_id: str
 ) -> Backup:
     for vm in (vm for vm in ve.vms if vm.adopted):
-        hint = "luc import makes a VM of it whose disks the LUC keeps"
+        hint = "luc import makes a VM of it whose disks the cluster manages"
         raise Refused(f"{vm.id} was adopted from libvirt, which looks after its disks", hint=hint)
     checkpoint = await _checkpoint(context, ve, checkpoints.FOR_BACKUP + target.name)
     disks = await _volumes(context, checkpoint)
@@ -115,9 +115,10 @@ async def _of_ve(
 
 
 async def _checkpoint(context: Context, ve: VirtualEnvironment, mark: str) -> VeCheckpoint:
-    """A new checkpoint, which replaces that of the backup before.
+    """Create the backup's checkpoint, and remove the previous backup's.
 
-    It stays until the next: the hosts' disks are based on its versions, so the store keeps those anyway.
+    It stays until the next backup: the hosts' disks are based on its versions, so the store keeps those
+    anyway.
     """
 
     async def found() -> list[VeCheckpoint]:
@@ -130,7 +131,9 @@ async def _checkpoint(context: Context, ve: VirtualEnvironment, mark: str) -> Ve
     question = partial(CheckpointVe, ve=ve.name, note=mark, time_s=time.time())
     for outcome in await managed(quiet(context), question, {ve.name}):
         if outcome.note.startswith("not frozen"):
-            await context.warn(outcome.vm, f"{outcome.vm} is kept as after a loss of power: {outcome.note}")
+            await context.warn(
+                outcome.vm, f"the backup of {outcome.vm} is only crash-consistent: {outcome.note}"
+            )
     if not (mine := [each for each in await found() if each.note == mark]):
         raise Refused(f"the checkpoint of {ve.name} was removed meanwhile", hint="try again")
     for earlier in (each for each in mine[:-1] if each.number != ve.restored):

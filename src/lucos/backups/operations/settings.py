@@ -60,7 +60,7 @@ async def add_target(context: Context, request: requests.AddTarget) -> str:
             hint = f"luc backup target rm {other.name} forgets it, and deletes no backup"
             raise AlreadyExists(f"the target {other.name} is {other.access.address} already", hint=hint)
     if len(known.keys() | {name}) > TARGETS_MAX:
-        raise Refused(f"a LUC has at most {TARGETS_MAX} targets", hint="luc backup target rm forgets one")
+        raise Refused(f"a cluster has at most {TARGETS_MAX} targets", hint="luc backup target rm forgets one")
     exists = name in known or await at_address(where, partial(Repository.exists, where, request.credentials))
     key = given or (known[name].access.key if name in known else "")
     if exists and not key:
@@ -74,7 +74,7 @@ async def add_target(context: Context, request: requests.AddTarget) -> str:
     await registry.luc_id(agent)
     await (_take(context, record) if exists else _create(context, record))
     _changed(context, name, f"is a target at {where}")
-    with suppress(LucError):  # the command has done its work all the same
+    with suppress(LucError):  # the operation itself has succeeded
         await registry.lease(agent, record.key, agent.node, registry.LEASE_S)
         await _warn_of_place(context, record)
     return "" if key else record.access.key
@@ -82,7 +82,7 @@ async def add_target(context: Context, request: requests.AddTarget) -> str:
 
 def _checked_address(address: str) -> str:
     if address.startswith(S3):
-        if "@" in unquote(address):  # no message repeats it
+        if "@" in unquote(address):  # never quote this address in an error
             hint = "take them out, and set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
             raise InputError("the address of a target is no place for credentials", hint=hint)
         return address.rstrip("/")
@@ -102,7 +102,7 @@ async def _take(context: Context, record: TargetRecord) -> None:
 
 
 async def _create(context: Context, record: TargetRecord) -> None:
-    """The record comes first, so that no target ever has a key that nobody knows."""
+    """Create a repository. The record is written first, so the encryption key cannot be lost."""
     if not await registry.add(context.agent, record.key, record):
         raise AlreadyExists(f"there is a target {record.name} already", hint="luc backup target ls")
     try:
@@ -149,7 +149,7 @@ async def remove_target(context: Context, request: requests.RemoveTarget) -> Non
         raise InputError("no target is named", hint="luc backup target ls lists them")
     record = (await registry.find_target(context.agent, request.name)).record
     following = []
-    with suppress(LucError):  # hosts keep its key for them all the same
+    with suppress(LucError):  # hosts keep the key for running restores anyway
         following = [each for each in await restores(context.agent) if not each.error]
     if ves := sorted({each.ve for each in following if each.address == record.access.address}):
         why = f"the data of {listed(ves)} is still coming from {record.name}"
@@ -174,7 +174,9 @@ async def add_schedule(context: Context, request: requests.AddSchedule) -> None:
     if request.schedule.target or not await registry.targets(context.agent):
         await registry.find_target(context.agent, request.schedule.target or "")
     if len({record.key, *(each.key for each in await registry.tag_schedules(context.agent))}) > SCHEDULES_MAX:
-        raise Refused(f"a LUC has at most {SCHEDULES_MAX} schedules by tag", hint="luc backup schedule rm")
+        raise Refused(
+            f"a cluster has at most {SCHEDULES_MAX} schedules by tag", hint="luc backup schedule rm"
+        )
     await registry.amend(context.agent, record.key, TagSchedule, lambda _: record)
     _changed(context, request.tag, f"VEs with this tag get a backup {request.schedule}")
 

@@ -101,7 +101,7 @@ async def _report(context: Context, target: TargetRecord, found: BackupVerificat
 
 
 async def _note_damage(context: Context, target: TargetRecord) -> None:
-    """For `luc doctor`, which asks no target."""
+    """Record the damaged backups in the registry, since `luc doctor` does not contact targets."""
     with suppress(LucError):
         damaged = await in_repository(target.access, Repository.damaged)
         state = State(target.name, DAMAGE, error=listed(sorted(damaged)))
@@ -114,7 +114,7 @@ async def plan(context: Context, request: requests.PlanPrune) -> list[BackupRow]
 
 
 async def _plan(context: Context, target: TargetRecord, ve: str, keep: Keep | None) -> list[BackupRow]:
-    """Schedules bind only the backups that this LUC has made, of VEs that it has now."""
+    """Plan a prune. Scheduled retention applies only to this cluster's backups of VEs that still exist."""
     ves = {ve.name: ve for ve in await documents_of(context.agent, VES, VirtualEnvironment)}
     duties = (await overview(context.agent, ves.values())).duties
     rules = {d.state.name: [each for _, each in d.schedules] for d in duties if d.state.target == target.name}

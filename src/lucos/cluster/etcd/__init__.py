@@ -1,4 +1,4 @@
-"""The registry that a LUC keeps by itself: etcd on one, three or five of its hosts, without an etcd expert.
+"""The managed registry: the cluster runs and maintains etcd on one, three or five of its hosts.
 
 `[registry] managed = true` of agent.toml turns it on. Who calls what:
 

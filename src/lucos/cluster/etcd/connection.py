@@ -26,5 +26,5 @@ def place_of(config: AgentConfig) -> str:
     """The registry's location, for messages."""
     registry = config.registry
     if registry.managed:
-        return "etcd of the LUC"
+        return "etcd of the cluster"
     return f"etcd at {registry.etcd[0]}" if registry.etcd else f"file {registry.path}"

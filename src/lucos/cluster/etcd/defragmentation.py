@@ -15,7 +15,7 @@ SPARE_BYTES_MAX = 64 * 2**20
 NEARLY_FULL = 0.7
 
 
-# The kind and the text of an event.
+# Emits an event, given its kind and text.
 Note = Callable[[EventKind, str], None]
 
 
@@ -34,7 +34,7 @@ def next_to_shrink(states: Sequence[MemberState]) -> MemberState | None:
 
 
 class Upkeep:
-    """All calls block, and raise `EtcdFailed`."""
+    """Defragments and compacts etcd. All calls block, and raise `EtcdFailed`."""
 
     def __init__(self, cluster: EtcdCluster, note: Note) -> None:
         self._cluster = cluster
@@ -50,7 +50,7 @@ class Upkeep:
         nearly_full = used > NEARLY_FULL * QUOTA_BYTES
         if nearly_full and not self._warned:
             self._note(
-                EventKind.REGISTRY_FILLING, f"{used / QUOTA_BYTES:.0%} of the registry's room is in use"
+                EventKind.REGISTRY_FILLING, f"{used / QUOTA_BYTES:.0%} of the registry's capacity is in use"
             )
         self._warned = nearly_full
 

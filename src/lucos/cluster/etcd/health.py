@@ -48,9 +48,9 @@ class MemberHealth(msgspec.Struct, frozen=True):
 
 
 class Health(msgspec.Struct, frozen=True):
-    """`kind` is "sqlite", "etcd" (kept by somebody else) or "managed". `works`: records can be changed now.
+    """The registry's health. `kind` is "sqlite", "etcd" (external) or "managed".
 
-    `survives` is a sentence that says what happens when hosts are lost.
+    `works`: writes are possible. `survives`: a sentence on the tolerated host failures.
     """
 
     kind: str
@@ -96,12 +96,15 @@ def judge(kind: str, members: Sequence[MemberHealth], copy: str = "") -> Health:
     problems = [_loss(kind, member, works) for member in silent]
     for member in members:
         if member.used_mib * MIB > NEARLY_FULL * QUOTA_BYTES:
-            text = f"{member.host} has {member.used_mib:.0f} MiB of records and takes {QUOTA_BYTES / MIB:.0f}"
-            problems.append(Problem(text, "luc checkpoints shows what takes room, and deletes it with --rm"))
+            text = (
+                f"{member.host} has {member.used_mib:.0f} MiB of records; the limit is "
+                f"{QUOTA_BYTES / MIB:.0f}"
+            )
+            problems.append(Problem(text, "luc checkpoints shows what uses space, and deletes it with --rm"))
     if not works:
-        text = "most hosts that keep the registry are down or cut off, so nothing can be changed"
+        text = "the registry has no quorum, so nothing can be changed"
         left = sorted({member.host for member in voters if member.version} | ({copy} - {""}))
-        problems.append(Problem(text, _way_out(kind, left)))
+        problems.append(Problem(text, _recovery_advice(kind, left)))
     return Health(kind, works, survival([member.host for member in voters]), tuple(members), tuple(problems))
 
 
@@ -119,7 +122,7 @@ def missing_members(config: AgentConfig, hosts: Collection[Member], timeout_s: f
 
 
 def judge_seats(seats: Sequence[Seat], hosts: int) -> list[Problem]:
-    """`hosts` counts those that could have a member."""
+    """Report too few voters or copies. `hosts` is the number of hosts that could run a member."""
     voters, wanted = sum(not seat.learns for seat in seats), seats_wanted(hosts)
     fix = "hosts add members automatically; if this lasts, luc events and journalctl -u luc-registry say why"
     if voters < wanted:
@@ -130,34 +133,34 @@ def judge_seats(seats: Sequence[Seat], hosts: int) -> list[Problem]:
 
 
 def survival(keepers: Sequence[str], hosts: Sequence[str] = ()) -> str:
-    """Describe for users which failures a LUC of `hosts` survives, with `keepers` as registry members."""
+    """Describe for users which failures a cluster of `hosts` survives, with `keepers` as voters."""
     names = _and(sorted(keepers))
     others = _and(sorted(set(hosts).difference(keepers)))
     if len(keepers) == 1:
         rest = "but nothing can be changed, and leased VMs freeze."
         advice = " With a third host any one of them may be lost." if len(hosts) == 2 else ""
         where = others or "other hosts"
-        return f"{names} keeps the registry: while it is down, VMs on {where} run, {rest}{advice}"
+        return f"{names} is the registry's only voter: while it is down, VMs on {where} run, {rest}{advice}"
     spare = len(keepers) - majority(len(keepers))
     if not spare:
-        return f"{names} keep the registry: nothing can be changed while one of them is down."
-    return f"{names} keep the registry: {'one' if spare == 1 else 'two'} of them may be down."
+        return f"{names} are the registry's voters: nothing can be changed while one of them is down."
+    return f"{names} are the registry's voters: {'one' if spare == 1 else 'two'} of them may be down."
 
 
-def _way_out(kind: str, left: Sequence[str]) -> str:
-    """The advice for a registry that has lost its majority."""
+def _recovery_advice(kind: str, left: Sequence[str]) -> str:
+    """The advice for a registry that has lost quorum."""
     if kind == "etcd":
-        return "start most of them"
+        return "start a majority of the voters"
     last = f"luc recover on {' or '.join(left)}" if left else "luc leave --force, then luc init"
-    return f"start them, or repair the network to them; only if they are gone for good: {last}"
+    return f"start the voters, or repair the network to them; only if they are permanently lost: {last}"
 
 
 def _loss(kind: str, member: MemberHealth, works: bool) -> Problem:
     fault = "cannot vote" if member.version else "does not answer"
-    text = f"{member.host} keeps the registry and {fault}: {member.error}"
+    text = f"{member.host} is a registry voter and {fault}: {member.error}"
     if kind == "etcd":
         return Problem(text, f"systemctl restart etcd on {member.host}")
-    gone = f", or luc node remove {member.host} if that host is gone for good" if works else ""
+    gone = f", or luc node remove {member.host} if that host is permanently lost" if works else ""
     return Problem(text, f"systemctl restart luc-registry on {member.host}{gone}")
 
 

@@ -34,7 +34,7 @@ def new_identity(now_s: float) -> Identity:
 
 
 def created_s(registry_id: str) -> float:
-    """In Unix time."""
+    """The registry's creation time, as Unix time."""
     return int(registry_id.partition("-")[0], 16)
 
 

@@ -1,6 +1,6 @@
-"""The agent's part in the registry: it tracks etcd's members, and adds or removes them while it has the lock.
+"""Tracks etcd's members, and adds or removes members while this agent holds the lock.
 
-It stops the agent when the other hosts use another registry.
+Stops the agent if the other hosts use a different registry (split brain).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from lucos.cluster.etcd import identity, member
 from lucos.cluster.etcd.connection import place_of
 from lucos.cluster.etcd.defragmentation import Note
 from lucos.cluster.etcd.identity import odd_one_out
-from lucos.cluster.etcd.member_changes import Care
+from lucos.cluster.etcd.member_changes import MemberManager
 from lucos.cluster.etcd.messages import KEEPER, Keeping, KeepRegistry, ThisRegistry, WhichRegistry
 from lucos.cluster.etcd.state_file import KnownRegistry, endpoints_of, known, nearest_first, remember
 from lucos.cluster.etcd.survey import survey
@@ -53,9 +53,10 @@ log = logging.getLogger("lucos.registry")
 
 
 class Keeper:
-    """`endpoints` lists etcd's URLs, nearest first, and changes in place. `note` emits an event.
+    """Manages this host's part in etcd membership.
 
-    Whoever changes this host's member or the authority's key holds `changing`.
+    `endpoints` lists etcd's URLs, nearest first, and changes in place. `note` emits an event. Hold `changing`
+    to modify the local member or the CA key.
     """
 
     def __init__(self, agent: AgentContext, note: Note) -> None:
@@ -77,14 +78,14 @@ class Keeper:
         if self._managed:
             tls = member.tls(self._config)
             self._cluster = EtcdCluster(self.endpoints, tls)
-            self._care = Care(agent, self.endpoints, tls, note)
+            self._member_manager = MemberManager(agent, self.endpoints, tls, note)
 
     def start(self) -> None:
         self._agent.runtime.register_port(KEEPER, self._receive)
         self._task = asyncio.create_task(self._run())
 
     async def close(self) -> None:
-        """Stop; this host's member runs on."""
+        """Stop the background tasks. The local etcd member keeps running."""
         # Python 3.11 can lose a cancellation that comes together with an answer (CPython issue 86296).
         self._closing = True
         tasks = [*self._answers, *([self._task] if self._task else [])]
@@ -95,7 +96,7 @@ class Keeper:
     # --- leaving ------------------------------------------------------------------------------------------
 
     async def leave(self) -> None:
-        """Remove this host from the registry's members before it leaves for good; see `remove`."""
+        """Remove this host from etcd before it leaves the cluster; see `remove`."""
         self._here = True
         if any(other.present and other.node != self._node for other in self._agent.members()):
             await self.remove(self._node)
@@ -103,7 +104,7 @@ class Keeper:
     async def remove(self, node: str) -> None:
         """Remove `node` from the registry's members, and let another host replace it if there is one.
 
-        Returns when it is removed. Raises `Refused` if the registry cannot go on without it, and
+        Waits for the removal. Raises `Refused` if the registry cannot work without that member, and
         `Unreachable` if the registry does not answer.
         """
         if not self._managed:
@@ -112,16 +113,17 @@ class Keeper:
         if not await self._members_become(lambda now: all(one.name != node for one in now), REMOVE_TIMEOUT_S):
             await self._mark(node, gone=False)
             raise Refused(
-                f"{node} keeps the registry, and the other hosts cannot go on without it now",
+                f"{node} is a registry member, and the other hosts cannot continue without it now",
                 hint="luc doctor shows which of them do not answer",
             )
-        # An even number of voters loses one more. Let that pass, so that it delays no command after this one.
+        # With an even number of voters, one more is removed. Wait for that, or it would delay the next
+        # command.
         await self._members_become(lambda now: sum(not one.learns for one in now) % 2 == 1, SETTLE_S)
 
     async def _members_become(
         self, wanted: Callable[[tuple[EtcdMember, ...]], bool], timeout_s: float
     ) -> bool:
-        """Returns False if they are not as `wanted` in time."""
+        """Poll etcd's member list until it satisfies `wanted`. Returns False on timeout."""
         deadline_s = time.monotonic() + timeout_s
         while time.monotonic() < deadline_s:
             with suppress(Unreachable):  # the members that stay may have to elect a leader
@@ -150,7 +152,7 @@ class Keeper:
             await asyncio.to_thread(member.restart, self._config, authorities)
 
     async def keepers(self) -> set[str]:
-        """The members of a registry that the LUC keeps by itself. Raises `Unreachable`."""
+        """The hosts that run a member of the managed etcd. Raises `Unreachable`."""
         if not self._managed:
             return set()
         return {one.name for one in await self._members()}
@@ -162,7 +164,7 @@ class Keeper:
             raise Unreachable(f"the registry does not answer: {error}", hint="luc doctor says why") from None
 
     async def _mark(self, node: str, *, gone: bool) -> None:
-        """Record whether `node` has left for good."""
+        """Record whether `node` has left the cluster."""
         while True:
             record = await self._record()
             old = identity.decode(record.value)
@@ -210,7 +212,7 @@ class Keeper:
             return await self._maintain()
         except Unreachable:
             # Reads work but writes fail, so etcd may be full.
-            await self._care.relieve()
+            await self._member_manager.relieve()
             raise
 
     async def _follow(self, keeps: bool) -> None:
@@ -219,10 +221,10 @@ class Keeper:
             async with self.changing:
                 members = await asyncio.to_thread(self._cluster.members)
                 if keeps and not any(member.peer_url(self._address) in one.peer_urls for one in members):
-                    log.info("this host does not keep the registry any more")
+                    log.info("this host is no longer a registry member")
                     await asyncio.to_thread(member.resign, self._config)
         except EtcdFailed:
-            await self._ask_the_way()
+            await self._discover_members()
             raise
         self._followed_s = time.monotonic()
         urls = {one.name: one.client_urls[0] for one in members if one.client_urls and not one.learns}
@@ -233,18 +235,18 @@ class Keeper:
             remember(self._config, KnownRegistry(self._id, urls))
             await self._record()
 
-    async def _ask_the_way(self) -> None:
-        """Ask other hosts for the members, which may all have changed while this host was away."""
+    async def _discover_members(self) -> None:
+        """Ask other hosts for etcd's members, which may all have changed while this host was offline."""
         urls = dict(known(self._config).members)
         for answer in (await self._ask_hosts()).values():
             if self._id in answer.before:
-                await self._go_over(answer)
+                await self._switch_registry(answer)
                 return
             if answer.id == self._id:
                 urls |= answer.members
         self.endpoints[:] = nearest_first(self._config, urls)
 
-    async def _go_over(self, to: ThisRegistry) -> None:
+    async def _switch_registry(self, to: ThisRegistry) -> None:
         """Switch to the registry that was recovered from this host's, and delete the old one's data."""
         async with self.changing:
             await asyncio.to_thread(member.resign, self._config)
@@ -261,7 +263,7 @@ class Keeper:
             return False
         gone = identity.decode(record.value).gone
         hosts = {other.node: other.address for other in self._agent.members() if other.present}
-        busy, states = await self._care.step(hosts, gone)
+        busy, states = await self._member_manager.step(hosts, gone)
         # Keep a host listed as gone while it is present, or it would be added again.
         for host in set(gone).difference(hosts, (state.host for state in states)):
             await self._mark(host, gone=False)
@@ -270,7 +272,7 @@ class Keeper:
     # --- the registry's identity --------------------------------------------------------------------------
 
     async def _compare(self) -> None:
-        """End this agent if the hosts it meets use another registry."""
+        """Stop this agent if its peers use a different registry."""
         mine = identity.decode((await self._record()).value)
         answers = await self._ask_hosts()
         found = {host: one for host, one in answers.items() if one.id and one.id not in mine.before}
@@ -279,7 +281,7 @@ class Keeper:
         self._tries = TRIES_MAX
         for answer in found.values():
             if mine.id in answer.before:
-                await self._go_over(answer)
+                await self._switch_registry(answer)
                 return
         odd = odd_one_out(mine.id, {host: answer.id for host, answer in found.items()})
         if odd:

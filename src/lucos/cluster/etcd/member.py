@@ -1,4 +1,4 @@
-"""This host's own member of the LUC's etcd: its options, its data, the authority's key that goes with it."""
+"""The local etcd member: its options, its data, and its copy of the CA key."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def peer_url(address: str) -> str:
 
 
 def authority_key(config: AgentConfig) -> Path:
-    """The path of the authority's key, which only members of the registry have."""
+    """The path of the CA key, which only registry members have."""
     return Path(config.security.ca).with_name("ca.key")
 
 
@@ -49,15 +49,15 @@ def service(config: AgentConfig) -> Service:
 
 
 def keeps(config: AgentConfig) -> bool:
-    """Whether this host has a member of the registry."""
+    """Whether this host runs an etcd member."""
     return service(config).environment.exists()
 
 
 def begin(config: AgentConfig) -> None:
-    """Begin the LUC's registry with this host as its only member, and wait until it answers; blocks.
+    """Create the registry with this host as its only member, and wait until it answers; blocks.
 
-    Does nothing if this host keeps one already. Raises `EnvironmentMissing` without etcd, `Refused` when this
-    host uses a registry that others keep, `OperationFailed` when the member does not answer.
+    Idempotent. Raises `EnvironmentMissing` without etcd, `Refused` if this host uses a registry on other
+    hosts, and `OperationFailed` if the member does not answer.
     """
     if keeps(config) and state_file(config).exists():
         service(config).start()
@@ -67,8 +67,8 @@ def begin(config: AgentConfig) -> None:
     if state_file(config).exists():
         registry = known(config)
         raise Refused(
-            f"this host uses the registry {registry.id}, which {', '.join(registry.members)} keep",
-            hint="luc leave takes this host out of its LUC first",
+            f"this host uses the registry {registry.id}, which runs on {', '.join(registry.members)}",
+            hint="luc leave takes this host out of its cluster first",
         )
     node, address = config.agent.node, config.agent.listen
     new = identity.new_identity(time.time())
@@ -82,9 +82,9 @@ def begin(config: AgentConfig) -> None:
 
 
 def become(config: AgentConfig, member: int, peers: Mapping[str, str], key: bytes) -> None:
-    """Start this host's member, which the cluster has added with the id `member`; blocks.
+    """Start this host's member, which etcd has added with the id `member`; blocks.
 
-    `peers` has the URLs of all members by name, and `key` is the authority's key. Safe to repeat.
+    `peers` has the URLs of all members by name, and `key` is the CA key. Idempotent.
     """
     folder = f"{member:x}"
     if not _has(config, folder):
@@ -110,16 +110,16 @@ def revoke(config: AgentConfig, serials: Collection[str]) -> None:
 
 
 def accepted(config: AgentConfig) -> frozenset[str]:
-    """The authorities that `restart` last gave this host's member. It reads them only when it starts."""
+    """The CAs that the local member loaded at its last `restart`. etcd reads ca.pem only at startup."""
     with suppress(FileNotFoundError):
         return frozenset(_accepted_file(config).read_text().split())
     return frozenset()
 
 
 def restart(config: AgentConfig, authorities: Collection[str]) -> None:
-    """Restart this host's member, if it has one, now that ca.pem has these authorities; blocks.
+    """Restart the local member, if any, so that it loads these CAs from ca.pem; blocks.
 
-    This also ends the connections that were open.
+    This also closes its open connections.
     """
     if keeps(config):
         service(config).restart()
@@ -131,14 +131,14 @@ def _accepted_file(config: AgentConfig) -> Path:
 
 
 def resign(config: AgentConfig) -> None:
-    """Stop this host's member, if it has one, and delete its data and the authority's key; blocks."""
+    """Stop the local member, if any, and delete its data and the CA key; blocks."""
     if keeps(config):
         _delete(config)
         authority_key(config).unlink(missing_ok=True)
 
 
 def end(config: AgentConfig) -> None:
-    """Stop this host's member, if it has one, and delete all that this host has of the registry; blocks.
+    """Stop the local member, if any, and delete all local registry state; blocks.
 
     For a host that left, or was removed, or whose `luc init` failed half way. Call it with the agent stopped.
     """
@@ -152,12 +152,12 @@ def records(config: AgentConfig) -> EtcdRecords:
 
 
 def tls(config: AgentConfig) -> SSLContext:
-    """For connections to members."""
+    """The TLS client context for connections to etcd members."""
     return certificates(config).context(Purpose.SERVER_AUTH)
 
 
 def _has(config: AgentConfig, folder: str) -> bool:
-    """Whether this host's member is the one with that folder."""
+    """Whether the local member uses this data folder."""
     with suppress(FileNotFoundError):
         options = service(config).environment.read_text().splitlines()
         return f"ETCD_DATA_DIR={service(config).data / folder}" in options
@@ -188,7 +188,7 @@ def _lines(variables: Mapping[str, str]) -> str:
 
 
 def discard(config: AgentConfig) -> None:
-    """Delete this host's member, its data and the list of members. The authority's key stays."""
+    """Delete this host's member, its data and the list of members. The CA key stays."""
     _delete(config)
     state_file(config).unlink(missing_ok=True)
 

@@ -22,10 +22,10 @@ from lucos.common.errors import Unreachable
 from lucos.model.events import EventKind
 from lucos.networks.encryption import RELAY_TAG
 
-# A member that does not answer within it counts as lost for now.
+# A member that does not answer within this time counts as down.
 STATUS_TIMEOUT_S = 2.0
 START_TIMEOUT_S = 60.0
-LOOK_S = 0.3
+POLL_S = 0.3
 # The time for a learner to catch up, and how long a host that failed is not tried again.
 LEARN_S = 120.0
 UNABLE_S = 900.0
@@ -33,7 +33,7 @@ UNABLE_S = 900.0
 log = logging.getLogger("lucos.registry")
 
 
-class Care:
+class MemberManager:
     def __init__(self, agent: AgentContext, endpoints: list[str], tls: SSLContext, note: Note) -> None:
         self._agent = agent
         self._config = agent.config
@@ -56,7 +56,8 @@ class Care:
         # With a member behind NAT, the loss of its relay could take two members at once.
         able -= {member.node for member in self._agent.members() if RELAY_TAG in member.tags}
         sites = {member.node: member.site for member in self._agent.members()}
-        # A host with a new address deletes its member. Its seat is removed, and then filled again.
+        # A host whose address changed deletes its member's data. Remove that member, so it can be added
+        # again.
         moved = [
             state.host
             for state in states
@@ -93,13 +94,13 @@ class Care:
                 try:
                     await asyncio.to_thread(self._cluster.promote, member.id)
                 except EtcdFailed as error:
-                    log.info("%s still learns the registry: %s", host, error)
+                    log.info("the learner %s has not caught up yet: %s", host, error)
                     self._watch_learner(states, time.monotonic(), refused=True)
                     return False
-                self._note(EventKind.REGISTRY_JOINED, f"{host} keeps the registry, too")
+                self._note(EventKind.REGISTRY_JOINED, f"{host} is now a registry voter")
             case Do.REMOVE:
                 await asyncio.to_thread(self._cluster.remove, member.id)
-                self._note(EventKind.REGISTRY_LEFT, f"{host} does not keep the registry any more")
+                self._note(EventKind.REGISTRY_LEFT, f"{host} is no longer a registry member")
         return True
 
     async def _start(self, host: str, member: int, peers: dict[str, str]) -> None:
@@ -115,7 +116,7 @@ class Care:
             while not asking.done():
                 if host not in self._agent.present():
                     return
-                await asyncio.wait([asking], timeout=LOOK_S)
+                await asyncio.wait([asking], timeout=POLL_S)
             answer = asking.result()
             error = answer.error if isinstance(answer, Keeping) else ""
         except Unreachable as unreachable:
@@ -141,4 +142,4 @@ class Care:
 
     def _give_up(self, host: str, why: str) -> None:
         self._unable_until_s[host] = time.monotonic() + UNABLE_S
-        self._note(EventKind.REGISTRY_REFUSED, f"{host} cannot keep the registry: {why}")
+        self._note(EventKind.REGISTRY_REFUSED, f"{host} cannot be a registry member: {why}")

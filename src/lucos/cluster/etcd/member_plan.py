@@ -39,7 +39,7 @@ class MemberChange(msgspec.Struct, frozen=True):
 
 
 def seats_wanted(hosts: int) -> int:
-    """The number of voting members for a LUC of `hosts` hosts."""
+    """The number of voters for a cluster of `hosts` hosts."""
     return 1 if hosts < 3 else 3 if hosts < 5 else 5
 
 
@@ -53,10 +53,11 @@ def next_step(
     gone: Collection[str] = (),
     sites: Mapping[str, str] | None = None,
 ) -> MemberChange | None:
-    """What to do next, None when all is well or nothing can be done now.
+    """The next membership change; None if none is needed or possible now.
 
-    `present` are the hosts that run and could keep the registry, `gone` those that left for good, whether
-    they still run or not. A host that is only away keeps its seat. `sites` has the site of each host.
+    `present` lists the running hosts that are eligible as members. `gone` lists the hosts that left the
+    cluster, running or not. A host that is only unreachable stays a member. `sites` has the site of each
+    host.
     """
     voters = [seat for seat in seats if not seat.learns]
     running = sum(seat.answers for seat in voters)
@@ -75,7 +76,7 @@ def next_step(
         return by_site[site_of.get(host)]
 
     def spreads(host: str) -> bool:
-        """Whether it should replace a member of a site that has a majority."""
+        """Whether `host` should replace a voter of a site that holds a majority of the votes."""
         most = max(by_site.values(), default=0)
         return len(staying) == len(voters) == wanted and most >= majority(wanted) and crowd(host) + 1 < most
 
@@ -87,20 +88,20 @@ def next_step(
                 return MemberChange(Do.REMOVE, seat.host)
             if seat.host not in present:
                 return MemberChange(Do.REMOVE, seat.host) if spare or len(voters) > 1 else None
-            return _teach(seat, needed and all_run)
+            return _learner_step(seat, needed and all_run)
     if spare and all_run and (len(staying) < wanted or len(voters) == 1 or spreads(spare[0])):
         return MemberChange(Do.ADD, spare[0])
     leaving = [seat for seat in voters if seat.host in gone]
     surplus = leaving or (voters if len(staying) > wanted and all_run else [])
     if not staying or not surplus or running - 1 < majority(len(voters) - 1):
         return None
-    # The fullest site gives one up. Without its oldest member etcd moves on to a release that this member
-    # cannot join again. Among equals the leader goes last, as its removal forces an election.
+    # Remove a voter of the site that has the most. Keep the oldest etcd version: without it etcd upgrades,
+    # and that host cannot rejoin. Among equals the leader goes last, as its removal forces an election.
     first = max(surplus, key=lambda seat: (crowd(seat.host), seat.release, not seat.leads, seat.host))
     return MemberChange(Do.REMOVE, first.host)
 
 
-def _teach(seat: Seat, vote: bool) -> MemberChange | None:
+def _learner_step(seat: Seat, vote: bool) -> MemberChange | None:
     """The next step for a learner. It is promoted only if its `vote` is wanted."""
     if not seat.started:
         return MemberChange(Do.START, seat.host)

@@ -14,9 +14,10 @@ class WhichRegistry(Message, frozen=True):
 
 
 class ThisRegistry(Message, frozen=True):
-    """`id` is "" while the host does not know it yet. `members` are the URLs of a managed one by host.
+    """Identifies the registry that a host uses. `id` is "" until the host knows it.
 
-    `before` has the ids of the registries that it was recovered from.
+    `members` has a managed registry's URLs by host. `before` has the ids of the registries that it was
+    recovered from.
     """
 
     call_id: int
@@ -29,7 +30,7 @@ class ThisRegistry(Message, frozen=True):
 class KeepRegistry(Message, frozen=True):
     """Ask a host to start its etcd member, which has the id `member`; answered by `Keeping`.
 
-    `peers` are the URLs of all members by host, `authority_key` lets it take hosts into the LUC.
+    `peers` has the URLs of all members by host. `authority_key` is the CA key, needed to admit new hosts.
     """
 
     call_id: int

@@ -1,4 +1,4 @@
-"""`luc recover`: rebuilds the registry from one host's data after most members were lost."""
+"""`luc recover`: rebuilds the registry from one host's data after a permanent loss of quorum."""
 
 from __future__ import annotations
 
@@ -53,12 +53,12 @@ def _check(config: AgentConfig) -> None:
     if health(config).works:
         raise Refused(
             "the registry works: there is nothing to recover",
-            hint="luc node remove HOST takes out a host that is gone for good",
+            hint="luc node remove HOST removes a host that is permanently lost",
         )
 
 
 def _copy(config: AgentConfig) -> dict[str, bytes]:
-    """Read the records from this host's member alone, which needs no majority."""
+    """Read the records from the local member, which needs no quorum."""
     member.service(config).start()
     own = member.client_url(config.agent.listen)
     cluster = EtcdCluster([own], member.tls(config))

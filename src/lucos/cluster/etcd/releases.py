@@ -1,7 +1,8 @@
-"""Which hosts can keep the registry, by the release of their etcd.
+"""Decides from their etcd versions which hosts can be registry members.
 
-A cluster runs at the release of its oldest member, and never goes back. An older etcd cannot join it, and a
-newer one can. Debian 12 has 3.4, Debian 13 has 3.5. Source: https://etcd.io/docs/v3.5/upgrades/upgrade_3_5/
+An etcd cluster runs at the version of its oldest member, and never downgrades. An older etcd cannot join it,
+and a newer one can. Debian 12 has 3.4, Debian 13 has 3.5. Source:
+https://etcd.io/docs/v3.5/upgrades/upgrade_3_5/
 """
 
 from __future__ import annotations
@@ -30,21 +31,21 @@ def installed_release() -> str:
 
 
 def numbers(version: str) -> tuple[int, ...]:
-    """(3, 5) of a text with 3.5.16 in it; empty if it has no version."""
+    """Parse the major and minor version: "3.5.16" gives (3, 5). Empty if the text has no version."""
     found = re.search(r"(\d{1,4})\.(\d{1,4})", version)
     return (int(found[1]), int(found[2])) if found else ()
 
 
 def releases_of(members: Iterable[Member]) -> dict[str, str]:
-    """By host. It is "" for agents of earlier releases, which announce none.
+    """The etcd version of each host; "" for agents of earlier releases, which announce none.
 
-    Hosts behind NAT are left out: they never keep the registry.
+    Hosts behind NAT are omitted: they are never registry members.
     """
     return {member.node: member.tags.get(ETCD_TAG, "") for member in members if RELAY_TAG not in member.tags}
 
 
 def registry_release(releases: Mapping[str, str], keepers: Collection[str]) -> str:
-    """The release of the registry that `keepers` keep; "" if it is not known."""
+    """The lowest etcd version among the members `keepers`; "" if it is unknown."""
     return min((releases.get(host, "") for host in keepers), key=numbers, default="")
 
 
@@ -55,17 +56,22 @@ def too_old(releases: Mapping[str, str], keepers: Collection[str]) -> list[str]:
 
 
 def refuse_too_old(node: str, release: str, releases: Mapping[str, str], keepers: Collection[str]) -> None:
-    """Raise `Refused` for a new host that the registry needs and that cannot keep it.
+    """Raise `Refused` if a new host is needed as a voter, but its etcd is too old.
 
-    With three hosts that can, the LUC survives the loss of any one, and older hosts are welcome.
+    With three eligible hosts the cluster survives the loss of any one, and older hosts may join.
     """
     unable = too_old({**releases, node: release}, keepers)
     able = releases.keys() - {*unable}
     if node in unable and node not in releases and seats_wanted(len(able)) == 1:
         raise Refused(
-            f"{node} has etcd {release}, which cannot join the registry's etcd "
-            f"{registry_release(releases, keepers)}: the LUC would not survive the loss of "
-            f"{' or '.join(sorted(keepers))}",
-            hint=f"upgrade {node} ({UPGRADE}), or let three hosts with the newer etcd join first. "
-            f"While the LUC has no VMs: luc leave on its hosts, luc init on {node}, then luc join on them",
+            (
+                f"{node} has etcd {release}, which cannot join the registry's etcd "
+                f"{registry_release(releases, keepers)}: the cluster would not survive the loss of "
+                f"{' or '.join(sorted(keepers))}"
+            ),
+            hint=(
+                f"upgrade {node} ({UPGRADE}), or let three hosts with the newer etcd join first. While "
+                f"the cluster has no VMs: luc leave on its hosts, luc init on {node}, then luc join on "
+                "them"
+            ),
         )

@@ -15,10 +15,9 @@ from lucos.common.atomic_files import write_durably
 
 
 def write_revoked(path: Path, authority: Path, serials: Collection[str]) -> None:
-    """Write to `path` a list of exactly these serial numbers (hexadecimal), signed by the authority in that
-    folder.
+    """Write a CRL of exactly these hexadecimal serial numbers, signed by the CA in the folder `authority`.
 
-    Raises `InputError` where the authority's key is absent.
+    Raises `InputError` if the CA key is missing.
     """
     numbers = {int(serial, 16) for serial in serials}
     if _read(path) == numbers:

@@ -1,4 +1,4 @@
-"""This host's member of etcd as a process: systemd's unit, or one of our own where systemd does not run."""
+"""Runs the local etcd member: as a systemd unit, or as a detached process without systemd."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ UNIT = "luc-registry.service"
 UNIT_STATE = Path("/var/lib/luc")
 SYSTEMD = Path("/run/systemd/system")
 STOP_TIMEOUT_S = 10.0
-# Enough for a leader to hand over. etcd would then wait 7 s for its clients' watches, and VMs would freeze.
+# Enough for a leadership transfer. etcd would then wait 7 s for clients' watches, and hosts would self-fence.
 HAND_OVER_S = 0.5
 
 
@@ -56,7 +56,7 @@ class Service:
             time.sleep(0.05)
 
     def restart(self) -> None:
-        """End the process within `HAND_OVER_S`, which its log survives, and start it again."""
+        """Restart etcd, killing it after `HAND_OVER_S`. Its write-ahead log survives that."""
         self._signal(signal.SIGTERM)
         time.sleep(HAND_OVER_S)
         self._signal(signal.SIGKILL)

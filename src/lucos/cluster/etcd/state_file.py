@@ -34,7 +34,7 @@ def known(config: AgentConfig) -> KnownRegistry:
     except FileNotFoundError:
         raise EnvironmentMissing(
             f"{path} is missing: this host knows no member of its registry",
-            hint="luc join writes it; luc init begins a LUC",
+            hint="luc join writes it; luc init creates a cluster",
         ) from None
     except OSError as error:
         raise EnvironmentMissing(f"cannot read {path}: {error.strerror}", hint="run as root") from None
@@ -49,7 +49,7 @@ def use(config: AgentConfig, registry: KnownRegistry) -> None:
         raise Refused(
             f"this host belongs to the registry {old.id} of {', '.join(old.members)}, not to {registry.id} "
             f"of {', '.join(registry.members)}",
-            hint="luc leave takes this host out of its LUC first",
+            hint="luc leave takes this host out of its cluster first",
         )
     remember(config, registry)
 

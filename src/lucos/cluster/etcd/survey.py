@@ -14,7 +14,7 @@ from lucos.cluster.etcd.releases import numbers
 
 
 class MemberState(msgspec.Struct, frozen=True):
-    """`status` is missing when it does not answer: `error` then says why."""
+    """An etcd member's state. If the member does not answer, `status` is None and `error` says why."""
 
     host: str
     member: EtcdMember
@@ -34,7 +34,7 @@ class MemberState(msgspec.Struct, frozen=True):
 
 
 def survey(cluster: EtcdCluster, hosts: Mapping[str, str]) -> list[MemberState]:
-    """Blocks. `hosts` has names of hosts by peer URL; raises `EtcdFailed` when no majority answers."""
+    """Query all members; blocks. `hosts` maps peer URLs to names. Raises `EtcdFailed` without quorum."""
 
     def ask(member: EtcdMember) -> MemberState:
         peer = member.peer_urls[0]

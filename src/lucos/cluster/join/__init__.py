@@ -1,4 +1,4 @@
-"""Joining and leaving a LUC: invitations, certificates, and the set-up of a host.
+"""Joining and leaving a cluster: invitations, certificates, and host setup.
 
 `init_and_join`, `setup` and `leave` implement `luc init`, `luc join` and `luc leave`. `server` and `client`
 are the two ends of a join. A `token` proves the invitation. `roster` stores invitations, host names and

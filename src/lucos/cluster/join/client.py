@@ -1,4 +1,4 @@
-"""The client of a join. It checks that the server belongs to the LUC that the token names."""
+"""The join client. Verifies that the server belongs to the cluster that issued the token."""
 
 from __future__ import annotations
 
@@ -64,9 +64,9 @@ def read_place(text: str) -> Place:
 
 
 def meet(place: Place, token: Token) -> tuple[Greeting, str]:
-    """The greeting of the LUC that the token names, and this host's address that reached it.
+    """Fetch and verify the server's greeting. Also returns the connection's local address.
 
-    Raises when another LUC, or none, is there, and when the clocks are far apart. Nothing secret is sent.
+    Raises if the server is not of the token's cluster, or if the clocks are far apart. No secret is sent.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
@@ -84,11 +84,11 @@ def meet(place: Place, token: Token) -> tuple[Greeting, str]:
     if authorities.used != token.authority.hex():
         if authorities.has_or_had(token.authority):
             raise Refused(
-                f"the LUC of {greeting.node} has changed its authority since the token was made",
+                f"the cluster of {greeting.node} has changed its CA since the token was made",
                 hint=f"luc invite on {greeting.node} prints a new line",
             )
         raise Refused(
-            f"{greeting.node} at {place.host} belongs to another LUC than the token",
+            f"{greeting.node} at {place.host} belongs to another cluster than the token",
             hint="copy address and token from one line of luc init or luc invite",
         )
     _check_clocks(greeting, now_s)
@@ -109,7 +109,7 @@ def join(
     """Ask to join as `node`, reachable at `addresses`. Raises the inviting agent's errors."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # The authority vouches for the server; the address may be one that its certificate does not name.
+    # The CA authenticates the server, whose certificate may not list this address.
     context.check_hostname = False
     context.load_verify_locations(cadata=greeting.ca)
     request = request_certificate(node, key).decode()
@@ -126,7 +126,7 @@ def join(
 
 
 def _check_certificate(membership: Membership, greeting: Greeting, key: EllipticCurvePrivateKey) -> None:
-    """Check that the authority signed the new certificate, so that no ordinary member can fake an answer."""
+    """Check that the CA signed the new certificate, so that no ordinary member can fake an answer."""
     authority = x509.load_pem_x509_certificate(greeting.ca.encode())
     try:
         certificate = x509.load_pem_x509_certificate(membership.certificate.encode())
@@ -136,7 +136,7 @@ def _check_certificate(membership: Membership, greeting: Greeting, key: Elliptic
         good = False
     if not good:
         raise Refused(
-            f"{greeting.node} answered with a certificate that its authority did not make for this host",
+            f"{greeting.node} answered with a certificate that its CA did not make for this host",
             hint="run luc invite on another host, and use its luc join command",
         )
 
@@ -169,7 +169,7 @@ def _connected(place: Place, context: ssl.SSLContext) -> Iterator[ssl.SSLSocket]
         ) from None
     except ssl.SSLCertVerificationError as error:
         raise Refused(
-            f"the server at {place.host} cannot prove that it belongs to the LUC: {error.verify_message}",
+            f"the server at {place.host} cannot prove that it belongs to the cluster: {error.verify_message}",
             hint="the connection may have been intercepted",
         ) from None
     except OSError:
@@ -179,13 +179,13 @@ def _connected(place: Place, context: ssl.SSLContext) -> Iterator[ssl.SSLSocket]
 
 
 def _read(connection: ssl.SSLSocket, kind: type[T]) -> T:
-    """The agent sends one line at a time, so nothing is left over."""
+    """Read one JSON line. The agent sends one line at a time, so no buffered data is lost."""
     try:
         return msgspec.json.decode(LineReader(connection, ANSWER_BYTES_MAX).read(), type=kind)
     except (EOFError, LineTooLong):
-        raise ConnectionError("no whole line came") from None
+        raise ConnectionError("incomplete or oversized reply") from None
     except msgspec.MsgspecError:
-        raise ConnectionError("not a line that we know") from None
+        raise ConnectionError("invalid reply") from None
 
 
 def _stranger(place: Place) -> Unreachable:
@@ -222,7 +222,7 @@ def _unreachable(place: Place, error: OSError) -> Unreachable:
 
 
 def open_ports(port: int) -> str:
-    """The command that lets other hosts reach all that LUC OS listens on, in Debian's firewall."""
+    """The nft command that opens all ports of LUC OS in Debian's firewall."""
     ports = f"{{ 4789, {port}-{port + 5} }}"
     return f"nft insert rule inet filter input meta l4proto {{ tcp, udp }} th dport {ports} accept"
 

@@ -13,15 +13,15 @@ from lucos.common.atomic_files import write_durably
 from lucos.common.errors import EnvironmentMissing
 
 CONFIG = "agent.toml"
-# The configuration comes last: with it this host is a member.
+# The configuration is moved last, because its presence marks the host as a member.
 OURS = ("ca.pem", "ca.key", "keyring", "host.pem", "host.key", CONFIG)
 PAIR = ".pair"
-"""Follows a dot and the key's name: the link and the folders that hold a renewed certificate with its key."""
+"""Suffix of the symlink `.KEYNAME.pair` and its target folders, which hold a renewed certificate and key."""
 _DRAFT = ".new"
 
 
 class Draft:
-    """The future files of `directory`. Raises `EnvironmentMissing` if they cannot be written."""
+    """A staging folder for the files of `directory`. Raises `EnvironmentMissing` if it is not writable."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -50,7 +50,7 @@ class Draft:
 
 
 def finish(directory: Path) -> None:
-    """Finish a move that was interrupted."""
+    """Finish an interrupted `Draft.commit`."""
     folder = directory / _DRAFT
     if not (folder / CONFIG).exists():
         return

@@ -1,4 +1,4 @@
-"""The LUC that a host has left. Only it, or one that began again from it, can read the disks that stay."""
+"""Remembers the cluster that a host left. Only that cluster or a successor can read the remaining disks."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from lucos.common.plain import counted
 from lucos.disks.guest.folders import DiskFolder
 
 FORMER = "former-luc"
-"""In the state folder: the fingerprint of that LUC's first authority."""
+"""File in the state folder with the fingerprint of the former cluster's first CA."""
 
 
 def former_luc(state_dir: Path) -> bytes:
-    """Empty if this host has nothing of another LUC."""
+    """The id of the cluster that this host left; empty if none is recorded."""
     try:
         return (state_dir / FORMER).read_bytes()
     except FileNotFoundError:
@@ -32,10 +32,10 @@ def kept_disks(state_dir: Path) -> list[DiskFolder]:
     return [disk for path in root.glob("*/") if (disk := DiskFolder(root, path.name)).exists]
 
 
-def check_heir(state_dir: Path, *authorities: bytes) -> bool:
-    """Whether a LUC that has or had these authorities goes on from the former one.
+def check_successor(state_dir: Path, *authorities: bytes) -> bool:
+    """Whether the cluster with these current or earlier CAs is the former cluster or its successor.
 
-    Raises `Refused` if it does not, and this host has disks.
+    Raises `Refused` if it is neither, and this host still has disks.
     """
     former = former_luc(state_dir)
     if former and former in authorities:
@@ -43,9 +43,14 @@ def check_heir(state_dir: Path, *authorities: bytes) -> bool:
     disks = [disk for disk in kept_disks(state_dir) if not disk.fresh]
     if former and disks:
         raise Refused(
-            f"this host has {counted(len(disks), 'disk')} of the LUC that it left, "
-            "and this other LUC lacks the images that they are based on",
-            hint="luc init opens them here: save them with luc disk recover and luc image export, or delete "
-            "them, then luc leave. If the LUC began again with luc init, use luc invite on that host",
+            (
+                f"this host has {counted(len(disks), 'disk')} of the cluster that it left, and this other "
+                "cluster lacks the images that they are based on"
+            ),
+            hint=(
+                "luc init opens them here: save them with luc disk recover and luc image export, or "
+                "delete them, then luc leave. If the cluster was recreated with luc init, use luc "
+                "invite on that host"
+            ),
         )
     return False

@@ -1,4 +1,4 @@
-"""Detects this server's name, address and missing programs for `luc init`."""
+"""Detects this host's name, address and missing programs for `luc init`."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from lucos.hostnet.lan_bridges import ip
 from lucos.hypervisors.adapters import find_driver
 from lucos.hypervisors.settings import HypervisorSettings
 
-# By ProtectHome and PrivateTmp of luc-agent.service.
+# Paths that ProtectHome and PrivateTmp hide from luc-agent.service.
 _HIDDEN = ("/root/", "/home/", "/run/user/", "/tmp/", "/var/tmp/")
 # Virtual interfaces, whose addresses no other host can reach.
 _INNER = re.compile(r"lo$|virbr|docker|br-|veth|vnet|luc(?!l-)|lxc|podman|cni|tap|tun")
 
 
 def find_name() -> str:
-    """This host's short name in small letters; raises `InputError` when it has none of its own."""
+    """The short hostname in lower case. Raises `InputError` if it is empty or localhost."""
     name = socket.gethostname().partition(".")[0].lower()
     if name in ("", "localhost"):
         raise InputError(
@@ -45,8 +45,7 @@ def find_address() -> tuple[str, list[str]]:
 def candidates(routes: Sequence[Any], links: Sequence[Any]) -> list[str]:
     """The addresses of `ip -j address` that other hosts can likely reach, the best first.
 
-    These are the sources of its default routes; without such a route, those of its network cards. IPv4 goes
-    before IPv6.
+    These are the source addresses of the default routes, or else the NICs' addresses. IPv4 comes first.
     """
     for version in (4, 6):
         mine = [

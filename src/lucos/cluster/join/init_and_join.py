@@ -21,13 +21,13 @@ Say = Callable[[str], None]
 
 
 def begin(directory: Path, options: SetupOptions, say: Say) -> AgentConfig:
-    """Make this host the first of a new LUC and start its services; nothing changes for a member."""
+    """Create a cluster with this host and start its services. An existing member stays in its cluster."""
     host_detection.check_root("luc init")
     config = setup.member_config(directory)
     if config is None:
         host_detection.check_programs(options.hypervisor_settings)
         config = setup.found(directory, setup.complete(options, say))
-        say(f"{config.agent.node} is the first host of a new LUC, at {config.agent.listen}")
+        say(f"{config.agent.node} is the first host of a new cluster, at {config.agent.listen}")
     else:
         setup.refuse_other_driver(config, options)
         say(f"this host is a member already: {config.agent.node} at {config.agent.listen}")
@@ -39,7 +39,7 @@ def begin(directory: Path, options: SetupOptions, say: Say) -> AgentConfig:
 def share(directory: Path, say: Say) -> None:
     """Make the registry and images of a host that was set up by hand available to other hosts.
 
-    Restarts the agent. Does nothing if they are shared already, or if this host is in no LUC.
+    Restarts the agent. Does nothing if they are shared already, or if this host is in no cluster.
     """
     if os.geteuid() != 0:  # the agent's socket will refuse this user
         return
@@ -57,7 +57,7 @@ def share(directory: Path, say: Say) -> None:
 
 
 def join(directory: Path, options: SetupOptions, address: str, token: str, say: Say) -> AgentConfig:
-    """Make this host a member of the LUC of the agent at `address`, and start its services."""
+    """Join the cluster of the agent at `address`, and start this host's services."""
     place, read = read_place(address), read_token(token)
     host_detection.check_root("luc join")
     config = setup.member_config(directory)
@@ -78,7 +78,7 @@ def join(directory: Path, options: SetupOptions, address: str, token: str, say: 
 
 
 def _refuse_removed(config: AgentConfig) -> None:
-    """Raise `Refused` if this host was removed from its LUC, as its agent recorded when it ended."""
+    """Raise `Refused` if the agent's exit record says that this host was removed from its cluster."""
     ending = read_ending(config.agent.socket)
     if ending and ending.removed:
         raise Refused(ending.message, hint=ending.hint)
@@ -88,6 +88,6 @@ def _start(config: AgentConfig) -> None:
     """Start a member's services, unless they run already."""
     systemd.install()
     if config.registry.managed:
-        with suppress(Refused):  # others keep the registry: this host joined them
+        with suppress(Refused):  # the registry runs on other hosts
             etcd.begin(config)
     systemd.start(Path(config.agent.socket))

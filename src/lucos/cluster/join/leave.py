@@ -25,21 +25,21 @@ from lucos.hostnet.etc_hosts import write_names
 from lucos.hypervisors.adapters import find_driver
 
 DEPARTURE_S = 180.0
-# A marker beside the configuration: the LUC has released this host, and only local cleanup remains.
+# Marker file beside the configuration: the cluster has released this host; only local cleanup remains.
 _DEPARTED = ".left"
 
 
 def leave(directory: Path, say: Callable[[str], None], *, force: bool, images: bool) -> None:
-    """Take this host out of its LUC, so that it can join another. `images` deletes its images too.
+    """Take this host out of its cluster, so that it can join another. `images` deletes its images too.
 
-    Disks that the LUC has not taken stay, and with them the images that they are based on.
-    A removed host leaves without asking the LUC. `force` is for a host whose LUC does not answer.
+    Disks that were not handed over stay, with their base images. A removed host leaves without contacting the
+    cluster. `force` is for a host whose cluster is unreachable.
     """
     host_detection.check_root("luc leave")
     config = setup.member_config(directory)
     if config is None:
         config_files.erase(directory)
-        say("this host is in no LUC")
+        say("this host is in no cluster")
         return
     departed = directory / _DEPARTED
     if not departed.exists():
@@ -59,14 +59,14 @@ def leave(directory: Path, say: Callable[[str], None], *, force: bool, images: b
         note_former(state_dir, setup.authority_of(config))
     if kept:
         say(
-            f"{counted(kept, 'disk')} and the images stay in {state_dir}; "
-            "luc disk ls finds them after luc init, or when this host joins that LUC again"
+            f"{counted(kept, 'disk')} and the images stay in {state_dir}; luc disk ls finds them after "
+            "luc init, or when this host joins that cluster again"
         )
     clear_ending(config.agent.socket)
     security = config.security
     config_files.erase(directory, Path(security.certificate).name, Path(security.key).name)
     departed.unlink()
-    say(f"{config.agent.node} left its LUC; luc join or luc init makes it a member again")
+    say(f"{config.agent.node} left its cluster; luc join or luc init makes it a member again")
 
 
 def _depart(config: AgentConfig, force: bool, say: Callable[[str], None]) -> None:
@@ -83,12 +83,14 @@ def _depart(config: AgentConfig, force: bool, say: Callable[[str], None]) -> Non
             if not force:
                 raise Unreachable(
                     error.message,
-                    hint="luc doctor says what is wrong, then repeat luc leave; if its LUC is gone: "
-                    f"luc leave --force, and luc node remove {me.node} on a host that is left",
+                    hint=(
+                        "luc doctor says what is wrong, then repeat luc leave; if its cluster is gone: "
+                        f"luc leave --force, and luc node remove {me.node} on a host that is left"
+                    ),
                 ) from None
     if vms := _own_vms(config):
         raise Refused(
-            f"{me.node} still runs {', '.join(vms)}, which its LUC has given up",
+            f"{me.node} still runs {', '.join(vms)}, which its cluster has given up",
             hint=f"stop them, then repeat luc leave: {'; '.join([*vms.values()][:3])}",
         )
 
@@ -98,7 +100,7 @@ def _own_vms(config: AgentConfig) -> dict[str, str]:
 
 
 def _clear(state_dir: Path, images: bool, kept: Container[str]) -> None:
-    """Delete the agent's saved state, which must not be carried into another LUC."""
+    """Delete the agent's saved state, which must not be carried into another cluster."""
     if not state_dir.is_dir():
         return
     shared, own = state_dir / SHARED_IMAGES, state_dir / IMAGES
@@ -106,7 +108,7 @@ def _clear(state_dir: Path, images: bool, kept: Container[str]) -> None:
     if (shared / GIVEN).exists() and not kept:
         shutil.rmtree(shared)
     elif (shared / WHOLE).exists() and not own.exists():
-        shared.rename(own)  # this host was the last one, and has all of them
+        shared.rename(own)  # the cluster's last host has all images
         (own / WHOLE).unlink()
     for path in state_dir.iterdir():
         if path.name in kept or (path.name.partition(".")[0] in (IMAGES, SHARED_IMAGES) and not images):

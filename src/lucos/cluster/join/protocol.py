@@ -1,7 +1,7 @@
 """The join protocol: lines of JSON over TLS.
 
-The agent greets each connection with its authority's certificate. The new host compares that with its token,
-reconnects with verification by this authority, and sends one `JoinRequest`. Its signature covers the
+The agent greets each connection with its CA certificate. The new host compares that with its token,
+reconnects with verification by this CA, and sends one `JoinRequest`. The request's signature covers the
 server's certificate, so a man in the middle cannot relay it.
 """
 
@@ -18,16 +18,15 @@ from lucos.model.ready import ready
 
 JOINING_OFFSET = 3
 """The port for joining is the agent's transport port plus this offset."""
-PLEA_BYTES_MAX = 16 * 1024
+JOIN_REQUEST_BYTES_MAX = 16 * 1024
 ANSWER_BYTES_MAX = 256 * 1024
 
 
 @ready
 class Greeting(msgspec.Struct, frozen=True):
-    """`time_s` is the inviting host's Unix time, `version` its version of LUC OS.
+    """The server's first message. `time_s` is its Unix time, and `version` its version of LUC OS.
 
-    `former` is the fingerprint of the LUC from which this one began again.
-    `relays`: it takes hosts behind NAT.
+    `former` is the id of the cluster from which this one was recreated. `relays`: hosts behind NAT can join.
     """
 
     node: str
@@ -40,9 +39,9 @@ class Greeting(msgspec.Struct, frozen=True):
 
 @ready
 class Application(msgspec.Struct, frozen=True):
-    """The new host's name, IP addresses (the agent's first), certificate request, and its release of etcd.
+    """The new host's name, IP addresses (the agent's first), certificate request, and etcd version.
 
-    With `renews` it is a member, and wants only a new certificate.
+    `renews`: the host is already a member, and only needs a new certificate.
     """
 
     node: str
@@ -55,7 +54,7 @@ class Application(msgspec.Struct, frozen=True):
 
 @ready
 class JoinRequest(msgspec.Struct, frozen=True):
-    """An `Application` as JSON, signed with the key of an `invitation`, whose public half names it."""
+    """An `Application` as JSON, signed with the token's key. `invitation` is the public key."""
 
     invitation: bytes
     application: bytes
@@ -63,9 +62,9 @@ class JoinRequest(msgspec.Struct, frozen=True):
 
 
 class Membership(msgspec.Struct, frozen=True):
-    """What a new member needs: PEM texts, the keyring, and what all hosts of the LUC have in common.
+    """The data for a new member: certificates (PEM), the gossip keyring, and cluster-wide settings.
 
-    `members` are those of a registry that the LUC keeps by itself.
+    `members` lists the members of a managed registry.
     """
 
     certificate: str
@@ -91,7 +90,7 @@ def refusal(error: LucError) -> Answer:
 
 
 def accepted(answer: Answer) -> Membership:
-    """The membership; raises what the agent raised."""
+    """Return the answer's `Membership`, or raise the inviting agent's error."""
     if answer.membership is None:
         raise from_wire(answer.kind, answer.error, answer.hint)
     return answer.membership

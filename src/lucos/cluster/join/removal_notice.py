@@ -1,7 +1,7 @@
-"""How a removed host learns of its removal once the LUC has other keys, so that it can reach no agent.
+"""Informs a removed host of its removal after a key rotation, when it can no longer connect to any agent.
 
-It asks by a datagram in plain text. The answer is a notice that the removing host has signed when the
-removed one still accepted its certificate.
+The host asks with an unencrypted datagram. The answer is a notice signed at the time of the removal, with a
+certificate that the removed host still trusts.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from lucos.cluster.authorities import Authorities
 
 
 class Question(msgspec.Struct, frozen=True, tag="question", array_like=True):
-    """Is the certificate that `node` got at `issued_s` (Unix time) void?"""
+    """Ask whether the certificate issued to `node` at `issued_s` (Unix time) is revoked."""
 
     node: str
     issued_s: float
@@ -46,7 +46,7 @@ def decode(datagram: bytes) -> Question | Notice | None:
 
 
 def make_notice(secrets: Secrets, node: str, time_s: float) -> bytes:
-    """Empty if this host has a kind of key that LUC OS does not make."""
+    """Sign a removal notice. Returns b"" if this host's key is not an EC key."""
     for key in pki.read_keys(secrets.key):
         signer = x509.load_pem_x509_certificate(secrets.certificate).public_bytes(Encoding.DER)
         signature = key.sign(_signed_part(node, time_s), _ALGORITHM)
@@ -55,7 +55,7 @@ def make_notice(secrets: Secrets, node: str, time_s: float) -> bytes:
 
 
 def signer_of(notice: Notice, authorities: Authorities) -> bytes:
-    """The certificate (PEM) of the host of this LUC that has signed the notice; empty if none has."""
+    """Verify a notice and return its signer's certificate (PEM); empty if it is invalid or untrusted."""
     try:
         signer = x509.load_der_x509_certificate(notice.signer)
         if not authorities.signer_of(signer):

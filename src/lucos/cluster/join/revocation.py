@@ -22,11 +22,11 @@ from lucos.common.errors import LucError
 from lucos.model.events import EventKind
 
 LOOK_S = 10.0
-FIRST_LOOK_S = 2.0
+FIRST_READ_S = 2.0
 RETRY_S = 0.5
 ASKED_MAX = 16
 REPEAT_S = 600.0
-# Anybody can send a notice, and each costs two checks of a signature.
+# Rate limit: anybody can send a notice, and each costs two signature checks.
 NOTICE_PAUSE_S = 0.1
 RETURN = "luc leave there, then luc join again"
 
@@ -34,11 +34,11 @@ log = logging.getLogger("lucos.joining")
 
 
 class Exclusion:
-    """Tracks removals. `refuse(error)` stops this agent; `note(kind, text, subject)` emits an event.
+    """Tracks host removals. `refuse(error)` stops this agent; `note(kind, text, subject)` emits an event.
 
-    `inquire(datagram, addresses)` sends that to hosts which may know that this one was removed. It asks those
-    that are not `present()`, also while its registry answers: they may have gone on with `luc recover`.
-    Without addresses, as the registry does not answer, it goes to those of the configuration.
+    `inquire(datagram, addresses)` asks other hosts whether this host was removed. Hosts that are not
+    `present()` are asked even while the registry answers: they may have split off with `luc recover`. While
+    the registry is unreachable, `addresses` is empty and the configured hosts are asked.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class Exclusion:
         """Read the removals before this host takes part, if the registry answers in time; then poll."""
         self._task = asyncio.create_task(self._follow())
         with suppress(TimeoutError):
-            await asyncio.wait_for(self._looked.wait(), FIRST_LOOK_S)
+            await asyncio.wait_for(self._looked.wait(), FIRST_READ_S)
         if self._excluded is not None:
             raise self._excluded
 
@@ -81,34 +81,34 @@ class Exclusion:
             self._task.cancel()
 
     def objection(self, certificate: bytes) -> str:
-        """Why the host with that certificate (PEM) may not take part, "" when it may."""
+        """The reason to reject a peer's certificate (PEM), or "" to accept it."""
         read = x509.load_pem_x509_certificate(certificate)
         node = name_of(read)
         removal = self._removed.get(node)
         if removal is None or issued_s(read) > removal.time_s:
             return ""
         self._tell(node)
-        return f"{node} was removed from this LUC: {RETURN}"
+        return f"{node} was removed from this cluster: {RETURN}"
 
     def voided(self) -> dict[str, float] | None:
-        """By removed host, the latest `not_before` (Unix time) of a void certificate; None until read."""
+        """By removed host, the latest `not_before` (Unix time) of a revoked certificate; None until read."""
         if not self._looked.is_set():
             return None
         skew_s = CLOCK_SKEW.total_seconds()
         return {node: removal.time_s - skew_s for node, removal in self._removed.items()}
 
     def serials(self) -> set[str]:
-        """The known serial numbers (hexadecimal) of void certificates."""
+        """The known serial numbers (hexadecimal) of revoked certificates."""
         return {serial for removal in self._removed.values() for serial in removal.serials}
 
     def told(self, why: str) -> None:
         """Stop because another host reports this one as removed. The local registry may be outdated."""
         if self._task is not None and not self._task.cancelling():
-            log.warning("another host turns this one away: %s", why)
+            log.warning("another host rejects this host: %s", why)
             self._refuse(self._removal())
 
     def hear(self, datagram: bytes, source: str, ca: str) -> bytes:
-        """The answer, if any, to a datagram in plain text from the IP address `source`. `ca` is a path."""
+        """Handle an unencrypted datagram from the IP address `source`; returns any reply. `ca` is a path."""
         match removal_notice.decode(datagram):
             case Question(node, since_s):
                 removal = self._removed.get(node)
@@ -126,7 +126,7 @@ class Exclusion:
         return b""
 
     def _removal(self) -> Removed:
-        return Removed(f"{self._node} was removed from its LUC", hint="luc leave, then luc join again")
+        return Removed(f"{self._node} was removed from its cluster", hint="luc leave, then luc join again")
 
     async def _follow(self) -> None:
         question = msgspec.msgpack.encode(Question(self._node, self._issued_s))
@@ -140,9 +140,10 @@ class Exclusion:
                 await self._look()
                 self._looked.set()
             except LucError as error:
-                log.info("cannot tell who was removed: %s", error)
+                log.info("cannot read the list of removed hosts: %s", error)
                 self._inquire(question, ())
-            # At first without delay: a removed host must stop before its registry starts VMs.
+            # Retry the first read quickly: a removed host must stop before it starts VMs from a stale
+            # registry.
             await asyncio.sleep(LOOK_S if self._looked.is_set() else min(LOOK_S, RETRY_S))
 
     async def _look(self) -> None:
@@ -163,4 +164,4 @@ class Exclusion:
     def _tell(self, node: str) -> None:
         if time.monotonic() > self._told_s.get(node, float("-inf")) + REPEAT_S:
             self._told_s[node] = time.monotonic()
-            self._note(EventKind.NODE_REFUSED, f"was removed from the LUC and came back: {RETURN}", node)
+            self._note(EventKind.NODE_REFUSED, f"was removed from the cluster and came back: {RETURN}", node)

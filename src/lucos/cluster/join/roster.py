@@ -28,7 +28,7 @@ REMOVED = "removed/"
 KEPT_S = 24 * 3600.0
 """How long an expired invitation is kept, so that the error can say that it expired."""
 SERIALS_MAX = 32
-"""Earlier certificates of a name have ended, or their authority has."""
+"""Serial numbers kept per host name. Older certificates have expired, or their CA is retired."""
 _TRIES = 5
 
 Ask = Callable[[Callable[[int], Message]], Awaitable[Message]]
@@ -36,7 +36,7 @@ Ask = Callable[[Callable[[int], Message]], Awaitable[Message]]
 
 @ready
 class Invitation(msgspec.Struct, frozen=True):
-    """Valid until `until_s` (Unix time), and while the LUC uses the `authority`; `node` made it."""
+    """An invitation by `node`. Valid until `until_s` (Unix time), while `authority` is the active CA."""
 
     until_s: float
     node: str
@@ -44,7 +44,7 @@ class Invitation(msgspec.Struct, frozen=True):
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """A host has done the step of a renewal with this number; 0 for none. `trouble` keeps it from that."""
+    """The key rotation `step` that a host has completed (0: none), and any `trouble` that blocks the host."""
 
     step: int = 0
     trouble: str = ""
@@ -74,8 +74,8 @@ def named(public: CertificatePublicKeyTypes, address: str, *certificates: x509.C
 class Removal(msgspec.Struct, frozen=True):
     """Revokes the certificates issued for a name until `time_s` (Unix time); `serials` lists the known ones.
 
-    `by` is the host that did the removal. `back_s` is when the removed host last tried to connect.
-    It gets the `notice` (see `removal_notice`) if it asks from its `address`.
+    `by` is the host that did the removal. `back_s` is when the removed host last tried to connect. The
+    removed host gets the `notice` (see `removal_notice`) if it asks from its `address`.
     """
 
     time_s: float
@@ -87,7 +87,7 @@ class Removal(msgspec.Struct, frozen=True):
 
 
 class Roster:
-    """`ask` sends a request to the registry port. Methods raise `Unreachable` if that fails."""
+    """Reads and writes membership records through `ask`. Methods raise `Unreachable` if that fails."""
 
     def __init__(self, ask: Ask) -> None:
         self._ask = ask
@@ -104,12 +104,12 @@ class Roster:
         return value_of(record, Invitation) if record else None
 
     async def last_invitation(self, node: str) -> float:
-        """Until when (Unix time) an invitation that `node` made is valid; 0 when it made none."""
+        """The latest expiry (Unix time) of the invitations by `node`; 0 if there are none."""
         found = [value_of(record, Invitation) for record in await self._records(INVITATIONS)]
         return max((each.until_s for each in found if each.node == node), default=0.0)
 
     async def claim(self, node: str, named: Named) -> None:
-        """Give the name to the holder of a key; raises `AlreadyExists` when another one has it."""
+        """Reserve a host name for a public key. Raises `AlreadyExists` if another key owns the name."""
         for _ in range(_TRIES):
             record = await self.record(NAMES + node)
             if record is not None and (old := value_of(record, Named)).key != named.key:
@@ -126,7 +126,7 @@ class Roster:
             await self.put(NAMES + node, named, record)
 
     async def report(self, node: str, named: Named) -> bool:
-        """Record a member's present key and its progress. Returns whether they are on record."""
+        """Store a member's current public key and rotation progress. Returns whether they are stored."""
         record = await self.record(NAMES + node)
         if record is None:
             return False
@@ -134,16 +134,16 @@ class Roster:
         return value_of(record, Named) == named or await self.put(record.key, named, record)
 
     async def progress(self) -> dict[str, Progress | None]:
-        """Of each host that joined and was not removed, all at one instant."""
+        """A consistent snapshot of every member's key rotation progress."""
         records = await self._records(NAMES)
         return {record.key.removeprefix(NAMES): value_of(record, Named).progress for record in records}
 
     async def remove(self, node: str, by: str, now_s: float, notice: bytes = b"") -> bool:
-        """Void the host's certificate and free its name. Returns False if the name had no owner.
+        """Revoke the host's certificate and free its name. Returns False if the name had no owner.
 
-        Also deletes its platform and its note of VMs: new VMs need not be compatible with it, and its VMs
-        stop waiting for it. Each step may be repeated. The removal comes late: it ends the access of a host
-        that leaves.
+        Also deletes its platform record and its VM list: new VMs need not be compatible with the host, and
+        its VMs stop waiting for it. Each step is idempotent. The revocation comes late, because it cuts off a
+        host that is removing itself.
         """
         for prefix in (PLATFORMS, HOST_NETWORKS):
             if report := await self.record(prefix + node):
@@ -158,7 +158,7 @@ class Roster:
         for _ in range(_TRIES):
             before = await self.record(REMOVED + node)
             earlier = value_of(before, Removal) if before else Removal(0.0, "")
-            if earlier.notice and name is None:  # the host could not check a notice signed with today's keys
+            if earlier.notice and name is None:  # the host could not verify a notice with newer keys
                 return False
             serials, address = _joined(earlier.serials, owner.serials), owner.address or earlier.address
             removal = Removal(now_s, by, 0.0, serials, address, notice)
@@ -205,7 +205,7 @@ class Roster:
 
 
 def forgotten(names: Iterable[Record], met: Container[str]) -> tuple[Member, ...]:
-    """The hosts on record that were not `met`. Membership forgets the dead in an hour, or at a restart."""
+    """Registered hosts not in `met`, as dead members. Gossip drops them after an hour, or at a restart."""
     return tuple(
         Member(node, value_of(record, Named).address, 0, 0, status=Status.DEAD)
         for record in names
@@ -216,7 +216,7 @@ def forgotten(names: Iterable[Record], met: Container[str]) -> tuple[Member, ...
 def taken(node: str, address: str) -> AlreadyExists:
     return AlreadyExists(
         f"another host is called {node} already: the one at {address}",
-        hint=f"choose a name with --node NAME; if that host is gone for good: luc node remove {node}",
+        hint=f"choose a name with --node NAME; if that host is permanently lost: luc node remove {node}",
     )
 
 

@@ -26,8 +26,8 @@ from lucos.cluster.etcd import known
 from lucos.cluster.etcd.releases import refuse_too_old, releases_of
 from lucos.cluster.join.former_luc import former_luc
 from lucos.cluster.join.protocol import (
+    JOIN_REQUEST_BYTES_MAX,
     JOINING_OFFSET,
-    PLEA_BYTES_MAX,
     Answer,
     Application,
     Greeting,
@@ -48,8 +48,8 @@ from lucos.overlay import Member, MembershipSettings
 VALID_S = 3600.0
 CONNECTIONS_MAX = 32
 TALK_S = 45.0
-# A member that is demoted to a learner gets the authority's key back after about 15 s.
-AWAY_S = 30.0
+# A member that is demoted to a learner gets the CA key back after about 15 s.
+CA_KEY_WAIT_S = 30.0
 HANDSHAKE_S = 5.0
 SEEDS_MAX = 5
 RETRY_S = 5.0
@@ -58,7 +58,7 @@ log = logging.getLogger("lucos.joining")
 
 
 class JoinServer:
-    """`members()` lists the LUC's hosts; `note(kind, text, subject)` emits an event."""
+    """Admits new hosts. `members()` lists the cluster's hosts; `note(kind, text, subject)` emits an event."""
 
     def __init__(
         self,
@@ -83,13 +83,13 @@ class JoinServer:
 
     @property
     def may_invite(self) -> bool:
-        """Whether this host has the authority's key."""
+        """Whether this host has the CA key."""
         return (self._folder / "ca.key").exists()
 
     async def invite(self) -> str:
         """A new token, valid for `VALID_S` and any number of hosts; the server listens for as long.
 
-        Raises `Refused` on a host without the authority's key.
+        Raises `Refused` on a host without the CA key.
         """
         self._check_authority()
         if not (self._config.registry.managed or self._config.registry.etcd):
@@ -105,7 +105,7 @@ class JoinServer:
         return token.text()
 
     def start(self) -> None:
-        """Open again after a restart, if an invitation of this host is still valid."""
+        """Resume listening after a restart, if an invitation of this host is still valid."""
         self.opening = asyncio.create_task(self._reopen())
 
     async def _reopen(self) -> None:
@@ -129,7 +129,7 @@ class JoinServer:
             self._server = None
 
     def load_certificate(self) -> None:
-        """Show new hosts the certificate that this one has now."""
+        """Load the current host certificate into the server's TLS context."""
         security = self._config.security
         self._context.load_cert_chain(security.certificate, security.key)
         shown = x509.load_pem_x509_certificate(Path(security.certificate).read_bytes())
@@ -141,12 +141,12 @@ class JoinServer:
             listen = self._config.agent.listen
             try:
                 self._server = await asyncio.start_server(
-                    self._come,
+                    self._accept,
                     listen,
                     self.port,
                     ssl=self._context,
                     ssl_handshake_timeout=HANDSHAKE_S,
-                    limit=PLEA_BYTES_MAX,
+                    limit=JOIN_REQUEST_BYTES_MAX,
                 )
             except OSError as error:
                 raise Refused(
@@ -158,14 +158,14 @@ class JoinServer:
             self._closing.cancel()
         self._closing = asyncio.get_running_loop().call_later(for_s, self.close)
 
-    async def _come(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._talks += 1
         try:
             if self._talks <= CONNECTIONS_MAX:
                 async with asyncio.timeout(TALK_S):
                     await self._talk(reader, writer)
         except (OSError, TimeoutError, ValueError, asyncio.IncompleteReadError) as error:
-            log.info("a newcomer's connection ended: %s", error)
+            log.info("the connection of a joining host ended: %s", error)
         finally:
             self._talks -= 1
             writer.close()
@@ -202,13 +202,13 @@ class JoinServer:
         if application.renews:
             if not await self._roster.knows(node):
                 raise Refused(
-                    f"{node} was removed from this LUC", hint="luc leave --force, then luc join again"
+                    f"{node} was removed from this cluster", hint="luc leave --force, then luc join again"
                 )
         elif application.nat:
             self._check_relaying()
         else:
             refuse_too_old(node, application.etcd, staying, _keepers(self._config))
-        # Before the files of keys are read: from here on, the steps of a renewal wait for the new host.
+        # Claim the name before reading the key files: from here on, a key rotation waits for the new host.
         await self._roster.claim(node, named(public, application.addresses[0]))
         removal = (await self._roster.removals()).get(node)
         after_s = removal.time_s if removal else 0.0
@@ -219,18 +219,18 @@ class JoinServer:
         return self._membership(certificate)
 
     async def _have_authority(self) -> None:
-        """Wait for the authority's key, which is absent while this host's role in the registry changes."""
-        until_s = time.monotonic() + AWAY_S
+        """Wait for the CA key, which is absent while this host's role in the registry changes."""
+        until_s = time.monotonic() + CA_KEY_WAIT_S
         while not self.may_invite and time.monotonic() < until_s:
-            await asyncio.sleep(AWAY_S / 100)
+            await asyncio.sleep(CA_KEY_WAIT_S / 100)
         self._check_authority()
 
     def _check_authority(self) -> None:
-        """Raise `Refused` without the authority's key, which only members of the registry have."""
+        """Raise `Refused` without the CA key, which only registry members have."""
         if not self.may_invite:
             others = _keepers(self._config)
             raise Refused(
-                f"{self._config.agent.node} does not keep the registry, and only hosts that do can invite",
+                f"{self._config.agent.node} is not a registry member, and only those can invite",
                 hint=f"type luc invite on {' or '.join(others) or 'another host'}",
             )
 
@@ -243,13 +243,13 @@ class JoinServer:
             raise Refused("the token does not prove an invitation", hint=hint) from None
         invitation = await self._roster.invitation(join_request.invitation)
         if invitation is None:
-            raise Refused("this LUC knows no invitation with this token", hint=hint)
+            raise Refused("this cluster knows no invitation with this token", hint=hint)
         late_s = time.time() - invitation.until_s
         if late_s > 0:
             raise Refused(f"the token expired {late_s / 60:.0f} minutes ago", hint=hint)
-        # A host that was removed may know the token, and could rewrite the part that names the authority.
+        # A removed host may know the token, and could rewrite the CA fingerprint in it.
         if invitation.authority not in ("", read_authorities(self._config.security.ca).used):
-            raise Refused("the LUC has changed its authority since the token was made", hint=hint)
+            raise Refused("the cluster has changed its CA since the token was made", hint=hint)
 
     def _check_members(self, application: Application) -> None:
         """Refuse a name or address that a member has. The roster lacks hosts that were set up by hand."""
@@ -267,14 +267,18 @@ class JoinServer:
         """Refuse a host behind NAT that some member could not reach."""
         members, me = [m for m in self._members() if m.status != "left"], self._config.agent
         if ":" in me.listen:
-            raise Refused(f"{me.node} cannot relay: its LUC has IPv6 addresses", hint="join without --nat")
+            raise Refused(
+                f"{me.node} cannot relay: its cluster has IPv6 addresses", hint="join without --nat"
+            )
         if old := sorted(member.node for member in members if ENCRYPT_TAG not in member.tags):
             raise Refused(
                 f"hosts of an earlier release cannot reach one behind NAT: {', '.join(old)}",
                 hint="install the newest package there, then type luc join again",
             )
         if len(members) >= (most := MembershipSettings().view_max):
-            raise Refused(f"a LUC with hosts behind NAT has at most {most} hosts", hint="join without --nat")
+            raise Refused(
+                f"a cluster with hosts behind NAT has at most {most} hosts", hint="join without --nat"
+            )
 
     def _membership(self, certificate: bytes) -> Membership:
         config = self._config
@@ -294,7 +298,7 @@ class JoinServer:
 
 
 def _keepers(config: AgentConfig) -> list[str]:
-    """The hosts that keep the registry."""
+    """The voters of the managed registry."""
     return sorted(known(config).members) if config.registry.managed else []
 
 

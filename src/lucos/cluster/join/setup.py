@@ -34,7 +34,7 @@ from lucos.cluster import etcd, pki
 from lucos.cluster.authorities import parse_authorities, read_authorities
 from lucos.cluster.join import client, host_detection
 from lucos.cluster.join.config_files import CONFIG, Draft, finish, unwritable
-from lucos.cluster.join.former_luc import FORMER, check_heir
+from lucos.cluster.join.former_luc import FORMER, check_successor
 from lucos.cluster.join.protocol import Greeting, Membership
 from lucos.cluster.join.token import Token
 from lucos.cluster.renewal.key_files import KeyFiles
@@ -153,9 +153,9 @@ def write_files(directory: Path, options: SetupOptions, seeds: tuple[str, ...]) 
 
 
 def found(directory: Path, options: SetupOptions) -> AgentConfig:
-    """Make this host the first of a new LUC: authority, keys, configuration.
+    """Write the CA, keys and configuration of a new cluster's first host.
 
-    An authority or a keyring that is there already is used.
+    An existing CA or keyring is reused.
     """
     draft = Draft(directory)
     draft.clear()
@@ -176,17 +176,17 @@ def found(directory: Path, options: SetupOptions) -> AgentConfig:
 
 
 def _share_images(state_dir: Path) -> None:
-    """The images of this machine become those of its LUC."""
+    """Turn this host's local image store into the cluster's shared store."""
     own, shared = state_dir / IMAGES, state_dir / SHARED_IMAGES
     if own.exists() and not shared.exists():
         own.rename(shared)
 
 
 def _set_images_aside(state_dir: Path) -> None:
-    """Rename the shared images of a LUC that this host left by force, to keep their names out of the new one.
+    """Rename the image store of a cluster that was left by force, so its image names do not carry over.
 
-    Their chunks are linked into the new store: a LUC that began again on another of these hosts has the same
-    images, but only a part of their data. Any other LUC collects the links.
+    Its chunks are hard-linked into the new store: a cluster recreated on another of the old hosts has the
+    same images, but only part of their data. In any other cluster, garbage collection removes the links.
     """
     shared = state_dir / SHARED_IMAGES
     if shared.exists():
@@ -204,7 +204,7 @@ def _set_images_aside(state_dir: Path) -> None:
 
 
 def enter(directory: Path, options: SetupOptions, place: client.Place, token: Token) -> AgentConfig:
-    """Make this host a member of the LUC that the token names."""
+    """Join the cluster that issued the token, and write this host's keys and configuration."""
     greeting, source = client.meet(place, token)
     relay = _relay(options, place, greeting) if options.nat else None
     if relay and not options.listen:
@@ -218,7 +218,7 @@ def enter(directory: Path, options: SetupOptions, place: client.Place, token: To
     authorities = parse_authorities(greeting.ca.encode())
     refuse_copies(directory, authorities.luc)
     state_dir = Path(options.state_dir)
-    heir = check_heir(state_dir, token.authority, authorities.luc, greeting.former)
+    heir = check_successor(state_dir, token.authority, authorities.luc, greeting.former)
     draft = Draft(directory)
     # An earlier try may have got a certificate for this key, and with it the name.
     key = _own_key(draft)
@@ -237,7 +237,7 @@ def enter(directory: Path, options: SetupOptions, place: client.Place, token: To
 
 
 def needs_certificate(config: AgentConfig) -> bool:
-    """Whether a member's certificate ends soon, or is of no use. Its agent would have renewed it by now."""
+    """Whether the host certificate is invalid or expires soon, which means that renewal has failed."""
     files = KeyFiles(config.security)
     try:
         certificate = files.certificate()
@@ -248,7 +248,7 @@ def needs_certificate(config: AgentConfig) -> bool:
 
 
 def enter_again(config: AgentConfig, place: client.Place, token: Token) -> None:
-    """Get a member a new certificate for the key that it has. Nothing else of it changes."""
+    """Get a new certificate for a member's existing key. Nothing else changes."""
     me = config.agent
     try:
         (key,) = pki.read_keys(Path(config.security.key).read_bytes())
@@ -261,7 +261,7 @@ def enter_again(config: AgentConfig, place: client.Place, token: Token) -> None:
     more = (config.hypervisor.migration_address, config.images.address)
     addresses = tuple(dict.fromkeys(filter(None, (me.listen, *more))))
     membership = client.join(place, token, greeting, key, me.node, addresses, renews=True)
-    # The key stays, so one file changes: the one to which a link may lead.
+    # The key is unchanged, so only replace the certificate. Its path may be a symlink.
     write_durably(Path(config.security.certificate).resolve(), membership.certificate.encode())
 
 
@@ -289,30 +289,32 @@ def _relay(options: SetupOptions, place: client.Place, greeting: Greeting) -> Re
     try:
         return Relay(greeting.node, socket.gethostbyname(place.host), place.port)
     except OSError:
-        raise InputError(f"--nat: {place.host} has no IPv4 address", hint="type that of the relay") from None
+        raise InputError(
+            f"--nat: {place.host} has no IPv4 address", hint="use the relay's IPv4 address"
+        ) from None
 
 
 def tunnel_address(node: str) -> str:
-    """It follows from the name, so a second try gets the same. The LUC refuses one that another host has."""
+    """Derive a tunnel address from the host name, so retries agree. The cluster rejects a duplicate."""
     return str(TUNNEL_RANGE[1 + zlib.crc32(node.lower().encode()) % (TUNNEL_RANGE.num_addresses - 2)])
 
 
 def authority_of(config: AgentConfig) -> bytes:
-    """The fingerprint of the first authority of a member's LUC, which identifies it for good."""
+    """The cluster's permanent id: the fingerprint of its first CA."""
     return read_authorities(config.security.ca).luc
 
 
 def refuse_other(config: AgentConfig, token: Token) -> None:
-    """Raise `Refused` when this host is a member of another LUC than the token's."""
+    """Raise `Refused` if this host belongs to a different cluster than the token."""
     if not read_authorities(config.security.ca).has_or_had(token.authority):
         raise Refused(
-            f"this host is {config.agent.node} of another LUC than the one that the token invites to",
+            f"this host is {config.agent.node} of another cluster than the one that the token invites to",
             hint="luc leave takes it out of that one; then type luc join again",
         )
 
 
 def refuse_other_driver(config: AgentConfig, options: SetupOptions) -> None:
-    """Raise `Refused` when a member is asked for another hypervisor than it has."""
+    """Raise `Refused` if the options would change a member's hypervisor driver."""
     has, wanted = config.hypervisor, options.hypervisor
     if (options.driver or options.program) and (has.driver, has.program) != (wanted.driver, wanted.program):
         raise Refused(
@@ -322,10 +324,10 @@ def refuse_other_driver(config: AgentConfig, options: SetupOptions) -> None:
 
 
 def refuse_copies(directory: Path, luc: bytes) -> None:
-    """Raise `Refused` rather than overwrite another authority that was copied here by hand."""
+    """Raise `Refused` rather than overwrite another CA that was copied here by hand."""
     path = directory / "ca.pem"
     if path.exists() and read_authorities(path).luc != luc:
-        raise Refused(f"{path} is the authority of another LUC", hint="move it away, or luc leave")
+        raise Refused(f"{path} is the CA of another cluster", hint="move it away, or luc leave")
 
 
 def _own_key(draft: Draft) -> ec.EllipticCurvePrivateKey:

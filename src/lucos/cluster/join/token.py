@@ -1,7 +1,7 @@
-"""The token of an invitation: 43 characters that identify the LUC's authority and prove the invitation.
+"""The join token: 43 characters that identify the cluster's CA and prove the invitation.
 
-A token holds a prefix of the SHA-256 of the authority's certificate, the seed of a signing key, and a
-checksum against typing errors. The registry stores only the public key, so its readers cannot join.
+A token holds a prefix of the SHA-256 of the CA certificate, the seed of a signing key, and a checksum against
+typing errors. The registry stores only the public key, so its readers cannot join.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Token(NamedTuple):
 
     @property
     def public(self) -> bytes:
-        """What the registry keeps of the invitation."""
+        """The token's public key, under which the registry stores the invitation."""
         return self.key.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
 
     def text(self) -> str:
@@ -65,7 +65,7 @@ def read_token(text: str) -> Token:
     for character in text:
         digit = _ALPHABET.find(character)
         if digit < 0:
-            raise InputError(f"the token is mistyped: {character!r} is in none", hint=hint)
+            raise InputError(f"the token is mistyped: {character!r} is not a valid character", hint=hint)
         number = number * len(_ALPHABET) + digit
     size_bytes = _FINGERPRINT_BYTES + _SEED_BYTES + _CHECK_BYTES
     data = number.to_bytes(size_bytes + 1, "big")[1:]

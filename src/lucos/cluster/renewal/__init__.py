@@ -1,4 +1,4 @@
-"""Renews a host's certificate, the LUC's authority and the key of membership, while everything runs.
+"""Online rotation of host certificates, the cluster's CA and the gossip key.
 
-`plan` decides, without IO. `renewer` carries that out in the agent, on the `key_files` of its host.
+`plan` decides, without IO. `renewer` runs in the agent, and applies the plan to the host's `key_files`.
 """

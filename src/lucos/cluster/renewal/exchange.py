@@ -29,7 +29,7 @@ _NO_SIGNER = "no host with the CA's key signs"
 
 
 class Exchange:
-    """`keepers()` names the members of the registry. Only they get the key of an authority."""
+    """Requests and serves keys and certificates. Only registry members (`keepers()`) get a CA key."""
 
     def __init__(
         self, agent: AgentContext, files: KeyFiles, keepers: Callable[[], Awaitable[Collection[str]]]
@@ -39,13 +39,13 @@ class Exchange:
         self._keepers = keepers
 
     async def fetch(self, key: str, hosts: Iterable[str]) -> bytes:
-        """The secret of a key, from the first of `hosts` that has it. Raises `Unreachable`."""
+        """Fetch the secret with the id `key` from the first of `hosts` that has it. Raises `Unreachable`."""
         return await _ask(
             self._agent, hosts, lambda call: FetchSecret(call, key), "no host hands it the new key"
         )
 
     async def renew_certificate(self, authority: str, hosts: Iterable[str]) -> x509.Certificate:
-        """Give this host a new key, and a certificate that it or one of `hosts` signs. Raises `LucError`."""
+        """Install a new host key and certificate, signed locally or by one of `hosts`. Raises `LucError`."""
         old = self._files.certificate()
         key, key_text = pki.create_key()
         if signer := self._files.signers().get(authority):
@@ -60,7 +60,7 @@ class Exchange:
             )
         new = x509.load_pem_x509_certificate(text)
         if self._files.authorities().signer_of(new) != authority or new.public_key() != key.public_key():
-            raise Refused("its new certificate is not one that the authority has made for it")
+            raise Refused("the new certificate is not from the expected CA, or not for this host's key")
         if new.not_valid_after_utc.timestamp() < time.time() + pki.HOST_DAYS * 0.9 * 24 * 3600:
             raise Refused(
                 f"its new certificate would end on {new.not_valid_after_utc:%Y-%m-%d}: a clock is wrong"
@@ -89,7 +89,7 @@ class Exchange:
             return secret
         signer = self._signer(key)
         if host not in await self._keepers():
-            raise Refused(f"{host} does not keep the registry")
+            raise Refused(f"{host} is not a registry member")
         return pki.key_text(signer.key)
 
     def _sign(self, message: RenewCertificate, host: str) -> bytes:

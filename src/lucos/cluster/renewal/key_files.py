@@ -1,4 +1,4 @@
-"""The files of a host's keys. A power cut leaves each change undone or done."""
+"""A host's key files. Each change is atomic, even across a power cut."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def key_id(membership_key: bytes) -> str:
 
 
 class KeyFiles:
-    """Methods block. They raise `LucError`, `OSError`, or `ValueError` for a damaged file."""
+    """Blocking access to the key files. Raises `LucError`, `OSError`, or `ValueError` for a damaged file."""
 
     def __init__(self, security: Security) -> None:
         self._ca, self._keyring = Path(security.ca), Path(security.keyring)
@@ -34,7 +34,7 @@ class KeyFiles:
 
     def secrets(self) -> Secrets:
         return Secrets(
-            _read(self._ca, "the authority's certificate"),
+            _read(self._ca, "the CA certificate"),
             _read(self._certificate, "this host's certificate"),
             _read(self._key, "this host's key"),
         )
@@ -46,7 +46,7 @@ class KeyFiles:
         return read_authorities(self._ca)
 
     def signers(self, among: Authorities | None = None) -> dict[str, pki.Authority]:
-        """Those of the authorities, by default of ca.pem, whose keys this host has."""
+        """The CAs in `among` (default: ca.pem) whose private keys this host has."""
         return {
             name: pki.Authority(certificate, key)
             for name, certificate in (among or self.authorities()).certificates.items()
@@ -58,7 +58,7 @@ class KeyFiles:
         write_durably(self._ca_key, self._authority_keys().rstrip() + b"\n" + key)
 
     def accept_authorities(self, authorities: Authorities, names: Sequence[str]) -> None:
-        """Write ca.pem with these authorities, and delete the keys of all others."""
+        """Write ca.pem with the CAs `names`, and delete the keys of all other CAs."""
         signers = self.signers(authorities)
         # Earlier releases read only the first key.
         if keys := b"".join(pki.key_text(signers[name].key) for name in names if name in signers):
@@ -66,16 +66,16 @@ class KeyFiles:
         write_durably(self._ca, authorities.text(names))
 
     def keyring(self) -> dict[str, bytes]:
-        """The keys of membership by id, the one in use first."""
+        """The gossip keys by id, the active one first."""
         return {key_id(key): key for key in pki.read_keyring(self._keyring)}
 
     def write_keyring(self, keys: Sequence[bytes]) -> None:
         write_durably(self._keyring, b"".join(base64.b64encode(key) + b"\n" for key in keys))
 
     def replace_pair(self, certificate: bytes, key: bytes) -> None:
-        """Replace the host's certificate and key at one instant.
+        """Replace the host's certificate and key atomically.
 
-        Both files become links through one link to a folder, so that one rename changes both.
+        Both files become symlinks through one folder symlink, so a single rename changes both.
         """
         through = self._key.parent.resolve() / f".{self._key.stem}{PAIR}"
         files = {"certificate": self._certificate, "key": self._key}
@@ -96,7 +96,7 @@ class KeyFiles:
 
 
 def _switch(link: Path, files: dict[str, bytes]) -> None:
-    """Fill the one of two folders to which `link` does not point, and let it point there."""
+    """Write `files` to the inactive one of two folders, then point `link` at it."""
     old, new = (link.with_name(f"{link.name}-{number}") for number in (1, 2))
     if link.resolve() == new:
         old, new = new, old
@@ -105,7 +105,7 @@ def _switch(link: Path, files: dict[str, bytes]) -> None:
     for name, content in files.items():
         write_durably(new / name, content)
     sync_folder(new.parent)
-    if link.is_dir() and not link.is_symlink():  # a copy of /etc/luc has followed the links
+    if link.is_dir() and not link.is_symlink():  # /etc/luc was copied with symlinks followed
         shutil.rmtree(link)
     _link(link, new.name)
     shutil.rmtree(old, ignore_errors=True)

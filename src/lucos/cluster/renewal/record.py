@@ -1,4 +1,4 @@
-"""The registry's record of renewals."""
+"""The registry's record of key rotations."""
 
 from __future__ import annotations
 
@@ -25,12 +25,15 @@ class Read(NamedTuple):
     roster: Roster
 
     async def write(self, new: Renewal) -> bool:
-        """Returns False if the record has changed since it was read."""
+        """Compare and swap. Returns False if the record has changed since it was read."""
         return await self.roster.put(KEY, new, self.record)
 
 
 async def read_renewal(agent: AgentContext) -> Read:
-    """Raises `Unreachable`. Without a record, removals by earlier releases call for no change."""
+    """Read the rotation record. Raises `Unreachable`.
+
+    If there is none yet, host removals made by earlier releases count as already handled.
+    """
     roster = agent.roster
     if record := await roster.record(KEY):
         return Read(value_of(record, Renewal), record, roster)
@@ -40,7 +43,7 @@ async def read_renewal(agent: AgentContext) -> Read:
 
 
 async def with_due(agent: AgentContext, read: Read) -> Renewal:
-    """The record with the changes that are due. None is where the administrator hands out the keys."""
+    """The record with all due rotations queued. Without a managed registry, rotation is manual."""
     if not agent.config.registry.managed:
         return read.renewal
     authorities, began_s = read_authorities(agent.config.security.ca), created_s(known(agent.config).id)
@@ -55,7 +58,7 @@ async def with_due(agent: AgentContext, read: Read) -> Renewal:
 
 
 def is_settled(removal: Removal, authorities: Authorities, registry_began_s: float) -> bool:
-    """Whether a removal came from a backup of the LUC, and so from the time of another authority."""
+    """Whether a removal was restored from a cluster backup, and so predates the current CA."""
     notice = decode(removal.notice)
     trusted = isinstance(notice, Notice) and signer_of(notice, authorities)
     return removal.time_s < registry_began_s and not trusted

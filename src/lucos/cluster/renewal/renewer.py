@@ -1,4 +1,4 @@
-"""The agent's part in renewals: it does this host's duties, reports them, and moves the LUC on."""
+"""Key rotation in the agent: performs this host's steps, reports progress, and advances the rotation."""
 
 from __future__ import annotations
 
@@ -33,19 +33,19 @@ from lucos.cluster.renewal.messages import (
     RenewCertificate,
     SignWebCa,
 )
-from lucos.cluster.renewal.plan import Change, Duty, Holdings, Kind, Renewal
+from lucos.cluster.renewal.plan import Change, Duty, HostKeys, Kind, Renewal
 from lucos.cluster.renewal.record import Read, read_renewal, with_due
 from lucos.cluster.renewal.status import key_state
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.model.events import EventKind
 
-LOOK_S = 10.0
-# For HURRIED_S after a step began, hosts that have work with it look each HURRY_S.
+POLL_S = 10.0
+# For HURRIED_S after a step starts, hosts with pending work poll every HURRY_S.
 HURRY_S = 0.5
 HURRIED_S = 60.0
-# A certificate that nobody renews is asked for less and less often.
+# Upper limit of the back-off between failed certificate renewals.
 RETRY_MAX_S = 3600.0
-# A duty that has failed for this long is reported as the host's trouble.
+# An action that has failed for this long is reported in `Progress.trouble`.
 TROUBLE_S = 30.0
 OLD_DISKS = "its disk service runs an earlier release (systemctl restart luc-disks there; guests wait for it)"
 
@@ -53,9 +53,10 @@ log = logging.getLogger("lucos.keys")
 
 
 class Renewer:
-    """`use(secrets, keyring)` gives the agent's ports the keys of the files, whenever these have changed.
+    """Renews the host certificate, and takes part in key rotations.
 
-    `disks_reload()` blocks, and says whether the disk service takes new files by itself.
+    `use(secrets, keyring)` is called whenever the key files change. `disks_reload()` blocks, and says whether
+    the disk service reloads changed files by itself.
     """
 
     def __init__(
@@ -91,7 +92,7 @@ class Renewer:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def hurry(self) -> None:
-        """Have all hosts read the record now."""
+        """Tell all hosts to read the rotation record now."""
         for host in self._agent.present():
             self._agent.runtime.deliver(address(host, RENEWER), KeysStepped(), RENEWER)
 
@@ -99,15 +100,15 @@ class Renewer:
         return await key_state(self._agent)
 
     def notice(self, node: str, time_s: float) -> bytes:
-        """What tells `node` that it was removed, whichever keys the LUC has by then."""
+        """A signed removal notice that `node` can still verify after later key rotations."""
         return make_notice(self._files.secrets(), node, time_s)
 
     async def ask(self, *, authority: bool) -> None:
-        """Put a change of the key of membership on record, and with `authority` one of that before it."""
+        """Request a gossip key rotation, preceded by a CA rotation if `authority` is set."""
         if authority and not self._config.registry.managed:
             raise Refused(
-                "this LUC does not keep its registry by itself, and cannot make that trust another authority",
-                hint="without --authority, the key of membership changes",
+                "this cluster does not manage its registry, and cannot make it trust another CA",
+                hint="without --authority, the gossip key changes",
             )
         while True:
             read = await read_renewal(self._agent)
@@ -131,12 +132,12 @@ class Renewer:
     async def _run(self) -> None:
         while not self._closing:
             self._wake.clear()
-            # The certificate first: a host whose certificate has ended cannot reach the registry.
+            # Certificate first: with an expired one, the host cannot reach the registry.
             calm = await self._attempt(self._keep_certificate())
             calm &= await self._attempt(self._round())
             hurried = not calm and time.monotonic() < self._hurried_s
             with suppress(TimeoutError):
-                async with asyncio.timeout(HURRY_S if hurried else LOOK_S):
+                async with asyncio.timeout(HURRY_S if hurried else POLL_S):
                     await self._wake.wait()
 
     async def _attempt(self, work: Awaitable[bool]) -> bool:
@@ -153,7 +154,7 @@ class Renewer:
             self._in_use = now
 
     async def _keep_certificate(self) -> bool:
-        """Renew the certificate if it is due. Returns whether there is no hurry."""
+        """Renew the certificate if it is due. Returns True if no renewal was due."""
         self._load()
         left_s = self._files.certificate().not_valid_after_utc.timestamp() - time.time()
         if left_s > plan.CERTIFICATE_LEFT_S:
@@ -173,7 +174,7 @@ class Renewer:
         self._note(EventKind.CERTIFICATE_RENEWED, f"valid until {new.not_valid_after_utc:%Y-%m-%d}")
 
     async def _round(self) -> bool:
-        """Do what the record asks of this host. Returns whether there is no hurry."""
+        """Perform this host's part of the current rotation step. Returns True if no work is pending."""
         read = await read_renewal(self._agent)
         renewal = read.renewal
         if renewal.number != self._number:
@@ -201,12 +202,12 @@ class Renewer:
 
     # --- this host's duties -------------------------------------------------------------------------------
 
-    def _holdings(self, change: Change) -> Holdings:
+    def _host_keys(self, change: Change) -> HostKeys:
         if change.kind is Kind.MEMBERSHIP:
             keyring = self._files.keyring()
-            return Holdings((*keyring,), keyring)
+            return HostKeys((*keyring,), keyring)
         own = self._files.authorities()
-        return Holdings(
+        return HostKeys(
             (*own.certificates,),
             self._files.signers(parse_authorities(change.certificates.encode())),
             own.signer_of(self._files.certificate()),
@@ -216,7 +217,7 @@ class Renewer:
     async def _take_part(self, read: Read, change: Change) -> Progress:
         try:
             for _ in range(len(change.accepted) + len(Duty)):
-                has = self._holdings(change)
+                has = self._host_keys(change)
                 self._load()
                 if (duty := plan.duty(change, has)) is None:
                     if change.kind is Kind.AUTHORITY and not await asyncio.to_thread(self._disks_reload):
@@ -233,8 +234,8 @@ class Renewer:
                 return Progress(trouble=str(error))
         return Progress()
 
-    async def _do(self, duty: Duty, read: Read, change: Change, has: Holdings) -> bool:
-        """Returns False if the duty has to wait."""
+    async def _do(self, duty: Duty, read: Read, change: Change, has: HostKeys) -> bool:
+        """Perform one rotation action. Returns False if it has to wait."""
         match duty:
             case Duty.FETCH:
                 try:
@@ -280,17 +281,17 @@ class Renewer:
                 await asyncio.to_thread(self._files.add_authority_key, secret)
 
     async def _keep_authority_key(self) -> None:
-        """A host that became a member of the registry during a change may have got only the old key."""
+        """Fetch the active CA's key if it is missing, as on a host that joined etcd during a rotation."""
         used = self._files.authorities().used
         if self._config.registry.managed and member.keeps(self._config) and used not in self._files.signers():
             with suppress(Unreachable):
                 secret = await self._exchange.fetch(used, holders(self._agent)[:1])
                 await self._add_secret(Kind.AUTHORITY, secret)
 
-    # --- moving the LUC on --------------------------------------------------------------------------------
+    # --- advancing the rotation ---------------------------------------------------------------------------
 
     def _leads(self) -> bool:
-        """Several hosts may lead at once, as each writes the record only if it is still as it was read."""
+        """Whether this host advances rotations. Several hosts may, since they write by compare-and-swap."""
         if self._config.registry.managed:
             return member.keeps(self._config)
         return self._agent.node == self._agent.present()[0]
@@ -301,7 +302,7 @@ class Renewer:
         }
 
     async def _lead(self, read: Read) -> bool:
-        """Returns whether the record has changed."""
+        """Start or advance a rotation. Returns whether the record has changed."""
         old = await with_due(self._agent, read)
         if kind := plan.to_begin(old):
             await self._begin(read, old, kind)
@@ -330,14 +331,16 @@ class Renewer:
             assert new.change
             text = own.with_new(made.certificate).text(new.change.accepted).decode()
             new = replace(new, change=replace(new.change, certificates=text))
-        # The record first: after a crash in between, the secret is lost and the change begins anew.
+        # Write the record first. A crash in between loses the secret, and the rotation restarts.
         if await read.write(new):
             await self._add_secret(kind, secret)
             self._tell(kind, new.change)
 
     def _tell(self, kind: Kind, change: Change | None) -> None:
         if change:
-            self._note(EventKind.KEYS_CHANGING, f"the {kind} changes: {change.step}")
+            self._note(EventKind.KEYS_CHANGING, f"the {kind.label} changes: {change.step}")
         else:
-            self._note(EventKind.KEYS_CHANGED, f"the {kind} has changed, and no host accepts the old one")
+            self._note(
+                EventKind.KEYS_CHANGED, f"the {kind.label} has changed, and no host accepts the old one"
+            )
         self.hurry()

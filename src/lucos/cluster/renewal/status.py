@@ -1,4 +1,4 @@
-"""How the keys of a LUC stand, for `luc keys show` and `luc doctor`."""
+"""The status of certificates and key rotation, for `luc keys show` and `luc doctor`."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ NAMED_MAX = 20
 
 
 async def key_state(agent: AgentContext) -> KeyState:
-    """Raises `Unreachable`."""
+    """Expiry dates and the progress of any key rotation. Raises `Unreachable`."""
     read = await read_renewal(agent)
     renewal, files = await with_due(agent, read), KeyFiles(agent.config.security)
     progress = await agent.roster.progress() if renewal.change else {}
     waiting = plan.awaited(renewal, {host: said.step if said else 0 for host, said in progress.items()})
     holdups = await asyncio.gather(*(_holdup(agent, host, progress[host]) for host in waiting[:NAMED_MAX]))
-    changing = f"the {renewal.asked[0]} is about to change" if renewal.asked else ""
+    changing = f"the {renewal.asked[0].label} is about to change" if renewal.asked else ""
     if change := renewal.change:
-        changing = f"the {change.kind} changes: {change.step}"
+        changing = f"the {change.kind.label} changes: {change.step}"
     authorities = files.authorities()
     newest = authorities.certificates[authorities.used]
     if change and change.kind is plan.Kind.AUTHORITY:
@@ -52,11 +52,11 @@ async def key_state(agent: AgentContext) -> KeyState:
 
 
 async def _holdup(agent: AgentContext, host: str, progress: Progress | None) -> Holdup | None:
-    """None for a host that is at work on the step."""
+    """Why a host blocks the rotation step; None if it is working normally."""
     with suppress(Unreachable):
         member = await member_of(agent, host)
         if member is None or not member.present:
-            fix = f"start {host} and its agent; if it is gone for good: luc node remove {host}"
+            fix = f"start {host} and its agent; if it is permanently lost: luc node remove {host}"
             return Holdup(host, "it does not answer", fix)
     if progress is None:
         return Holdup(host, "it runs an earlier release", f"install the newest package on {host}")
@@ -64,7 +64,7 @@ async def _holdup(agent: AgentContext, host: str, progress: Progress | None) -> 
 
 
 async def examine_keys(agent: AgentContext) -> list[Finding]:
-    """A warning for each host that holds a change up. Another check reports a registry that is down."""
+    """Warn about each host that blocks a rotation. Another check reports an unreachable registry."""
     try:
         state = await key_state(agent)
     except (LucError, OSError, ValueError):

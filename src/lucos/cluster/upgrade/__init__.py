@@ -1,1 +1,1 @@
-"""`luc upgrade`: the package, the installer on each host, and the order in which hosts take it."""
+"""`luc upgrade`: package checks, the installer on each host, and the rolling upgrade."""

@@ -1,4 +1,4 @@
-"""A host's part in an upgrade: it has apt install the package, reboots, and says how that stands."""
+"""A host's part in an upgrade: installs the package with apt, reboots, and reports its status."""
 
 from __future__ import annotations
 
@@ -31,7 +31,16 @@ from lucos.cluster.upgrade.messages import (
     PackagePiece,
     PlanReboot,
 )
-from lucos.cluster.upgrade.package import FILE, FOLDER, LOG, NAME, UNIT, last_lines, misfit, read_package
+from lucos.cluster.upgrade.package import (
+    FILE,
+    FOLDER,
+    LOG,
+    NAME,
+    UNIT,
+    incompatibility,
+    last_lines,
+    read_package,
+)
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import InputError, LucError, OperationFailed, Refused
 from lucos.common.jsonlines import Failure
@@ -51,9 +60,9 @@ _PACKAGED = "/opt/luc"
 
 
 class _Reboot(msgspec.Struct, frozen=True):
-    """The reboot for a `version`. It was ordered in the `boot`, and is `done` once the host is healthy.
+    """The state of the reboot for a `version`. `boot` is the boot id at the time of the request.
 
-    That may take a later version, which then ends the drain.
+    `done` is set once the host is healthy. That may take a later version, which then undrains the host.
     """
 
     version: str = ""
@@ -64,12 +73,12 @@ class _Reboot(msgspec.Struct, frozen=True):
 
 
 def is_packaged() -> bool:
-    """Whether this agent is the package's service. One of a lab must never upgrade or reboot its machine."""
+    """Whether this agent runs as the package's service. A lab agent must never upgrade or reboot a host."""
     return Path(lucos.__file__).is_relative_to(_PACKAGED) and UNIT_VARIABLE in os.environ
 
 
 class Installer:
-    """`receive` is the port `INSTALLER`. It works from `start` until `close`."""
+    """Serves the port `INSTALLER`, from `start` until `close`."""
 
     def __init__(self, agent: AgentContext) -> None:
         self._agent = agent
@@ -144,7 +153,7 @@ class Installer:
     def _needed(self) -> str:
         config, node = self._agent.config, self._agent.node
         if config.images.offer and not shares_images(config):
-            return f"{node} keeps the images of this LUC"
+            return f"{node} keeps the images of this cluster"
         state = health(config, ASK_S / 2)
         voters = [member for member in state.members if not member.learning]
         others = [member for member in voters if member.host != node and not member.error]
@@ -171,7 +180,7 @@ class Installer:
         if sent.sha256 != sha256:
             raise InputError(f"{node} has got another package than was checked", hint="send it again")
         installed, architecture = _installed()
-        if why := misfit(sent, node, architecture, lucos.__version__, installed):
+        if why := incompatibility(sent, node, architecture, lucos.__version__, installed):
             raise Refused(why)
         package.run("systemctl", "reset-failed", UNIT)
         if (begun := package.run(*package.install_command(self._folder))).returncode:
@@ -183,7 +192,7 @@ class Installer:
         node, planned = self._agent.node, self._read_reboot()
         snapshot = await self._agent.runtime.ask(HOST, TakeSnapshot, ASK_S)
         assert isinstance(snapshot, Snapshot)
-        # After an interruption the drain is that of the upgrade.
+        # A drain left by an interrupted upgrade must be undone too.
         undrain = not snapshot.node.draining or (planned.undrain and not planned.done)
         planned = _Reboot(lucos.__version__, undrain)
         self._write_reboot(planned)
@@ -197,7 +206,10 @@ class Installer:
             raise OperationFailed(f"{node} does not reboot: {last_lines(asked.stderr)}")
 
     async def finish_reboot(self) -> None:
-        """The host does this itself, as `luc upgrade` ends with the reboot of the host that it runs on."""
+        """After an upgrade reboot, wait until this host is healthy, then undo the upgrade's drain.
+
+        The host does this itself, because `luc upgrade` exits when its own host reboots.
+        """
         reboot, wait_s = self._read_reboot(), RETRY_S
         while reboot.boot not in ("", boot_id()) and not reboot.done:
             await asyncio.sleep(wait_s)
@@ -229,7 +241,10 @@ class Installer:
     # --- Older hosts ------------------------------------------------------------------------------------
 
     async def _follow_older_hosts(self) -> None:
-        """Collections begin minutes after a disk service, and after each freed disk: that is time enough."""
+        """Block garbage collection while any host runs an earlier release.
+
+        Polling is fast enough: collection starts minutes after a disk service starts or a disk is freed.
+        """
         noted, older, seen = False, True, list[str]()
         while True:
             await asyncio.sleep(OLDER_HOSTS_S if noted else RETRY_S)

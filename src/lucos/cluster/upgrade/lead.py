@@ -1,4 +1,4 @@
-"""Lets one upgrade run at a time. Two could take two hosts away at once."""
+"""Allows one upgrade at a time. Two could take two hosts down at once."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ LEAD_S = 60.0
 
 @contextmanager
 def leading(socket: str) -> Iterator[None]:
-    """Raises `Refused` while another upgrade runs, on this host or another."""
+    """Hold the upgrade lock. Raises `Refused` while another upgrade runs on any host."""
     client, over = Client(socket), threading.Event()
 
     def renew() -> None:
         while not over.wait(LEAD_S / 6):
-            with suppress(LucError):  # this host's agent starts again
+            with suppress(LucError):  # the local agent is restarting
                 client.call(requests.LeadUpgrade(LEAD_S))
 
     client.call(requests.Ping())

@@ -25,7 +25,7 @@ class BeginInstall(Message, frozen=True):
 
 
 class PlanReboot(Message, frozen=True):
-    """As the request `RebootHost`."""
+    """Prepare or start an upgrade reboot; see the request `RebootHost`."""
 
     call_id: int
     now: bool = False
@@ -33,7 +33,7 @@ class PlanReboot(Message, frozen=True):
 
 
 class InstallerState(Message, frozen=True):
-    """`release` answers `AskInstaller` alone."""
+    """The installer's reply. `release` is set only in reply to `AskInstaller`."""
 
     call_id: int
     release: HostRelease | None = None

@@ -28,7 +28,7 @@ class Package(NamedTuple):
 
 
 def read_package(path: Path) -> Package:
-    """Raises `InputError` unless the file is a whole package of LUC OS."""
+    """Read a .deb's metadata. Raises `InputError` unless it is an intact package of LUC OS."""
     path = path.absolute()
     try:
         with path.open("rb") as file:
@@ -50,7 +50,7 @@ def read_package(path: Path) -> Package:
 
 
 def latest_package(paths: Iterable[Path]) -> Package:
-    """`./luc_*.deb` also names the packages of earlier upgrades."""
+    """The newest of these packages. `./luc_*.deb` may also match those of earlier upgrades."""
     return reduce(lambda a, b: b if _is_later(b.version, a.version) else a, map(read_package, paths))
 
 
@@ -58,7 +58,7 @@ def _is_later(version: str, other: str) -> bool:
     return not run("dpkg", "--compare-versions", version, "gt", other).returncode
 
 
-def misfit(package: Package, node: str, architecture: str, *versions: str) -> str:
+def incompatibility(package: Package, node: str, architecture: str, *versions: str) -> str:
     """Why a host with these versions cannot take the package; "" if it can. Empty values are unknown."""
     if architecture not in ("", package.architecture):
         return f"the package is for {package.architecture}, and {node} is {architecture}"
@@ -69,14 +69,14 @@ def misfit(package: Package, node: str, architecture: str, *versions: str) -> st
 
 
 def install_command(folder: Path, *options: str) -> list[str]:
-    """Installs the package in `folder`. As a unit of its own, apt outlives the agent and any login."""
+    """The command that installs the package in `folder`, as a unit that outlives the agent and any login."""
     apt = (
         "apt-get install --yes --reinstall --no-remove --no-install-recommends "
         "-o DPkg::Lock::Timeout=600 -o Dpkg::Options::=--force-confold"
     )
-    # apt does not go on after a dpkg that was interrupted.
-    mend = "dpkg --configure --pending --force-confold"
-    script = f"cd {shlex.quote(str(folder))} || exit; exec >{LOG} 2>&1; {mend}; {apt} ./{FILE} && rm {FILE}"
+    # apt refuses to run after an interrupted dpkg.
+    repair = "dpkg --configure --pending --force-confold"
+    script = f"cd {shlex.quote(str(folder))} || exit; exec >{LOG} 2>&1; {repair}; {apt} ./{FILE} && rm {FILE}"
     quietly = ("--setenv=DEBIAN_FRONTEND=noninteractive", "--setenv=NEEDRESTART_SUSPEND=1")
     return ["systemd-run", "--quiet", f"--unit={UNIT}", "--nice=10", *quietly, *options, "sh", "-c", script]
 

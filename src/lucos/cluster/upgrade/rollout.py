@@ -1,6 +1,6 @@
-"""Takes one host after the other to a package, and stops at the first that does not come back healthy.
+"""The rolling upgrade: one host at a time, stopping at the first that does not come back healthy.
 
-It keeps no record: the hosts say how far they are. So the same command goes on after an interruption.
+It is stateless, since hosts report their own progress. So the same command resumes after an interruption.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from lucos.api import requests
 from lucos.api.answers import Finding, Status
 from lucos.api.client import Client
 from lucos.api.releases import HostRelease
-from lucos.cluster.upgrade.package import FOLDER, LOG, Package, misfit
+from lucos.cluster.upgrade.package import FOLDER, LOG, Package, incompatibility
 from lucos.common.errors import OperationFailed, Refused, Unreachable
 from lucos.common.plain import amount, listed
 from lucos.compat.ssh_upgrade import install_by_ssh
@@ -28,17 +28,17 @@ from lucos.model.vm.redundancy import is_temporary
 T = TypeVar("T")
 
 PIECE_BYTES = 256 * 1024
-"""Orders and leases share the connection, so a piece must be short on a slow link too."""
+"""Upload chunk size. Small, because commands and lease renewals share the connection, also on slow links."""
 POLL_S = 2.0
 ANSWER_S = 120.0
 START_S, INSTALL_S, REBOOT_S = 60.0, 300.0, 1800.0
-"""How long hosts may be unwell: before the first step, after an installation, and after a reboot."""
+"""How long hosts may be unhealthy: before the first step, after an installation, and after a reboot."""
 REPLICAS, BACKUPS = "replicas", "backups"
-_AGAIN = "the same command goes on afterwards"
+_AGAIN = "the same command continues afterwards"
 
 
 class Trouble(NamedTuple):
-    """Why the upgrade cannot go on yet. While work is `under_way`, it waits without a limit."""
+    """Why the upgrade cannot continue yet. With `under_way`, the wait has no timeout."""
 
     text: str
     hint: str = ""
@@ -47,7 +47,7 @@ class Trouble(NamedTuple):
 
 @dataclass
 class Rollout:
-    """`ignore` are checks of `luc doctor` that may fail. `timeout_s` replaces the times that hosts get."""
+    """One rolling upgrade. `ignore` lists doctor checks that may fail. `timeout_s` overrides all waits."""
 
     client: Client
     package: Package
@@ -60,11 +60,11 @@ class Rollout:
     sleep: Callable[[float], None] = time.sleep
 
     def run(self) -> str:
-        """Returns what holds in the end."""
+        """Upgrade all hosts. Returns a summary for the user."""
         here = str(self._call(requests.Ping())["node"])
         self._check(self._call(requests.Releases()))
         self._wait(self._unready, START_S, "no host was changed")
-        # This host comes last: from it, the owner can still mend what a bad package does.
+        # Upgrade this host last, so that the admin can still repair a bad package's damage from here.
         hosts = sorted(self._call(requests.Releases()), key=lambda host: (host.node == here, host.node))
         self._check(hosts)
         names = [host.node for host in hosts]
@@ -85,12 +85,14 @@ class Rollout:
 
     @property
     def _ignored(self) -> tuple[str, ...]:
-        """A backup that is old or has failed says nothing about a host, and the next may take hours."""
+        """The ignored checks. Includes backups: they say nothing about a host, and may take hours to fix."""
         return (*self.ignore, BACKUPS)
 
     def _check(self, hosts: Iterable[HostRelease]) -> None:
         for host in hosts:
-            if why := misfit(self.package, host.node, host.architecture, host.version, host.installed):
+            if why := incompatibility(
+                self.package, host.node, host.architecture, host.version, host.installed
+            ):
                 raise Refused(why, hint="no host was changed")
             if host.obstacle:
                 raise Refused(host.obstacle, hint="no host was changed; upgrade it as it was installed")
@@ -99,7 +101,7 @@ class Rollout:
         for host in hosts:
             if host.needed and not host.rebooted:
                 hint = "leave --reboot out, and type reboot on each host at a time when all VMs can wait"
-                raise Refused(f"{host.node} cannot reboot unnoticed: {host.needed}", hint=hint)
+                raise Refused(f"{host.node} cannot reboot without downtime: {host.needed}", hint=hint)
 
     def _has_package(self, host: HostRelease) -> bool:
         return host.version == host.installed == self.package.version
@@ -109,14 +111,14 @@ class Rollout:
         running = {row.id for row in self._call(requests.Ps()) if row.state == "running" and not row.trouble}
         began_s = self.now_s()
         work(node)
-        self._wait(partial(self._unwell, node, running), limit_s, f"the upgrade stops at {node}")
+        self._wait(partial(self._unhealthy, node, running), limit_s, f"the upgrade stops at {node}")
         self.say(f"{node}: healthy with luc {self.package.version}, after {self.now_s() - began_s:.0f} s")
 
     # --- What is done to a host ---------------------------------------------------------------------------
 
     def _install(self, node: str) -> None:
         host = self._release(node)
-        if self._has_package(host):  # somebody was quicker
+        if self._has_package(host):  # upgraded meanwhile
             return
         if not host.version:
             raise Unreachable(f"the upgrade stops before {node}, which does not answer", hint=_AGAIN)
@@ -143,7 +145,7 @@ class Rollout:
             stuck = listed((f"{vm} ({why})" for vm, why in report.stuck.items()), 3)
             raise OperationFailed(
                 f"the upgrade stops before {node} reboots: these cannot leave it: {stuck}",
-                hint=f"make room or stop them; {_AGAIN}. Else type luc node undrain {node}",
+                hint=f"free up capacity or stop them; {_AGAIN}. Else type luc node undrain {node}",
             )
         self._wait(partial(self._working, node), START_S, f"the upgrade stops before {node} reboots")
         self.say(f"{node}: rebooting")
@@ -164,13 +166,13 @@ class Rollout:
         return next((_silent(node) for node in names if node not in alive), None)
 
     def _working(self, node: str) -> Trouble | None:
-        """What would fail with the disk service, and may have taken hours."""
+        """A running backup or migration, which a disk service restart would abort, possibly after hours."""
         if BACKUPS not in self.ignore and self._release(node).backup_jobs:
             text = f"{node} works on backups (--ignore {BACKUPS} does not wait for that)"
             return Trouble(text, under_way=True)
         for row in self._call(requests.Ps()):
             if row.migrating_to and node in (row.node, row.migrating_to):
-                return Trouble(f"{row.id} moves to {row.migrating_to}", under_way=True)
+                return Trouble(f"{row.id} migrates to {row.migrating_to}", under_way=True)
         return None
 
     def _busy(self, host: HostRelease) -> Trouble | None:
@@ -183,7 +185,7 @@ class Rollout:
             return Trouble(f"{host.node} {why}", f"luc doctor on {host.node} says more")
         return None
 
-    def _unwell(self, node: str, running: set[str]) -> Trouble | None:
+    def _unhealthy(self, node: str, running: set[str]) -> Trouble | None:
         host = self._release(node)
         if busy := self._busy(host):
             return busy
@@ -194,7 +196,7 @@ class Rollout:
                 hint = f"{FOLDER / LOG} there says more; {_AGAIN}"
                 raise OperationFailed(f"the upgrade stops at {node}: {host.failure}", hint=hint)
             return Trouble(f"{node} runs luc {host.version}", f"journalctl -u luc-agent on {node} says why")
-        # Also those of other hosts, which have images and replicas here.
+        # Check the VMs of all hosts: they may have images and replicas on this one.
         rows = [row for row in self._call(requests.Ps()) if row.id in running]
         if lost := [row.id for row in rows if row.state == "lost"]:
             return Trouble(f"no host reports {listed(lost, 3)}", "luc events says why")
@@ -211,7 +213,7 @@ class Rollout:
             if is_temporary(row.at_risk) and REPLICAS not in self.ignore
         ]
         for row in at_risk:
-            text = f"{row.id} is at risk: {row.at_risk} (--ignore {REPLICAS} does not wait for that)"
+            text = f"{row.id} is degraded: {row.at_risk} (--ignore {REPLICAS} does not wait for that)"
             return Trouble(text, under_way=True)
         return None
 
@@ -219,7 +221,7 @@ class Rollout:
         for found in findings:
             if found.status is Status.ERROR and found.check not in self._ignored:
                 repair = f"to repair, on {found.node}: {found.fix}; " * bool(found.fix)
-                hint = f"{repair}--ignore {found.check} goes on in spite of it"
+                hint = f"{repair}--ignore {found.check} continues in spite of it"
                 return Trouble(f"{found.node} fails the check {found.check}: {found.text}", hint)
         return None
 
@@ -229,7 +231,7 @@ class Rollout:
         while True:
             try:
                 trouble = look()
-            except Unreachable as error:  # this host's own agent starts again
+            except Unreachable as error:  # the local agent is restarting
                 trouble = Trouble(error.message, error.hint)
             if trouble is None:
                 return
@@ -251,5 +253,5 @@ class Rollout:
 
 
 def _silent(node: str) -> Trouble:
-    hint = f"journalctl -u luc-agent on {node} says why; luc node remove {node} if it is gone for good"
+    hint = f"journalctl -u luc-agent on {node} says why; luc node remove {node} if it is permanently lost"
     return Trouble(f"{node} does not answer", hint)

@@ -1,8 +1,8 @@
-"""The alerter of a host. That of one host, the sender, looks at the LUC and tells the receivers.
+"""The alerter actor. It runs on every host, and one host, the sender, evaluates and sends alerts.
 
-It goes on without the registry. Each host saves the receivers, and shows their version as a tag of its
-membership. Who sees another version reads the registry, so a LUC without receivers needs no polling.
-The sender is the first host on the ring that has the tag. It shares its ledger with the next ones, its heirs.
+Alerting works without the registry. Each host saves the receiver list, and gossips its version as a tag. A
+host that sees another version reads the registry, so a cluster without receivers needs no polling. The sender
+is the first tagged host on the ring. It replicates its ledger to the next hosts, the standbys.
 """
 
 from __future__ import annotations
@@ -46,18 +46,18 @@ from lucos.overlay.ring import Ring
 from lucos.resources.records import read_keys, records, value_of
 
 TAG = "alerts"
-HEIRS = 8
+STANDBYS = 8
 ROUND_S = 15.0
 ROUND_PER_OBJECT_S = 0.002
-"""A survey costs the sender time for each host and VM, so a large LUC has fewer."""
-READ_AGAIN_S, ANSWER_S, SURVEY_S = 5.0, 3.0, 12.0
+"""Added to the evaluation interval per host and VM, because each costs the sender time."""
+READ_RETRY_S, ANSWER_S, SURVEY_S = 5.0, 3.0, 12.0
 RETRY_FIRST_S, RETRY_MAX_S = 10.0, 300.0
 ROWS_MAX = 50
-"""In one message."""
+"""Maximum number of alerts in one message."""
 
 
 class _Saved(msgspec.Struct, frozen=True):
-    """`unshared`: the ledger may have what the sender's lacks."""
+    """Persistent state. `unshared`: the local ledger may have entries that the sender lacks."""
 
     version: int = 0
     receivers: tuple[Receiver, ...] = ()
@@ -66,7 +66,7 @@ class _Saved(msgspec.Struct, frozen=True):
 
 
 class Alerter(Actor):
-    """`clock` gives Unix time."""
+    """Evaluates and sends alerts, or stands by to do so. `clock` gives Unix time."""
 
     def __init__(self, world: World, clock: Callable[[], float]) -> None:
         super().__init__(world)
@@ -147,7 +147,7 @@ class Alerter(Actor):
                 await self._read_receivers()
             except RegistryFailed:
                 self._stale = True
-                await self._calls.pause(READ_AGAIN_S)
+                await self._calls.pause(READ_RETRY_S)
         self._reading = False
 
     async def _read_receivers(self) -> None:
@@ -164,9 +164,9 @@ class Alerter(Actor):
     # --- Rounds -----------------------------------------------------------------------------------------
 
     def _line(self) -> list[str]:
-        """The sender and its heirs, as far as this host sees. A host always knows those before it."""
+        """The sender and its standbys in this host's view, which always includes its ring predecessors."""
         ring = Ring([self.world.node, *(node for node, tag in self._tags.items() if tag)])
-        return ring.after(0, HEIRS + 1)
+        return ring.after(0, STANDBYS + 1)
 
     def _watch(self) -> None:
         if self._receivers and not self._watching:
@@ -175,7 +175,7 @@ class Alerter(Actor):
     async def _keep_watching(self) -> None:
         self._watching, objects = True, 0
         while self._receivers:
-            # First, so that a host that has just started has met the others.
+            # Sleep first, so that a newly started host has discovered its peers.
             await self._calls.pause(ROUND_S + objects * ROUND_PER_OBJECT_S)
             objects = 0
             if self._line()[0] != self.world.node:
@@ -187,7 +187,7 @@ class Alerter(Actor):
 
     async def _stand_by(self) -> None:
         self._sends = False
-        self._ledger.look_away()
+        self._ledger.reset_pending()
         self._failing.clear()
         if self._unshared:
             entries = self._saved.entries
@@ -232,14 +232,16 @@ class Alerter(Actor):
 
     async def _share(self) -> None:
         question = partial(ShareLedger, entries=self._saved.entries)
-        heirs = {node: (address(node, ALERTER), question) for node in self._line() if node != self.world.node}
-        answers = await self._calls.replies(heirs, ANSWER_S) if heirs else {}
+        standbys = {
+            node: (address(node, ALERTER), question) for node in self._line() if node != self.world.node
+        }
+        answers = await self._calls.replies(standbys, ANSWER_S) if standbys else {}
         self._merge(tuple(entry for answer in answers.values() if answer for entry in answer.entries))
 
     # --- Delivery ---------------------------------------------------------------------------------------
 
     async def _tell(self, name: str) -> None:
-        """After a failure the heirs try in turn: another site may still reach the receiver."""
+        """Send a receiver its due alerts. On failure the standbys try in turn: another site may reach it."""
         self._telling.add(name)
         failures = 0
         while self._sends and name in self._receivers:
@@ -251,7 +253,7 @@ class Alerter(Actor):
             rows = tuple(entry.row() for entry in owed)
             if not (error := await self._deliver_from(node, name, rows)):
                 self._failing.pop(name, None)
-                self._ledger.note_told(name, owed, self._clock())
+                self._ledger.mark_sent(name, owed, self._clock())
                 self._unshared = True
                 self._merge(())
                 for row in rows:
@@ -267,7 +269,7 @@ class Alerter(Actor):
         self._telling.discard(name)
 
     async def _deliver_from(self, node: str, name: str, rows: tuple[AlertRow, ...]) -> str:
-        """Returns why it has failed, or ""."""
+        """Deliver alerts through the host `node`. Returns an error text, or ""."""
         if node != self.world.node:
             question = partial(SendAlerts, receiver=name, rows=rows)
             sent = await self._calls.reply(address(node, ALERTER), question, DELIVERY_S + 2 * ANSWER_S)
@@ -287,7 +289,7 @@ class Alerter(Actor):
             told = AlertsTold(0)
         elif (first := self._line()[0]) == self.world.node:
             told = AlertsTold(0, first, tuple(self._ledger.rows()), dict(self._failing))
-        else:  # each step leads to an earlier host
+        else:  # cannot loop: each hop goes to an earlier host on the ring
             told = await self._calls.reply(address(first, ALERTER), AskAlerts, ANSWER_S) or AlertsTold(0)
         if request.look and not told.node and (sight := await self._look()):
             told = AlertsTold(0, self.world.node, tuple(Ledger().glance(sight)))

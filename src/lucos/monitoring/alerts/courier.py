@@ -33,12 +33,12 @@ class Courier:
             self._deliver(sender, AlertsSent(message.call_id, error))
 
         def work() -> None:
-            from lucos.monitoring.alerts.delivery import deliver  # HTTP and mail take memory
+            from lucos.monitoring.alerts.delivery import deliver  # lazy, to save memory
 
             error = deliver(message.receiver, self._node, message.rows, self._limit_s)
             with suppress(RuntimeError):  # the agent has ended
                 loop.call_soon_threadsafe(done, error)
 
         self._at_work += 1
-        # Not a thread of the loop's pool: a name server that hangs must hold up nothing else.
+        # Not in the loop's thread pool: a hanging DNS lookup must not block other work.
         threading.Thread(target=work, name="alerts", daemon=True).start()

@@ -1,4 +1,4 @@
-"""Sends one message with alerts by HTTP or SMTP. It blocks. No error repeats a secret."""
+"""Sends one alert message by HTTP or SMTP; blocks. Error texts never contain a secret."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class _Declined(Exception):
 
 
 def deliver(receiver: Receiver, node: str, rows: Sequence[AlertRow], limit_s: float) -> str:
-    """Returns why it has failed, or ""."""
+    """Send one message to a receiver. Returns an error text, or ""."""
     late = threading.Event()
     try:
         with _connection(receiver.server, limit_s, late) as line:
@@ -45,7 +45,7 @@ def deliver(receiver: Receiver, node: str, rows: Sequence[AlertRow], limit_s: fl
 
 @contextmanager
 def _connection(server: tuple[str, int], limit_s: float, late: threading.Event) -> Iterator[socket.socket]:
-    """It is cut after `limit_s` in all. A socket's own timeout begins anew with each byte."""
+    """A connection with a total deadline of `limit_s`. A socket timeout would restart with each byte."""
     opened: list[socket.socket] = []
 
     def cut() -> None:
@@ -76,12 +76,12 @@ def _trust(receiver: Receiver) -> ssl.SSLContext:
 
 
 def _cause(error: Exception, receiver: Receiver) -> str:
-    """A webhook's server may echo the URL, and a mail server the password: their words are left out."""
+    """Describe a delivery error, omitting server text that may echo the webhook URL or the password."""
     match error:
         case _Declined():
             return str(error)
         case ssl.SSLCertVerificationError():
-            return f"its certificate is not trusted ({error.verify_message}); --ca-file names its authority"
+            return f"its certificate is not trusted ({error.verify_message}); --ca-file names its CA"
         case ssl.SSLError():
             return f"TLS failed ({error.reason})"
         case smtplib.SMTPAuthenticationError():
@@ -109,7 +109,7 @@ def _reply(code: int, words: bytes | str, receiver: Receiver) -> str:
 
 
 def _post(line: socket.socket, receiver: Receiver, node: str, rows: Sequence[AlertRow]) -> None:
-    """It follows no redirection, which would take the alerts to a server that nobody chose."""
+    """POST to a webhook. Redirects are not followed: they would send alerts to an unconfigured server."""
     url, (host, port) = urlsplit(receiver.secret), receiver.server
     post = post_for(receiver.secret, node, rows)
     headers = {
@@ -143,7 +143,7 @@ def _letter(mail: Mail, node: str, rows: Sequence[AlertRow]) -> EmailMessage:
 
 
 class _Smtp(smtplib.SMTP):
-    """On a connection that is open already."""
+    """An SMTP client on an already connected socket."""
 
     def __init__(self, line: socket.socket, host: str) -> None:
         self._line, own = line, line.getsockname()[0]
@@ -167,6 +167,6 @@ def _mail(line: socket.socket, receiver: Receiver, mail: Mail, node: str, rows: 
         refused = smtp.send_message(_letter(mail, node, rows), mail.sender or mail.to[0], mail.to)
         with suppress(OSError):
             smtp.quit()
-    # An alert that some have got is not sent again. Only a test fails for one address.
+    # If some recipients got an alert, it is not resent. Only a test fails on a single refused address.
     if refused and not rows:
         raise smtplib.SMTPRecipientsRefused(refused)

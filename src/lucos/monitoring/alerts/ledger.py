@@ -1,4 +1,4 @@
-"""The alerts that have begun, and who was told. Hosts merge their ledgers, so no registry is needed."""
+"""The ledger of fired alerts and sent notifications. Hosts merge their ledgers, so no registry is needed."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from lucos.monitoring.alerts.rules import SOON_S, Alert, Sight, Trouble, trouble
 
 OPEN_MAX = OVER_MAX = 500
 QUIET_S = 60.0
-"""An alert is over when it was not seen for so long. So trouble that comes and goes is one alert."""
+"""An alert resolves once its condition has been absent for this long, so a flapping fault is one alert."""
 KEPT_S, RENEW_S = 7 * 86_400.0, 86_400.0
 
 
 class Entry(msgspec.Struct, frozen=True):
     """The latest alert with one key. Times are Unix times.
 
-    `renewed_s` is daily while it lasts. The copy of a host that was away thus expires before that of its end.
-    `told` and `told_over` name the receivers that know of its beginning and of its end.
+    `renewed_s` is refreshed daily while the alert fires, so an offline host's stale copy expires before the
+    resolved entry does. `told` and `told_over` name the receivers notified of the start and the resolution.
     """
 
     alert: Alert
@@ -40,7 +40,7 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 def merged(one: Entry, other: Entry) -> Entry:
-    """Two that overlap in time are one alert, which two senders have seen."""
+    """Merge two entries of one key. If they overlap in time, two senders saw the same alert."""
     first, second = sorted((one, other), key=lambda entry: (entry.since_s, entry.alert.text))
     if 0.0 < first.over_s < second.since_s:
         return second
@@ -54,7 +54,7 @@ def merged(one: Entry, other: Entry) -> Entry:
 
 
 class Ledger:
-    """`entries` are shared with other hosts. What is pending or fading is known to the sender alone."""
+    """Alert state. `entries` are replicated; only the sender tracks pending and resolving alerts."""
 
     def __init__(self, entries: Iterable[Entry] = ()) -> None:
         self.entries = {entry.alert.key: entry for entry in entries}
@@ -63,7 +63,7 @@ class Ledger:
         self._current: dict[str, Alert] = {}
 
     def rows(self) -> list[AlertRow]:
-        """With today's words for what lasts."""
+        """All alerts, oldest first. Active alerts have their current text."""
         entries = {**self.entries, **self._pending}
         rows = (replace(it, alert=self._current.get(key, it.alert)).row() for key, it in entries.items())
         return sorted(rows, key=lambda row: (row.since_s, row.id))
@@ -78,7 +78,7 @@ class Ledger:
             del kept[key]
         self.entries = kept
 
-    def look_away(self) -> None:
+    def reset_pending(self) -> None:
         self._pending, self._unseen_s, self._current = {}, {}, {}
 
     def judge(self, sight: Sight) -> None:
@@ -88,7 +88,7 @@ class Ledger:
         for key, entry in self.entries.items():
             if entry.over_s:
                 continue
-            if key not in found and not sight.is_blind_to(entry.alert):
+            if key not in found and not sight.lacks_data_for(entry.alert):
                 unseen_s[key] = self._unseen_s.get(key, now_s)
             if now_s - unseen_s.get(key, now_s) >= QUIET_S:
                 self.entries[key] = replace(entry, over_s=max(unseen_s[key], entry.since_s))
@@ -101,17 +101,17 @@ class Ledger:
             since_s = self._pending[key].since_s if key in self._pending else now_s
             if now_s - since_s < hold_s:
                 pending[key] = Entry(alert, since_s)
-            else:  # after the last one, whatever the clocks say
+            else:  # start after the previous alert ended, despite clock skew
                 self.entries[key] = Entry(alert, max(since_s, before.over_s + 1.0 if before else 0.0), now_s)
         self._pending, self._unseen_s = pending, unseen_s
 
     def glance(self, sight: Sight) -> list[AlertRow]:
-        """What is wrong now, where no host has watched for how long."""
+        """The current problems as alerts, ignoring hold times. Used when no host is the sender."""
         found = self._bounded(sight.troubles()).values()
         return [Entry(each.alert, sight.time_s, sight.time_s).row() for each in found]
 
     def _bounded(self, troubles: Iterable[Trouble]) -> dict[str, Trouble]:
-        """Alerts that have begun keep their places. Some are spare for hosts and the registry."""
+        """Cap the number of alerts. Firing alerts stay, and host and registry alerts get extra slots."""
         lasting = {key for key, entry in self.entries.items() if not entry.over_s}
         found: dict[str, Trouble] = {}
         taken, rest = len(lasting), 0
@@ -131,7 +131,7 @@ class Ledger:
         return found
 
     def owed(self, receiver: Receiver) -> list[Entry]:
-        """What it has not been told. Of trouble that is fading, it hears when that is over or back."""
+        """The entries still to send to a receiver. A resolving alert waits until it ends or recurs."""
         entries = (
             entry
             for key, entry in self.entries.items()
@@ -145,7 +145,7 @@ class Ledger:
         )
         return sorted(entries, key=lambda it: (bool(it.over_s), it.alert.kind not in _FIRST, it.alert.key))
 
-    def note_told(self, receiver: str, entries: Iterable[Entry], now_s: float) -> None:
+    def mark_sent(self, receiver: str, entries: Iterable[Entry], now_s: float) -> None:
         name = frozenset([receiver])
         told = (replace(it, told_over=name) if it.over_s else replace(it, told=name) for it in entries)
         self.merge(told, now_s)

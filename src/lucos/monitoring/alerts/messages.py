@@ -17,7 +17,7 @@ class ReadReceivers(Reminder, frozen=True):
 
 
 class ShareLedger(Message, frozen=True):
-    """Answered by `LedgerShared`, with both ledgers merged. With `pass_on`, it is meant for the sender."""
+    """Merge ledgers; `LedgerShared` returns the result. `pass_on`: forward the entries to the sender."""
 
     call_id: int
     entries: tuple[Entry, ...]
@@ -30,7 +30,7 @@ class LedgerShared(Message, frozen=True):
 
 
 class AskAlerts(Message, frozen=True):
-    """To any alerter, which asks the sender; answered by `AlertsTold`.
+    """Ask any alerter for the alerts; it forwards to the sender. Answered by `AlertsTold`.
 
     With `look`, the asked host evaluates the rules itself if no sender answers.
     """
@@ -49,7 +49,7 @@ class AlertsTold(Message, frozen=True):
 
 
 class SendAlerts(Message, frozen=True):
-    """To an alerter: tell the receiver with this name. Answered by `AlertsSent`."""
+    """Ask an alerter to deliver alerts to the named receiver. Answered by `AlertsSent`."""
 
     call_id: int
     receiver: str
@@ -57,7 +57,7 @@ class SendAlerts(Message, frozen=True):
 
 
 class Deliver(Reminder, frozen=True):
-    """To the courier; answered by `AlertsSent` within `DELIVERY_S`. Without `rows` it is a test."""
+    """Ask the courier to send `rows`, or a test if empty. Answered by `AlertsSent` within `DELIVERY_S`."""
 
     call_id: int
     receiver: Receiver

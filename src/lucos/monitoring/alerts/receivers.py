@@ -1,4 +1,4 @@
-"""The receivers of alerts: their one record in the registry, and what makes one valid."""
+"""Alert receivers: their registry record and their validation."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _PORTS = {"starttls": 587, "implicit": 465, "none": 25}
 
 
 class Receiver(msgspec.Struct, frozen=True):
-    """As in `AddReceiver`. It hears of nothing that was over before `added_s`."""
+    """A webhook or mail receiver; see `AddReceiver`. Alerts resolved before `added_s` are not sent."""
 
     name: str
     secret: str = ""
@@ -49,7 +49,7 @@ class Receiver(msgspec.Struct, frozen=True):
         )
 
     def check(self) -> None:
-        """Raises `InputError`, which repeats nothing of the secret."""
+        """Validate the settings. Raises `InputError`, which never quotes the secret."""
         if self.mail:
             _check_mail(self.mail, self.secret)
         else:

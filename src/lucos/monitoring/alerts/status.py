@@ -1,4 +1,4 @@
-"""How alerts stand, for `luc alert` and `luc doctor`."""
+"""Alert status, for `luc alert` and `luc doctor`."""
 
 from __future__ import annotations
 
@@ -10,12 +10,14 @@ from lucos.api.answers import Finding, Status
 from lucos.common.errors import Unreachable
 from lucos.monitoring.alerts.messages import ALERTER, AlertsTold, AskAlerts
 
-ANSWER_S, LOOK_S = 4.0, 40.0
+ANSWER_S, EVALUATE_S = 4.0, 40.0
 
 
 async def ask_sender(agent: AgentContext, *, look: bool = False) -> AlertsTold:
     with suppress(Unreachable):
-        told = await agent.runtime.ask(ALERTER, partial(AskAlerts, look=look), LOOK_S if look else ANSWER_S)
+        told = await agent.runtime.ask(
+            ALERTER, partial(AskAlerts, look=look), EVALUATE_S if look else ANSWER_S
+        )
         assert isinstance(told, AlertsTold)
         return told
     return AlertsTold(0)

@@ -1,4 +1,4 @@
-"""The words of a message with alerts. One without any is a test."""
+"""Formats alert messages. A message without alerts is a test."""
 
 from __future__ import annotations
 

@@ -34,12 +34,12 @@ from lucos.monitoring.doctor.host_pairs import (
     REFUSED,
     CheckedHost,
     Visit,
-    judge_keepers,
     judge_stopped,
     judge_visits,
+    judge_voters,
 )
 from lucos.monitoring.doctor.messages import DOCTOR, Examine, Examined, Knock, Meet, Met, Sight
-from lucos.monitoring.doctor.packets import Ear, Voice
+from lucos.monitoring.doctor.packets import PacketListener, PacketSender
 from lucos.networks.encryption import encrypts, endpoint_of
 from lucos.networks.underlay import MTU_TAG, MTU_USUAL, WIREGUARD_BYTES
 from lucos.overlay import Member
@@ -57,7 +57,7 @@ LENGTHS = (576, 1280, 1400)
 
 
 class Doctor:
-    """`receive` answers the doctors of other hosts, `examine` is for `luc doctor`."""
+    """Runs the checks. `examine` serves `luc doctor`, and `receive` answers other hosts' tests."""
 
     def __init__(self, agent: AgentContext, encryption: KeyExchange | None = None) -> None:
         self._agent = agent
@@ -112,7 +112,7 @@ class Doctor:
         if not config.registry.managed:
             return []
         releases = releases_of(member for member in members if member.present)
-        return judge_keepers(self._agent.node, releases, known(config).members)
+        return judge_voters(self._agent.node, releases, known(config).members)
 
     async def _stopped(self) -> list[str]:
         """The hosts whose agents were stopped but that are still members; none if the registry is down."""
@@ -139,7 +139,7 @@ class Doctor:
         return here + vms + judge_visits(me, about, visits, wrong_clock=wrong_clock)
 
     async def _vms(self) -> list[Finding]:
-        """What the host actor knows. Its conditions replace the checks of their names."""
+        """Findings on this host's conditions and VMs. A condition replaces the check of the same name."""
         node = self._agent.node
         try:
             snapshot = await self._agent.runtime.ask(address(node, HOST), TakeSnapshot, MEET_S)
@@ -169,7 +169,7 @@ class Doctor:
         )
 
     async def _ask_meeting(self, member: Member) -> tuple[Met | None, float]:
-        """The answer, and how much the other clock is behind ours."""
+        """Ask a peer to test its connection to us. Returns its reply, and how far its clock is behind."""
         if not member.present:
             return None, 0.0
         began_s = time.time()
@@ -201,7 +201,7 @@ class Doctor:
         ports = self._ports(member)
         trying = asyncio.gather(*(_try(member.address, port) for port in ports))
         own = self._agent.config.agent.listen if self._agent.config.network.relay else ""
-        with Ear(member.address, own) as ear, Voice(member.address, lengths) as voice:
+        with PacketListener(member.address, own) as ear, PacketSender(member.address, lengths) as voice:
             while not meanwhile.done():
                 voice.speak()
                 self._agent.runtime.deliver(address(member.node, DOCTOR), Knock(), DOCTOR)
@@ -220,7 +220,7 @@ class Doctor:
         return ports
 
     def _packet_bytes(self, member: Member) -> int:
-        """The smaller MTU of the two hosts, less what WireGuard takes."""
+        """The smaller MTU of the two hosts, less the WireGuard overhead."""
         mine = next(m for m in self._agent.members() if m.node == self._agent.node)
         return min(int(m.tags.get(MTU_TAG, MTU_USUAL)) for m in (mine, member)) - self._tunnel_bytes(member)
 

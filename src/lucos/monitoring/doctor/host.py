@@ -43,8 +43,8 @@ def examine_host(file: Path) -> list[Finding]:
         if file.exists():
             found = error(failure.message, failure.hint or f"edit {file}")
         else:
-            fix = "luc init begins a LUC; luc join takes this host into one"
-            found = warning(f"there is no {file}: this host is in no LUC", fix)
+            fix = "luc init creates a cluster; luc join takes this host into one"
+            found = warning(f"there is no {file}: this host is in no cluster", fix)
     else:
         return examine_with(config, file, {"agent": partial(services.check_agent, config, file)})
     usual = AgentConfig(Identity("", ""), hypervisor=HypervisorConfig())
@@ -97,7 +97,7 @@ def _machine_checks(config: AgentConfig) -> dict[str, Check]:
 
 
 def needed_ports(config: AgentConfig) -> list[tuple[str, int]]:
-    """What this host listens on."""
+    """The protocols and ports on which this host listens."""
     me = config.agent
     registry = [REGISTRY_PORT, REGISTRY_PEER_PORT] if config.registry.managed else []
     return [

@@ -21,7 +21,7 @@ from lucos.monitoring.doctor.messages import About
 
 def about_this_host(config: AgentConfig) -> About:
     text = Path("/proc/cpuinfo").read_text()
-    # Before the clock is read. Only libvirt refuses to move VMs between boards with one UUID.
+    # Query libvirt before reading the clock. Only libvirt refuses to migrate between equal SMBIOS UUIDs.
     board = _board(config.hypervisor.uri) if config.hypervisor.driver == LIBVIRT_DRIVER else ""
     return About(
         lucos.__version__,

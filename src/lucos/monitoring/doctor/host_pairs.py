@@ -75,12 +75,12 @@ def judge_visits(
 def judge_stopped(nodes: Iterable[str]) -> list[Finding]:
     """Warn of members whose agents were stopped."""
     text = "it was stopped, or its host is off: other hosts soon start those of its VMs that may be restarted"
-    fix = "systemctl start luc-agent on {0}; luc node remove {0} if it is gone for good"
+    fix = "systemctl start luc-agent on {0}; luc node remove {0} if it is permanently lost"
     return [Finding(node, "agent", Status.WARNING, text, fix.format(node)) for node in nodes]
 
 
-def judge_keepers(node: str, releases: Mapping[str, str], keepers: Collection[str]) -> list[Finding]:
-    """Warn if fewer hosts keep the registry than the LUC has hosts for. `releases` are those of etcd."""
+def judge_voters(node: str, releases: Mapping[str, str], keepers: Collection[str]) -> list[Finding]:
+    """Warn if the cluster has too few voters for its size. `releases` has each host's etcd version."""
     if len(keepers) >= seats_wanted(len(releases)):
         return []
     few = f"the registry is on only {len(keepers)} of {len(releases)} hosts"
@@ -117,7 +117,7 @@ def _silent(me: CheckedHost, visit: Visit) -> Finding:
     other = visit.other
     if visit.here.closed:
         told = ", ".join(f"{port} {why}" for port, why in visit.here.closed.items())
-        fix = f"systemctl restart luc-agent there; luc node remove {other.name} if it is gone for good"
+        fix = f"systemctl restart luc-agent there; luc node remove {other.name} if it is permanently lost"
         return Finding(other.name, "network", Status.ERROR, f"does not answer {me.name}: {told}", fix)
     text = f"{other.name} can be reached and does not answer: maybe it cannot reach {me.name}"
     return Finding(me.name, "network", Status.ERROR, text, _open(other))
@@ -135,7 +135,7 @@ def _open(source: CheckedHost) -> str:
 def _way(
     source: CheckedHost, target: CheckedHost, visit: Visit, closed: dict[str, str], heard: Sight
 ) -> Iterable[Finding]:
-    """One direction: which TCP ports of `target` are `closed`, and what it `heard` from `source`."""
+    """Findings for one direction, from the `closed` TCP ports of `target` and the datagrams it received."""
     blocked = dict(closed)
     if not heard.membership:
         blocked[f"{visit.membership_port}/udp"] = "nothing comes"
@@ -209,12 +209,12 @@ def _processors(me: CheckedHost, everybody: dict[str, About]) -> list[Finding]:
     told = _told(_grouped(everybody, "processor")) or "of unknown kind"
     if len(vendors := _grouped(everybody, "vendor")) < 2:
         return [Finding(me.name, "processors", Status.OK, told)]
-    text = f"VMs that use KVM cannot move between {_told(vendors)}"
+    text = f"VMs that use KVM cannot migrate between {_told(vendors)}"
     return [Finding(me.name, "processors", Status.WARNING, text, "a rule fence(VMS, HOSTS) keeps them apart")]
 
 
 def _boards(everybody: dict[str, About]) -> Iterable[Finding]:
-    """Cheap boards and cloned machines share a UUID, and libvirt takes them for one host."""
+    """Report duplicate SMBIOS UUIDs (cheap boards, cloned machines), which libvirt takes for one host."""
     fix = (
         "sed -i '/^host_uuid *=/d' /etc/libvirt/libvirtd.conf && "
         'echo "host_uuid = \\"$(cat /proc/sys/kernel/random/uuid)\\"" >>/etc/libvirt/libvirtd.conf && '
@@ -223,7 +223,7 @@ def _boards(everybody: dict[str, About]) -> Iterable[Finding]:
     for board, names in _grouped(everybody, "board").items():
         first, *others = sorted(names)
         for name in others:
-            text = f"it has the UUID {board}, as {first} has: libvirt moves no VM between them"
+            text = f"it has the UUID {board}, as {first} has: libvirt migrates no VM between them"
             yield Finding(name, "board", Status.ERROR, text, fix)
 
 

@@ -14,7 +14,7 @@ DOCTOR = "doctor"
 class About(msgspec.Struct, frozen=True):
     """An agent's report on its host. `registry` is the registry's id, `board` the host's UUID in libvirt.
 
-    Both are "" if unknown. `policy` is the administrator's own with its version; "" if none is in use.
+    Both are "" if unknown. `policy` is the custom scheduling policy with its version; "" if none is in use.
     """
 
     version: str

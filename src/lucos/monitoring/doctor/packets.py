@@ -26,10 +26,11 @@ def _family(address: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in address else socket.AF_INET
 
 
-class Ear:
-    """Receives packets from `address`, in a `with`. `longest_bytes` is -1 without permission to listen.
+class PacketListener:
+    """A context manager that receives test packets from `address`.
 
-    `own` is the address that they come to, if the route to `address` does not tell.
+    `longest_bytes` is -1 without permission to listen. `own` is the local address to bind, if the route to
+    `address` does not determine it.
     """
 
     def __init__(self, address: str, own: str = "") -> None:
@@ -38,7 +39,7 @@ class Ear:
         self._socket: socket.socket | None = None
         self.longest_bytes = -1
 
-    def __enter__(self) -> Ear:
+    def __enter__(self) -> PacketListener:
         with suppress(OSError):
             self._socket = socket.socket(self._family, socket.SOCK_RAW, socket.IPPROTO_UDP)
             self._socket.setblocking(False)
@@ -65,7 +66,7 @@ class Ear:
                 self.longest_bytes = max(self.longest_bytes, whole)
 
 
-class Voice:
+class PacketSender:
     """Sends packets of these lengths, headers included, to `address`; use it in a `with`."""
 
     def __init__(self, address: str, lengths: tuple[int, ...]) -> None:
@@ -77,7 +78,7 @@ class Voice:
         self._socket.setblocking(False)
         self._socket.setsockopt(*_NEVER_CUT[family])
 
-    def __enter__(self) -> Voice:
+    def __enter__(self) -> PacketSender:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -1,4 +1,4 @@
-"""Measures the host for its conditions. Each probe has a thread, so a drive that hangs stops no other."""
+"""Health probes for host conditions. Each has its own thread, so a hung drive blocks no other probe."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def measure_drives(config: AgentConfig) -> tuple[Space, ...]:
 
 
 def find_unwritable(config: AgentConfig) -> tuple[Unwritable, ...]:
-    """Try to make a file. The flags of a mount do not show that ext4 has stopped writing after an error."""
+    """Find unwritable folders by creating a file. Mount flags do not show that ext4 has stopped writing."""
     folders = {Path(config.agent.state_dir): True, disks_dir(config): True}
     folders.setdefault(Path(config.security.ca).parent, False)
     found = []
@@ -76,7 +76,7 @@ def measure_memory() -> Memory:
 
 
 def time_flush(config: AgentConfig) -> Flush | None:
-    """Write as etcd does, where it does. None on a host that does not keep the registry."""
+    """Time a write and fdatasync in etcd's data folder. None on a host without an etcd member."""
     if not (config.registry.managed and keeps(config)):
         return None
     folder, began_s = service(config).data, time.monotonic()
@@ -88,7 +88,7 @@ def time_flush(config: AgentConfig) -> Flush | None:
 
 
 def count_link_losses(own: list[str]) -> dict[str, int]:
-    """Of all network cards, which may lie under a bond or a bridge, and of the `own` devices."""
+    """Carrier losses of all physical NICs, also under a bond or bridge, and of the devices `own`."""
     found = {}
     for index, name in socket.if_nameindex():
         device = _NET / name
@@ -120,7 +120,7 @@ class Probe(Generic[T]):
 
     @property
     def waited_s(self) -> float:
-        """For how long the present try has not returned."""
+        """How long the current measurement has been running; 0 if none is."""
         began_s = self._began_s
         return 0.0 if began_s is None else time.monotonic() - began_s
 
@@ -148,7 +148,7 @@ async def keep_probing(
     members: Callable[[], list[Member]],
     tell: Callable[[Probed], None],
 ) -> None:
-    """Each `PROBE_S`, `tell` what the probes have found by then."""
+    """Run the probes every `PROBE_S`, and pass their latest results to `tell`."""
     own = [link["ifname"] for link in await asyncio.to_thread(links_with, config.agent.listen)]
     drives = Probe[tuple[Space, ...]](partial(measure_drives, config), ())
     writes = Probe[tuple[Unwritable, ...]](partial(find_unwritable, config), ())

@@ -1,4 +1,4 @@
-"""Measures what this host knows about lost redundancy. `queries.data_at_risk` joins the hosts' reports."""
+"""Measures lost redundancy as seen from this host. `monitoring.data_at_risk` merges the hosts' reports."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 class RedundancyProbe:
-    """`measure` blocks. The event loop keeps `members` up to date."""
+    """Probes registry and image store redundancy. `measure` blocks; the event loop updates `members`."""
 
     def __init__(self, config: AgentConfig) -> None:
         self.members: Collection[Member] = ()
@@ -52,7 +52,7 @@ class RedundancyProbe:
             return None
 
     def _measure_registry(self) -> tuple[Degradation, ...]:
-        """Without a quorum, another alert says so."""
+        """Problems of a registry that still has quorum. Another alert covers the loss of quorum."""
         config = self._config
         if not (keeps(config) if config.registry.managed else config.registry.etcd):
             return ()

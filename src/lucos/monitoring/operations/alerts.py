@@ -86,7 +86,7 @@ async def add_receiver(context: Context, request: requests.AddReceiver) -> Recei
     def add(known: ByName) -> None:
         known[receiver.name] = replace(receiver, added_s=known.get(receiver.name, receiver).added_s)
         if len(known) > RECEIVERS_MAX:
-            raise Refused(f"a LUC has at most {RECEIVERS_MAX} receivers", hint="luc alert rm removes one")
+            raise Refused(f"a cluster has at most {RECEIVERS_MAX} receivers", hint="luc alert rm removes one")
 
     await _change(context, add, receiver.name, f"gets alerts at {receiver.row().where}")
     return receiver.row()

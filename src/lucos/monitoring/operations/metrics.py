@@ -21,13 +21,13 @@ from lucos.overlay.ring import Ring
 from lucos.resources.host.snapshots import AskLastSample, LastSample
 from lucos.resources.messages import HOST
 
-# Together they stay below the 10 s that Prometheus waits.
+# The sum stays below Prometheus's scrape timeout of 10 s.
 SAMPLE_S, RECORDS_S = 3.0, 5.0
 
 
 @operation(requests.Metrics, needs=Permission.LOOK)
 async def metrics(context: Context, _: requests.Metrics) -> str:
-    """The first host on the ring adds what the registry says, so that it is there once."""
+    """This host's metrics. Only the first host on the ring adds cluster-wide series, to avoid duplicates."""
     agent = context.agent
     sample = await agent.runtime.ask(HOST, AskLastSample, SAMPLE_S)
     assert isinstance(sample, LastSample)
@@ -47,7 +47,7 @@ async def _of_registry(agent: AgentContext) -> list[Series]:
 
 @operation(requests.ScrapeTargets, needs=Permission.LOOK)
 async def scrape_targets(context: Context, request: requests.ScrapeTargets) -> list[ScrapeTarget]:
-    """Without the registry it fails, and Prometheus keeps the list that it has."""
+    """List all hosts for service discovery. Fails without the registry, so Prometheus keeps its list."""
     present = {member.node: member.address for member in context.agent.members() if member.present}
     hosts = await context.agent.roster.addresses() | present
     return [ScrapeTarget((at_port(hosts[name], request.port),), {"instance": name}) for name in sorted(hosts)]

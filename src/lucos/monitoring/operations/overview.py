@@ -1,4 +1,4 @@
-"""Operations that give the page its data."""
+"""Operations that supply the web UI with data."""
 
 from __future__ import annotations
 

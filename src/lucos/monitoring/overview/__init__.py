@@ -1,1 +1,1 @@
-"""The data of the page: one survey for all who look, and the history of loads."""
+"""Data for the web UI: one cluster survey shared by all clients, and the load history."""

@@ -1,4 +1,4 @@
-"""Answers the page's requests from the last survey."""
+"""Answers the web UI's requests from the latest survey."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ HISTORIES_MAX = 128
 
 
 class Answers:
-    """With an `owner`, they tell only of that one's VMs."""
+    """Answers for one caller. With an `owner`, they cover only that owner's VMs."""
 
     def __init__(self, watcher: Watcher, owner: Owner | None, *, simulated: bool) -> None:
         self._watcher, self._owner, self._simulated = watcher, owner, simulated
@@ -72,13 +72,13 @@ class Answers:
         return HostRows(len(rows), first, rows[first : first + request.count], picture.began_s is not None)
 
     async def loads(self, request: requests.LoadHistory) -> tuple[LoadSeries, list[str]]:
-        """The series, and the hosts whose part it lacks."""
+        """The load history, and the hosts whose data is missing from it."""
         if request.vm and request.node:
             raise InputError("a history is that of a VM or of a host", hint="give either vm or node")
         if self._owner is not None and not request.vm:
             raise Forbidden(f"{self._owner.name} sees only the loads of own VMs", hint="give vm")
         watcher, picture = self._watcher, await self._watcher.look()
-        # Each host has a sample in the last step by then, so a sum does not dip at its end.
+        # End early enough that every host has a sample in the last step. Otherwise a sum would dip there.
         span, until_s = SPANS[request.span], time.time() - SAMPLE_S - 1.0
         hosts = self._holders(picture, request)
         if len(hosts) > HISTORIES_MAX:
@@ -93,7 +93,7 @@ class Answers:
         return series_of(parts, span, until_s, sum), [host for host in hosts if not told.get(host)]
 
     def _holders(self, picture: Picture, request: requests.LoadHistory) -> list[str]:
-        """Each host keeps the part of a VM's history that it has seen."""
+        """The hosts to ask for a history. Each stores a VM's history for the time that the VM ran there."""
         census = picture.census
         if picture.began_s is None or not (request.vm or request.node):
             return list(census.hosts)

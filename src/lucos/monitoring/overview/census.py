@@ -1,4 +1,4 @@
-"""The rows of all VMs and hosts after a survey, with what the one before knew of hosts that are silent."""
+"""The rows of all VMs and hosts after a survey. Unresponsive hosts keep data from the previous survey."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ SILENT, UNKNOWN, LOST = "silent", "unknown", "lost"
 
 @dataclass(frozen=True)
 class Owner:
-    """`names` are those of its account. A namesake's VE bears its name, too."""
+    """An owner, with the object `names` in its account. `name` alone could match another user's VEs."""
 
     name: str
     names: Mapping[str, float] = field(hash=False)
 
     def has(self, row: VmRow | None, time_s: float = math.inf) -> bool:
-        """Whether the VM is the owner's, and was at that time."""
+        """Whether the VM belongs to this owner, and already did at `time_s`."""
         if row is None or row.owner != self.name:
             return False
         return row.ve in self.names and self.names[row.ve] <= time_s
@@ -37,10 +37,10 @@ class Owner:
 
 @dataclass(frozen=True)
 class Census:
-    """Rows are in the order of their names. `error` is the registry's.
+    """All VM and host rows, sorted by name. `error` is the registry's error, if any.
 
-    `missed` hosts did not answer this survey. `ves` are those on record. VMs move away from the `sources`.
-    `subjects` says under which name hosts keep the history of each VM.
+    `missed` hosts did not answer this survey. `ves` are the registered VEs. `sources` are the source hosts of
+    migrations. `subjects` has each VM's key in the load history.
     """
 
     vms: dict[str, VmRow] = field(default_factory=dict)
@@ -57,7 +57,7 @@ class Census:
 
 
 def census_of(survey: Surveyed, before: Census, backups: Mapping[str, str], *, gaps: bool = False) -> Census:
-    """With `gaps`, the survey has not reached some hosts, and lacks their names."""
+    """Build a census from a survey. `gaps`: the survey missed some hosts, and lacks even their names."""
     hosts = {row.name: row for row in node_rows(survey, ())}
     if gaps:
         hosts = dict(sorted((before.hosts | hosts).items()))
@@ -89,7 +89,7 @@ def _with_unseen(
     silent = {name: None for name, row in hosts.items() if row.status == SILENT or name in late}
     anywhere = f"no answer from {listed(list(silent), 3)}, where it may run" if silent else ""
     unseen = [row for row in vms.values() if row.state == LOST]
-    # The VMs of jobs are on no record.
+    # The VMs of batch jobs have no VE record.
     unseen += [r for r in before.vms.values() if r.node in silent and not (r.id in vms or r.ve in before.ves)]
     for row in unseen:
         last = before.vms.get(row.id)

@@ -1,4 +1,4 @@
-"""Loads over time, in rings of fixed size."""
+"""Load history in ring buffers of fixed size."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ RINGS_BYTES = sum(span.steps for span in SPANS.values()) * _SLOT.size
 
 
 class History:
-    """When it is full, the subject that has had no sample for longest makes room."""
+    """Ring buffers per VM or host. When full, it evicts the least recently updated subject."""
 
     def __init__(self, rings: dict[str, bytearray] | None = None) -> None:
         self.rings = {name: each for name, each in (rings or {}).items() if len(each) == RINGS_BYTES}
@@ -79,7 +79,7 @@ class History:
 
 
 def subject_of(vm: VmSpec) -> str:
-    """A later VM of the same name has another UUID."""
+    """A VM's history key. The UUID distinguishes it from a later VM of the same name."""
     return f"{vm.id} {vm.uuid}"
 
 
@@ -97,7 +97,7 @@ def load_of(hosts: Sequence[Snapshot]) -> Load:
 def series_of(
     parts: Iterable[Steps], span: Span, until_s: float, combine: Callable[[Sequence[float]], float]
 ) -> LoadSeries:
-    """One series from what several hosts have of it."""
+    """Combine the partial histories from several hosts into one series."""
     parts = [part for part in parts if len(part) == span.steps]
     width = len(Load._fields)
     steps = [[part[i] for part in parts if len(part[i]) == width] for i in range(span.steps)]

@@ -1,4 +1,4 @@
-"""Migrations with their reasons, and restarts of lost VMs, from the events of hosts."""
+"""Derives live migrations, their reasons, and failovers from the hosts' events."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Moves:
         self.ended: list[MoveRow] = []
 
     def shown(self, census: Census, owner: Owner | None) -> list[MoveRow]:
-        moving = [row for row in self._moving.values() if _goes_on(row, census)]
+        moving = [row for row in self._moving.values() if _in_progress(row, census)]
         rows = [*sorted(moving, key=lambda row: -row.began_s), *self.ended]
         if owner is not None:
             # A reason may name the VMs and rules of others.
@@ -39,7 +39,7 @@ class Moves:
         return rows[:MOVES_SHOWN]
 
     async def follow(self, census: Census) -> None:
-        """Of many hosts, it asks those that VMs leave."""
+        """Fetch new events from a limited number of hosts, migration sources first."""
         likely = dict.fromkeys((*(row.source for row in self._moving.values()), *census.sources))
         hosts = list(filter(census.answers, likely | dict.fromkeys(census.hosts)))[: 2 * HOSTS_SHOWN]
         self._read_s = {host: read_s for host, read_s in self._read_s.items() if host in census.hosts}
@@ -50,8 +50,8 @@ class Moves:
             if told and (own := [event for event in told.events if event.node == host]):
                 self._read_s[host] = own[-1].time_s
                 self._take(own)
-        # The end of a move is in no log if its host has died.
-        over = {row for row in earlier if not _goes_on(row, census)}
+        # If the source host died, no event records the migration's end.
+        over = {row for row in earlier if not _in_progress(row, census)}
         self._moving = dict([each for each in self._moving.items() if each[1] not in over][-KEPT:])
         self.ended = sorted(set(self.ended), key=lambda row: (-row.ended_s, row.vm))[:KEPT]
         await self._ask_progress(census)
@@ -84,6 +84,6 @@ class Moves:
                 self._moving[vm, rows[vm].source] = replace(rows[vm], detail=detail)
 
 
-def _goes_on(move: MoveRow, census: Census) -> bool:
+def _in_progress(move: MoveRow, census: Census) -> bool:
     row = census.vms.get(move.vm)
     return row is not None and (row.node, row.migrating_to) == (move.source, move.destination)

@@ -30,7 +30,7 @@ class Questions:
     async def replies(
         self, questions: Mapping[str, tuple[str, Callable[[int], Message]]], timeout_s: float
     ) -> dict[str, Any]:
-        """As `Calls.replies`."""
+        """Send the requests concurrently, like `Calls.replies`. A missing reply is None."""
         answers: dict[str, Any] = dict.fromkeys(questions)
         waiting = iter(questions.items())
 
@@ -45,7 +45,7 @@ class Questions:
         return answers
 
     async def survey(self, in_thread: Callable[[Callable[[], Any]], Awaitable[Any]]) -> Found:
-        """The surveyor unpacks the snapshots of all hosts in one step, so its steps run in a thread."""
+        """Survey all hosts. The steps run in a thread, because one of them decodes all snapshots."""
         world = types.SimpleNamespace(node=self.node, now_s=asyncio.get_running_loop().time)
         surveyor = Surveyor(world, types.SimpleNamespace(replies=_handed_out))  # type: ignore[arg-type]
         surveyor.members = {member.node: member for member in self._agent.members()}

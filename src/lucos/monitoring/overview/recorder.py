@@ -22,7 +22,7 @@ SAMPLE_S, SAVE_S, LAST_SAVE_S = 5.0, 600.0, 2.0
 
 
 class Recorder:
-    """Port `loads`."""
+    """Samples the load, and serves its history on the port `loads`."""
 
     def __init__(self, agent: AgentContext, file: Path) -> None:
         self._agent, self._file = agent, file
@@ -53,7 +53,7 @@ class Recorder:
 
     def _save(self) -> None:
         fresh = self._file.with_suffix(".new")
-        with suppress(OSError):  # a full drive is a condition of the host
+        with suppress(OSError):  # a full drive is reported as a host condition
             try:
                 fresh.write_bytes(msgspec.msgpack.encode(self._history.rings))
                 fresh.replace(self._file)

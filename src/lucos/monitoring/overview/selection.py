@@ -17,7 +17,7 @@ _DOWN = {SILENT: "does not answer", Status.DEAD: "is dead", Status.LEFT: "its ag
 
 
 def natural(name: str) -> str:
-    """A key by which h2 comes before h10."""
+    """A natural sort key: h2 comes before h10."""
     return _NUMBER.sub(lambda number: number[0].zfill(8), name.lower())
 
 
@@ -58,7 +58,7 @@ def search_text(row: VmRow) -> str:
 
 
 def select_vms(rows: list[VmRow], texts: list[str], hosts: Iterable[NodeRow], asked: VmWindow) -> list[VmRow]:
-    """`rows` are in the order of their names, and each has its `search_text` in `texts`."""
+    """Filter and sort VM rows. `rows` must be sorted by name, with each `search_text` in `texts`."""
     found: Iterable[int] = range(len(rows))
     for word in set(asked.search.lower().split()):
         found = [i for i in found if word in texts[i]]
@@ -82,7 +82,7 @@ def select_vms(rows: list[VmRow], texts: list[str], hosts: Iterable[NodeRow], as
 
 
 def select_hosts(rows: list[NodeRow], asked: HostWindow) -> list[NodeRow]:
-    """`rows` are in the order of their names."""
+    """Filter and sort host rows. `rows` must be sorted by name."""
     rows = [row for row in rows if asked.site in ("", row.site)]
     for word in set(asked.search.lower().split()):
         rows = [row for row in rows if word in f"{row.name} {row.site} {row.address}".lower()]

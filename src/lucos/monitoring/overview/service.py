@@ -1,4 +1,4 @@
-"""The agent's handle on this folder. It imports the rest only once that is needed."""
+"""The agent's entry point to this package. It imports the other modules lazily."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class OverviewService:
         return Answers(self._watcher, Owner(owner, names) if owner else None, simulated=self._simulated)
 
     def record_while(self, wanted: Callable[[], bool]) -> None:
-        """Call it now and then."""
+        """Start recording the load history once `wanted()` is true. Call periodically."""
         if self._recording is None and wanted():
             from lucos.monitoring.overview.recorder import Recorder
 

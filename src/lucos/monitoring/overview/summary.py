@@ -1,4 +1,4 @@
-"""Sums a census up, for all who may see everything or for one owner."""
+"""Summarises a census, for the whole cluster or for one owner."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from lucos.monitoring.overview.selection import (
 
 
 class Summary:
-    """With an `owner` it has only that one's VMs, and no hosts."""
+    """Totals and groups of a census. With an `owner`, it has only that owner's VMs, and no hosts."""
 
     def __init__(self, census: Census, owner: Owner | None = None) -> None:
         mine = (row for row in census.vms.values() if owner is None or owner.has(row))
@@ -74,7 +74,7 @@ class Summary:
 
 
 def _chosen(sites: list[list[NodeRow]]) -> list[NodeRow]:
-    """The sites take turns, and each gives its worst hosts first."""
+    """Choose the hosts to display: round robin over the sites, the least healthy hosts first."""
     ranked = (sorted(hosts, key=lambda row: (not is_down(row), not host_trouble(row))) for hosts in sites)
     many = sum(map(len, sites)) > overview.HOSTS_SHOWN
     chosen = islice(

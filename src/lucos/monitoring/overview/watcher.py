@@ -1,6 +1,6 @@
-"""Surveys the LUC again and again while somebody looks. All callers get answers from the last survey.
+"""Polls the cluster while the web UI is in use. All callers get answers from the latest survey.
 
-What grows with the LUC runs in threads, as the host's leases depend on the event loop.
+Work that grows with the cluster runs in threads, because lease renewals depend on the event loop.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ PERIOD_S, BACKUPS_S, IDLE_S = 1.0, 15.0, 30.0
 WAIT_S = 0.8
 """The longest that a caller waits for a survey."""
 FIRST_RECORDS_S, RECORDS_S = 0.7, 0.3
-"""The longest that a survey waits for the registry. After the death of a host that may hold an election."""
+"""The longest that a survey waits for the registry, which may be electing a leader after a host failure."""
 REST, HURRIED_REST = 8, 1
 """The pause after a survey, in multiples of the CPU time that it took."""
 RESULTS_KEPT = 32
@@ -52,7 +52,7 @@ ready(VirtualEnvironment)
 
 @dataclass(frozen=True)
 class Picture:
-    """`began_s` is on the loop's clock; None before the first survey. `results` are derived from it."""
+    """One survey's result. `began_s` is loop time, None before the first; `results` caches derived data."""
 
     census: Census = field(default_factory=Census)
     summary: Summary = field(default_factory=lambda: Summary(Census()))
@@ -70,7 +70,7 @@ class _Records:
 
 
 class Watcher:
-    """`history` has the load of the LUC, as surveys found it."""
+    """Runs the surveys. `history` has the total cluster load that they measured."""
 
     def __init__(self, agent: AgentContext) -> None:
         self._agent = agent
@@ -78,7 +78,7 @@ class Watcher:
         self.moves = Moves(self.questions)
         self.history = History()
         self._picture, self._records = Picture(), _Records()
-        # Not the loop's own threads: those may all wait for the disks of a dead host.
+        # Not the loop's thread pool, whose threads may all be blocked on the disks of a dead host.
         self._threads = ThreadPoolExecutor(3, "overview")
         self._deriving = asyncio.Lock()
         self._hurry, self._surveyed = asyncio.Event(), asyncio.Condition()
@@ -107,7 +107,7 @@ class Watcher:
         return self._picture
 
     async def derived(self, picture: Picture, key: Hashable, derive: Callable[[], T]) -> T:
-        """Scrolling asks for the same selection many times."""
+        """Compute `derive` once per survey and `key`. Scrolling repeats the same selection many times."""
         results = picture.results
         if key not in results:
             async with self._deriving:
@@ -137,17 +137,17 @@ class Watcher:
                 reading.cancel()
                 backups.cancel()
         except Exception:
-            log.exception("the survey for the page failed")
+            log.exception("the survey for the web UI failed")
         self._picture, self._records, self.moves = Picture(), _Records(), Moves(self.questions)
 
     async def _survey(self, reading: asyncio.Task[None]) -> float:
-        """Returns the CPU time that it took."""
+        """Run one survey and publish the result. Returns the CPU time used."""
         self._hurry.clear()
         began_s, first = self.questions.now_s(), self._picture.began_s is None
         found = await self.questions.survey(self._in_thread)
         until_s = began_s + (FIRST_RECORDS_S if first else RECORDS_S)
         await asyncio.wait([reading], timeout=max(0.0, until_s - self.questions.now_s()))
-        picture, load, cpu_s = await self._in_thread(partial(self._develop, found, began_s))
+        picture, load, cpu_s = await self._in_thread(partial(self._build_picture, found, began_s))
         self.history.add(OF_HOST, time.time(), load)
         await self.moves.follow(picture.census)
         async with self._surveyed:
@@ -155,7 +155,7 @@ class Watcher:
             self._surveyed.notify_all()
         return cpu_s
 
-    def _develop(self, found: Found, began_s: float) -> tuple[Picture, Load, float]:
+    def _build_picture(self, found: Found, began_s: float) -> tuple[Picture, Load, float]:
         cpu_s, records, members = time.thread_time(), self._records, tuple(found.members.values())
         if not found.gaps:
             members += forgotten(records.names, found.members)
@@ -168,12 +168,12 @@ class Watcher:
         )
         census = census_of(survey, self._picture.census, records.backups, gaps=bool(found.gaps))
         picture, load = Picture(census, Summary(census), began_s), load_of([*survey.snapshots.values()])
-        while found.snapshots:  # to free all at once would hold the interpreter's lock
+        while found.snapshots:  # freeing all at once would hold the GIL for long
             survey.snapshots.pop(found.snapshots.popitem()[0])
         return picture, load, time.thread_time() - cpu_s
 
     async def _read_records(self) -> None:
-        """Without the registry the last ones stay."""
+        """Refresh the cached registry records. Keeps the old ones if the registry is unreachable."""
         asked = {prefix: (REGISTRY, partial(RegistryGet, prefix=prefix)) for prefix in (PREFIX, HOSTS, NAMES)}
         replies, records = await self.questions.replies(asked, TIMEOUT_S), self._records
         ves, records.error = await self._in_thread(lambda: decode(replies[PREFIX]))

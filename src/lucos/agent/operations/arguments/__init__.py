@@ -1,1 +1,1 @@
-"""Resolves and checks what a request brings: names, selections and VE files."""
+"""Resolves and validates request arguments: names, tag selections and VE files."""

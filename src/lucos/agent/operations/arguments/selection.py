@@ -31,12 +31,12 @@ async def for_each(
     act: Callable[[str], Awaitable[list[Outcome]]],
     confirmed: Sequence[str] = (),
 ) -> list[Outcome]:
-    """`act` on the target, or on each selected VE. A VE that fails gets an outcome, and the others go on."""
+    """Call `act` on the target, or on each selected VE. One VE's failure does not stop the others."""
     names = sorted(ve.name for ve in await selected(context, target, tags))
     if not names:
         return await act(target)
     if confirmed and (more := sorted({*names} - {*confirmed})):
-        hint = "nothing was done; repeat the command to see what it hits now"
+        hint = "nothing was done; repeat the command to see the current selection"
         raise Refused(f"the tags now also select {listed(more)}", hint=hint)
     turn = asyncio.Semaphore(VES_AT_ONCE)
 
@@ -49,7 +49,7 @@ async def for_each(
             except asyncio.CancelledError:
                 if not context.cancellation.ordered:
                     raise
-                # The other VEs have got their orders, and their outcomes count.
+                # Work on the other VEs has started, so their outcomes must still be reported.
                 return [Outcome(ve, False, error=f"not done: {context.cancellation.why}")]
 
     return [outcome for outcomes in await asyncio.gather(*map(one, names)) for outcome in outcomes]

@@ -1,4 +1,4 @@
-"""Turns what clients send into VEs and batch jobs that are checked: VE files, or records of their own."""
+"""Builds validated VEs and batch jobs from the VE files or records that clients send."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ from lucos.model.vefile import VeFile
 from lucos.resources.records import TIMEOUT_S
 
 T = TypeVar("T")
-# A large file takes seconds. In the loop it would stall membership, and in the loop's own threads, disks.
+# Parsing can take seconds. That would stall gossip on the event loop, and disk calls in its thread pool.
 _PARSER = ThreadPoolExecutor(1, "ve-files")
 _HOST_SETS = re.compile(r"\$(site\.|ALL_NODES)", re.IGNORECASE)
 
 
-class _Said(NamedTuple):
+class _Diagnostics(NamedTuple):
     """Collects the notes and warnings of `ReadOptions` for all files of a request."""
 
     notes: list[str]
@@ -57,10 +57,10 @@ async def ve_from(
     warn: bool = True,
     dry_run: bool = False,
 ) -> VirtualEnvironment:
-    """The VE of a request, which has one of the two."""
+    """Build a request's VE from exactly one of `record` and `file`."""
     names, first = await _names_for(context, [file] if file else [])
 
-    def read(said: _Said) -> VirtualEnvironment:
+    def read(said: _Diagnostics) -> VirtualEnvironment:
         if file and not record:
             reading = said.reading(file, names) if warn else reading_of(file, names)
             return _allowed(context, parse_ve(file.text, file=file.name, reading=reading))
@@ -75,13 +75,13 @@ async def ve_from(
 
 
 async def fleet_from(context: Context, record: Fleet | None, file: VeFile | None, count: int) -> Fleet:
-    """As `ve_from`. A `count` replaces those in the file."""
+    """Like `ve_from`, for a fleet. `count` overrides the VM counts in the file."""
     if record or not file:
         ve = await ve_from(context, record.ve if record else None, file)
         return Fleet(ve, record.rollout if record else Rollout())
     names, first = await _names_for(context, [file])
 
-    def read(said: _Said) -> Fleet:
+    def read(said: _Diagnostics) -> Fleet:
         fleet = parse_fleet(file.text, file=file.name, reading=said.reading(file, names), count=count)
         return replace(fleet, ve=_allowed(context, fleet.ve))
 
@@ -94,7 +94,7 @@ async def fleet_from(context: Context, record: Fleet | None, file: VeFile | None
 async def vjobs_from(context: Context, request: requests.Submit) -> list[Vjob]:
     names, _ = await _names_for(context, (job.file for job in request.files))
 
-    def read(said: _Said) -> list[Vjob]:
+    def read(said: _Diagnostics) -> list[Vjob]:
         vjobs = [*map(checked_vjob, request.vjobs)]
         room_bytes = REQUEST_BYTES_MAX
         for job in request.files:
@@ -109,7 +109,7 @@ async def vjobs_from(context: Context, request: requests.Submit) -> list[Vjob]:
 
 
 async def _names_for(context: Context, files: Iterable[VeFile]) -> tuple[dict[str, Any], LucRules | None]:
-    """The variables of the LUC's rules, if a file may use them; and those rules if not on record."""
+    """The cluster rules' variables if a file may use them, and the initial rules if none are stored yet."""
     texts = [file.text for file in files if "$" in file.text and "plasma" in file.text]
     if texts and (found := await documents_of(context.agent, KEY, LucRules)):
         return names_of(found[0]), None
@@ -120,7 +120,7 @@ async def _names_for(context: Context, files: Iterable[VeFile]) -> tuple[dict[st
 
 
 async def _record(context: Context, first: LucRules, ve: VirtualEnvironment) -> None:
-    """Hosts that join enter the sets on record, and only so does the VE learn of them."""
+    """Store the initial cluster rules if the VE follows host sets: new hosts only enter stored sets."""
     if not follows(ve):
         return
     put = partial(RegistryPut, key=KEY, value=msgspec.json.encode(first), expected_version=0)
@@ -131,7 +131,7 @@ async def _record(context: Context, first: LucRules, ve: VirtualEnvironment) -> 
         if not found:
             raise await explained(context.agent, ErrorKind.REGISTRY_FAILED, reply.error)
         if rebound(ve, names_of(found[0])) is not ve:
-            raise Refused(f"the rules of the LUC changed while {ve.name} was read", hint="try again")
+            raise Refused(f"the rules of the cluster changed while {ve.name} was read", hint="try again")
 
 
 def _vjobs_of(job: requests.JobFile, reading: ReadOptions) -> list[Vjob]:
@@ -145,18 +145,18 @@ def _vjobs_of(job: requests.JobFile, reading: ReadOptions) -> list[Vjob]:
 
 
 async def launched(context: Context, request: requests.Launch) -> VirtualEnvironment:
-    """The VE of the file that the request stands for."""
+    """Build the VE for `luc launch`, by generating and parsing a VE file."""
     text = _file_of(request, uplink=context.uplink)
 
     def no_key(name: object) -> str:
         raise InputError(f"{str(name)[:40]!r} is not a public key", hint="take that line out of ~/.ssh")
 
-    def read(said: _Said) -> VirtualEnvironment:
+    def read(said: _Diagnostics) -> VirtualEnvironment:
         return parse_ve(text, reading=ReadOptions(no_key, warnings=said.warnings))
 
     try:
         return await _off_loop(context, read)
-    except InputError as error:  # there is no file in which to look for a line
+    except InputError as error:  # line numbers of a generated file would not help
         raise InputError(re.sub(r"^\d+:\d+: ", "", error.message), hint=error.hint) from None
 
 
@@ -191,9 +191,9 @@ def _is_port(text: str) -> bool:
     return text.isdecimal() and len(text) < 10 and 0 < int(text) < 65536
 
 
-async def _off_loop(context: Context, read: Callable[[_Said], T]) -> T:
+async def _off_loop(context: Context, read: Callable[[_Diagnostics], T]) -> T:
     """Run `read` in the parser's thread, and pass on its warnings."""
-    said = _Said([], [])
+    said = _Diagnostics([], [])
     found = await asyncio.get_running_loop().run_in_executor(_PARSER, read, said)
     for note in said.notes:
         await context.warn("rules", f"{note}; --rules-for-all has it bind them")
@@ -209,7 +209,10 @@ def _allowed(context: Context, ve: VirtualEnvironment) -> VirtualEnvironment:
 
 
 def _room_after(what: str, vms: Iterable[VmSpec], room_bytes: int = REQUEST_BYTES_MAX) -> int:
-    """A short file can describe gigabytes, as each VM carries its rules. So this adds them up VM by VM."""
+    """Subtract the VMs' encoded size from the request size limit. Raises `InputError` if it is exceeded.
+
+    Counts VM by VM: each VM carries its rules, so a short file can expand to gigabytes.
+    """
     for vm in vms:
         if (room_bytes := room_bytes - len(msgspec.json.encode(vm))) < 0:
             limit = f"more than the {REQUEST_BYTES_MAX >> 20} MiB that an agent takes"
@@ -219,7 +222,7 @@ def _room_after(what: str, vms: Iterable[VmSpec], room_bytes: int = REQUEST_BYTE
 
 
 def _check_reach(context: Context, rules: Iterable[Constraint], vms: Iterable[VmSpec]) -> None:
-    """Rules that bind the VMs of other VEs concern all owners."""
+    """Only admins may set rules that constrain the VMs of other VEs."""
     if Permission.GOVERN in context.caller.permissions:
         return
     ids = [vm.id for vm in vms]

@@ -36,8 +36,8 @@ def _is_own(address: str) -> bool:
     return True
 
 
-class Papers(NamedTuple):
-    """The contents of a certificate, and whether the authority has signed it."""
+class CertificateInfo(NamedTuple):
+    """A certificate's names and validity, and whether the CA has signed it."""
 
     names: Sequence[str]
     begins: datetime.datetime
@@ -60,7 +60,7 @@ def check_certificates(me: Identity, security: Security) -> list[Finding]:
         except OSError as failure:
             return [_unreadable(file, failure)]
     read_keyring(Path(security.keyring))
-    papers = _papers(read_authorities(security.ca), certificates[1])
+    papers = _certificate_info(read_authorities(security.ca), certificates[1])
     return judge_certificates(me, papers, datetime.datetime.now(datetime.UTC))
 
 
@@ -70,7 +70,7 @@ def _unreadable(file: str, failure: OSError) -> Finding:
     return error(f"cannot read {file}: {failure.strerror}", "luc join gives this host new ones")
 
 
-def _papers(authorities: Authorities, mine: x509.Certificate) -> Papers:
+def _certificate_info(authorities: Authorities, mine: x509.Certificate) -> CertificateInfo:
     try:
         names = mine.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         told = [
@@ -82,14 +82,14 @@ def _papers(authorities: Authorities, mine: x509.Certificate) -> Papers:
     signer = authorities.signer_of(mine)
     authority = authorities.certificates[signer or authorities.used]
     ends = min(mine.not_valid_after_utc, authority.not_valid_after_utc)
-    return Papers(told, mine.not_valid_before_utc, ends, bool(signer))
+    return CertificateInfo(told, mine.not_valid_before_utc, ends, bool(signer))
 
 
-def judge_certificates(me: Identity, papers: Papers, now: datetime.datetime) -> list[Finding]:
+def judge_certificates(me: Identity, papers: CertificateInfo, now: datetime.datetime) -> list[Finding]:
     renew = "luc invite on another host, then luc join here, gives this host a new one"
     days = (papers.ends - now).days
     if not papers.signed:
-        return [error("the authority of this LUC did not sign this host's certificate", renew)]
+        return [error("the CA of this cluster did not sign this host's certificate", renew)]
     if now < papers.begins:
         since = f"{papers.begins:%Y-%m-%d %H:%M} UTC"
         return [error(f"this host's certificate is valid from {since} on: the clock is wrong", "timedatectl")]

@@ -1,4 +1,4 @@
-"""The conditions of a host as findings. Without an agent, one measurement must do."""
+"""Reports host conditions as findings. Without an agent, they rest on a single measurement."""
 
 from __future__ import annotations
 

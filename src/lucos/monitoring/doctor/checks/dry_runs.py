@@ -1,6 +1,6 @@
-"""Tries what the start of a VM needs: the rules of nftables, and the network devices.
+"""Dry-runs the nftables rules and network devices that a VM needs to start.
 
-Rules and devices are made in a network namespace that ends with the trial, so the host keeps its own.
+They are created in a temporary network namespace, so the host's network is untouched.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from lucos.hostnet.links import batches, commands, entries_of, tables_of
 from lucos.model import mac_of
 from lucos.monitoring.doctor.findings import error, ok, warning
 
-# It has every kind of rule and device. Its addresses are those for examples: RFC 5737 and RFC 3849.
+# The sample has every kind of rule and device, with documentation addresses (RFC 5737, RFC 3849).
 _HERE, _THERE, _GUEST, _CARD = "192.0.2.1", "192.0.2.2", mac_of(1, 2), "52:54:00:00:00:01"
 _ALLOW = ("tcp/22 from 192.0.2.0/24", "udp/8000-8100")
 SAMPLE = Arrange(

@@ -15,7 +15,7 @@ _NAMED_MAX = 8
 def judge_encryption(
     keys: Keys, members: Iterable[Member], trouble: LucError | None, *, configured: bool = True
 ) -> list[Finding]:
-    """`configured`: the host's configuration has the setting `encrypt`."""
+    """Findings on VM traffic encryption. `configured`: the host's configuration sets `encrypt`."""
     me = keys.me
     found = _judged(keys, members, trouble, configured) if me.encrypt else ()
     return [Finding(me.node, "encryption", status, text, fix) for status, text, fix in found]

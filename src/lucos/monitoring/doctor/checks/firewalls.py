@@ -81,7 +81,10 @@ def _verdict(chains: Mapping[str, str], name: str, flow: Flow) -> str:
 
 
 def _matches(conditions: str, flow: Flow, *, partly: bool) -> bool:
-    """With `partly`, a rule that names our device may have further conditions: its author knows of VMs."""
+    """Whether a rule matches the flow. `partly` ignores extra conditions in a rule that names our device.
+
+    The author of such a rule knows about the VMs.
+    """
     rest = _DEVICES.sub("", conditions).strip()
     # Only connections to published ports come from a NIC, and those are translated.
     whole, named = not rest or (rest == "ct status dnat" and not flow.source), False

@@ -54,7 +54,10 @@ def check_ports(needed: Iterable[tuple[str, int]]) -> list[Finding]:
 
 
 def judge_ports(taken: Iterable[Listener], needed: Iterable[tuple[str, int]]) -> list[Finding]:
-    """Ignore our own programs, and the kernel, which holds VXLAN's port once a VE has run."""
+    """Report port conflicts.
+
+    Ignores our programs, and the kernel, which holds VXLAN's port after a VE ran.
+    """
     wanted = set(needed)
     problems = [
         error(

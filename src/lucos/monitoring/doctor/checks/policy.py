@@ -18,12 +18,12 @@ def check_policy(settings: SchedulerSettings) -> list[Finding]:
     read_policy(name, settings.policy, live=True)  # its errors have a fix of their own
     verdict = try_policy(name, settings.policy)
     if verdict.error:
-        return [error(verdict.error, f"mend {name}, and install it on every host")]
+        return [error(verdict.error, f"fix {name}, and install it on every host")]
     return [ok(f"{name} loads, in version {verdict.version}")]
 
 
 def policy_of(settings: SchedulerSettings) -> str:
-    """What hosts compare."""
+    """The custom policy's name and version, for comparison between hosts."""
     if not (name := settings.own_policy):
         return ""
     try:
@@ -33,7 +33,7 @@ def policy_of(settings: SchedulerSettings) -> str:
 
 
 def judge_policies(node: str, policies: Mapping[str, str]) -> list[Finding]:
-    """`policies` has what `policy_of` says on each host."""
+    """Warn if hosts have different policies. `policies` has the result of `policy_of` by host."""
     groups: dict[str, list[str]] = {}
     for host, policy in sorted(policies.items()):
         groups.setdefault(policy or "no policy", []).append(host)

@@ -1,4 +1,4 @@
-"""What a LUC lacks to keep the replicas that a VE asks for, and to restart its VMs on another site."""
+"""Checks that the cluster has enough hosts and sites for the VEs' replicas, and for cross-site failover."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def examine_replicas(agent: AgentContext, vms: Collection[VmSpec]) -> list[Findi
 
 
 def examine_store_sites(agent: AgentContext, vms: Collection[VmSpec]) -> list[Finding]:
-    """Blocks. Nothing while the disk service or the registry is away: other checks say that."""
+    """Check that images are on two sites; blocks. Skipped if the disk service or the registry is down."""
     if any(vm.other_site for vm in vms) and len({member.site for member in agent.members()}) > 1:
         with suppress(LucError):
             sites = control.ask(disks_dir(agent.config), protocol.StoreSites())
@@ -42,7 +42,7 @@ def examine_store_sites(agent: AgentContext, vms: Collection[VmSpec]) -> list[Fi
 
 
 def judge_store_sites(node: str, vms: Collection[VmSpec], sites: Collection[str] | None) -> list[Finding]:
-    """`sites` have copies of all images; None for stores that the administrator chose."""
+    """Warn if images are on one site only. `sites` hold all images; None for manually configured stores."""
     apart = [vm.id for vm in vms if vm.other_site]
     if sites is None or len(sites) > 1 or not apart:
         return []
@@ -53,7 +53,7 @@ def judge_store_sites(node: str, vms: Collection[VmSpec], sites: Collection[str]
 def examine_redundancy(
     agent: AgentContext, members: Collection[Member], snapshots: Mapping[str, Snapshot]
 ) -> list[Finding]:
-    """Blocks. The members of the registry are asked anew, here and by `check_registry`."""
+    """Report lost redundancy; blocks. The registry is queried directly, here and in `check_registry`."""
     found = [("registry", it.text, it.command) for it in missing_members(agent.config, members)]
     degraded = ClusterRedundancy(snapshots).degradations()
     found += [("redundancy", it.text, it.fix) for it in degraded if it.part != "registry"]
@@ -61,18 +61,18 @@ def examine_redundancy(
 
 
 def judge_risks(snapshots: Mapping[str, Snapshot]) -> Iterator[Finding]:
-    """The VMs that are at risk now, by host and cause."""
+    """Warn about degraded VMs, grouped by host and cause."""
     fix = "luc disk ls shows how far a new replica is; if none is being made: luc doctor --all"
     for host, snapshot in sorted(snapshots.items()):
         for why in sorted({view.at_risk for view in snapshot.vms} - {""}):
             vms = [view.instance.spec.id for view in snapshot.vms if view.at_risk == why]
-            yield Finding(host, CHECK, Status.WARNING, f"{listed(vms, 3)}: at risk: {why}", fix)
+            yield Finding(host, CHECK, Status.WARNING, f"{listed(vms, 3)}: degraded: {why}", fix)
 
 
 def judge_replicas(
     node: str, vms: Collection[VmSpec], sites: Mapping[str, str], keepers: Collection[str]
 ) -> Iterator[Finding]:
-    """`sites` has the site of each host, and `keepers` are the hosts that keep the registry."""
+    """Warn about too few hosts or sites. `sites` has each host's site, and `keepers` lists the voters."""
 
     def warning(ids: list[str], text: str, fix: str) -> Finding:
         return Finding(node, CHECK, Status.WARNING, f"{listed(ids, 3)}: {text}", fix)
@@ -80,15 +80,15 @@ def judge_replicas(
     replicated = [vm for vm in vms if vm.durability == REPLICATED and has_kept_disks(vm)]
     apart = [vm.id for vm in replicated if vm.other_site]
     if replicated and len(sites) < 2:
-        text = "at risk, as the LUC has no other host for a replica"
+        text = "degraded, as the cluster has no other host for a replica"
         yield warning([vm.id for vm in replicated], text, "luc invite adds a host, which then gets one")
     elif apart and len({*sites.values()}) < 2:
         fix = "luc invite, and add --site NAME to the command that it prints"
-        yield warning(apart, "at risk, as the LUC has no other site for a replica", fix)
+        yield warning(apart, "degraded, as the cluster has no other site for a replica", fix)
     elif apart and (counted := Counter(sites[host] for host in keepers if host in sites).most_common(1)):
         site, seats = counted[0]
         if len(keepers) - seats < majority(len(keepers)):
             there = f"the site {site}" if site else "the hosts without a site"
-            text = f"no VM restarts by itself after the loss of {there}, as most of the registry is there"
-            fix = "add hosts of a third site until no site has most of it; or luc recover after the loss"
+            text = f"no VM restarts by itself after the loss of {there}, as the registry would lose quorum"
+            fix = "add hosts of a third site until no site has most voters; or luc recover after the loss"
             yield warning(apart, text, fix)

@@ -53,8 +53,8 @@ def check_disk_service(config: AgentConfig) -> list[Finding]:
 
 
 def judge_vms(node: str, vms: Iterable[VmView]) -> list[Finding]:
-    """An error for each VM of a host that is paused for its disk."""
-    fix = "remove that cause; the VM then goes on by itself"
+    """An error for each of a host's VMs that is paused by a disk error."""
+    fix = "remove that cause; the VM then resumes by itself"
     return [
         Finding(node, "vms", Status.ERROR, f"{vm.instance.spec.id} is {vm.trouble}", fix)
         for vm in vms
@@ -65,7 +65,7 @@ def judge_vms(node: str, vms: Iterable[VmView]) -> list[Finding]:
 def check_registry(config: AgentConfig) -> list[Finding]:
     ending = read_ending(config.agent.socket)
     if ending and ending.removed:
-        return []  # this host was removed, and the suggested repairs would harm its former LUC
+        return []  # this host was removed, and the suggested repairs would harm its former cluster
     return judge_registry(health(config, ANSWER_S))
 
 

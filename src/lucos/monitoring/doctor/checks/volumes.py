@@ -1,4 +1,4 @@
-"""Checks of the LUC's volumes: data that is out of reach, and VEs that would lose data with a host."""
+"""Checks of the cluster's volumes: unreachable data, and VEs that would lose data in a host failure."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ NAMED_MAX = 20
 
 
 async def examine_volumes(agent: AgentContext) -> list[Finding]:
-    """Nothing while the registry is away: another check says that."""
+    """Check volumes and replicas. Skipped if the registry is unreachable, which another check reports."""
     try:
         survey, lineages = await survey_of(agent), await lineages_of(agent)
     except LucError:
@@ -62,7 +62,9 @@ def judge_volumes(
         if volume is None or volume.fresh:
             continue
         if volume.state is VolumeState.LOST and not volume.replicated:
-            fix = "join that host again with its disks, or go on with older data: luc start VM --from-store"
+            fix = (
+                "join that host again with its disks, or continue with older data: luc start VM --from-store"
+            )
             yield Finding(node, CHECK, Status.ERROR, f"{said(name)}: {safety(volume, None, absent)}", fix)
         elif (host := "".join(volume.hosts[-1:])) in absent:
             text = f"{said(name)} is {safety(volume, None, absent)}"
@@ -76,7 +78,7 @@ def judge_volumes(
 
 
 def judge_ves(node: str, ves: Iterable[VirtualEnvironment], hosts: int) -> Iterator[Finding]:
-    """VEs of earlier releases, which restart from older data although their files do not ask for that."""
+    """Warn about VEs from earlier releases that would fail over with stale data without having opted in."""
     for ve in ves:
         vms = [vm.id for vm in ve.vms if has_kept_disks(vm) and vm.durability == HOST and may_go_back(ve, vm)]
         if vms := _unasked(ve, vms):
@@ -88,7 +90,7 @@ def judge_ves(node: str, ves: Iterable[VirtualEnvironment], hosts: int) -> Itera
 
 
 def _unasked(ve: VirtualEnvironment, vms: list[str]) -> list[str]:
-    """Those of these VMs for which the VE's file names neither `durability` nor `restart_from`."""
+    """The `vms` for which the VE file sets neither `durability` nor `restart_from`."""
     with suppress(LucError):
         file = parse_toml(ve.source) if vms else {}
         if "restart_from" in file.get("reliability", {}) or "durability" in file.get("ve", {}):
