@@ -1,6 +1,6 @@
 """Writes docs/constraints: a page and a picture for each kind of constraint, from its module, and a table.
 
-With --check it writes nothing and exits 1 when a file is not what it would write.
+With --check it writes nothing and exits 1 when a file is outdated.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ PAGES = Path(__file__).resolve().parents[1] / "docs" / "constraints"
 WORDS = {
     Role.VMS: "a set of VMs",
     Role.VM: "one VM",
-    Role.NODES: "a set of nodes",
-    Role.NODE: "one node",
+    Role.NODES: "a set of hosts",
+    Role.NODE: "one host",
     Role.SETS: "a set of sets of VMs",
-    Role.GROUPS: "a set of disjoint sets of nodes",
+    Role.GROUPS: "a set of disjoint sets of hosts",
     Role.RESOURCE: "the name of a resource",
     Role.AMOUNT: "a number",
 }
@@ -36,7 +36,7 @@ MODES = {
 }
 _HEADED = re.compile(r"(Continuous and discrete|Continuous:|Discrete[:.]|Tip:)")
 TABLE_HEAD = """\
-# All rules
+# All placement rules
 
 Each rule has a page with pictures of what it allows and forbids.
 [Rules](../reference/rules.md) says how to write them.
@@ -47,22 +47,22 @@ soft rule, at the cost of its weight.
 | --- | --- | --- | --- |
 """
 TABLE_FOOT = """
-A VM that does not run cannot break a rule. A continuous rule that is broken when a plan begins has to hold in
+A VM that does not run cannot break a rule. A continuous rule that is broken when a plan starts has to hold in
 the result only, and so has every soft rule.
 
 ## Adding one
 
-Write one module in `src/lucos/placement/constraints`; nothing else has to know of it.
+Write one module in `src/lucos/placement/constraints`; it is discovered automatically.
 
 1. Its docstring is the text of its page: the meaning in one line, then what its modes mean, then a tip.
-2. `signature`: its name, what it takes, its modes, whether it may be soft.
+2. `signature`: its name, its arguments, its modes, whether it may be soft.
 3. `examples`: at least one in which it holds and one in which it does not: its pictures and its first tests.
 4. `mistakes`: what can be wrong in a rule beyond its signature.
 5. `broken` (at an instant) or `broken_by_plan` (when actions run): the checker's side, on names.
 6. `prepare` and `lower`: the solver's side, on arrays, in the forms of `primitives.py`.
 7. The attributes of `Kind` in `base.py`: what checker, planner and hosts may assume of the rule.
 
-A rule that no primitive can express, such as "at most three of these VMs on a node", needs a new primitive.
+A rule that no primitive can express, such as "at most three of these VMs on a host", needs a new primitive.
 That is work on the solver: `mypy` names the places in `placement/solver` that must handle it.
 
 `tests/placement/constraints` compares both sides on every result of tiny clusters, for every kind that is
@@ -85,7 +85,7 @@ def page(kind: Kind) -> str:
     title, _, text = inspect.cleandoc(sys.modules[type(kind).__module__].__doc__ or "").partition("\n\n")
     takes = [f"- `{role}`: {WORDS[role]}" for role in dict.fromkeys((*signature.takes, *signature.also))]
     forms = [f"`{signature.name}({', '.join(form)})`" for form in (signature.takes, signature.also) if form]
-    facts = [f"It is {MODES[signature.modes]}."]
+    facts = [f"The rule is {MODES[signature.modes]}."]
     facts += ["It may be soft (`~weight`)."] if signature.soft else ["It cannot be soft."]
     facts += ["While continuous it may be `relocatable`."] if signature.relocates else []
     lines = [f"{plasma(rule)};" for rule in dict.fromkeys(example.rule for example in kind.examples)]
@@ -122,7 +122,7 @@ def _row(kind: Kind) -> str:
 
 
 def plasma(rule: Constraint) -> str:
-    """The rule as a script states it."""
+    """The rule in Plasma syntax."""
     signature = KINDS[rule.kind].signature
     form = signature.also if signature.also and not rule.groups else signature.takes
     prefix = ">> " if not rule.continuous and signature.modes is Modes.BOTH else ""
@@ -145,7 +145,7 @@ def _set(names: tuple[str, ...] | list[str], mark: str = "") -> str:
 
 
 def stale_files() -> dict[Path, str]:
-    """The files that differ from what they should be, with what they should be."""
+    """The expected text of each outdated file."""
     wanted = {PAGES / name: text for name, text in files().items()}
     return {path: text for path, text in wanted.items() if not path.exists() or path.read_text() != text}
 

@@ -1,6 +1,6 @@
 """Writes the parts of docs/ that come from the code, between `<!-- generated: NAME -->` and `<!-- end -->`.
 
-With --check it writes nothing and exits 1 when a page is not what it would write.
+With --check it writes nothing and exits 1 when a page is outdated.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _MEANING = re.compile(r"^`(\w+)`: (.+(?:\n(?!`\w+`: |\n).+)*)\n?", re.MULTILINE)
 _BLOCK = re.compile(r"(<!-- generated: (\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
-def told(struct: type[msgspec.Struct]) -> tuple[str, dict[str, str]]:
+def parse_doc(struct: type[msgspec.Struct]) -> tuple[str, dict[str, str]]:
     """A struct's docstring: its text, and what its (and its bases') lines "`field`: meaning" say."""
     meanings: dict[str, str] = {}
     for cls in reversed(struct.__mro__):
@@ -57,13 +57,13 @@ def table(rows: list[list[str]]) -> str:
 
 
 def default_of(field: Any) -> Any:
-    """The value that a field has when nothing is said, or `NODEFAULT`."""
+    """The default value of a field, or `NODEFAULT`."""
     made = field.default_factory
     return field.default if made is msgspec.NODEFAULT else made()
 
 
 def shown(value: Any) -> str:
-    """A default as people write it; nothing for a field that must be given."""
+    """Formats a default value. Empty for a required field."""
     if value is msgspec.NODEFAULT:
         return ""
     if value is msgspec.UNSET:
@@ -76,7 +76,7 @@ def fields_table(struct: type[msgspec.Struct]) -> str:
     kinds = {
         name: kind for cls in reversed(struct.__mro__) for name, kind in inspect.get_annotations(cls).items()
     }
-    _, meanings = told(struct)
+    _, meanings = parse_doc(struct)
     rows = [["field", "type", "default", "meaning"]]
     for field in msgspec.structs.fields(struct):
         kind = f"`{kinds[field.name]}`".replace(" | msgspec.UnsetType", "").replace("|", r"\|")
@@ -86,7 +86,7 @@ def fields_table(struct: type[msgspec.Struct]) -> str:
 
 def meanings_table(struct: type[msgspec.Struct]) -> str:
     """As `fields_table`, for readers who write JSON and no Python."""
-    meanings, rows = told(struct)[1], [["field", "meaning", "default"]]
+    meanings, rows = parse_doc(struct)[1], [["field", "meaning", "default"]]
     for field in msgspec.structs.fields(struct):
         default = "" if field.required else f"`{msgspec.json.encode(default_of(field)).decode()}`"
         rows.append([f"`{field.name}`", meanings[field.name], default])
@@ -95,7 +95,7 @@ def meanings_table(struct: type[msgspec.Struct]) -> str:
 
 def section(struct: type[msgspec.Struct]) -> str:
     """A headed table of fields, with what the struct's docstring says above it."""
-    text, _ = told(struct)
+    text, _ = parse_doc(struct)
     return f"### {struct.__name__}\n\n" + (f"{text}\n\n" if text else "") + fields_table(struct)
 
 
@@ -106,7 +106,7 @@ def agent_config() -> str:
 
     def add(name: str, settings: msgspec.Struct | type[msgspec.Struct]) -> None:
         struct = settings if isinstance(settings, type) else type(settings)
-        text, meanings = told(struct)
+        text, meanings = parse_doc(struct)
         rows, inner = [["field", "default", "meaning"]], []
         for field in msgspec.structs.fields(struct):
             value = getattr(settings, field.name) if struct is not settings else default_of(field)
@@ -182,7 +182,7 @@ def api_structs() -> str:
 
 
 def operations() -> str:
-    """A table of what an agent can be asked; arguments with a default may be left out."""
+    """A table of the API operations; arguments with a default may be left out."""
     rows = ["| op | args | result | needs | id | |", "| --- " * 6 + "|"]
     for op, request in REQUESTS.items():
         fields = [
@@ -247,17 +247,17 @@ def blocks() -> dict[str, str]:
         "program-describe": meanings_table(program.Described),
         "program-board": meanings_table(program.Board),
         "program-started": meanings_table(program.Started),
-        "membership-settings": f"{told(MembershipSettings)[0]}\n\n{fields_table(MembershipSettings)}",
+        "membership-settings": f"{parse_doc(MembershipSettings)[0]}\n\n{fields_table(MembershipSettings)}",
     }
 
 
 def refreshed(page: str, made: dict[str, str]) -> str:
-    """The page's text with every generated block as it should be; an unknown name is a `KeyError`."""
+    """The page's text with every generated block refreshed; an unknown name is a `KeyError`."""
     return _BLOCK.sub(lambda found: f"{found[1]}{made[found[2]]}{found[3]}", page)
 
 
 def stale_pages() -> dict[Path, str]:
-    """The pages of docs/ that differ from what they should be, with what they should be."""
+    """The expected text of each outdated page."""
     made = blocks()
     pages = {path: path.read_text() for path in sorted(DOCS.rglob("*.md"))}
     wanted = {path: refreshed(text, made) for path, text in pages.items()}

@@ -1,4 +1,4 @@
-"""Writes the manual page luc(1) and the completions of shells below a folder such as /usr/share."""
+"""Writes the manual page luc(1) and shell completions below a folder such as /usr/share."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ COMPLETIONS = {
 
 
 def _text(text: str) -> str:
-    """Words as roff shows them: no line of theirs is taken for a request."""
+    """Escapes text so that roff reads no line as a request."""
     escaped = text.replace("\\", "\\e").replace("-", "\\-")
     return "\n".join(f"\\&{line}" if line[:1] in (".", "'") else line for line in escaped.splitlines())
 
 
 def _pages(command: Any, path: str, context: Any) -> Iterator[str]:
-    """The command and those below it, each with its options."""
+    """The command and its subcommands, each with its options."""
     commands = getattr(command, "list_commands", None)
     if commands is not None:
         for name in commands(context):
