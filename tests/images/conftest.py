@@ -1,4 +1,4 @@
-"""What tests of disk files begin with."""
+"""Fixtures for tests of disk files."""
 
 from __future__ import annotations
 

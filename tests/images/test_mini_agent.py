@@ -1,4 +1,4 @@
-"""The mini guest's agent as a process of this machine. Freezing needs a guest: tests/guests."""
+"""The mini guest's agent as a local process. Freezing needs a guest: see tests/guests."""
 
 from __future__ import annotations
 

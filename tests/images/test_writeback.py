@@ -1,4 +1,4 @@
-"""A replica begins to write out what arrives in order, before the flush."""
+"""A replica starts write-back of sequential writes before the flush."""
 
 import pytest
 

@@ -58,7 +58,7 @@ class Volume(NamedTuple):
 
 @contextmanager
 def open_files(pages: Pages, stream: Stream, volume: str = "") -> Iterator[DiskFiles]:
-    """Those of a `volume`; without one, of the only file system, or as the disk's system mounts them."""
+    """Open the files of `volume`. The default is the only file system, or the guest OS's own mounts."""
     try:
         import guestfs
     except ImportError:
@@ -85,7 +85,7 @@ def open_files(pages: Pages, stream: Stream, volume: str = "") -> Iterator[DiskF
 
 
 class DiskFiles:
-    """`volumes` has all of the disk, and `mounted` those that paths reach, by their folders."""
+    """The files of a disk. `volumes` lists its file systems, and `mounted` maps mount points to them."""
 
     def __init__(self, vm: Any, disk: _StreamDisk, work: Path) -> None:
         self._vm, self._disk, self._work = vm, disk, work
@@ -113,7 +113,7 @@ class DiskFiles:
             self._vm.mount_ro(name if ":" in name else f"/dev/{name}", folder)
 
     def entries(self, path: str) -> list[FileEntry]:
-        """What a folder has, or the file itself."""
+        """List a folder, or describe a single file."""
         with self.failures(f"{path} cannot be read"):
             real = self._find(path)
             if not self._vm.is_dir(real):
@@ -151,7 +151,7 @@ class DiskFiles:
 
     @contextmanager
     def failures(self, what: str, hint: str = "") -> Iterator[None]:
-        """libguestfs sees damage, or a target that is away, only as an I/O error."""
+        """Report the real cause: libguestfs sees damage or an unreachable target only as an I/O error."""
         try:
             yield
         except (RuntimeError, OSError, ValueError, tarfile.TarError) as error:
@@ -176,7 +176,7 @@ def check_new(to: Path) -> None:
 
 
 def unpack(stream: IO[bytes], to: Path) -> None:
-    """All is made anew, in folders that were made here. So no name or link leads out of `to`."""
+    """Extract a tar stream. Writes only new files into new folders, so nothing can escape from `to`."""
     folders: dict[Path, tarfile.TarInfo] = {}
     with tarfile.open(fileobj=stream, mode="r|") as archive:
 

@@ -1,7 +1,7 @@
-"""Runs backups, restores and scrubs, each in a process of its own: guests wait for this one.
+"""Runs each backup, restore and scrub in a child process, so that guests' I/O is not delayed.
 
-That process is `backup`. It reads its request as one line, so that no key is among its arguments, and writes
-`Report`s. It ends when its input does.
+The child is `backup`. It reads its request from stdin, so that no key appears in its arguments, and writes
+`Report`s. It exits when stdin closes.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from lucos.model.ready import ready
 FOLLOWERS = 4
 """Restored disks whose data is copied at once."""
 RETRY_S, RETRY_MAX_S = 5.0, 600.0
-LOOK_S = 300.0
-"""How often a host looks for the restores of one that has left."""
+POLL_S = 300.0
+"""Interval at which a host checks for restores abandoned by a host that left."""
 CANCEL_S = 10.0
-"""A job that is cancelled has so long to tell the target. Else this host's next job does."""
+"""Grace period for a cancelled job to end its session. Otherwise this host's next job does that."""
 
 T = TypeVar("T")
 
@@ -64,7 +64,7 @@ class _Job:
 
 
 class BackupJobs:
-    """Works until `close`. `command` starts the process of a job."""
+    """Runs backup jobs until `close`. `command` starts the process of a job."""
 
     def __init__(self, blobs: Blobs, targets: KnownTargets, command: Callable[[], list[str]]) -> None:
         self._blobs = blobs
@@ -105,7 +105,7 @@ class BackupJobs:
         ]
 
     def adopt(self, node: str) -> None:
-        """Go on with the restores of a host that is gone for good. If it is this one, leave them to any."""
+        """Take over the restores of a removed host. If `node` is this host, release its restores."""
         leaves = node == self._blobs.node
         self._left |= leaves
         for restore in restores_in(self._blobs):
@@ -211,7 +211,7 @@ class BackupJobs:
         job.outcome.set_exception(last.failure.error() if last.failure else lost)
 
     def _follow_all(self) -> None:
-        # Not at once: hosts boot together, and a store that is asked too early counts as away for VMs, too.
+        # Delayed: hosts boot together, and a store queried too early counts as unreachable for VMs too.
         pause_s = RETRY_S
         while True:
             self._changed.wait(pause_s)
@@ -220,9 +220,9 @@ class BackupJobs:
                 return
             try:
                 self._scrub_if_due()
-                pause_s = RETRY_S if self._follow() else LOOK_S
+                pause_s = RETRY_S if self._follow() else POLL_S
             except (LucError, OSError) as error:
-                log.debug("restores go on later: %s", error)
+                log.debug("restores continue later: %s", error)
                 pause_s = RETRY_S
 
     def _scrub_if_due(self) -> None:

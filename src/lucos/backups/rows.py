@@ -15,7 +15,7 @@ def target_of(access: TargetAccess) -> Target:
 
 
 def rows_of(repository: Repository, luc: str = "", known: dict[str, Backup] | None = None) -> list[BackupRow]:
-    """Oldest first. With the id of a `luc`, those of others are `foreign`. See `manifests` for `known`."""
+    """List backups, oldest first. Those of clusters other than `luc` are `foreign`. `known` is a cache."""
     damaged, found = repository.damaged(), repository.manifests(known)
     whole = [each for each in found.values() if isinstance(each, Backup)]
     lucs = {each.labels.get(LUC, "") for each in whole}

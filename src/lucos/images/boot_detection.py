@@ -31,7 +31,7 @@ _BIOS_BOOTABLE = 1 << 2
 
 
 def examine(disk: Snapshot) -> dict[str, str]:
-    """The `about` of its image: fields of `Hardware`, `CD` and `BOTH`. What both can boot gets a BIOS."""
+    """Detect an image's `about`: fields of `Hardware`, `CD` and `BOTH`. Prefers BIOS if UEFI boots too."""
 
     def read(offset: int, size_bytes: int) -> bytes:
         return disk.read(min(offset, disk.size_bytes), size_bytes).ljust(size_bytes, b"\0")

@@ -7,7 +7,7 @@ from typing import NamedTuple, Protocol
 
 
 class Extent(NamedTuple):
-    """`size_bytes` from where the one before ends; a hole reads as zeros and takes no room."""
+    """A range of `size_bytes` after the previous extent. A hole reads as zeros and takes no space."""
 
     size_bytes: int
     hole: bool
@@ -16,9 +16,8 @@ class Extent(NamedTuple):
 class Disk(Protocol):
     """A block device in a local sparse file. Calls block, come from many threads, and may overlap.
 
-    Failures are `OSError` with the errno a guest should see: EIO for data that cannot be had, ENOSPC,
-    ESHUTDOWN once the disk was handed over. Offsets and sizes are in bytes, within the disk, with no
-    alignment asked for.
+    Failures are `OSError` with the errno for the guest: EIO for unavailable data, ENOSPC, or ESHUTDOWN once
+    the disk was handed over. Offsets and sizes are in bytes, within the disk, and need no alignment.
     """
 
     size_bytes: int
@@ -29,19 +28,19 @@ class Disk(Protocol):
         """Whether `ready` would return at once. Asked before each read: it has to be cheap."""
 
     def ready(self, offset: int, size_bytes: int) -> bytes | None:
-        """Return when the local file holds this range, or with its bytes; fetches what is missing."""
+        """Fetch a range's missing data into the local file, or else return the range's bytes."""
 
     def write(self, offset: int, data: memoryview) -> None:
-        """Write; survives the end of this process from here on, and the machine's from the next `flush`."""
+        """Write data. It survives a process crash at once, and a host crash after the next `flush`."""
 
     def splice(self, offset: int, size_bytes: int, pipe: int) -> bool:
-        """Write what is in a pipe, without a copy. False, with all still in there, where only `write` can."""
+        """Write from a pipe without copying. Returns False, with the pipe untouched, if `write` is needed."""
 
     def zero(self, offset: int, size_bytes: int, *, punch: bool = True) -> None:
-        """Make a range read as zeros; with `punch` it gives its room back."""
+        """Make a range read as zeros; `punch` also frees its space."""
 
     def flush(self) -> None:
-        """All that was written before is on the medium when this returns."""
+        """Make all earlier writes durable."""
 
     def extents(self, offset: int, size_bytes: int) -> Iterator[Extent]:
-        """What is where in a range, without fetching anything."""
+        """The data and holes of a range, without fetching anything."""

@@ -24,7 +24,7 @@ def measure_drive(folder: Path) -> Drive:
 
 
 def reserve_bytes(size_bytes: int) -> int:
-    """Background work leaves so much free. Above `spare_bytes`, so that the host still accepts VMs."""
+    """Bytes that background work leaves free. Above `spare_bytes`, so that the host still accepts VMs."""
     return 2 * spare_bytes(size_bytes)
 
 

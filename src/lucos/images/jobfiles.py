@@ -24,15 +24,15 @@ REUSE_S = 30.0
 
 
 def luc_mark(authorities: bytes) -> str:
-    """What tells a LUC from others, given its ca.pem. After a change of authority, a comment there has it."""
+    """A cluster's id, derived from its ca.pem. After a CA rotation, a comment in that file preserves it."""
     noted = re.search(rb"^# luc ([0-9a-f]{8}),", authorities, re.MULTILINE)
     return noted[1].decode() if noted else hashlib.sha256(authorities).hexdigest()[:8]
 
 
 class JobFiles:
-    """A file is called `KEY` or `KEY.MORE`. Calls block.
+    """The files of batch jobs, named `KEY` or `KEY.MORE`. Calls block.
 
-    LUCs may share a store, as labs do. The certificate of its `authority` tells the files of each apart.
+    Clusters may share a store, as labs do. The CA certificate `authority` keeps their files apart.
     """
 
     def __init__(self, images: Callable[[], Library], authority: Path) -> None:
@@ -51,7 +51,7 @@ class JobFiles:
 
     @contextmanager
     def _reused(self) -> Iterator[Library]:
-        """For the pieces of a file: opening the store takes seconds while one of its hosts is down."""
+        """A cached connection for piecewise access: opening the store takes seconds while a host is down."""
         with self._lock:
             if self._open is None or time.monotonic() > self._opened_s + REUSE_S:
                 self.close()
@@ -74,7 +74,7 @@ class JobFiles:
             images.blobs.append(version.blob, data)
 
     def read(self, name: str, offset: int, size_bytes: int) -> bytes:
-        """Fewer bytes where the file ends."""
+        """Read a range of a file; shorter at the end of the file."""
         with self._reused() as images:
             if not images.catalogue.has(self._prefix + name):
                 raise UnknownObject(f"the job's file {name} was deleted from the image store")

@@ -57,7 +57,7 @@ class Source(Protocol):
 
 
 class Serving(msgspec.Struct, frozen=True):
-    """What a process says of the disk that it serves."""
+    """The status of a process that serves a disk."""
 
     uri: str
     pid: int
@@ -80,10 +80,10 @@ class _Prefetch(control.Request[None]):
 
 
 class Library:
-    """Names are as users type them: `NAME`, `NAME@7` or `NAME@tag`. Close it, as it has threads."""
+    """Images by reference: `NAME`, `NAME@7` or `NAME@tag`. Must be closed, as it has threads."""
 
     def __init__(self, state_dir: Path, blobs: Blobs | None = None) -> None:
-        """The versions are in `blobs`, which this closes; without, in the folder `store` here."""
+        """Use `blobs`, which `close` closes, or by default the folder `store` in `state_dir`."""
         private_folder(state_dir)
         self.blobs = blobs or Blobs([FileStore(state_dir / "store", reserve=True)])
         self.catalogue = Catalogue(self.blobs)
@@ -100,7 +100,7 @@ class Library:
         return self.blobs.snapshot(self.catalogue.resolve(reference).version)
 
     def check_free(self, name: str) -> None:
-        """Raise `AlreadyExists` when there is an image of that name, `InputError` when there can be none."""
+        """Raise `AlreadyExists` if an image has this name, and `InputError` if the name is invalid."""
         _check_not_aside(name)
         with suppress(UnknownObject):
             self.catalogue.get(name)
@@ -194,14 +194,14 @@ class Library:
             raise Refused(f"{disk} is being served, at {other.uri}", hint=f"end process {other.pid} first")
 
     def _check_no_vm_has(self, name: str) -> None:
-        """A new version would part the VM from its disk: what it writes could not be kept."""
+        """Raise `Refused` if a VM holds the image: after a new version, its writes could not be committed."""
         _check_not_aside(name)
         if Generations(self.blobs).is_open(name):
             hint = f"luc stop {name} first; luc restore goes back to a checkpoint"
             raise Refused(f"{name} is the disk of a VM, and its latest data is on that VM's host", hint=hint)
 
     def clone(self, source: str, name: str, *, owner: str = "", tags: Sequence[str] = ()) -> Reference:
-        """A new image that begins as a version of another; copies nothing. Tells that version."""
+        """Create an image from a version of another, without copying data. Returns the source version."""
         self.check_free(name)
         found = self.catalogue.resolve(source)
         with self.blobs.keeping():
@@ -301,8 +301,8 @@ class Library:
         return (self._disks_dir / name / MIRROR_STATE).exists()
 
     def collect(self) -> Collected:
-        """Give back the room of what no image needs, and of what was fetched of fixed versions and files."""
-        from lucos.images.formats.download import forget_fetched  # what speaks HTTP takes some room
+        """Collect garbage, and delete cached read-only versions and partial downloads."""
+        from lucos.images.formats.download import forget_fetched  # lazy: HTTP modules take memory
 
         check_hold(self.state_dir)
         forget_fetched(self.downloads_dir)
@@ -324,7 +324,7 @@ class Library:
             return mirror.modified_bytes
 
     def remove(self, name: str) -> None:
-        """Forget an image, and its disks with all that was not committed; `collect` gives the room back."""
+        """Delete an image and its local disks, with all uncommitted writes. `collect` frees the space."""
         self.check_unused(self.catalogue.get(name))
         disks = [disk for disk in self._disks() if disk.partition("@")[0] == name]
         for disk in disks:
@@ -361,11 +361,11 @@ class Library:
 def _check_not_aside(name: str) -> None:
     if name.endswith(OF_ASIDE):
         hint = f"luc disk rm {name.removesuffix(OF_ASIDE)} deletes it; luc disk ls --set-aside lists them"
-        raise Refused(f"{name} is the name of a disk that is set aside", hint=hint)
+        raise Refused(f"{name} is the name of a disk that is in the trash", hint=hint)
 
 
 def _kind(about: dict[str, str]) -> str:
-    """What all versions of an image have in common, if it is known."""
+    """An image's kind (CD, or disk for a firmware), which all its versions share; "" if unknown."""
     if CD in about:
         return "a CD"
     return f"a disk for {about['firmware']}" if "firmware" in about else ""

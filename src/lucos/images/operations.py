@@ -40,14 +40,14 @@ from lucos.model.tags import changed_tags, checked_tags, has_tags
 from lucos.model.vm.volume import may_be_volume
 
 RANGES_MAX, DAMAGES_MAX = 50_000, 10_000
-"""In one answer, which passes through the agent."""
+"""Limits on the items in one answer, which passes through the agent."""
 STORE_SILENCE_S = 915.0
 
 T = TypeVar("T")
 
 
 class ImageOperations:
-    """New images belong to `user`. In a LUC, `members` tells its hosts, and its agent knows of VMs.
+    """Runs image requests for `user`, who owns new images. In a cluster, `members` returns its hosts.
 
     `emit` gets progress and warnings.
     """
@@ -90,7 +90,7 @@ class ImageOperations:
     # --- Import and export ------------------------------------------------------------------------------
 
     def check_import(self, request: requests.ImportImage) -> None:
-        """Refuse what can be refused before any data comes."""
+        """Validate an import before any data is transferred."""
         check_codec(request.codec)
         if not request.as_version:
             self.images.check_free(request.image)
@@ -136,12 +136,12 @@ class ImageOperations:
                 tags=checked_tags(request.tags),
             )
             made = [(image, images.blobs.latest(image.blob)) for image in added]
-        return [self._told(*each, data_bytes=self._data_bytes(each[1])) for each in made]
+        return [self._version_answer(*each, data_bytes=self._data_bytes(each[1])) for each in made]
 
     def export_disk(self, request: requests.ExportImage) -> tuple[ImageVersion, DiskExport]:
         self.bring_up_to_date(request.reference)
         image, version = self.images.catalogue.resolve(request.reference)
-        told = self._told(image, version, modified_bytes=self._left_out_bytes(request.reference))
+        told = self._version_answer(image, version, modified_bytes=self._left_out_bytes(request.reference))
         return told, DiskExport(self.images.blobs.snapshot(version), salvage=request.salvage)
 
     # --- Looking ----------------------------------------------------------------------------------------
@@ -199,7 +199,7 @@ class ImageOperations:
             self.images.check_unused(found.image)
         elif request.to_delete and which.isdecimal():
             self._check_in_no_checkpoint(*found)
-        return self._told(*found)
+        return self._version_answer(*found)
 
     @_answer.register
     def _versions(self, request: requests.ImageVersions) -> list[answers.VersionRow]:
@@ -238,20 +238,20 @@ class ImageOperations:
         tags = checked_tags(request.tags)
         self.bring_up_to_date(request.reference)
         found = self.images.clone(request.reference, request.image, owner=self._user, tags=tags)
-        return self._told(*found, modified_bytes=self._left_out_bytes(request.reference))
+        return self._version_answer(*found, modified_bytes=self._left_out_bytes(request.reference))
 
     @_answer.register
     def _revert(self, request: requests.RevertImage) -> ImageVersion:
         self.bring_up_to_date(request.reference.partition("@")[0])
         image = self.images.catalogue.resolve(request.reference).image
-        return self._told(image, self.images.revert(request.reference))
+        return self._version_answer(image, self.images.revert(request.reference))
 
     @_answer.register
     def _tag_version(self, request: requests.TagVersion) -> ImageVersion:
         self.bring_up_to_date(request.reference)
         found = self.images.catalogue.resolve(request.reference)
         self.images.catalogue.tag(request.reference, request.tag)
-        return self._told(*found)
+        return self._version_answer(*found)
 
     @_answer.register
     def _tag_image(self, request: requests.TagImage) -> tuple[str, ...]:
@@ -265,7 +265,7 @@ class ImageOperations:
     def _delete(self, request: requests.DeleteImage) -> ImageVersion:
         name, at, which = request.reference.partition("@")
         found = self.images.catalogue.resolve(request.reference)
-        told = self._told(*found)
+        told = self._version_answer(*found)
         if not at:
             self.images.remove(name)
         elif which.isdecimal():
@@ -309,8 +309,8 @@ class ImageOperations:
     @_answer.register
     def _orphans(self, _request: requests.Orphans) -> dict[str, str]:
         if self._members is None:
-            hint = "run it as root on a host of the LUC"
-            raise InputError("--orphans: these images belong to no LUC", hint=hint)
+            hint = "run it as root on a host of the cluster"
+            raise InputError("--orphans: these images belong to no cluster", hint=hint)
         return orphans(self.images.blobs, self._members)
 
     @_answer.register
@@ -333,7 +333,7 @@ class ImageOperations:
             image_tags=tags,
         )
 
-    def _told(
+    def _version_answer(
         self, image: Named, version: Version, *, data_bytes: int = 0, modified_bytes: int = 0
     ) -> ImageVersion:
         has_disk = self.images.has_disk(image.name)
@@ -349,7 +349,7 @@ class ImageOperations:
         return sum(size_bytes for _, size_bytes in self.images.blobs.snapshot(version).extents())
 
     def _left_out_bytes(self, reference: str) -> int:
-        """Versions have nothing of what was written since to the image's disk."""
+        """The uncommitted bytes on the image's local disk, which its versions lack."""
         try:
             return 0 if "@" in reference else self.images.modified_bytes(reference)
         except (LucError, OSError) as error:  # a disk that is busy or damaged must not hold up a rescue

@@ -28,7 +28,7 @@ def fallocate(fd: int, mode: int, offset: int, size_bytes: int) -> None:
 
 
 def reserved(path: Path, size_bytes: int) -> int:
-    """Open a file whose room is taken now, so that a full disk seldom fails a change of it."""
+    """Open a file and preallocate its space, so that later writes rarely fail on a full drive."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         if size_bytes:
@@ -40,10 +40,10 @@ def reserved(path: Path, size_bytes: int) -> int:
 
 
 def check_written(fd: int) -> None:
-    """Raise `OSError` if the kernel has failed to write something of a file since it last reported that.
+    """Raise `OSError` if a write-back of the file has failed since the last report.
 
-    If not, all that was read from the file before is as it was written: nothing is dropped from memory
-    before it is on the medium, or has failed to get there.
+    Otherwise all earlier reads returned the written data: the kernel evicts a dirty page only after its
+    write-back has succeeded or failed.
     """
     # The wait is for one page only; the answer is about all of them.
     if _libc.sync_file_range(fd, ctypes.c_int64(0), ctypes.c_int64(1), ctypes.c_uint(_WAIT_BEFORE)):
@@ -52,21 +52,21 @@ def check_written(fd: int) -> None:
 
 
 def begin_writing(fd: int, offset: int, size_bytes: int) -> None:
-    """Have the kernel write a range out now. It does not wait, so the next flush still hears of a failure."""
+    """Start write-back of a range without waiting. The next flush still reports a failure."""
     _libc.sync_file_range(fd, ctypes.c_int64(offset), ctypes.c_int64(size_bytes), ctypes.c_uint(_WRITE))
 
 
 def drop_cached(fd: int) -> None:
-    """Have reads of a file come from the medium.
+    """Evict a file from the page cache.
 
-    After a write that failed, this comes before another try: ext4 takes what is written over a page in memory
-    that it could not write out, reports success, and has nothing on the medium.
+    Call this before retrying a failed write. Otherwise ext4 accepts a write over the failed page and reports
+    success, but stores nothing.
     """
     os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def zero_range(fd: int, offset: int, size_bytes: int, *, punch: bool) -> None:
-    """Make a range of a file read as zeros, its room given back or kept; writes zeros if it has to."""
+    """Zero a range of a file; `punch` also frees its space. Falls back to writing zeros."""
     if not punch and size_bytes <= _SMALL_BYTES:
         write_all(fd, offset, _ZEROS[:size_bytes])
         return
@@ -87,7 +87,7 @@ def write_all(fd: int, offset: int, data: memoryview) -> None:
 
 
 def splice_all(fd: int, offset: int, size_bytes: int, pipe: int) -> None:
-    """splice(2) from a pipe that has so many bytes until all is written; raises `OSError`."""
+    """splice(2) exactly `size_bytes` from a pipe to a file; raises `OSError`."""
     end = offset + size_bytes
     while offset < end:
         offset += os.splice(pipe, fd, end - offset, offset_dst=offset)

@@ -9,7 +9,7 @@ from lucos.common.errors import EnvironmentMissing, OperationFailed
 
 
 def run_program(*command: str, cwd: Path, absent: str, failed: str = "") -> str:
-    """What it prints. `absent` and `failed` are the hints of `EnvironmentMissing` and `OperationFailed`."""
+    """Run a program and return its output. `absent` and `failed` are the hints for these two errors."""
     try:
         done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=300, check=False)
     except FileNotFoundError:

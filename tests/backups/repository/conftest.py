@@ -1,4 +1,4 @@
-"""What tests of backups begin with."""
+"""Fixtures for backup tests."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ SPREAD = [*range(40), *range(300, 310), 2 * BRANCH + 5]
 
 
 def at_step(count: int, action: Callable[[], object]) -> Callable[[str, int, int], None]:
-    """Does something while a backup begins that leaf."""
+    """Runs an action when a backup reaches the given leaf."""
     left = [count]
 
     def progress(step: str, *_: int) -> None:
@@ -148,7 +148,7 @@ def test_a_prune_without_any_room_says_what_it_needs(site: Site, monkeypatch: py
         patch.setattr(os, "fdatasync", no_room)
         with pytest.raises(StoreFailed, match="is full") as full:
             repository.prune(())
-    assert full.value.hint.startswith("make 32 MiB of room")
+    assert full.value.hint.startswith("free 32 MiB on its drive")
     assert "Delete none of its files" in full.value.hint
 
 

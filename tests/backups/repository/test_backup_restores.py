@@ -35,7 +35,7 @@ SPREAD = [*range(20), 300, 2 * BRANCH + 5]
 
 
 class Luc:
-    """Another LUC, which has nothing."""
+    """Another cluster, with an empty store."""
 
     def __init__(self, folder: Path, *, shared: bool) -> None:
         self.targets = KnownTargets(folder / "targets")

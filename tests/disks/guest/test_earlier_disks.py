@@ -1,4 +1,4 @@
-"""Disks as earlier releases left them: without a label, and with names that say nothing."""
+"""Disks from earlier releases, which have no label and opaque names."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a VM wrote stays on its host when it ends, until that is told to store, revive or drop it."""
+"""A stopped VM's disk stays on its host until the host is told to store, revive or drop it."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class Outage:
 
 
 class SlowUploads:
-    """Commits stand still before their first chunk until `go` is set."""
+    """Commits block before their first chunk until `go` is set."""
 
     def __init__(self, blobs: Blobs, patch: pytest.MonkeyPatch) -> None:
         self.go, self.begun, commit = Event(), Semaphore(0), blobs.commit

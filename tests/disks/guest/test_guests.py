@@ -267,7 +267,7 @@ def test_a_disk_follows_its_vm(hosts: tuple[HostOfDisks, HostOfDisks]) -> None:
 
 
 def test_a_guest_that_writes_has_its_disk(hosts: tuple[HostOfDisks, HostOfDisks]) -> None:
-    """Nobody said yet that the guest has moved: it knows best. Where it was, nothing can be written."""
+    """The guest's first write takes the disk over without any notice, and the source then refuses writes."""
     h1, h2 = hosts
     h1.disks.attach("a", "base", "vm")
     h1.disks.send("a", h2.address)

@@ -55,7 +55,7 @@ def test_an_image_is_set_aside_brought_back_and_removed(host: HostOfDisks, blobs
         3,
         THIRD,
     )
-    with pytest.raises(Refused, match="not set aside"):
+    with pytest.raises(Refused, match="not in the trash"):
         host.change(Verb.REMOVE, VM)
     host.change(Verb.RENAME, ASIDE, VM, FOURTH)
     host.change(Verb.FORGET, VM, fence=THIRD)
@@ -190,7 +190,7 @@ def test_users_cannot_remove_what_a_volume_needs(host: HostOfDisks, blobs: Blobs
         lambda: images.revert(f"{ASIDE}@2"),
         lambda: images.clone("base", "2+aside"),
     ):
-        with pytest.raises(Refused, match="set aside") as refusal:
+        with pytest.raises(Refused, match="in the trash") as refusal:
             change()
         assert "luc disk rm " in refusal.value.hint
     images.clone(ASIDE, VM)

@@ -1,4 +1,4 @@
-"""Versions that somebody was told of stay, whatever is saved or dropped beside them."""
+"""Versions that were reported to a user survive later saves and drops."""
 
 from __future__ import annotations
 

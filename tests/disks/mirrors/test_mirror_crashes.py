@@ -51,7 +51,7 @@ def test_what_was_written_survives_the_process(tmp_path: Path) -> None:
 
 
 class Medium:
-    """What of a folder's files has reached the medium: all that was there at their last fdatasync."""
+    """The durable content of a folder's files, as of their last fdatasync."""
 
     def __init__(self, folder: Path, patch: pytest.MonkeyPatch) -> None:
         self._folder = folder

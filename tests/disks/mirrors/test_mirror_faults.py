@@ -40,7 +40,7 @@ def history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[History
 
 
 def fail_a_flush(history: History) -> None:
-    """The medium breaks for one flush, of more than there are copies for."""
+    """The drive fails one flush that is too large for in-memory copies."""
     history.patch.setattr(write_copies, "WRITES_MAX", 0)
     history.medium.broken = True
     with pytest.raises(OSError):
@@ -66,7 +66,7 @@ def test_a_guest_goes_on_when_its_full_volume_has_grown(history: History) -> Non
 
 
 def test_a_failed_flush_is_not_forgotten(history: History) -> None:
-    """The kernel tells it once, and has dropped what the guest wrote; it was too much for copies."""
+    """The kernel reports the failure once and drops the writes, which were too large for copies."""
     disk = history.disk
     base = disk.base
     fail_a_flush(history)
@@ -139,7 +139,7 @@ def test_a_guest_is_told_that_no_word_of_its_write_can_be_kept(history: History)
 
 
 def test_no_word_of_what_was_lost_can_be_lost(history: History, monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a disk so full that not even that can be noted, all counts as lost for who opens the files next."""
+    """If the drive is too full even to record the loss, the next process treats all data as lost."""
     monkeypatch.setattr(write_copies, "WRITES_MAX", 0)
     history.medium.broken = history.medium.full = True
     with pytest.raises(OSError):

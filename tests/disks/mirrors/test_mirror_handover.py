@@ -1,4 +1,4 @@
-"""A disk goes to another host while its guest runs on."""
+"""Live migration of a disk while its guest keeps running."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ EXPECTED = b"".join((b"new" if chunk % 10 == 0 else b"ooo") + b"o" * (CHUNK - 3)
 
 
 class Link:
-    """To the source's host: passes `left` chunks, then breaks until it is `mended`."""
+    """A link to the source host that passes `left` chunks, then fails until it is `mended`."""
 
     def __init__(self, source: Mirror, left: int = CHUNKS) -> None:
         self.source = source
@@ -290,7 +290,7 @@ def test_a_gate_closes_behind_the_last_writer() -> None:
 def test_nothing_is_fetched_for_another_host_into_a_mirror_that_is_closed(
     tmp_path: Path, blobs: Blobs
 ) -> None:
-    """Its file's number may be another disk's by then."""
+    """The file descriptor may belong to another disk by then."""
     blob = blobs.create(CHUNK, chunk_bytes=CHUNK, chunks=[(0, b"x" * CHUNK)])
     here = Mirror.create(tmp_path / "here", blobs, blobs.open(blob), QUIET)
     here.close()

@@ -1,4 +1,4 @@
-"""A mirror on a real file system whose volume promises more room than there is, as thin volumes do."""
+"""A mirror on a real file system on an overcommitted thin volume."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def run(*command: str | Path) -> str:
 
 @pytest.fixture
 def thin(tmp_path: Path) -> Iterator[Thin]:
-    """ext4 of 200 MiB for which there are 48 MiB."""
+    """A 200 MiB ext4 file system backed by 48 MiB."""
     if os.geteuid():
         pytest.skip("only root mounts file systems")
     pool, volume = tmp_path / "pool", tmp_path / "volume"

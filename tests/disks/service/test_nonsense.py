@@ -1,4 +1,4 @@
-"""A host of the LUC that sends nonsense to the disk service of another one."""
+"""A host of the cluster sends invalid requests to another host's disk service."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ EXPECTED = Expected("h1:7412", 4096)
 
 
 class Disks:
-    """A `Keeper` that only writes down which disks it is asked for."""
+    """A stub that only records which disks it is asked for."""
 
     def __init__(self) -> None:
         self.asked: list[str] = []

@@ -260,7 +260,7 @@ def test_a_replica_that_is_behind_is_used_only_when_asked_for(vm: VmHistory) -> 
         host.start()
     vm.introduce()
     vm.host = vm.hosts[1]
-    with pytest.raises(Refused, match="no replica was in step"):
+    with pytest.raises(Refused, match="no replica was in sync"):
         vm.promote(ROOT)
     vm.models[ROOT].now[9] = {255}
     vm.promote(ROOT, BEHIND)
@@ -382,7 +382,7 @@ def test_a_promotion_that_broke_off_does_not_vouch_for_the_replica_later(vm: VmH
     h1.stop()
     h2.start()
     h3.peers.know([h2.peer])
-    with pytest.raises(Refused, match="no replica was in step"):
+    with pytest.raises(Refused, match="no replica was in sync"):
         h3.tasks.change(ImageTask(Verb.PROMOTE, ROOT, fence="later"))
 
 

@@ -1,4 +1,4 @@
-"""Hosts that keep images for each other without anybody's choice: any of them may be lost, or leave."""
+"""Automatically chosen storage hosts: any of them may fail or leave."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def make_image(blobs: Blobs, name: str) -> None:
 
 
 def test_images_on_one_host_become_those_of_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In a LUC that an earlier release began, while VMs run."""
+    """In a cluster that an earlier release created, while VMs run."""
     monkeypatch.setattr(upkeep, "LOOK_S", 0.2)
     port = free_port()
     hosts = [Host(tmp_path, number, port) for number in (1, 2)]
@@ -136,10 +136,10 @@ class Host:
 
 @pytest.fixture
 def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Host]]:
-    """Three, of which the first has had an image since before there was a LUC."""
+    """Three hosts. The first has an image from before the cluster was created."""
     monkeypatch.setattr(upkeep, "LOOK_S", 0.2)
     # A repair fails if a host leaves while it runs.
-    monkeypatch.setattr("lucos.disks.store.repair.AGAIN_S", 0.2)
+    monkeypatch.setattr("lucos.disks.store.repair.RETRY_S", 0.2)
     port = free_port()
     hosts = [Host(tmp_path, number, port) for number in (1, 2, 3)]
     with closing(Blobs([FileStore(hosts[0].folder / "images")])) as blobs:
@@ -201,17 +201,17 @@ def test_hosts_leave_one_by_one_and_the_last_keeps_all(hosts: list[Host]) -> Non
 
 
 def test_copies_are_made_again_when_hosts_come_go_or_are_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    """By one of them, and never without need."""
+    """Only one host repairs, and only when needed."""
     now_s, records = 1000.0, MemoryStore()
     monkeypatch.setattr(time, "monotonic", lambda: now_s)
     stores = {f"h{number}": SilentStore(f"h{number}") for number in range(1, 4)}
     hosts = {node: Keepers(records, node, stores.__getitem__) for node in stores}
-    mending = {node: Repairer(keepers, lambda: ("true",)) for node, keepers in hosts.items()}
+    repairer = {node: Repairer(keepers, lambda: ("true",)) for node, keepers in hosts.items()}
 
     def begun() -> list[str]:
-        """Who makes copies now."""
+        """The hosts that start a repair now."""
         found = []
-        for node, each in mending.items():
+        for node, each in repairer.items():
             hosts[node].look()
             each.look()
             if each.wait():
@@ -271,24 +271,24 @@ def test_the_loss_of_a_site_leaves_all_images_readable() -> None:
     records = MemoryStore()
     stores = {node: SilentStore(node) for node in ("a1", "a2", "a3", "a4", "a5", "a6", "b1", "b2", "b3")}
     hosts = {node: Keepers(records, node, stores.__getitem__, node[0]) for node in stores}
-    mending = Repairer(hosts["a1"], lambda: ["true"])
+    repairer = Repairer(hosts["a1"], lambda: ["true"])
 
     def mend() -> bool:
         hosts["a1"].look()
-        mending.look()
-        if begun := mending.wait():
+        repairer.look()
+        if begun := repairer.wait():
             repair(hosts["a1"].open())
-            mending.look()
+            repairer.look()
         return begun
 
     for node in [*stores][:6]:
         hosts[node].begin(node)
     make_image(hosts["a6"].open(), "before")
-    assert (mend(), mending.sites()) == (True, ["a"])
+    assert (mend(), repairer.sites()) == (True, ["a"])
     for node in [*stores][6:]:
         hosts[node].begin(node)
     assert hosts["b3"].staying == {*stores} - {"a6", "b3"}
-    assert (mend(), mend(), mending.sites()) == (True, False, ["a", "b"])
+    assert (mend(), mend(), repairer.sites()) == (True, False, ["a", "b"])
     images = {"before": DATA}
     for node, host in hosts.items():
         host.look()
@@ -306,4 +306,4 @@ def test_the_loss_of_a_site_leaves_all_images_readable() -> None:
             assert blobs.open(Catalogue(blobs).get(name).blob).read(0, len(data)) == data
         make_image(blobs, f"after-{left}")
         if left == "a":
-            assert mending.sites() == ["a"]
+            assert repairer.sites() == ["a"]

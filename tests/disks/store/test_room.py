@@ -1,4 +1,4 @@
-"""The store's room comes back: after hosts have gone, after collections have failed, and unasked."""
+"""The store frees space automatically, also after host removals and failed garbage collections."""
 
 from __future__ import annotations
 

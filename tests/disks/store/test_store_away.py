@@ -1,4 +1,4 @@
-"""The host with the image store loses power: VMs on other hosts go on, start again and move without it."""
+"""The host with the image store loses power: VMs on other hosts keep running, restart and migrate."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ class Servers:
         wait_until(condition, 30.0, what)
 
     def copies(self, node: str) -> int:
-        """How many versions a host has all of."""
+        """The number of versions of which a host has a complete copy."""
         return len(list((self.folder / node / "copies" / "whole").glob("*")))
 
     def hold(self, *images: str) -> None:
@@ -139,7 +139,7 @@ class Servers:
 
 @pytest.fixture
 def servers(tmp_path: Path) -> Iterator[Servers]:
-    """h1 has had an image since before the LUC."""
+    """h1 has an image from before the cluster was created."""
     with closing(Blobs([FileStore(tmp_path / "h1" / "store")])) as blobs, blobs.keeping():
         chunks = [(at // CHUNK, DATA[at : at + CHUNK]) for at in range(0, len(DATA), CHUNK)]
         Catalogue(blobs).add("debian", blobs.create(len(DATA), chunk_bytes=CHUNK, chunks=chunks))

@@ -98,7 +98,7 @@ def earlier(tmp_path: Path) -> Iterator[FileStore]:
 
 
 def check_earlier(blobs: Blobs) -> None:
-    """All is there that was written, and can be worked with."""
+    """Check that all written data is present and usable."""
     catalogue = Catalogue(blobs)
     web = catalogue.get("web")
     assert (web.about, catalogue.tags(web)) == ({"memory_min_mib": "64"}, {"stable": 7})
@@ -124,7 +124,7 @@ def test_a_store_of_an_earlier_release_opens_whole(earlier: FileStore) -> None:
 
 
 def test_a_store_with_names_of_its_own_becomes_one_of_several(earlier: FileStore) -> None:
-    """Also when those who see to it die at any moment."""
+    """Also when the processes that do the work die at any moment."""
     records, other, deaths = MemoryStore(), MemoryStore("other"), 0
     for last in range(0, 400, 7):
 

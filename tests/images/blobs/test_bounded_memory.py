@@ -132,7 +132,7 @@ class Lazy(MemoryStore):
 
 
 def filled(count: int) -> Blobs:
-    """With an image of so many chunks, and as many that are not in use."""
+    """A store with an image of the given number of chunks, and as many unused chunks."""
     used = refs(count)
     blobs = Blobs([Lazy("lazy", [ref.key for ref in used + refs(count, seed=1)])], BlobSettings(threads=1))
     first = blobs.latest(Catalogue(blobs).add("large", blobs.create(count * SMALL, chunk_bytes=SMALL)).blob)
@@ -166,7 +166,7 @@ def test_memory_does_not_grow_with_the_chunks(
 def test_a_large_commit_is_one_version_of_small_objects(
     apart: bool, bound: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Collections meanwhile and afterwards take nothing of it, and all once it is removed."""
+    """Garbage collection deletes none of the image while it exists, and all of it after its removal."""
     monkeypatch.setattr(writing, "BATCH_BYTES", SMALL)
     monkeypatch.setattr(writing, bound, 2)
     store, records = MemoryStore(), MemoryStore("records") if apart else None

@@ -30,7 +30,7 @@ SMALL = 4096
 
 
 def bury(store: MemoryStore) -> None:
-    """Make all who left an intent or began a collection processes of the past."""
+    """Make all writers and garbage collectors appear dead."""
     for key, data in list(store.objects.items()):
         if key.startswith(("intents/", "collections/")):
             record = msgspec.json.decode(data)
@@ -117,7 +117,7 @@ class World:
         self.random.choice(acts if len(self.images) > 1 else acts[:1])(blobs)
 
     def lose(self) -> None:
-        """One of the three hosts burns down; an empty one takes its place."""
+        """One of the three hosts is lost, and an empty one replaces it."""
         if self.apart:
             self.random.choice(self.others).objects.clear()
 
@@ -127,7 +127,7 @@ class World:
                 assert repair(blobs).lost == ()
 
     def check(self) -> None:
-        """All is as written down; of what a user did when he died, all or nothing."""
+        """Check the store against the model. An interrupted operation must be atomic."""
         with self.user(self.store) as blobs:
             catalogue = Catalogue(blobs)
             present = {image.name for image in catalogue.all()}
@@ -367,7 +367,7 @@ def test_a_collection_that_failed_does_not_block_the_next() -> None:
 
 
 class SmallStore(MemoryStore):
-    """Has room for 5 MiB."""
+    """A store with a capacity of 5 MiB."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""Copies of images that a host keeps for when their store is away: which, how many, and whether right."""
+"""The local copies of images that a host keeps for a store outage: their selection, limits and content."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ USER = Path(__file__).with_name("store_user.py")
 def run_user(
     folder: Path, seed: int, acts: int, *, lines: int | None = None, then_s: float = 0.0
 ) -> list[list[str]]:
-    """What a user promised; after so many lines and then so long it is killed."""
+    """Run a store user, and kill it after a number of lines and a delay. Returns what it acknowledged."""
     command = [sys.executable, str(USER), str(folder), str(seed), str(acts)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as user:
         assert user.stdout is not None
@@ -42,7 +42,7 @@ def run_user(
 
 
 def check(folder: Path, promises: list[list[str]]) -> None:
-    """All that was promised holds, others go on, and nothing that nobody needs is left."""
+    """Check that acknowledged data survives, other writers continue, and no garbage remains."""
     blobs = Blobs([FileStore(folder)])
     catalogue = Catalogue(blobs)
     names = {image.name for image in catalogue.all()}

@@ -1,4 +1,4 @@
-"""Replicas: where they go, and reads and writes while providers are away, late, full or wrong."""
+"""Placement of copies, and reads and writes while providers are unreachable, slow, full or corrupt."""
 
 from __future__ import annotations
 

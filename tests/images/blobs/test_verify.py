@@ -1,4 +1,4 @@
-"""Verification names what is damaged and whom it concerns; repair makes good what can be."""
+"""Verification reports damage and the affected images. Repair fixes what it can."""
 
 from __future__ import annotations
 

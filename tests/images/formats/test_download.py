@@ -1,4 +1,4 @@
-"""Images from the web: a real server on loopback, which breaks off, forgets, changes its mind and lies."""
+"""Downloads from a real loopback server that drops connections, changes files and sends wrong answers."""
 
 from __future__ import annotations
 
@@ -242,5 +242,5 @@ def test_no_download_begins_without_room(
 ) -> None:
     usage = download.shutil.disk_usage("/")
     monkeypatch.setattr(download.shutil, "disk_usage", lambda _: usage._replace(free=MIB))
-    with pytest.raises(OperationFailed, match="no room"):
+    with pytest.raises(OperationFailed, match="not enough space"):
         fetch()

@@ -1,4 +1,4 @@
-"""Disk files as people have them, packed, in use or left by a crash: read, or refused with the reason."""
+"""Compressed, in-use and crashed disk files are either read or refused with the reason."""
 
 from __future__ import annotations
 
@@ -62,12 +62,12 @@ def test_what_is_packed_without_end_is_refused(tmp_path: Path) -> None:
     for _ in range(3):
         data = gzip.compress(data)
     (tmp_path / "disk.gz").write_bytes(data)
-    with pytest.raises(InputError, match=r"disk\.gz, unpacked, unpacked: packed again and again"):
+    with pytest.raises(InputError, match=r"disk\.gz, unpacked, unpacked: too many layers of compression"):
         open_disks(tmp_path / "disk.gz")
 
 
 def test_a_dynamic_vhd_has_the_size_that_it_says(tmp_path: Path) -> None:
-    """Not that of the geometry in it, which is larger. A child of another VHD is no whole disk."""
+    """The size is not the larger one that the geometry implies. Differencing VHDs are refused."""
     raw, path = tmp_path / "disk.raw", tmp_path / "disk.vhd"
     raw.write_bytes(b"data" * 2**18)
     qemu_img("convert", "-f", "raw", "-O", "vpc", "-o", "force_size=on", raw, path)
@@ -77,7 +77,7 @@ def test_a_dynamic_vhd_has_the_size_that_it_says(tmp_path: Path) -> None:
     data = bytearray(path.read_bytes())
     data[60:64] = (4).to_bytes(4, "big")
     path.write_bytes(data)
-    with pytest.raises(InputError, match="differs from another VHD, its parent"):
+    with pytest.raises(InputError, match="differencing VHDs are not supported"):
         open_disks(path)
 
 
@@ -86,7 +86,7 @@ def _child_vdi(data: bytearray) -> None:
 
 
 def _child_vhdx(data: bytearray) -> None:
-    """Set the flag for a parent, and list where it is among what the file says of itself."""
+    """Set the parent flag, and add a parent locator to the file's metadata."""
     about = data.index(b"metadata")
     (listed,) = struct.unpack_from("<H", data, about + 10)
     (parameters,) = struct.unpack_from("<I", data, about + 48)
@@ -99,7 +99,7 @@ def _child_vhdx(data: bytearray) -> None:
 @pytest.mark.parametrize(
     ("format", "change", "reason"),
     [
-        ("vdi", _child_vdi, "only what differs from another file, its parent"),
+        ("vdi", _child_vdi, "differencing disks are not supported"),
         ("vhdx", _child_vhdx, "what changed since a checkpoint of Hyper-V"),
     ],
 )
@@ -125,7 +125,7 @@ def _crc32c(data: bytes) -> int:
 
 
 def _lose_power(path: Path) -> None:
-    """Have the header say that what the log has is not in its place yet."""
+    """Mark the file's log as not yet replayed."""
     data = bytearray(path.read_bytes())
     header = max(2**16, 2**17, key=lambda at: int.from_bytes(data[at + 8 : at + 16], "little"))
     (log,) = struct.unpack_from("<Q", data, header + 72)

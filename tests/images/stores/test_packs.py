@@ -1,4 +1,4 @@
-"""Chunks in packs: whatever was acknowledged stays, and what was deleted gives its room back."""
+"""Chunks in packs: acknowledged writes survive, and deletions free their space."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def content(store: FileStore) -> Chunks:
 
 
 def check(root: Path, promised: Chunks) -> None:
-    """It has these, nothing that is wrong, and goes on."""
+    """Check that the store has these chunks, returns no wrong data, and still works."""
     with closing(FileStore(root)) as store:
         found = content(store)
         assert promised.keys() <= found.keys()
@@ -296,7 +296,7 @@ def before_each_step(patch: pytest.MonkeyPatch, act: Callable[[], None]) -> None
 
 
 class Medium:
-    """Has of packs what was synced. As in Linux, a sync that fails leaves memory as if it had not."""
+    """Keeps only the synced data of packs. As in Linux, a failed sync leaves the page cache unchanged."""
 
     def __init__(self, patch: pytest.MonkeyPatch, root: Path, chance: Random) -> None:
         self._folder, self._chance = root / "packs", chance

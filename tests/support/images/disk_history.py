@@ -1,4 +1,4 @@
-"""What may happen to a disk whose host fills up, fails and goes down, and a model of what it then has."""
+"""Random faults on a disk whose host fills up, fails and crashes, and a model of the disk's content."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ ACTIONS = {
 
 
 class Ended(Exception):
-    """The disk can go on no longer; a guest would have to begin from its last checkpoint."""
+    """The disk is unusable: a guest would have to restart from its last checkpoint."""
 
 
 class History:
@@ -135,7 +135,7 @@ class History:
             self.since = [set(cell) for cell in self.now]
 
     def write_again(self) -> None:
-        """Whatever cannot be read, as a guest does that has all in memory."""
+        """Rewrite all unreadable data, like a guest that still has it in memory."""
         self.value = self.value % 254 + 1
         data = memoryview(bytes((self.value,)) * (self.cells * CELL))
         self.change(lambda at, size: self.disk.write(at, data[:size]), self.value, 0, self.cells)
@@ -165,7 +165,7 @@ class History:
         self.store.away = not self.store.away
 
     def lose_host(self) -> None:
-        """One of those with the images burns down. All goes on, and what it had is copied again."""
+        """One storage host is lost. Work continues, and repair replaces its copies."""
         if self.hosts and not self.store.away:
             self.chance.choice(self.hosts).objects.clear()
             self.look()

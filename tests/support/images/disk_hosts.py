@@ -1,4 +1,4 @@
-"""What may happen to a VM with a data disk among three disk services, and a model of what its disks have."""
+"""Random faults on a VM with a data disk among three disk services, and a model of its disks' content."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ class Host:
 
 
 def hurry(patch: pytest.MonkeyPatch) -> None:
-    """No flush waits for a replica that is away, and the search for another never rests."""
+    """Flushes do not wait for an unreachable replica, and the search for another never pauses."""
     patch.setattr(primary, "PATIENCE_S", 0.0)
     patch.setattr(primary, "SEARCH_S", 0.0)
 
@@ -380,7 +380,7 @@ class VmHistory:
         self.protect()
 
     def write_at_risk(self) -> None:
-        """No other host answers. Nobody may go on with a replica that lacks what is flushed meanwhile."""
+        """No other host answers. A replica that misses flushed writes must not be used for failover."""
         others = [host for host in self.hosts if host is not self.host]
         with ExitStack() as still:
             for each in self.host.disks.replication.primaries.values():
@@ -395,7 +395,7 @@ class VmHistory:
                 host.start()
             self.introduce()
             for vm in self.names:
-                with pytest.raises(Refused, match="no replica was in step"):
+                with pytest.raises(Refused, match="no replica was in sync"):
                     others[0].tasks.change(ImageTask(Verb.PROMOTE, vm, fence="fence"))
         self.protect()
 
@@ -412,7 +412,7 @@ class VmHistory:
         self.protect()
 
     def promote(self, vm: str, how: str = "") -> None:
-        """Go on with the replica, wherever it is."""
+        """Fail over to the replica's host."""
         fence = f"disk{next(self._numbers)}"
         for _ in range(self.chance.choice((1, 2))):
             _, (node,) = self.host.tasks.change(ImageTask(Verb.PROMOTE, vm, how, fence))

@@ -1,8 +1,8 @@
-"""A disk below the files of mirrors: it keeps what was flushed, loses the rest, and fails on demand.
+"""A simulated drive under mirrors' files: it keeps flushed data, loses the rest, and fails on demand.
 
-As Linux does: a write that failed in the background is told once, to the next who flushes, and the page
-counts as written. It can be read until the memory is needed for something else; then there is what was
-flushed. Until then, as ext4 has it, nothing gets to the medium that is written over it, and nobody is told.
+As in Linux, a failed write-back is reported once, to the next flush, and the page counts as clean. The page
+stays readable until it is evicted; reads then return the last flushed data. Until then, as in ext4, writes
+over that page are silently lost.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ FILES = ("disk", "flushed", "masks", "states", "activity")
 
 
 class Medium:
-    """What of the `FILES` of mirrors has reached it; others are safe."""
+    """The durable content of the mirrors' `FILES`. Other files never lose data."""
 
     def __init__(self, patch: pytest.MonkeyPatch, chance: random.Random) -> None:
         self.chance = chance
@@ -47,13 +47,13 @@ class Medium:
         patch.setattr(plain_file, "fallocate", self._zero)
 
     def lose(self, folder: Path) -> None:
-        """Fail to write a disk in the background, and tell it to the next who asks."""
+        """Fail a disk's write-back, and report that to the next caller."""
         with self._one_at_a_time:
             self._fail(folder / "disk")
             self._untold.add(folder / "disk")
 
     def forget(self, path: Path) -> None:
-        """Need the memory for something else."""
+        """Simulate eviction from the page cache."""
         kept = self._kept.get(path, b"")
         with self._one_at_a_time, path.open("r+b", buffering=0) as file:
             for page in self._unwritten.pop(path, ()):

@@ -74,7 +74,7 @@ class MemoryStore:
 
 
 class Stopped(BaseException):
-    """The process that used the store is no more. Not an `Exception`: nobody handles his own death."""
+    """Simulates the death of the store's user. Not an `Exception`, so that no handler catches it."""
 
 
 class HookedStore(MemoryStore):

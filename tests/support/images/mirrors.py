@@ -41,7 +41,7 @@ def run(*functions: Callable[[], object]) -> None:
 
 
 class LosingStore(MemoryStore):
-    """When `losing`, it creates one more object, but nobody hears of it: from then on it is `away`."""
+    """When `losing`, creates one more object but loses the reply. From then on the store is `away`."""
 
     losing = away = False
 

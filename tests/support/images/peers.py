@@ -1,4 +1,4 @@
-"""Hosts of one image on this machine, each with a copy that fetches chunks through its `Peers`."""
+"""Local hosts that share one image, each with a copy that fetches chunks through its `Peers`."""
 
 from __future__ import annotations
 

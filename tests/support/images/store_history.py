@@ -384,7 +384,7 @@ class StoreHistory:
         self._freed = self._freed and bool(done.waiting_for)
 
     def fail_to_collect(self) -> None:
-        """The store is away from some call on. The host's disk service tidies up when it is back."""
+        """The store becomes unreachable at some call. The disk service cleans up when it returns."""
         host, calls = self.some_host(), self.random.randrange(60)
         self.note("image gc fails", "on", host.name, f"after {calls} calls")
 
@@ -454,7 +454,7 @@ class StoreHistory:
                 del self.origins[disk.volume]
 
     def join(self) -> None:
-        """The host comes back, and its disks are set aside."""
+        """The host returns, and its disks go to the trash."""
         assert self.out
         host, self.out = self.out, None
         self.note("join", "with the disks of", host.name)
@@ -467,7 +467,7 @@ class StoreHistory:
         self._change(Verb.UNPIN, source=host.name)
 
     def give_up_host(self) -> None:
-        """What only it has expires, and an empty host takes its place."""
+        """The host's exclusive data expires, and an empty host replaces it."""
         assert self.out
         host = self.out
         self.note("give up", host.name)

@@ -1,6 +1,7 @@
-"""A host's copy of the indexes of all packs, by which a backup finds the chunks that the target has.
+"""A host's cache of all pack indexes, which backups use for deduplication.
 
-It counts only for packs that the target lists with the same size, so it may be old, shared or deleted.
+An entry is used only if the target lists its pack with the same size. So the cache may safely be stale,
+shared or deleted.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from lucos.backups.repository.target import Damaged
 from lucos.common.errors import OperationFailed
 from lucos.images.formats.qemu import Progress
 
-LOT = 256
+BATCH_PACKS = 256
 """Packs in one transaction."""
 BUSY_S = 600.0
 
@@ -32,7 +33,7 @@ CREATE TABLE IF NOT EXISTS chunks (id BLOB, pack INTEGER, slot INTEGER, PRIMARY 
 
 @contextmanager
 def open_index(packs: Packs, folder: Path | None) -> Iterator[Index]:
-    """Without a folder it is temporary."""
+    """Open the index cache in `folder`, or a temporary one for None."""
     path = folder and folder / f"{packs.objects.id.encode().hex()[:32]}.db"
     try:
         if folder:
@@ -46,11 +47,11 @@ def open_index(packs: Packs, folder: Path | None) -> Iterator[Index]:
                 with suppress(OSError):
                     Path(f"{path}{suffix}").unlink()
         text = f"this host's index of the target ({path or 'a temporary file'}) failed: {error}"
-        raise OperationFailed(text, hint="see that its drive has room, and try again") from None
+        raise OperationFailed(text, hint="check that its drive has free space, and try again") from None
 
 
 class Index:
-    """For one thread. It knows no pack before `refresh` or `add`."""
+    """Locates chunks in the target's packs, after `refresh` or `add`. Not thread-safe."""
 
     def __init__(self, packs: Packs, db: sqlite3.Connection) -> None:
         self._packs = packs
@@ -63,14 +64,14 @@ class Index:
         known = dict(self._db.execute("SELECT name, size FROM packs"))
         self.sizes = list_packs(self._packs.objects)
         gone = iter(known.keys() - self.sizes.keys())
-        while lot := [*islice(gone, LOT)]:
+        while lot := [*islice(gone, BATCH_PACKS)]:
             with self._db:
                 for pack in lot:
                     self._forget(pack)
         new = [pack for pack, size_bytes in self.sizes.items() if known.get(pack) != size_bytes]
-        for at in range(0, len(new), LOT):
+        for at in range(0, len(new), BATCH_PACKS):
             progress("reading the target's indexes", 0, 0)
-            lot = new[at : at + LOT]
+            lot = new[at : at + BATCH_PACKS]
             found = [*self._packs.objects.threads.map(self._read, lot)]
             with self._db:
                 for pack, index in zip(lot, found, strict=True):
@@ -83,7 +84,7 @@ class Index:
             self._insert(pack, index)
 
     def find(self, ids: Collection[bytes], avoided: Slots) -> dict[bytes, tuple[bytes, int]]:
-        """The pack and slot of those chunks that are there. Of several, all hosts choose the same."""
+        """The pack and slot of each chunk that exists. Among duplicates, all hosts choose the same."""
         found: dict[bytes, tuple[bytes, int]] = {}
         marks = ",".join("?" * len(ids))
         query = (

@@ -1,4 +1,4 @@
-"""The key of a repository as people keep it, and the keys that are derived from it."""
+"""A repository's printable encryption key, and the keys derived from it."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def new_key() -> str:
 
 
 def check_key(text: str) -> str:
-    """The key as it was printed. Raises `InputError`, which never repeats the key."""
+    """Validate a key, and return its canonical form. Raises `InputError`, which never quotes the key."""
     return _printed(_secret(text))
 
 
@@ -71,12 +71,12 @@ class Cipher:
         self._aes = AESGCM(key)
 
     def encrypt(self, plain: Data, context: bytes = b"") -> tuple[bytes, bytes]:
-        """The nonce, and what follows it."""
+        """Returns the nonce and the ciphertext."""
         nonce = os.urandom(_NONCE_BYTES)
         return nonce, self._aes.encrypt(nonce, plain, context)
 
     def decrypt(self, data: Data, context: bytes = b"") -> bytes:
-        """Raises `ValueError` unless `data` is as it was written."""
+        """Decrypt and authenticate `data`. Raises `ValueError` if it was altered."""
         if len(data) < _NONCE_BYTES + _TAG_BYTES:
             raise ValueError("it is cut off")
         try:
@@ -90,7 +90,7 @@ class Keys:
         self._secret = _secret(key)
         self._chunks, self._pages = self._derive("chunk ids"), self._derive("page ids")
         self.check = self._derive("check")[:16].hex()
-        """Tells a wrong key from damage."""
+        """A fingerprint that distinguishes a wrong key from damage."""
 
     def id_of(self, digest: bytes, *, page: bool) -> bytes:
         """The id of the chunk with this hash. Nobody without the key can tell which data has an id."""

@@ -13,7 +13,7 @@ from lucos.model.ready import ready
 
 BACKUPS = "backups/"
 ID = re.compile(r"[0-9a-f]{12}")
-"""Of backups, sessions and notes."""
+"""The format of the ids of backups, sessions and notes."""
 
 
 class Stream(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,7 +40,7 @@ class Disk(Stream, frozen=True, kw_only=True):
 
 @ready
 class Backup(msgspec.Struct, frozen=True, kw_only=True):
-    """`read_bytes` is what the target lacked, and `sent_bytes` what that took there."""
+    """A backup's manifest. `read_bytes` is the data that the target lacked, `sent_bytes` its stored size."""
 
     id: str
     name: str
@@ -52,7 +52,7 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     sent_bytes: int = 0
 
     def streams(self) -> Iterator[tuple[str, Stream]]:
-        """All of it, each with the name of its disk or document."""
+        """All streams of the backup, each with the name of its disk or document."""
         for name, disk in self.disks.items():
             yield from ((name, each) for each in (disk, *disk.parts.values(), *disk.nvram.values()))
         yield from self.documents.items()

@@ -1,4 +1,4 @@
-"""Whether a folder lies where a file system should be mounted, and none is."""
+"""Detects a folder whose file system should be mounted, but is not."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ Location = tuple[bytes, int]
 
 @ready
 class Note(msgspec.Struct):
-    """New findings. Of notes about one backup or chunk the highest `number` counts; "" means intact."""
+    """A damage report. For each backup or chunk, the highest `number` wins; a cause of "" means intact."""
 
     number: int
     backups: dict[str, str]
@@ -29,7 +29,7 @@ class Note(msgspec.Struct):
 
 
 def read_notes(objects: Objects) -> dict[str, Note]:
-    """In the order of their numbers. One that is damaged itself is empty, and has the number 0."""
+    """All damage notes, by ascending number. A damaged note reads as empty, with number 0."""
     found = objects.read_all(DAMAGE.__add__, filter(ID.fullmatch, objects.sizes(DAMAGE)), Note)
     notes = {name: Note(0, {}, {}) if isinstance(note, Damaged) else note for name, note in found.items()}
     return dict(sorted(notes.items(), key=lambda each: each[1].number))

@@ -21,7 +21,7 @@ from lucos.images.stores.base import Data, NoObject
 
 DATA = "data/"
 NAME_BYTES = 16
-"""Random ones, then the id of the session that wrote the pack."""
+"""Length of a pack's name: random bytes, then the id of the session that wrote it."""
 SLOTS = 1024
 """Chunks in a pack at most."""
 ALL_SLOTS = (1 << SLOTS) - 1
@@ -118,7 +118,7 @@ class Packs:
         self._known = lru_cache(maxsize=INDEXES_CACHED)(lambda _pack: dict[int, Row]())
 
     def index(self, pack: bytes) -> bytes:
-        """As the target has it now. Raises `Damaged`."""
+        """Read a pack's current index from the target. Raises `Damaged`."""
         try:
             data = self._get(pack, 0, _FIRST_BYTES)
         except Damaged:  # the bad sector may lie behind the index
@@ -141,12 +141,12 @@ class Packs:
         return [found[each] for each in wanted]
 
     def whole(self, pack: bytes) -> tuple[list[Row], memoryview]:
-        """All of a pack, from one request. Raises `Damaged`."""
+        """Read a whole pack in one request. Raises `Damaged`."""
         data = self._get(pack, 0, None)
         return [*rows_of(self._index(pack, data))], memoryview(data)
 
     def thin(self, pack: bytes, slots: int) -> int:
-        """Take these slots out of a pack. Returns the bytes that this frees."""
+        """Repack a pack without these slots. Returns the bytes freed."""
         rows, data = self.whole(pack)
         kept = [
             (row.id, row.slot, row.codec, [data[row.offset : row.offset + row.size_bytes]])

@@ -31,7 +31,7 @@ PAGES_CACHED = 64
 NOTES_CACHED_S = 60.0
 BATCH_BYTES = 8 << 20
 BATCHES = 4
-"""So many batches are read ahead."""
+"""The number of batches read ahead."""
 
 
 class Entry(NamedTuple):
@@ -46,7 +46,7 @@ class Entry(NamedTuple):
 
 
 def entries_of(page: bytes) -> dict[int, Entry]:
-    """Those that are not zeros, by their position."""
+    """A page's non-zero entries, by position."""
     return {at: Entry(*fields) for at, fields in enumerate(_ENTRY.iter_unpack(page)) if any(fields[1])}
 
 
@@ -146,7 +146,7 @@ class Pages:
                 yield from waiting.popleft().result()
 
     def content(self, stream: Stream) -> bytes:
-        """All of a small stream. Raises `Damaged`."""
+        """Read a small stream into memory. Raises `Damaged`."""
         whole = bytearray(stream.size_bytes)
         for index, _, data in self.fetch(self.chunks(stream), stream.chunk_bytes):
             at = index * stream.chunk_bytes
@@ -156,9 +156,9 @@ class Pages:
     def mark(
         self, stream: Stream, used: Slots, seen: Callable[[Entry, bool], None] | None = None
     ) -> list[Damaged]:
-        """Add what a stream needs to `used`, and pass over pages that are there. Returns the damage to pages.
+        """Add a stream's chunks to `used`, skipping pages already in it. Returns the damage to pages.
 
-        `seen` gets each new entry, and whether it is a page's.
+        `seen` gets each new entry, and whether it is a page.
         """
         damage = []
 

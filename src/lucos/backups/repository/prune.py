@@ -1,7 +1,8 @@
-"""Frees the room of chunks that no backup needs, while backups run on any host.
+"""Frees the space of unreferenced chunks, while backups run on any host.
 
-A prune first writes a plan of what it means to delete. Backups that begin later use none of that. Once all
-earlier ones have ended, it deletes what is still unused. It waits for none: the next prune goes on.
+A prune first writes a plan of the chunks to delete. Backups that start later avoid those chunks. Once all
+earlier backups have finished, the chunks that are still unused are deleted. A prune never waits for that: the
+next prune continues.
 """
 
 from __future__ import annotations
@@ -31,11 +32,11 @@ from lucos.backups.repository.target import Damaged
 from lucos.common.errors import Refused, UnknownObject
 from lucos.images.formats.qemu import Progress
 
-WASTE = 0.2
-"""A pack is written anew once this share of it is unused."""
-LOT = 64
-THINNED = 2
-"""Packs that are written at once. A full target has room for so many, see `SPARE_BYTES`."""
+UNUSED_SHARE_MAX = 0.2
+"""A pack is repacked once this fraction of it is unused."""
+BATCH_PACKS = 64
+REPACK_THREADS = 2
+"""Packs repacked in parallel. A full target still has space for these, see `SPARE_BYTES`."""
 
 
 class Pruned(msgspec.Struct, frozen=True):
@@ -65,7 +66,7 @@ class Prune:
         with self._sessions.during("prune") as own:
             for session, begun in self._sessions.open().items():
                 if begun.session.kind == "prune" and session != own:
-                    hint = f"try again later; if that host is gone for good, abandon the session {session}"
+                    hint = f"try again later; if that host is permanently lost, abandon the session {session}"
                     raise Refused(f"{begun.session.host} is pruning {self._objects.address}", hint=hint)
             self._sessions.sweep()
             return self._prune(own, spare)
@@ -79,20 +80,20 @@ class Prune:
         if unused := self._unused(plans, running):
             plans[self._sessions.add_plan(unused)] = unused
         others = [begun for session, begun in self._sessions.open().items() if session != own]
-        ripe = [plan for plan in plans if all(each.keeps or plan in each.plans for each in others)]
-        doomed: Slots = {}
-        for plan in ripe:
-            add_slots(doomed, plans[plan])
+        ready_plans = [plan for plan in plans if all(each.keeps or plan in each.plans for each in others)]
+        to_delete: Slots = {}
+        for plan in ready_plans:
+            add_slots(to_delete, plans[plan])
         self._mark()  # what the sessions that have ended by now left
         self._sessions.check(own)
-        freed_bytes = self._delete(doomed)
-        self._sessions.delete_plans(ripe)
+        freed_bytes = self._delete(to_delete)
+        self._sessions.delete_plans(ready_plans)
         self._drop_notes()
         waiting = (each.session for each in others if each.keeps or plans.keys() - {*each.plans})
         return Pruned(freed_bytes, (*waiting,))
 
     def _mark(self) -> None:
-        """Add what backups and restores need. In this order, as a restore outlasts its backup."""
+        """Mark the chunks that backups need, then those of restores, as a restore can outlast its backup."""
         new = [backup for backup in backup_ids(self._objects) if backup not in self._marked]
         for name, backup in read_manifests(self._objects, new).items():
             self._progress("reading the backups' pages", 0, 0)
@@ -112,7 +113,7 @@ class Prune:
                 add_slots(self._used, {pack: 1 << slot})
 
     def _notes(self) -> dict[str, Note]:
-        """A damaged note may have named replacements."""
+        """Read the damage notes. Raises `Refused` if one is damaged, as it may have named replacements."""
         notes = read_notes(self._objects)
         for name, note in notes.items():
             if not note.number:
@@ -127,7 +128,7 @@ class Prune:
             raise _unreadable(what, damage[0], cure)
 
     def _unused(self, plans: dict[str, Slots], running: Container[str]) -> Slots:
-        """What is worth deleting, and in no plan yet."""
+        """The unused chunks that are worth deleting, and in no plan yet."""
         planned: Slots = {}
         for slots in plans.values():
             add_slots(planned, slots)
@@ -141,41 +142,45 @@ class Prune:
             elif index := self._index.of(pack):
                 rows = [row for row in rows_of(index) if not self._used[pack] >> row.slot & 1]
                 bits = sum(1 << row.slot for row in rows)
-                if sum(row.size_bytes for row in rows) < WASTE * size_bytes and not bits & bad.get(pack, 0):
+                if sum(row.size_bytes for row in rows) < UNUSED_SHARE_MAX * size_bytes and not bits & bad.get(
+                    pack, 0
+                ):
                     continue
             if bits & ~planned.get(pack, 0):
                 unused[pack] = bits
         return unused
 
-    def _delete(self, doomed: Slots) -> int:
+    def _delete(self, to_delete: Slots) -> int:
         sizes = self._index.sizes
-        # Whole packs first: that takes no room.
+        # Whole packs first: deleting them needs no free space.
         whole = [
-            pack for pack in doomed if doomed[pack] == ALL_SLOTS and pack in sizes and pack not in self._used
+            pack
+            for pack in to_delete
+            if to_delete[pack] == ALL_SLOTS and pack in sizes and pack not in self._used
         ]
         self._objects.delete(map(pack_key, whole))
         freed_bytes = sum(sizes.pop(pack) for pack in whole)
 
         def thin(pack: bytes) -> int:
             with suppress(Damaged):  # it stays as it is, for verify to name
-                return self._packs.thin(pack, doomed[pack] & ~self._used.get(pack, 0))
+                return self._packs.thin(pack, to_delete[pack] & ~self._used.get(pack, 0))
             return 0
 
         parts = [
             pack
-            for pack in doomed
-            if pack in sizes and self._slots(pack) & doomed[pack] & ~self._used.get(pack, 0)
+            for pack in to_delete
+            if pack in sizes and self._slots(pack) & to_delete[pack] & ~self._used.get(pack, 0)
         ]
         total_bytes, done_bytes = sum(sizes[pack] for pack in parts), 0
-        with ThreadPoolExecutor(THINNED, thread_name_prefix="backup-prune") as threads:
-            for at in range(0, len(parts), LOT):
-                self._progress("freeing room", done_bytes, total_bytes)
-                freed_bytes += sum(threads.map(thin, parts[at : at + LOT]))
-                done_bytes += sum(sizes[pack] for pack in parts[at : at + LOT])
+        with ThreadPoolExecutor(REPACK_THREADS, thread_name_prefix="backup-prune") as threads:
+            for at in range(0, len(parts), BATCH_PACKS):
+                self._progress("freeing space", done_bytes, total_bytes)
+                freed_bytes += sum(threads.map(thin, parts[at : at + BATCH_PACKS]))
+                done_bytes += sum(sizes[pack] for pack in parts[at : at + BATCH_PACKS])
         return freed_bytes
 
     def _slots(self, pack: bytes) -> int:
-        """Those that a pack had when this prune began; all, if its index is damaged."""
+        """The slots that a pack had when this prune started; all slots if its index is damaged."""
         index = self._index.of(pack)
         return ALL_SLOTS if index is None else sum(1 << row.slot for row in rows_of(index))
 

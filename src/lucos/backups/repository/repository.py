@@ -1,4 +1,4 @@
-"""A repository of backups: all that needs only its target and its key."""
+"""A backup repository: all operations that need only the target and its key."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def quiet(_step: str, _done_bytes: int, _total_bytes: int) -> None:
 
 
 class Repository:
-    """Calls block. Any number of processes and hosts may use one repository at once."""
+    """An open backup repository. Calls block. Many processes and hosts may use it at once."""
 
     def __init__(self, objects: Objects, cache: Path | None) -> None:
         self._objects = objects
@@ -56,7 +56,7 @@ class Repository:
 
     @staticmethod
     def create(target: Target) -> None:
-        """Raises `AlreadyExists`, and `Refused` for a folder on a file system that is not mounted."""
+        """Create a repository. Raises `AlreadyExists`, or `Refused` if its file system is not mounted."""
         create(target)
 
     @classmethod
@@ -80,12 +80,12 @@ class Repository:
                 add_note(self._objects, failed)
 
     def backups(self) -> list[Backup]:
-        """The oldest first. Those whose manifest is damaged are left out: `verify` names them."""
+        """All backups, oldest first. Omits those with a damaged manifest, which `verify` reports."""
         found = [each for each in read_manifests(self._objects).values() if isinstance(each, Backup)]
         return sorted(found, key=lambda backup: (backup.time_s, backup.id))
 
     def manifests(self, known: dict[str, Backup] | None = None) -> dict[str, Backup | Damaged]:
-        """All, by id. Manifests never change, so those `known` are not read again. It updates `known`."""
+        """All manifests by id. `known` is a cache, updated in place: manifests never change."""
         ids, had = backup_ids(self._objects), dict(known or {})
         found: dict[str, Backup | Damaged] = {each: had[each] for each in ids if each in had}
         found |= read_manifests(self._objects, [each for each in ids if each not in had])
@@ -166,7 +166,7 @@ class Repository:
             return backup
 
     def remove(self, ids: Sequence[str]) -> None:
-        """Delete backups; those that are not there are fine. `prune` frees their room."""
+        """Delete backups, ignoring missing ones. `prune` frees their space."""
         if wrong := [each for each in ids if not ID.fullmatch(each)]:
             raise self._unknown(wrong[0])
         self._objects.delete(BACKUPS + each for each in ids)
@@ -200,9 +200,9 @@ class Repository:
     def prune(
         self, abandon: Sequence[str] = (), progress: Progress | None = None, spare: Sequence[str] = ()
     ) -> Pruned:
-        """Free the room that no backup needs. `abandon` ends sessions, as of a host that is gone.
+        """Free unreferenced data. `abandon` ends sessions, such as those of a lost host.
 
-        What the failed backups `spare` have sent stays, for the next try.
+        The uploads of the failed backups in `spare` are kept for a retry.
         """
         with open_index(self.pages.packs, self._cache) as index:
             # With its own reader: `close` must not note damage that was pruned.

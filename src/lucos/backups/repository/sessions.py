@@ -1,6 +1,6 @@
-"""Sessions: how backups, restores and prunes on any hosts keep out of each other's way, without a clock.
+"""Sessions coordinate backups, restores and prunes across hosts, without a clock.
 
-Each writes its own record first and then looks for those of the others, so one of two sees the other.
+Each writes its own record before it reads the others', so at least one of any two sees the other.
 """
 
 from __future__ import annotations
@@ -46,7 +46,10 @@ class Session(msgspec.Struct, frozen=True):
 
 @ready
 class Begun(msgspec.Struct, frozen=True):
-    """It uses no chunk of these `plans`. A restore `keeps` a stream, and outlives its `process`."""
+    """A session's record.
+
+    It avoids the chunks of `plans`. A restore `keeps` a stream, and has no `process`.
+    """
 
     session: Session
     process: Intent | None = None
@@ -71,7 +74,7 @@ class Sessions:
     def during(
         self, kind: Kind, name: str = "", plans: Iterable[str] = (), session: str = ""
     ) -> Iterator[str]:
-        """A session of this process, by its id."""
+        """Hold a session for this process within the context. Yields its id."""
         session = session or new_id()
         _running.add(session)
         try:
@@ -97,7 +100,7 @@ class Sessions:
             self._objects.add(SESSIONS + session + _ENDED, b"")
 
     def check(self, session: str) -> None:
-        """Raises `Refused` if another has ended it."""
+        """Raise `Refused` if another process has ended the session."""
         # In this order, which is the reverse of `sweep`.
         if self._objects.has(SESSIONS + session + _ENDED) or not self._objects.has(
             SESSIONS + session + _BEGUN
@@ -157,12 +160,12 @@ def _ids(names: Sequence[str], suffix: str) -> list[str]:
 
 def _is_dead(session: str, process: Intent) -> bool:
     alive = process.alive(_machine())
-    # One of this process may have failed while the target was away.
+    # A session of this process may have failed while the target was unreachable.
     return alive is False or (alive is True and process.pid == os.getpid() and session not in _running)
 
 
 def _machine() -> str:
-    """Hosts of two LUCs that share a target may have one name."""
+    """This host's machine id. Hostnames may collide between clusters that share a target."""
     try:
         return Path("/etc/machine-id").read_text().strip() or socket.gethostname()
     except OSError:

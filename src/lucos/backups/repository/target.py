@@ -30,14 +30,14 @@ FORMAT = 1
 CONFIG = "luc-backups.json"
 CLAIMS = "claims/"
 SPARE_BYTES = 32 << 20
-"""A backup leaves so much room in a folder, as a prune has to write before it can delete."""
+"""Free space that a backup leaves in a folder, as a prune has to write before it can delete."""
 READS = 16
 """Requests under way at once."""
 
 _S3 = S3Settings(tries=6, timeout_s=300.0, give_up_s=600.0)
 """Several packs share a link that may be slow."""
 _NO_FILES = re.compile(r"[.@#].*|lost\+found|data|backups|sessions|damage|claims")
-"""What file systems and file servers put into empty folders, and a repository that lost its `CONFIG`."""
+"""Names allowed in a new target: file system artefacts, and a repository that lost its `CONFIG`."""
 
 Record = TypeVar("Record")
 
@@ -102,7 +102,7 @@ class Objects:
         raise self.damaged(name, why)
 
     def drop_cached(self, name: str) -> None:
-        """Make the next read come from the medium, and free the page cache."""
+        """Evict an object from the page cache, so that the next read comes from the drive."""
         if isinstance(self._store, FileStore):
             self._store.drop_cached(name)
 
@@ -122,7 +122,7 @@ class Objects:
         return found
 
     def add(self, name: str, data: Data, *, spare: bool = False) -> None:
-        """Write a new object. With `spare`, not into the last room of a folder."""
+        """Write a new object. With `spare`, fail unless a folder keeps `SPARE_BYTES` free."""
         if self._folder is None:
             with self._failures():
                 if not _add_to_bucket(self._store, name, data):
@@ -136,7 +136,7 @@ class Objects:
             with self._failures():
                 full = spare and (self._store.free_bytes() or 0) < needed_bytes
             if full:
-                raise self._full("luc backup prune, or make room beside it")
+                raise self._full("luc backup prune, or free other space on its drive")
             self.replace(name, data)
         finally:
             with self._lock:
@@ -161,7 +161,7 @@ class Objects:
         self.add(name, b"".join(self.keys.cipher(name).encrypt(msgspec.json.encode(record))))
 
     def read(self, name: str, kind: type[Record]) -> Record:
-        """Raises `NoObject` and `Damaged`."""
+        """Read and decrypt a record. Raises `NoObject` and `Damaged`."""
         try:
             return msgspec.json.decode(self.keys.cipher(name).decrypt(self.get(name)), type=kind)
         except (ValueError, msgspec.MsgspecError) as error:
@@ -187,7 +187,7 @@ class Objects:
         return Damaged(f"{name} of the target {self.address} is damaged: {why}", hint=hint)
 
     def check_there(self) -> None:
-        """A folder that was unmounted looks empty, and would fill the drive below it."""
+        """Raise `StoreAway` if the target was unmounted, as writes would fill the underlying drive."""
         if self._folder and not _has_config(self._folder):
             raise StoreAway(f"the target {self.address} has gone", hint="mount it again")
 
@@ -219,7 +219,7 @@ class Objects:
             yield
         except StoreFailed as error:
             if isinstance(cause := error.__cause__, OSError) and cause.errno in (errno.ENOSPC, errno.EDQUOT):
-                cure = f"make {SPARE_BYTES >> 20} MiB of room beside it, which luc backup prune needs"
+                cure = f"free {SPARE_BYTES >> 20} MiB on its drive, which luc backup prune needs"
                 raise self._full(cure) from error
             self.check_there()
             raise _failed(self.address, self._store, error) from error

@@ -19,13 +19,13 @@ from lucos.images.blobs.tree import FANOUT
 from lucos.images.formats.qemu import Progress
 from lucos.images.stores.base import StoreFailed
 
-LOT = 64
+BATCH_PACKS = 64
 """Packs between two reports of progress."""
 SCRUB_PACKS_MIN = 64
 """About 1 GiB, so a small target is read completely each time."""
 SCRUB_MAX_S = 4 * 3600.0
 REPLACEMENTS_MAX = 65_536
-"""In one target: 16 GiB of data, and 4 MB of notes that every backup reads."""
+"""Limit on replaced chunks per target: 16 GiB of data, and 4 MB of notes that every backup reads."""
 
 Lost = dict[Entry, bool]
 """Unreadable chunks, each with whether it is a page."""
@@ -34,7 +34,7 @@ Repair = Callable[[Lost], int]
 
 
 class Verified(msgspec.Struct, frozen=True):
-    """How many backups and bytes of the target were read. `damaged` has a cause for each backup that is.
+    """The backups and bytes verified. `damaged` has the cause for each damaged backup.
 
     `repaired` counts chunks. The next scrub continues after the pack `cursor`; this one may have `timed_out`.
     """
@@ -48,7 +48,7 @@ class Verified(msgspec.Struct, frozen=True):
 
 
 class Scrub(msgspec.Struct, frozen=True):
-    """Limits a verification to one of so many `parts` of the packs, starting after the pack `cursor`."""
+    """Limits a verification to 1/`parts` of the packs, starting after the pack `cursor`."""
 
     parts: int
     cursor: str = ""
@@ -108,11 +108,11 @@ class _Check:
         self.bad = damaged_slots(read_notes(self._packs.objects))
         """Chunks that have failed a read, now or earlier."""
         self.lost: Slots = {}
-        """Those that backups need, and that are unreadable now, as are their replacements."""
+        """Referenced chunks that are unreadable now, and have no readable replacement."""
         self._scrubbed: set[bytes] = set()
         """Packs that the scrub reads in their turn."""
         self._causes: dict[bytes, str] = {}
-        """By pack."""
+        """The error message for each damaged pack."""
         self._whole: Slots = {}
         """Pages below which nothing is lost."""
 
@@ -187,12 +187,12 @@ class _Check:
                 self._pages.mark(stream, visited, seen)
 
     def read(self, others: Iterable[bytes]) -> int:
-        """Read the packs of the backups, and these. Returns how many bytes that took."""
+        """Read the backups' packs and `others`. Returns the bytes read."""
         packs, size_bytes = [*dict.fromkeys((*self._used, *others))], 0
         with ThreadPoolExecutor(BATCHES, thread_name_prefix="backup-verify") as threads:
-            for at in range(0, len(packs), LOT):
+            for at in range(0, len(packs), BATCH_PACKS):
                 self._progress("verifying", size_bytes, size_bytes * len(packs) // at if at else 0)
-                size_bytes += sum(threads.map(self._read, packs[at : at + LOT]))
+                size_bytes += sum(threads.map(self._read, packs[at : at + BATCH_PACKS]))
         return size_bytes
 
     def cause(self, backup: Backup) -> str:

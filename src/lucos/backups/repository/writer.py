@@ -22,7 +22,7 @@ from lucos.images.blobs.tree import FANOUT, NOTHING, Tree, children
 from lucos.images.stores.base import Data
 
 PACK_BYTES = 16 << 20
-"""Before compression."""
+"""The target size of a pack, before compression."""
 UPLOADS = 4
 
 Read = Callable[[int], Data]
@@ -39,7 +39,7 @@ class _Open:
 
 
 class Writer:
-    """For one thread. It uses no chunk that is `avoided`."""
+    """Writes chunks into packs. Never deduplicates against `avoided` chunks. Not thread-safe."""
 
     def __init__(self, packs: Packs, index: Index, avoided: Slots, session: str) -> None:
         self._session = session
@@ -88,7 +88,7 @@ class Writer:
         return entries_of(self._place({0: hashed}, lambda _: data, len(data), page=False)[0])[0][1:]
 
     def flush(self) -> None:
-        """Return when the target has all."""
+        """Upload the open packs, and wait for all uploads."""
         for page in self._open:
             self._send(page=page)
         while self._uploads:

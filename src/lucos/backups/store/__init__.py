@@ -1,1 +1,1 @@
-"""Backups and the image store: images go into a backup, and come back before their data does."""
+"""Connects backups to the image store: backs images up, and restores them lazily."""

@@ -1,4 +1,4 @@
-"""Copies the data of a restored image into the store, while guests use it. It may begin again at any time."""
+"""Copies a restored image's data into the store while guests use it. Safe to restart at any time."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ from lucos.images.formats.qemu import Progress
 from lucos.images.stores.base import ChunkStore, StoreFailed
 
 REPORT_S = 5.0
-ROOM_STEP_BYTES = 256 << 20
-"""So much is stored between two looks at the room."""
-LOOK_PER_WORK = 20
-"""The pause between two looks for who needs the data is so many times as long as a look."""
+SPACE_CHECK_BYTES = 256 << 20
+"""Bytes stored between two checks of the free space."""
+CHECK_PAUSE_FACTOR = 20
+"""The pause between checks whether the data is still needed, as a multiple of a check's duration."""
 
 log = logging.getLogger("lucos.images")
 
@@ -57,7 +57,7 @@ class Follower:
         self._writers: set[str] | None = None
 
     def run(self) -> None:
-        """Return once the store has all that anybody needs. Else the record stays, with the error."""
+        """Copy all needed data, then delete the restore's record. A failure is saved in the record."""
         try:
             with suppress(_Unneeded):
                 self._look()
@@ -136,9 +136,9 @@ class Follower:
         self._room_bytes -= size_bytes
         if self._room_bytes < 0:
             if (room := room_bytes(self._blobs)) is not None and room < size_bytes:
-                hint = "free some room or add a host; the restore goes on by itself"
+                hint = "free some space or add a host; the restore continues automatically"
                 raise StoreFailed("the image store is nearly full", hint=hint)
-            self._room_bytes = min(room or ROOM_STEP_BYTES, ROOM_STEP_BYTES) - size_bytes
+            self._room_bytes = min(room or SPACE_CHECK_BYTES, SPACE_CHECK_BYTES) - size_bytes
 
     def _note(self, damage: Damaged) -> None:
         self._damage = self._damage or damage
@@ -158,7 +158,7 @@ class Follower:
         save(self._blobs, msgspec.structs.replace(self._restore, state=state))
 
     def _look(self) -> None:
-        """Raise `_Unneeded` once the image has lost its name, and no other lacks anything."""
+        """Raise `_Unneeded` if the image was deleted, and no other image needs its data."""
         began_s = time.monotonic()
         if began_s < self._look_s:
             return
@@ -166,7 +166,7 @@ class Follower:
             self._writers = None
         elif not self._is_needed():
             raise _Unneeded
-        self._look_s = began_s + LOOK_PER_WORK * (time.monotonic() - began_s)
+        self._look_s = began_s + CHECK_PAUSE_FACTOR * (time.monotonic() - began_s)
 
     def _is_needed(self) -> bool:
         """Whether any live version lacks a chunk, or somebody may be making one that does."""

@@ -21,7 +21,7 @@ _NO_CHUNK = bytes(LEAF_BYTES // FANOUT)
 
 
 class Graft:
-    """Its methods raise `Damaged` and `StoreAway`."""
+    """Builds an image's tree nodes from a backup's pages. Methods raise `Damaged` and `StoreAway`."""
 
     def __init__(self, blob: str, pages: Pages, disk: Disk) -> None:
         self._blob = blob
@@ -48,12 +48,12 @@ class Graft:
         return self._version(blob, 1, root, bytes(nodes), note=note, intent=intent), bytes(nodes)
 
     def numbers(self) -> Iterator[int]:
-        """Those of its versions; branches of zeros have none."""
+        """The graft's version numbers. All-zero branches have no version."""
         branches = -(-self._disk.size_bytes // (self._disk.chunk_bytes * FANOUT**2))
         return (index + 1 for index in range(branches) if self._pages.find(self._disk, index, self._level))
 
     def branch(self, number: int) -> tuple[Version, bytes]:
-        """One of its versions, and the nodes of that."""
+        """One version of the graft, and its nodes."""
         entry = self._pages.find(self._disk, number - 1, self._level)
         root = pointer_to(self._blob, number, HEADER_BYTES)
         page = self._pages.page(entry) if entry else {}
@@ -97,7 +97,7 @@ class Graft:
 
 
 def ref_of(entry: Entry) -> ChunkRef:
-    """Not compressed: the ref is needed before anybody knows whether that gains anything."""
+    """The ref of a restored chunk. Always uncompressed, as the ref is needed before the data."""
     return ChunkRef(entry.hash, 0)
 
 

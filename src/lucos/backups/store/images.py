@@ -23,13 +23,13 @@ from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.stores.base import StoreFailed
 
 _OF_THIS_STORE = ("of", "copy_of")
-"""What an image's `about` says of its use, and not of how it boots."""
+"""Keys of an image's `about` that describe its local use, and are not backed up."""
 
 log = logging.getLogger("lucos.images")
 
 
 def sources(blobs: Blobs, disks: Mapping[str, str]) -> dict[str, Source]:
-    """These versions (`NAME@NUMBER`) with all that belongs to them. The caller keeps them meanwhile."""
+    """Resolve versions (`NAME@NUMBER`) with their parts and NVRAM. The caller must keep them alive."""
     found = {}
     for name, reference in disks.items():
         with blobs.records.surely():
@@ -44,7 +44,7 @@ def sources(blobs: Blobs, disks: Mapping[str, str]) -> dict[str, Source]:
 
 
 def is_same(snapshot: Snapshot, pages: Pages, disk: Disk) -> bool:
-    """By their hashes."""
+    """Whether a snapshot and a backup's disk have the same size and chunk hashes."""
     ours = (
         (index, ref.hash)
         for first, count in snapshot.tree.runs()
@@ -74,9 +74,9 @@ def is_readable(blobs: Blobs, snapshot: Snapshot) -> bool:
 def restore_disk(
     blobs: Blobs, target: Target, backup: str, disk: str, image: str, of: str = "vm", ve: str = ""
 ) -> Restore | None:
-    """Make a new image of a backup's disk, in a time that does not depend on its size.
+    """Create an image from a backup's disk, in a time that does not depend on its size.
 
-    A `Follower` of the result brings its data. A second call changes nothing, and gives None once that ended.
+    A `Follower` then copies the data. Idempotent; returns None if the restore has already finished.
     """
     catalogue, note = Catalogue(blobs), f"from the backup {backup}: {disk}"[:200]
     if catalogue.has(image):

@@ -35,7 +35,7 @@ class _Known(msgspec.Struct, frozen=True):
 
 
 class KnownTargets:
-    """Any process of the host reads them, and one writes."""
+    """The backup targets known to this host. Any process may read them, but only one writes."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -48,7 +48,7 @@ class KnownTargets:
         return sorted((each.target for each in self._read()), key=lambda each: each.address)
 
     def find(self, place: Place) -> Target:
-        """With today's credentials. A target that has moved is known by its key."""
+        """The target for `place`, with current credentials. A target that has moved is found by its key."""
         found = [each.target for each in self._read() if each.place.check == place.check]
         if not found:
             hint = f"if luc backup target ls lacks it: luc backup target add NAME {place.address} --key"
@@ -64,7 +64,7 @@ class KnownTargets:
                 self._write([*new.values(), *(each for each in known if each.place not in places)])
 
     def keep_only(self, targets: Sequence[Target], needed: Callable[[], Iterable[Place]]) -> None:
-        """Forget all others, unless they alone open a place that is `needed`."""
+        """Keep only `targets`, plus those whose key alone opens a `needed` place."""
         self.add(targets)
         if all(each.target in targets for each in self._read()):
             return

@@ -22,7 +22,7 @@ log = logging.getLogger("lucos.images")
 
 
 class Recovery:
-    """For one thread. It opens the targets only when the store has no good copy."""
+    """Finds intact copies of chunks, trying the store before the backup targets. Not thread-safe."""
 
     def __init__(self, blobs: Blobs, targets: KnownTargets) -> None:
         self._providers = blobs.providers
@@ -42,7 +42,7 @@ class Recovery:
         return self._from_backups(hashed) if backups else None
 
     def packed(self, key: str, backups: bool = True) -> Data | None:
-        """What belongs under a chunk's key in a store."""
+        """An intact copy of a chunk, compressed as its key requires; None if there is none."""
         ref = ChunkRef.of(key)
         if (plain := self.plain(ref.hash, backups=backups)) is None:
             return None

@@ -51,7 +51,7 @@ class Following(msgspec.Struct, frozen=True):
 
 @ready
 class Restore(msgspec.Struct, frozen=True):
-    """`restores/BLOB`. Its `session` keeps the disk in the target; it has none if that takes no writes."""
+    """The record `restores/BLOB`. `session` protects the disk from prunes; "" on a read-only target."""
 
     blob: str
     graft: str
@@ -93,7 +93,7 @@ class _Pending:
         self._blobs = blobs
         self._targets = targets
         self._known: dict[str, Restore] = {}
-        """By their grafts."""
+        """The restores in progress, by graft."""
         self._known_s = -inf
         self._last = ""
         self._lock = Lock()
@@ -148,7 +148,7 @@ class _Pending:
         return None
 
     def _refresh(self) -> None:
-        """While the home of the records is away, those that are known still serve."""
+        """Reload the restore records. Keeps the known ones while the home store is unreachable."""
         found: dict[str, Restore] = {}
         try:
             with self._blobs.records.surely():

@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 
 class Cds:
-    """`folder` has what was read of the CDs that are in a drive on this host."""
+    """Serves CD images. `folder` caches the CDs that VMs on this host use."""
 
     def __init__(self, folder: Path, blobs: Blobs, peers: Peers | None = None) -> None:
         shutil.rmtree(folder, ignore_errors=True)
@@ -38,7 +38,7 @@ class Cds:
         self._drives: Counter[str] = Counter()
 
     def version(self, image: str) -> str:
-        """`NAME@NUMBER` of a CD, so that it stays the same in its drive. "" if it was removed."""
+        """Resolve a CD to a fixed `NAME@NUMBER`. Returns "" if the CD was removed."""
         found = self._find(image)
         return f"{found.image.name}@{found.version.number}" if found else ""
 

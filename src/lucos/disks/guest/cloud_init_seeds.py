@@ -9,7 +9,7 @@ from pathlib import Path
 from lucos.images.programs import run_program
 
 SEED = ".seed"
-"""Ends the name of such a disk, and of its file; before it comes that of the guest's disk."""
+"""Suffix that turns the name of a guest's disk into the name of its cloud-init disk and file."""
 
 
 def seed_disk(files: Mapping[str, str], folder: Path) -> bytes:

@@ -7,7 +7,7 @@ from lucos.disks.mirrors import Mirror
 from lucos.images.blobs import Blobs
 
 SAVED = "saved in the background"
-"""The note of these versions. It is for people, who can type the same: `Version.interim` decides."""
+"""The note of background saves. Users can type the same text, so code checks `Version.interim`."""
 
 
 class Committer:

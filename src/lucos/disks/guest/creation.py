@@ -1,7 +1,7 @@
 """Creates a VM's disk on this host, from its image or by taking it over from another host.
 
-Both go on while the store is away, with what this host has copies of. The disk then has no blob of its own
-yet, and the store has not heard that this life of the VM began: it does before anything is committed.
+Both work from local copies while the store is unreachable. The disk then has no blob of its own yet. Its
+generation is recorded in the store later, before the first commit.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from lucos.images.stores import StoreAway
 from lucos.model.vm.volume import OF_ASIDE
 
 Made = tuple[dict[str, str], Mirror]
-"""What a new disk's image says of itself, and the disk."""
+"""The metadata of a new disk's image, and the disk."""
 _LOST = "after luc recover, luc image ls --all may list it as ID+aside; --from-store begins without it"
 
 
@@ -34,19 +34,19 @@ class DiskCreator:
     ) -> None:
         self._blobs = blobs
         self._catalogue = Catalogue(blobs)
-        self._lives = lives
+        self._generations = lives
         self._peers = peers
         self._recover = recover
 
     def find(self, image: str) -> Reference:
-        """An image, as it is or was when it was copied."""
+        """Resolve an image name, from local copies if the store is unreachable."""
         try:
             return self._catalogue.resolve(image)
         except StoreAway as away:
             raise _no_copy(image, away) from None
 
     def about(self, *images: str) -> dict[str, str]:
-        """What the first of these images that is known says of itself."""
+        """The metadata of the first of `images` that exists."""
         away = None
         for image in filter(None, images):
             try:
@@ -60,9 +60,9 @@ class DiskCreator:
         return {}
 
     def make(self, folder: DiskFolder, label: Label, size_bytes: int, *, alone: bool) -> Made:
-        """A new disk that begins as its origin, of that size at least.
+        """Create a disk of at least `size_bytes` from its origin image.
 
-        With `alone` it may begin from copies while the store is away.
+        With `alone`, local copies may be used while the store is unreachable.
         """
         try:
             return self._make(folder, label, label.origin, size_bytes)
@@ -74,10 +74,10 @@ class DiskCreator:
     def make_again(
         self, folder: DiskFolder, label: Label, size_bytes: int, *, alone: bool, force: bool, least: int
     ) -> Made:
-        """Like `make`, but it begins as its volume's image if there is one; see `keeping.Attachment`."""
+        """Like `make`, but start from the volume's image if that exists; see `keeping.Attachment`."""
         vm = label.volume
         try:
-            if not force and self._lives.has_newer(vm):
+            if not force and self._generations.has_newer(vm):
                 self._recover(vm, folder.name)
             with self._blobs.records.surely():
                 image = vm if self._blobs.records.home.has([f"names/{vm}"]) else label.origin
@@ -95,7 +95,7 @@ class DiskCreator:
             return self._make_alone(folder, label, found or self.find(label.origin), size_bytes, away)
 
     def succeed(self, folder: DiskFolder, frozen: Frozen) -> tuple[Version, int, bool]:
-        """Fence a disk that another host has just frozen. Its base and epoch here, and if it is `own`."""
+        """Fence a disk that another host has just frozen. Returns its base, its new epoch and `own`."""
         epoch, base, own = frozen.epoch + 1, frozen.base, frozen.own
         if own:
             try:
@@ -112,7 +112,7 @@ class DiskCreator:
     def take_over(
         self, folder: DiskFolder, frozen: Frozen, source: Source, settings: MirrorSettings
     ) -> Mirror:
-        """Such a disk, whose changes have yet to come."""
+        """Create the mirror of a disk frozen on another host. Modified chunks are fetched later."""
         base, epoch, own = self.succeed(folder, frozen)
         return Mirror.create(
             folder.path,
@@ -129,12 +129,14 @@ class DiskCreator:
     def check(self, base: Version | None) -> None:
         """Raise `Refused` when a disk with this base could not be read here now."""
         if base and self._blobs.records.lacks(base.root):
-            raise Refused("the image store is away, and this host has no copy of what the VM's disk needs")
+            raise Refused(
+                "the image store is unreachable, and this host has no copy of what the VM's disk needs"
+            )
 
     def claim(self, folder: DiskFolder, vm: str) -> None:
-        """Return when the store names the disk as the writer of `vm`. Raises `Superseded` if it may not."""
+        """Record the disk as the writer of `vm` in the store. Raises `Superseded` if there is a later one."""
         fresh = folder.fresh or folder.read(BEGUN).endswith(FRESH)
-        self._lives.claim(vm, folder.name, untold=folder.untold, fresh=fresh)
+        self._generations.claim(vm, folder.name, untold=folder.untold, fresh=fresh)
         folder.unmark(BEGUN)
 
     def prepare(self, folder: DiskFolder, mirror: Mirror, vm: str, origin: str) -> None:
@@ -142,7 +144,7 @@ class DiskCreator:
         self._rebase(mirror, vm, (origin,), lambda: self.claim(folder, vm))
 
     def set_aside(self, mirror: Mirror, image: str, label: Label) -> None:
-        """Make an image that has no writer the one that the disk is committed to."""
+        """Direct the disk's commits to `image`, which is in the trash and has no writer."""
         self._rebase(mirror, image, (label.origin, label.volume), lambda: None)
 
     def _rebase(
@@ -159,13 +161,13 @@ class DiskCreator:
                     self._keep_if_writer(image, blob, check)
             with self._blobs.records.surely():
                 latest = self._blobs.latest(self._catalogue.get(image).blob)
-                # In this order: a life that begins after the check publishes a version after `latest`.
+                # Order matters: a generation that starts after the check publishes after `latest`.
                 check()
             # The mirror may not have heard that its last commit succeeded.
             is_base = (latest.blob, latest.number) == (base.blob, base.number)
             if (is_base or mirror.wrote(latest)) and latest.epoch <= mirror.epoch:
                 return base
-            # A former life wrote to the image while this one began, or it was fenced for a new name.
+            # An earlier generation wrote to the image meanwhile, or the image was fenced for a rename.
             return self._blobs.succeed(latest.blob, base, after=latest.number)
 
         mirror.gather()
@@ -174,7 +176,7 @@ class DiskCreator:
             mirror.rebase(in_image)
 
     def _keep_if_writer(self, image: str, blob: str, check: Callable[[], None]) -> None:
-        """Take a new image back if its volume has given up the name meanwhile."""
+        """Delete a newly created image if its volume has lost the name meanwhile."""
         try:
             check()
         except Superseded:
@@ -195,14 +197,14 @@ class DiskCreator:
                     f"{vm} is to have a disk of {wanted}, and its image {image} has {least}",
                     hint="raise disk_gib, or leave it out",
                 )
-            self._lives.begin(vm, folder.name, fresh=label.fresh)
+            self._generations.begin(vm, folder.name, fresh=label.fresh)
             try:
                 return found.image.about, self._branch(folder, vm, found, size_bytes)
             except StoreAway:
                 raise
             except (LucError, OSError):
                 with suppress(LucError):  # no host has newer writes
-                    self._lives.end(vm, folder.name)
+                    self._generations.end(vm, folder.name)
                 raise
 
     def _branch(self, folder: DiskFolder, vm: str, found: Reference, size_bytes: int) -> Mirror:

@@ -15,28 +15,28 @@ from lucos.model.ready import ready
 LABEL = ".volume"
 """Holds the disk's `Label`. Disks of earlier releases get one when they are first listed."""
 ENDED = ".ended"
-"""Its VM has ended. Names the VM and the image that it began with, if they were known."""
+"""Marker: the disk's VM has stopped. Names the VM and its origin image, if known."""
 BEGUN = ".begun"
-"""Names its VM until the store knows that this disk began. `FRESH` may follow."""
+"""Marker: the store has not recorded this disk as the writer yet. Names the VM; `FRESH` may follow."""
 SOURCE = ".source"
-"""It came from another host. Says where the rest of it is."""
+"""Marker: the disk was migrated here. Holds the address of the source host."""
 REPLICATED = ".replicated"
-"""It is replicated. Two lines name its volume and the image that it began with: its *owner*."""
+"""Marker: the disk is replicated. Two lines, its *owner*, name its volume and its origin image."""
 POLICY = ".policy"
 """Holds the `Policy` by which it chooses the host of its replica."""
 WITHDRAWN = ".withdrawn"
-"""Its last migration was given up. The destination may not have heard, and has older memory."""
+"""Marker: the last migration was cancelled. The destination may not know, and has stale memory."""
 OFFERED = ".offered"
 """A migration has begun. Holds a token; see `migration.handovers`."""
 MARKS = (OFFERED, BEGUN, SOURCE, ENDED, LABEL, REPLICATED, POLICY, WITHDRAWN)
 FRESH = " fresh"
 LEFT = "left"
-"""A file in the folder of a disk that another host took over: it takes no writes, and goes once copied."""
+"""Marker in a disk's folder: another host took the disk over. It is read-only, and deleted once copied."""
 
 
 @ready
 class Label(msgspec.Struct, frozen=True):
-    """A disk is of `volume`, and began as the image `origin`. Nothing is kept of a `fresh` one."""
+    """A disk's `volume` and `origin` image. A `fresh` disk is discarded when its VM stops."""
 
     volume: Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.+-]*\Z", max_length=255)]
     origin: Annotated[str, msgspec.Meta(max_length=1024)] = ""
@@ -44,9 +44,9 @@ class Label(msgspec.Struct, frozen=True):
 
 
 class DiskFolder:
-    """The disk called `name` among those in `root`. It need not exist.
+    """The folder of the disk `name` in `root`. The folder need not exist.
 
-    The disks in `handed_over` are left, although they lack the file `LEFT`.
+    The disks in `handed_over` count as taken over by another host, even without the file `LEFT`.
     """
 
     def __init__(self, root: Path, name: str, handed_over: Container[str] = ()) -> None:
@@ -93,7 +93,7 @@ class DiskFolder:
         return self._root / f"{self.name}{suffix}"
 
     def read(self, suffix: str) -> str:
-        """What a file beside the disk says; "" if there is none."""
+        """The content of a marker file; "" if it does not exist."""
         try:
             return self.beside(suffix).read_text()
         except FileNotFoundError:

@@ -23,7 +23,7 @@ from lucos.model.vm.volume import is_later, may_commit
 _LIVES, _ENDED, _JOURNALS, _VERDICTS = "lives/", "ended/", "journals/", "verdicts/"
 _WITNESSES = "witnesses/"
 _VACANT = b"vacant"
-"""In `ended/`, of a writer that only fences a name which no volume has any more."""
+"""Value in `ended/` for a placeholder writer that only fences a name which no volume uses any more."""
 
 
 class Superseded(Refused):
@@ -31,14 +31,14 @@ class Superseded(Refused):
 
 
 def said(owner: str) -> str:
-    """In words, who has a disk."""
+    """How messages name a disk's owner: a VM or a data disk."""
     return f"the disk {owner.removesuffix(OF_DISK)}" if owner.endswith(OF_DISK) else owner
 
 
 class Journal(NamedTuple):
-    """The record of a replica of the disk of `vm`, or of a journal, on `node` at `address` (host:port).
+    """The record of a replica or journal of the disk of `vm`, on `node` at `address` (host:port).
 
-    Hosts of 0.2.0 take both for journals. They cannot read a replica, so they do not go on without it.
+    Hosts on 0.2.0 treat both as journals. They cannot read a replica, so they refuse the failover.
     """
 
     vm: str
@@ -52,7 +52,7 @@ class Journal(NamedTuple):
 
     @property
     def replica(self) -> str:
-        """Its id; "" for a journal."""
+        """The replica's id; "" for a journal."""
         return self.name[1:].partition("-")[0] if self.name.startswith("r") else ""
 
     @property
@@ -67,23 +67,23 @@ class Generations:
         self._records = blobs.records
 
     def writer(self, vm: str) -> str:
-        """The disk that began last; "" for none."""
+        """The most recently started disk of a volume; "" for none."""
         return self._record(vm).removesuffix(FRESH)
 
     def writers(self) -> dict[str, Label]:
-        """Whose each of these disks is."""
+        """The label of each volume's current writer, by disk name."""
         vms = [entry.key.removeprefix(_LIVES) for entry in self._records.home.list(_LIVES)]
         records = {vm: self._record(vm) for vm in vms}
         return {it.removesuffix(FRESH): Label(vm, fresh=it.endswith(FRESH)) for vm, it in records.items()}
 
     def check(self, vm: str, disk: str) -> str:
-        """The writer. Raises `Superseded` if that began after `disk`."""
+        """Return the volume's writer. Raises `Superseded` if the writer is newer than `disk`."""
         if is_later(writer := self.writer(vm), disk):
             raise superseded(vm)
         return writer
 
     def begin(self, vm: str, disk: str, *, fresh: bool = False, same: bool = False) -> None:
-        """Make a disk the writer. Unless it goes on with the `same` data, the journals are dropped."""
+        """Make a disk the writer. Unless it continues with the `same` data, the journals are dropped."""
         before = self.check(vm, disk)
         self._records.put(_LIVES + vm, f"{disk}{FRESH if fresh else ''}".encode())
         if before:
@@ -92,12 +92,12 @@ class Generations:
             self.drop_journals(vm, disk)
 
     def fence(self, vm: str, name: str) -> None:
-        """Make a name that no disk has the writer, unless it is that. Journals stay."""
+        """Fence earlier writers by making the placeholder `name` the writer. Journals stay."""
         if self.check(vm, name) != name:
             self.begin(vm, name, same=True)
 
     def claim(self, vm: str, disk: str, *, untold: bool, fresh: bool) -> None:
-        """Return when a disk is the writer. Raises `Superseded` if it may not commit."""
+        """Make sure that `disk` is the volume's writer. Raises `Superseded` if it may not commit."""
         writer = self.writer(vm)
         if not may_commit(disk, writer, untold=untold):
             raise superseded(vm)
@@ -105,7 +105,7 @@ class Generations:
             self.begin(vm, disk, fresh=fresh)
 
     def journals(self, vm: str = "") -> list[Journal]:
-        """Those of a VM, or all. Copies of the records do not count, as they may be old."""
+        """The journal records of one VM, or of all. Ignores local copies, which may be stale."""
         found, home = [], self._records.home
         for entry in [*home.list(f"{_JOURNALS}{vm}/" if vm else _JOURNALS)]:
             with suppress(NoObject):  # dropped just now
@@ -113,7 +113,7 @@ class Generations:
         return found
 
     def replica(self, vm: str) -> str:
-        """The host whose replica is in step, or that keeps a journal; "" for none."""
+        """The host that has an in-sync replica or a journal; "" for none."""
         return next((it.node for it in self.journals(vm) if self.verdict(it.name) != BEHIND), "")
 
     def note(self, journal: Journal) -> None:
@@ -132,13 +132,13 @@ class Generations:
 
     def drop(self, journals: Iterable[Journal]) -> None:
         records = [*journals]
-        # In this order: without its verdict, a record says that its replica is in step.
+        # Order matters: a record without a verdict means that its replica is in sync.
         for keys in ([it.key for it in records], [_VERDICTS + it.name for it in records if it.replica]):
             if keys:
                 self._records.delete(keys)
 
     def judge(self, name: str, verdict: str) -> str:
-        """Give the record of a replica a verdict, unless it has one. Returns the one that it has."""
+        """Set the verdict of a replica's record unless it has one. Returns the verdict in effect."""
         return verdict if self._records.create(_VERDICTS + name, verdict.encode()) else self.verdict(name)
 
     def overrule(self, name: str, verdict: str) -> None:
@@ -148,17 +148,20 @@ class Generations:
         return (self._get(_VERDICTS + name) or b"").decode()
 
     def drop_journals(self, vm: str, writer: str) -> None:
-        """Drop those that there are while `writer` is the writer: later ones are its successor's."""
+        """Drop the VM's journal records if `writer` is still current.
+
+        Later records belong to its successor.
+        """
         if (journals := self.journals(vm)) and self.writer(vm) == writer:
             self.drop(journals)
 
     def require(self, vm: str, disk: str) -> None:
-        """Raise `Superseded` unless the disk is the VM's now, and to be kept."""
+        """Raise `Superseded` unless the disk is the VM's current writer, and not a fresh disk."""
         if self._record(vm) != disk:
             raise Superseded(f"{said(vm)} began again elsewhere, or was deleted")
 
     def end(self, vm: str, disk: str, *, vacant: bool = False) -> None:
-        """The store has what is to be kept of a disk. With `vacant`, the volume has given up its name."""
+        """Record that a disk needs no more uploads. With `vacant`, the volume has released its name."""
         record = self._record(vm)
         if record == disk:
             self._records.put(_ENDED + disk, _VACANT if vacant else b"")
@@ -166,13 +169,13 @@ class Generations:
             self.forget(vm)
 
     def forget(self, vm: str) -> None:
-        """The volume has no writer any more."""
+        """Delete a volume's writer and journal records."""
         if disk := self.writer(vm):
             self.drop(self.journals(vm))
             self._records.delete([_LIVES + vm, _ENDED + disk])
 
     def is_open(self, vm: str) -> bool:
-        """Whether a host still has what the writer wrote."""
+        """Whether a host may still have writes that are not in the store."""
         disk = self.writer(vm)
         return bool(disk) and (self._get(_ENDED + disk) is None or self.has_journal(vm))
 

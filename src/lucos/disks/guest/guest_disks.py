@@ -50,7 +50,7 @@ from lucos.disks.nbd.exports import Exports
 from lucos.disks.nbd.faults import cause_of
 from lucos.disks.nbd.server import NbdServer
 from lucos.disks.replicas.choice import Policy
-from lucos.disks.replicas.primary import Parting
+from lucos.disks.replicas.primary import HandoverResult
 from lucos.disks.replicas.protocol import Probe, Promotion
 from lucos.disks.replicas.records import Holder
 from lucos.disks.replicas.state import State, write_state
@@ -62,9 +62,9 @@ from lucos.images.stores.wire import Dialler
 from lucos.model.vm.volume import NAMELESS, may_commit, token_of
 
 LEAVING_S = 4.0
-"""For the QEMU of a guest that has moved to end."""
+"""Timeout for the source QEMU to exit after a live migration."""
 COMMITS_MAX = 1024
-"""At once: a guest stands still until its own has begun."""
+"""Limit on concurrent commits. High, because a guest stays paused until its commit has started."""
 
 log = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ Dial = Callable[[str], Dialler]
 
 
 class GuestDisks:
-    """Disks by names that are never used again. All calls may come from any thread."""
+    """This host's disks, by names that are never reused. Thread-safe."""
 
     def __init__(
         self,
@@ -84,61 +84,61 @@ class GuestDisks:
         peers: Peers | None = None,
         copy_bytes_s: float = 0.0,
     ) -> None:
-        """Serve again what was served when this ended. `address` is how other hosts reach this one.
+        """Reopen the disks that the previous process served. Other hosts reach this one at `address`.
 
-        With `peers`, hosts read images from each other. `copy_bytes_s` limits the copy of a moved disk.
+        With `peers`, hosts read images from each other. `copy_bytes_s` throttles disk migration.
         """
         folder.mkdir(parents=True, exist_ok=True)
         self._root = folder
         self._blobs = blobs
-        self._lives = Generations(blobs)
+        self._generations = Generations(blobs)
         self._handovers = Handovers(blobs)
         self._hosts = Hosts(dial)
         self.reach = self._hosts.reach
         self.replication = Replication(
             folder, blobs, self._hosts, address, peers, copy_bytes_s, self._set_aside
         )
-        self.images = VmImages(blobs, self._lives)
+        self.images = VmImages(blobs, self._generations)
         self._nvram = self.images.nvram
         self._saving = Committer(self.images, blobs)
-        self.beginnings = DiskCreator(blobs, self._lives, peers, self.replication.recovery.recover)
+        self.creator = DiskCreator(blobs, self._generations, peers, self.replication.recovery.recover)
         self.exports = Exports(folder, server)
         self._address = address
         self._settings = MirrorSettings(copy_bytes_s=copy_bytes_s)
         self._peers = peers
         self.locks = DiskLocks()
         self.renaming = Lock()
-        """Whoever has it finds each disk under one name."""
+        """Held while a disk is renamed."""
         self._disks: dict[str, Mirror | IncomingDisk] = {}
         self._unread: set[str] = set()
         """Disks that cannot be served before the store is back, or their drive takes writes."""
         self._commits = ThreadPoolExecutor(COMMITS_MAX, "commit")
         self._marked: dict[str, tuple[Future[Version], Files]] = {}
-        self._spent: set[str] = set()
-        """Fresh disks that have ended, and of which the store has yet to hear."""
+        self._unreported_deletions: set[str] = set()
+        """Stopped fresh disks whose deletion the store has not recorded yet."""
         self._sent: set[str] = set()
         """Disks that were announced to another host, and have not come back since."""
         self._withdrawn: set[str] = set()
         """Disks that are `WITHDRAWN`, also if their drive did not take the mark."""
-        self._frozen: dict[str, Parting] = {}
-        """What `Primary.hand_over` said of the disks that are left, as its answer may get lost."""
+        self._frozen: dict[str, HandoverResult] = {}
+        """The result of `Primary.hand_over` by disk, cached because the reply may get lost."""
         self._leaving: dict[str, Event] = {}
-        """By disk: another host takes it over."""
+        """An event per disk, set when another host takes the disk over."""
         self._gathering: dict[str, tuple[Mirror, int]] = {}
-        """By VM, the disks that its start waits for, and how many bytes were still on their former hosts."""
+        """By VM: the disk that its start waits for, and the bytes that were still on the migration source."""
         self._marking = Lock()
         self._sweep: Future[None] | None = None
         for name in {
             path.name if path.is_dir() else path.stem for path in folder.iterdir() if _is_ours(path)
         }:
-            self._take_stock(self.folder(name))
+            self._recover_at_start(self.folder(name))
         self.sweep_soon()
 
     # --- This host's agent ------------------------------------------------------------------------------
 
     def describe(self, image: str) -> dict[str, str]:
-        """What an image says of itself. Raises `UnknownObject` with those there are."""
-        return self.beginnings.find(image).image.about
+        """An image's metadata. Raises `UnknownObject`, which lists the existing images."""
+        return self.creator.find(image).image.about
 
     def attach(
         self,
@@ -158,12 +158,12 @@ class GuestDisks:
         group: str = "",
         source_address: str = "",
     ) -> dict[str, str]:
-        """Make and serve the disk of `vm`, which boots from `image`; what that image says of itself.
+        """Create and serve the disk of `vm`, which boots from `image`. Returns the image's metadata.
 
-        Earlier disks of the VM can commit nothing from then on. One that begins `again` goes on as it was:
-        see `keeping.Attachment`. A `fresh` one is deleted when the VM ends. The files of a `seed` are
-        served beside it on a small disk of their own, read-only. The disk has `size_bytes` at least.
-        `source_address` is that of `source`, as this service knows only the nearest hosts.
+        Earlier disks of the VM are fenced. With `again`, the disk keeps its data: see `keeping.Attachment`. A
+        `fresh` disk is deleted when the VM stops. The `seed` files are served on a small read-only disk. The
+        disk has at least `size_bytes`. `source_address` is the address of `source`, as this service knows
+        only the nearest hosts.
         """
         cidata = seed_disk(seed, self._root) if seed else b""
         folder, label = self.folder(disk), Label(vm, image, fresh)
@@ -174,16 +174,16 @@ class GuestDisks:
             try:
                 self._mark_replicated(folder, owner, Policy(other_site, group))
                 if again and former and source:
-                    about = self.beginnings.about(vm, image)
+                    about = self.creator.about(vm, image)
                     address = self.replication.address_of(source, source_address)
                     mirror = self._fetch(address, former, folder, label, size_bytes)
                 elif again and former:
-                    about = self.beginnings.about(vm, image)
+                    about = self.creator.about(vm, image)
                     mirror = self._revive(self.folder(former), folder, label, size_bytes, alone=alone)
                 else:
                     folder.write_label(label)
-                    make = partial(self.beginnings.make_again, force=force, least=least)
-                    about, mirror = (make if again else self.beginnings.make)(
+                    make = partial(self.creator.make_again, force=force, least=least)
+                    about, mirror = (make if again else self.creator.make)(
                         folder, label, size_bytes, alone=alone
                     )
             except BaseException:
@@ -196,19 +196,19 @@ class GuestDisks:
             return about
 
     def replicate(self, disk: str, owner: str, policy: Policy) -> None:
-        """Have a disk be replicated from now on, or not if it has no `owner`; see `REPLICATED`."""
+        """Enable a disk's replication, or disable it if `owner` is empty; see `REPLICATED`."""
         folder = self.folder(disk)
         with self.locks.held(disk):
             mirror = self.mirror(disk)
             if owner and not folder.read(REPLICATED):
-                self.beginnings.claim(folder, owner.partition("\n")[0])
+                self.creator.claim(folder, owner.partition("\n")[0])
             elif not owner:
                 self.replication.replicate(disk, mirror, None, policy)
             self._mark_replicated(folder, owner, policy)
             self._replicate(folder, mirror)
 
     def resize(self, disk: str, size_bytes: int) -> None:
-        """Have a disk be so large; its guest waits meanwhile, and connects again."""
+        """Grow a disk to `size_bytes`. The guest waits meanwhile, then reconnects."""
         mirror = self.mirror(disk)
         if size_bytes < mirror.size_bytes:
             raise Refused(f"it has {mirror.size_bytes / 2**30:.3g} GiB, and disks only grow")
@@ -218,7 +218,7 @@ class GuestDisks:
         if not mirror.whole:
             with suppress(OSError):  # its former host has the last chunk at the former length
                 mirror.ready(mirror.size_bytes - 1, 1)
-        with suppress(OSError):  # most of what has to be done before it is closed, while its guest goes on
+        with suppress(OSError):  # flush most data now, while the guest still runs
             mirror.flush()
         with self.locks.held(disk):
             self._stop(disk)
@@ -228,7 +228,7 @@ class GuestDisks:
                 self._serve(disk, self._open(self.folder(disk)))
 
     def end(self, disk: str, vm: str = "", image: str = "") -> None:
-        """The VM has ended, which began with `image`. Its disk stays, unless it is `fresh`."""
+        """Record that the VM, booted from `image`, has stopped. Only a `fresh` disk is deleted."""
         folder = self.folder(disk)
         self.cancel(disk)  # if it never came
         if not folder.exists:
@@ -236,10 +236,10 @@ class GuestDisks:
         if not folder.ended:
             with self._marking:
                 folder.write(ENDED, f"{vm}\n{image}")
-        self._spend(folder)
+        self._delete_if_fresh(folder)
 
     def shut(self, disk: str) -> None:
-        """End a disk and its upload, and stop serving it unless a copy between hosts goes on."""
+        """Mark a disk as stopped and abort its upload. Stop serving it unless it is still migrating."""
         folder = self.folder(disk)
         with self.locks.held(disk):
             if folder.exists:
@@ -250,7 +250,7 @@ class GuestDisks:
                 self._release_source(folder)
 
     def drop(self, disk: str, left: bool = False) -> None:
-        """Delete a disk that is ended, left or arriving; with `left`, only one that is left."""
+        """Delete a stopped, handed-over or incoming disk; with `left`, only a handed-over disk."""
         folder = self.folder(disk)
 
         def check() -> None:
@@ -266,12 +266,12 @@ class GuestDisks:
                 self._delete(folder)
 
     def label(self, disk: str, label: Label) -> None:
-        """Say whose a disk of an earlier release is."""
+        """Record which volume a disk of an earlier release belongs to."""
         folder = self.folder(disk)
         with self._marking:
             folder.write_label(label)
         if label.fresh and folder.ended and not folder.left:
-            self._spent.add(disk)
+            self._unreported_deletions.add(disk)
 
     def prepare(self, disk: str, vm: str, origin: str, mirror: Mirror | None = None) -> None:
         """Have checkpoints of the disk be versions of the image named after the VM.
@@ -281,7 +281,7 @@ class GuestDisks:
         """
         if self.folder(disk).left:  # it would take the image from the new host
             raise UnknownObject(f"the disk {disk} has left this host")
-        self.beginnings.prepare(self.folder(disk), mirror or self.mirror(disk), vm, origin)
+        self.creator.prepare(self.folder(disk), mirror or self.mirror(disk), vm, origin)
 
     def prepare_checkpoint(self, disk: str, vm: str, origin: str) -> None:
         """Like `prepare`. It does not wait for an earlier checkpoint, as the VE's other guests are frozen."""
@@ -300,7 +300,7 @@ class GuestDisks:
             self._nvram.save(disk, vm, partial(self.prepare, disk, vm, origin))
 
     def mark(self, disk: str, note: str = "") -> None:
-        """Make a checkpoint of the disk as it is now, which `kept` tells the end of; the guest may go on."""
+        """Start a checkpoint of the disk. The guest may resume on return; `kept` waits for the upload."""
         mirror, marked = self.mirror(disk), Event()
         commit = self._commits.submit(mirror.commit, note, marked=marked.set)
         commit.add_done_callback(lambda _: marked.set())
@@ -320,7 +320,7 @@ class GuestDisks:
         return commit.result().number
 
     def transfers(self) -> dict[str, tuple[str, int, int]]:
-        """What is on its way to or from the store, by disk or VM: the step, the bytes done, and in all."""
+        """Transfers in progress, by disk or VM: the step, bytes done and total bytes."""
         mirrors = {name: mirror_of(disk) for name, disk in [*self._disks.items()]}
         uploads = {name: upload for name, mirror in mirrors.items() if mirror and (upload := mirror.upload)}
         found = {name: ("storing its disk", *upload) for name, upload in uploads.items()}
@@ -331,7 +331,7 @@ class GuestDisks:
         return found | self.images.transfers
 
     def elsewhere_bytes(self, disks: list[str]) -> int | None:
-        """How much of these disks has yet to come from their former host; None once they are whole.
+        """Bytes of these disks still to fetch from the migration source; None once they are complete.
 
         Raises `OperationFailed` while that copy fails.
         """
@@ -386,7 +386,7 @@ class GuestDisks:
         self._sent.add(disk)
 
     def keep(self, disk: str, address: str, meeting: str = "") -> None:
-        """The VM did not move after all. Unless that host has taken the disk over, it cannot from now on."""
+        """Cancel a migration. Unless the destination has taken the disk over, it no longer can."""
         folder = self.folder(disk)
         with self.locks.held(disk):
             if folder.exists and not folder.left:
@@ -401,7 +401,7 @@ class GuestDisks:
                 self.replication.stay(disk)
 
     def gone(self, disk: str) -> None:
-        """The VM has moved, so the disk is left, even if the new host has yet to take it over."""
+        """Mark a migrated VM's disk as handed over, even if the destination has yet to take it over."""
         folder = self.folder(disk)
         if not folder.left:
             with self.locks.held(disk):
@@ -409,7 +409,7 @@ class GuestDisks:
                     self._handovers.record(folder)
 
     def take(self, disk: str) -> None:
-        """The VM runs here now."""
+        """Take over an incoming disk, because its VM now runs on this host."""
         arriving = self._disks.get(disk)
         if isinstance(arriving, IncomingDisk):
             arriving.take()
@@ -424,7 +424,7 @@ class GuestDisks:
         self._hosts.close()
 
     def catch_up(self) -> None:
-        """The store is back: tell it what it has not heard, and serve disks that could not do without it."""
+        """After a store outage, write the pending records and reopen the disks that needed the store."""
         for disk in [*self._disks.values()]:
             if (mirror := mirror_of(disk)) and not mirror.own:
                 try:
@@ -436,12 +436,12 @@ class GuestDisks:
             if name not in self._disks:
                 with self.locks.held(name):
                     self._reopen(self.folder(name))
-        self._delete_spent()
+        self._retry_deletions()
 
     def sweep_soon(self) -> None:
         """Try again, in the background, to delete the fresh disks that have ended."""
-        if self._spent and (self._sweep is None or self._sweep.done()):
-            self._sweep = self._commits.submit(self._delete_spent)
+        if self._unreported_deletions and (self._sweep is None or self._sweep.done()):
+            self._sweep = self._commits.submit(self._retry_deletions)
 
     def bases(self) -> list[Version]:
         """The versions that disks here are based on."""
@@ -455,12 +455,12 @@ class GuestDisks:
     # --- Other hosts ------------------------------------------------------------------------------------
 
     def expect(self, disk: str, expected: Expected) -> None:
-        self.beginnings.check(expected.base)
+        self.creator.check(expected.base)
         folder = self.folder(disk)
         if folder.exists:
             raise Refused("its disk is still being copied from there", hint="try again in a moment")
         with self.locks.held(disk):
-            self.cancel(disk)  # an earlier try of which nothing more was heard
+            self.cancel(disk)  # left by an abandoned earlier attempt
             self._check_new(folder)
             there = RemoteDisk(self.reach(expected.source), disk)
 
@@ -486,18 +486,18 @@ class GuestDisks:
             self._serve(disk, arriving, expected.seed)
 
     def meeting(self, disk: str) -> str:
-        """The socket's name at which the memory of the VM with that disk arrives; `Refused` for any other."""
+        """The socket name for the memory of an incoming VM. Raises `Refused` if its disk is not expected."""
         arriving = self._disks.get(disk)
         if not isinstance(arriving, IncomingDisk) or arriving.mirror or "/" in arriving.meeting:
             raise Refused(f"no VM with the disk {disk} is expected here")
         return arriving.meeting
 
     def cancel(self, disk: str, meeting: str = "") -> None:
-        """It does not come; one that was taken over already stays, and one that has another `meeting`."""
+        """Discard an incoming disk, unless it was taken over already or has another `meeting`."""
 
         def is_meant() -> bool:
             found = self._disks.get(disk)
-            # Word of an earlier try may have been long on its way.
+            # The request may be a delayed one for an earlier attempt.
             return isinstance(found, IncomingDisk) and not found.mirror and meeting in ("", found.meeting)
 
         if is_meant():
@@ -515,7 +515,7 @@ class GuestDisks:
             raise OperationFailed(f"disk {disk} cannot be read: {error.strerror}") from error
 
     def freeze(self, disk: str, brief: bool = False, replica: str = "") -> Frozen:
-        """Another host takes the disk over, which may have that `replica`; from now on it alone writes."""
+        """Stop all writes so that another host, which may have `replica`, can take the disk over."""
         folder = self.folder(disk)
         with self.locks.held(disk):
             if disk in self._withdrawn or folder.beside(WITHDRAWN).exists():
@@ -533,10 +533,10 @@ class GuestDisks:
             return Frozen(handover, mirror.epoch, base, mirror.own, begun, in_step, replicas, node)
 
     def release(self, disk: str, replica: str = "") -> None:
-        """The other host has all of it. It is deleted, or stays as that `replica`.
+        """Delete a disk that the destination has copied completely, or keep it as `replica`.
 
-        The QEMU that the guest left must end first: it flushes its disk, and would long try to reach one that
-        is gone, with libvirt and all who ask it waiting.
+        The source QEMU must exit first. It flushes its disk, and would long retry a missing one, blocking
+        libvirt and its clients.
         """
         folder = self.folder(disk)
         if not folder.left:
@@ -551,7 +551,10 @@ class GuestDisks:
                 self.drop(disk, left=True)
 
     def rename(self, former: str, disk: str, label: Label) -> Files:
-        """Another host will go on with an ended disk under a new name. Returns its UEFI variables and TPM."""
+        """Rename a stopped disk that another host will take over.
+
+        Returns its UEFI variables and TPM state.
+        """
         old, folder = self.folder(former), self.folder(disk)
         with self.locks.held(disk):
             if not folder.exists or old.exists:  # else it asks again
@@ -570,7 +573,7 @@ class GuestDisks:
             return self._nvram.read(disk)
 
     def thaw(self, disk: str) -> None:
-        """An ended disk is this host's again, as the other one has not taken it over."""
+        """Undo `freeze` for a stopped disk that the other host failed to take over."""
         folder = self.folder(disk)
         with self.locks.held(disk):
             if folder.ended and folder.left:
@@ -585,7 +588,7 @@ class GuestDisks:
             self.replication.secondaries.probe(replica, probe.over)
 
     def promote(self, replica: str, promotion: Promotion) -> None:
-        """Make a replica an ended disk of this host."""
+        """Promote a replica to a stopped disk of this host."""
         folder, label, base = self.folder(promotion.disk), promotion.label, promotion.base
         with self.locks.held(folder.name):
             if folder.exists:
@@ -608,7 +611,7 @@ class GuestDisks:
         return DiskFolder(self._root, disk, self._handovers.in_store)
 
     def resolve_handovers(self) -> None:
-        """Find out whether the disks of interrupted migrations are left. Raises `StoreFailed`."""
+        """Find out whether the disks of interrupted migrations were handed over. Raises `StoreFailed`."""
         for disk in [*self._handovers.unknown]:
             self._handovers.resolve(self.folder(disk))
 
@@ -623,7 +626,7 @@ class GuestDisks:
             raise Refused(f"the disk {folder.name} is in use", hint="luc disk ls shows which VM has it")
 
     def at_rest(self, disk: str) -> Mirror:
-        """Open a disk that is over, and end its replication. The replica that it has stays."""
+        """Open a stopped or handed-over disk, and stop its replication. Its replica stays."""
         with self.locks.held(disk):
             mirror = self._opened(disk)
             self.replication.end(disk)
@@ -632,7 +635,7 @@ class GuestDisks:
     # --- Within -----------------------------------------------------------------------------------------
 
     def _set_aside(self, replica: str) -> None:
-        """Make a replica an ended disk that no VM has, which this host's keeper then lists."""
+        """Turn a replica into a stopped disk without a VM, which then appears in this host's inventory."""
         folder, secondaries = self.folder(f"replica-{replica}"), self.replication.secondaries
         with self.locks.held(folder.name):
             try:
@@ -658,8 +661,8 @@ class GuestDisks:
             why = f"its disk cannot be handed over, as {self._root} takes no writes ({error.strerror})"
             raise OperationFailed(why, hint="luc doctor --all says what to do") from error
 
-    def _take_stock(self, folder: DiskFolder) -> None:
-        """Go on with a disk as the last process left it."""
+    def _recover_at_start(self, folder: DiskFolder) -> None:
+        """At startup, recover a disk from the state that the previous process left."""
         if folder.read(OFFERED) and not folder.left:
             self._handovers.unknown.add(folder.name)
         if folder.label is None and (owner := folder.read(REPLICATED)):
@@ -667,7 +670,7 @@ class GuestDisks:
             with suppress(OSError):
                 folder.write_label(Label(vm, origin))
         if folder.ended and folder.fresh and not folder.left:
-            self._spent.add(folder.name)
+            self._unreported_deletions.add(folder.name)
         elif not folder.exists:  # it never came, or is gone
             self._forget(folder)
         elif not folder.ended or folder.left or not self._is_whole(folder):
@@ -682,7 +685,7 @@ class GuestDisks:
     def _revive(
         self, former: DiskFolder, folder: DiskFolder, label: Label, size_bytes: int, *, alone: bool
     ) -> Mirror:
-        """Rename an ended disk, and open it. After a failure it is there under one of both names."""
+        """Rename a stopped disk, and open it. After a failure it exists under one of the two names."""
         vm, stored = label.volume, True
         self.check_over(former)
         try:
@@ -695,7 +698,7 @@ class GuestDisks:
         try:
             if stored:
                 # A replicated disk replaces the records of its replicas by itself.
-                self._lives.begin(vm, folder.name, fresh=label.fresh, same=not alone)
+                self._generations.begin(vm, folder.name, fresh=label.fresh, same=not alone)
                 folder.unmark(BEGUN)
         except StoreAway:
             if not alone:
@@ -703,20 +706,20 @@ class GuestDisks:
         return self._open_grown(folder, label, size_bytes)
 
     def _fetch(self, address: str, former: str, folder: DiskFolder, label: Label, size_bytes: int) -> Mirror:
-        """Take over the ended disk `former` of another host."""
+        """Take over the stopped disk `former` of another host."""
         vm = label.volume
-        self._lives.check(vm, folder.name)
+        self._generations.check(vm, folder.name)
         files = RemoteDisk(self.reach(address), former).rename(folder.name, label)
         folder.write_label(label)
         self._nvram.write(folder.name, files)
         replicated = bool(folder.read(REPLICATED))
-        self._lives.begin(vm, folder.name, fresh=label.fresh, same=replicated)
+        self._generations.begin(vm, folder.name, fresh=label.fresh, same=replicated)
         there = RemoteDisk(self.reach(address), folder.name)
         try:
             mirror, inherited = self._take_over(folder, there, address)
         except BaseException:
             if not folder.exists:
-                with suppress(LucError):  # then its copy is set aside
+                with suppress(LucError):  # on failure, the source's copy goes to the trash
                     there.thaw()
             raise
         try:
@@ -735,7 +738,10 @@ class GuestDisks:
     def _take_over(
         self, folder: DiskFolder, there: RemoteDisk, address: str, replica: str = "", used: Sequence[int] = ()
     ) -> tuple[Mirror, State]:
-        """The disk that `there` is, and its replicas. One on this host is promoted, if it can be."""
+        """Take over the disk `there`; return it and its replica state.
+
+        Promotes a local replica if possible.
+        """
         secondaries = self.replication.secondaries
         replica = replica if replica and secondaries.has(replica) else ""
         frozen = there.freeze(replica)
@@ -746,7 +752,7 @@ class GuestDisks:
         if not folder.path.exists():  # else a guest has its file open
             here = next((it.id for it in frozen.replicas.replicas if it.node == self.replication.node), "")
         if here and secondaries.has(here):
-            base, epoch, own = self.beginnings.succeed(folder, frozen)
+            base, epoch, own = self.creator.succeed(folder, frozen)
             (folder.path / DISK).unlink(missing_ok=True)
             try:
                 lacking = frozen.handover if frozen.in_step else None
@@ -759,18 +765,18 @@ class GuestDisks:
             if not (folder.path / DISK).exists():
                 (folder.path / DISK).hardlink_to(secondaries.file(replica))
             secondaries.drop(replica)  # its file goes on as that of the disk
-        return self.beginnings.take_over(folder, frozen, there, self._settings), inherited
+        return self.creator.take_over(folder, frozen, there, self._settings), inherited
 
     def _check_latest(self, former: DiskFolder, disk: str, vm: str) -> None:
-        """Raise unless an ended disk may go on as `disk`."""
-        writer = self._lives.check(vm, disk)
+        """Raise unless the stopped disk `former` is current, and so may continue as `disk`."""
+        writer = self._generations.check(vm, disk)
         # A host of an earlier release may have run the VM meanwhile, and no record shows that.
         if not token_of(writer) and not may_commit(former.name, writer, untold=former.untold):
-            hint = "try again in a minute, when that is set aside"
+            hint = "try again in a minute, when the older data is in the trash"
             raise Refused(f"{said(vm)} began again elsewhere: this host has older data", hint=hint)
 
     def _rename(self, former: DiskFolder, folder: DiskFolder, label: Label) -> None:
-        """Close an ended disk, and give it another name."""
+        """Close a stopped disk, and rename it."""
         vm = label.volume
         with self.locks.held(former.name):
             self.check_over(former)
@@ -788,13 +794,13 @@ class GuestDisks:
             folder.mark_untold(label)
             with self.renaming:
                 former.path.rename(folder.path)
-            folder.write_label(label)  # brings the new name to the medium
+            folder.write_label(label)  # makes the rename durable
             self._forget(former)
 
     def _open_grown(self, folder: DiskFolder, label: Label, size_bytes: int) -> Mirror:
         if size_bytes > Base(folder.path, self._blobs).state.size_bytes:
             with closing(self._open(folder)) as mirror:
-                self.beginnings.prepare(folder, mirror, label.volume, label.origin)
+                self.creator.prepare(folder, mirror, label.volume, label.origin)
             Base(folder.path, self._blobs).grow(size_bytes)
         return self._open(folder)
 
@@ -805,20 +811,20 @@ class GuestDisks:
         finally:
             self._gathering.pop(vm, None)
 
-    def _spend(self, folder: DiskFolder) -> None:
-        """Delete a fresh disk that has ended, now or when the store is back."""
+    def _delete_if_fresh(self, folder: DiskFolder) -> None:
+        """Delete a stopped fresh disk, now or when the store is reachable again."""
         if folder.fresh and folder.ended and not folder.left:
             try:
                 with self.locks.held(folder.name):
                     self._delete(folder)
             except (LucError, OSError) as error:
                 log.warning("the fresh disk %s is deleted later: %s", folder.name, error)
-                self._spent.add(folder.name)
+                self._unreported_deletions.add(folder.name)
 
-    def _delete_spent(self) -> None:
-        for name in [*self._spent]:
-            self._spent.discard(name)
-            self._spend(self.folder(name))
+    def _retry_deletions(self) -> None:
+        for name in [*self._unreported_deletions]:
+            self._unreported_deletions.discard(name)
+            self._delete_if_fresh(self.folder(name))
 
     def _delete(self, folder: DiskFolder) -> None:
         label, left = folder.label, folder.left
@@ -829,7 +835,7 @@ class GuestDisks:
                 self._release_source(folder)
             Mirror.delete(folder.path, self._blobs)
         if label and label.fresh and not left:
-            self._lives.end(label.volume, folder.name)
+            self._generations.end(label.volume, folder.name)
         self._forget(folder)
 
     def _forget(self, folder: DiskFolder) -> None:
@@ -864,11 +870,11 @@ class GuestDisks:
             folder.write(REPLICATED, owner)
 
     def _replicate(self, folder: DiskFolder, mirror: Mirror, inherited: State | None = None) -> None:
-        """Send the writes to a disk to its replicas, if it is marked so and takes any."""
+        """Start or stop a writable disk's replication, according to its marker."""
         if folder.ended or folder.left:
             return
         vm, _, origin = folder.read(REPLICATED).partition("\n")
-        holder = Holder(self._lives, vm, folder.name, partial(self.prepare, folder.name, vm, origin))
+        holder = Holder(self._generations, vm, folder.name, partial(self.prepare, folder.name, vm, origin))
         self.replication.replicate(folder.name, mirror, holder if vm else None, _policy(folder), inherited)
 
     def _open(self, folder: DiskFolder) -> Mirror:
@@ -913,10 +919,10 @@ class GuestDisks:
         self.exports.add(name, disk, seed)
 
     def _stop(self, name: str) -> None:
-        """End serving a disk, whose lock the caller has.
+        """Stop serving a disk. The caller holds its lock.
 
-        Raises `OperationFailed` while a request of its guest hangs. The disk is served as before then, so
-        nobody renames, deletes or opens a folder that is still being written.
+        Raises `OperationFailed` while a guest request hangs. The disk then stays served, so that its folder
+        is not renamed, deleted or opened during a write.
         """
         disk = self._disks.pop(name, None)
         if disk is None:
@@ -948,5 +954,5 @@ def _policy(folder: DiskFolder) -> Policy:
 
 
 def _is_ours(path: Path) -> bool:
-    """Whether it is the folder of a disk, or a file beside one."""
+    """Whether `path` is a disk's folder, marker file or cloud-init seed."""
     return path.is_dir() or path.suffix in (*MARKS, SEED)

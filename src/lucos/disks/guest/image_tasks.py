@@ -24,33 +24,33 @@ from lucos.images.stores import NoObject, StoreFailed
 from lucos.model.vm.volume import OF_ASIDE, is_later, published_names
 
 FULL_BYTES = 2 << 30
-"""A store with less room is nearly full. Stores do not tell their size."""
-ROOM_S = 10.0
-"""How long the stores' word about their room stands."""
+"""A store with less free space is nearly full. Stores do not report their total size."""
+FREE_SPACE_CACHED_S = 10.0
+"""How long the stores' free space is cached."""
 _COPY_OF = "copy_of"
-"""In `about` of an image that was set aside in place of a user's own: the blob of that."""
+"""Key in `about` of a copy that went to the trash in place of a user's image: the original's blob."""
 
 
 class ImageTasks:
     def __init__(self, blobs: Blobs, replication: Replication) -> None:
         self._blobs = blobs
         self._catalogue = Catalogue(blobs)
-        self._lives = Generations(blobs)
+        self._generations = Generations(blobs)
         self._nvram = Nvram(blobs)
         self._recovery = replication.recovery
         self._full, self._full_until_s = False, -inf
 
     def look_up(self, names: list[str]) -> tuple[dict[str, StoredImage], bool]:
-        """What the store has now, and whether it is nearly full. Raises `StoreFailed` while it is away."""
+        """The state of these images, and whether the store is nearly full. May raise `StoreFailed`."""
         found = {}
         with self._blobs.records.surely():
             self._blobs.records.home.has(["names"])
             for name in names:
                 # In this order: once a disk is not open, the image has all of it.
-                writer, is_open = self._lives.writer(name), self._lives.has_newer(name)
+                writer, is_open = self._generations.writer(name), self._generations.has_newer(name)
                 latest = self._latest(name)
                 age_s = max(time.time() - self._changed_s(latest), 0.0) if latest else 0.0
-                replica = self._lives.replica(name) if is_open else ""
+                replica = self._generations.replica(name) if is_open else ""
                 found[name] = StoredImage(latest.number if latest else 0, age_s, writer, is_open, replica)
         return found, self._is_full()
 
@@ -70,9 +70,9 @@ class ImageTasks:
                 case Verb.REMOVE:
                     self._remove(task.image)
                 case Verb.FORGET:
-                    self._lives.check(task.image, task.fence)
+                    self._generations.check(task.image, task.fence)
                     if not self._named(task.image):
-                        self._lives.forget(task.image)
+                        self._generations.forget(task.image)
                 case Verb.RECOVER:
                     self._recovery.recover(task.image, task.fence)
                 case Verb.PROMOTE:
@@ -104,7 +104,7 @@ class ImageTasks:
     def _rename(self, source: str, image: str, fence: str, *, held: bool) -> None:
         volumes = [name for name in (source, image) if not name.endswith(OF_ASIDE)]
         for name in volumes:
-            self._lives.check(name, fence)
+            self._generations.check(name, fence)
         old, new = self._named(source), self._named(image)
         if new and old and new.blob != old.blob and self._make_way(new, fence, volumes):
             new = None
@@ -114,7 +114,7 @@ class ImageTasks:
             return
         if new and not (old and old.blob == new.blob):
             # Unless the writer proves otherwise, the task is late, and the name is somebody else's by now.
-            late = not any(is_later(fence, self._lives.writer(name)) for name in volumes)
+            late = not any(is_later(fence, self._generations.writer(name)) for name in volumes)
             if old and (not late or source.endswith(OF_ASIDE)):
                 raise AlreadyExists(f"there is an image {image} already", hint=f"luc image rm {image}")
             if late:
@@ -122,24 +122,24 @@ class ImageTasks:
         if old and not (new or held) and source in volumes and self._recovery.sealed(source):
             self._recovery.recover(source, fence)
         for name in volumes:
-            self._lives.fence(name, fence)
-            self._lives.drop_journals(name, fence)
-            self._lives.end(name, fence, vacant=name == source)
+            self._generations.fence(name, fence)
+            self._generations.drop_journals(name, fence)
+            self._generations.end(name, fence, vacant=name == source)
         if old is None and new is None:  # an upload may have made it just before the fence
             old = self._named(source)
         if old:
             self._move(old, image, fence, volumes)
 
     def _make_way(self, image: Named, fence: str, volumes: list[str]) -> bool:
-        """Free the new name of a volume's image. What no volume has there becomes an ordinary image.
+        """Free the target name of a rename. An orphaned image with that name becomes an ordinary image.
 
-        An upload left that as its volume lost the name, or a task that `luc recover` has lost.
+        Orphans come from an upload that raced with a rename, or from a task that `luc recover` lost.
         """
-        late = not any(is_later(fence, self._lives.writer(name)) for name in volumes)
+        late = not any(is_later(fence, self._generations.writer(name)) for name in volumes)
         if image.name.endswith(OF_ASIDE):
             stray = _COPY_OF not in image.about
         else:
-            stray = image.about.get("of") == "vm" and not self._lives.is_taken(image.name)
+            stray = image.about.get("of") == "vm" and not self._generations.is_taken(image.name)
             stray = stray and self._blobs.latest(image.blob).number == 1
         if late or not stray:
             return False
@@ -153,7 +153,7 @@ class ImageTasks:
     def _move(self, old: Named, image: str, fence: str, volumes: list[str]) -> None:
         def check() -> None:
             for name in volumes:
-                self._lives.check(name, fence)
+                self._generations.check(name, fence)
 
         if not self._named(image):
             latest = self._blobs.latest(old.blob)
@@ -180,16 +180,16 @@ class ImageTasks:
     def _revert(self, source: str, image: str, fence: str) -> None:
         # In this order: a disk that begins after the check publishes a version after `latest`.
         latest = self._latest(image)
-        fenced = self._lives.check(image, fence) == fence
+        fenced = self._generations.check(image, fence) == fence
         with self._blobs.records.surely():
             named, version = self._catalogue.resolve(source)
         origin = version.blob, version.number
-        if latest and latest.parent == origin and fenced and not self._lives.is_open(image):
+        if latest and latest.parent == origin and fenced and not self._generations.is_open(image):
             return
         files = self._nvram.of(source, version)
-        self._lives.fence(image, fence)
+        self._generations.fence(image, fence)
         # First: on top of the new version a replica would make a mixture of both.
-        self._lives.drop_journals(image, fence)
+        self._generations.drop_journals(image, fence)
         if latest is None:
             self._add(image, self._clone(named, version).blob, about_for(image, _bare(named)))
         else:
@@ -199,15 +199,15 @@ class ImageTasks:
             with suppress(Refused):  # by the same task on another host, or see below
                 self._blobs.succeed(latest.blob, version, note, after=latest.number)
         before, latest = latest, self._catalogue.resolve(image).version
-        self._lives.check(image, fence)
+        self._generations.check(image, fence)
         if latest == before or not self._same(latest, version):
             raise Refused(f"{said(image)} got another version meanwhile", hint="try again")
         self._nvram.adopt(files, latest)
-        self._lives.end(image, fence)
+        self._generations.end(image, fence)
 
     def _remove(self, image: str) -> None:
         if not image.endswith(OF_ASIDE):
-            raise Refused(f"{image} is not set aside", hint=f"luc image rm {image}")
+            raise Refused(f"{image} is not in the trash", hint=f"luc image rm {image}")
         for named in (*self._memories(image).values(), self._named(image)):
             if named:
                 self._unname(named)
@@ -237,12 +237,12 @@ class ImageTasks:
         raise AssertionError
 
     def _check_stored(self, volume: str) -> None:
-        if self._lives.has_newer(volume):
+        if self._generations.has_newer(volume):
             hint = "luc disk ls shows where it is"
             raise Refused(f"a host has newer writes to {said(volume)} than the store", hint=hint)
 
     def _named(self, name: str) -> Named | None:
-        """Never from a copy of the records, which may be old."""
+        """Read an image's name record, bypassing local copies, which may be stale."""
         with self._blobs.records.surely():
             try:
                 return unpack_name(name, self._blobs.records.home.get(f"names/{name}"))
@@ -300,17 +300,17 @@ class ImageTasks:
         return not any(self._blobs.diff(self._blobs.snapshot(one), self._blobs.snapshot(other)))
 
     def _is_full(self) -> bool:
-        """Whether too few stores have room for all copies. One that does not answer is not called full."""
+        """Whether too few stores have free space for all copies. Unreachable stores do not count as full."""
         if time.monotonic() > self._full_until_s:
             providers = self._blobs.providers
             heard = [provider for provider in providers.all if not provider.silent]
             answers = providers.each(heard, lambda provider: provider.store.free_bytes()).values()
             full = sum(not isinstance(free, StoreFailed | None) and free < FULL_BYTES for free in answers)
             self._full = len(providers.all) - full < providers.settings.replicas
-            self._full_until_s = time.monotonic() + ROOM_S
+            self._full_until_s = time.monotonic() + FREE_SPACE_CACHED_S
         return self._full
 
 
 def _bare(named: Named) -> dict[str, str]:
-    """What an image says of itself, without what it is kept for."""
+    """An image's metadata, without the keys that mark its purpose."""
     return {key: value for key, value in named.about.items() if key not in ("of", _COPY_OF)}

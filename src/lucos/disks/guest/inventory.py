@@ -1,4 +1,4 @@
-"""Lists the disks of this host, open or closed, and finds out whose those of earlier releases are."""
+"""Lists this host's disks, open or closed, and identifies the volumes of disks of earlier releases."""
 
 from __future__ import annotations
 
@@ -70,10 +70,10 @@ class Inventory:
         self._closed: dict[str, tuple[tuple[int, int], _Content]] = {}
 
     def list(self, machines: Mapping[str, object] | None = None) -> tuple[tuple[LocalDisk, ...], bool, int]:
-        """All disks, whether their drive is nearly full, and how many bytes more it takes of disks.
+        """All disks, whether their drive is nearly full, and the bytes still available for disks.
 
-        `machines` has the labels of VMs' disks.
-        Raises `StoreFailed` if only the store can say whose a disk is, and does not.
+        `machines` has the labels of VMs' disks. Raises `StoreFailed` if the store is needed to identify a
+        disk, and fails.
         """
         self._disks.resolve_handovers()
         told, writers = msgspec.convert(machines or {}, dict[str, Label]), cache(self._writers)
@@ -115,7 +115,7 @@ class Inventory:
             self._refill_s = monotonic() + max(REPAIR_S, REST_FACTOR * (monotonic() - began_s))
 
     def _names(self) -> tuple[tuple[str, ...], set[str]]:
-        """Those of the folders, and those of all else."""
+        """The names of the disk folders, and the names of all other files."""
         with os.scandir(self._root) as found:
             entries = {entry.name: entry.is_dir() for entry in found}
         folders = sorted(name for name, is_folder in entries.items() if is_folder)
@@ -192,7 +192,7 @@ class Inventory:
 
     def _closed_content(self, folder: DiskFolder) -> _Content:
         found = (folder.path / MIRROR_STATE).stat()
-        stamp = found.st_ino, found.st_mtime_ns  # whoever opens or closes a mirror replaces that file
+        stamp = found.st_ino, found.st_mtime_ns  # opening or closing a mirror replaces that file
         if folder.name not in self._closed or self._closed[folder.name][0] != stamp:
             self._closed[folder.name] = stamp, self._measure(folder.path)
         return self._closed[folder.name][1]
@@ -206,7 +206,7 @@ class Inventory:
                 clean = (path / "states").read_bytes().count(CLEAN)
             else:  # after a crash all that was flushed counts as modified
                 clean = array("Q", (path / "flushed").read_bytes()).count(0)
-        except (OperationFailed, OSError, ValueError):  # damaged: nobody knows what the store has of it
+        except (OperationFailed, OSError, ValueError):  # damaged: assume that nothing is saved
             size_bytes = (path / DISK).stat().st_size
             return _Content(size_bytes, size_bytes)
         unsaved_bytes = max(chunks - clean, elsewhere) * state.chunk_bytes

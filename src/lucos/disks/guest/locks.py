@@ -11,9 +11,9 @@ from threading import Condition, Event, get_ident
 from lucos.common.errors import OperationFailed
 
 UPLOADS_MAX = 4
-"""At once in each size class; the others wait."""
+"""Limit on concurrent uploads in each size class."""
 CLASSES_BYTES = (1 << 30, 16 << 30, 256 << 30)
-"""Where the classes end. So no upload waits for one that is far larger."""
+"""Upper bounds of the size classes, which keep an upload from waiting for a far larger one."""
 
 
 def size_class(unsaved_bytes: int) -> int:
@@ -21,7 +21,7 @@ def size_class(unsaved_bytes: int) -> int:
 
 
 class DiskLocks:
-    """Whoever opens, closes, renames, uploads or deletes a disk has its lock."""
+    """Per-disk locks, held to open, close, rename, upload or delete a disk."""
 
     def __init__(self) -> None:
         self._changed = Condition()
@@ -53,7 +53,7 @@ class DiskLocks:
 
     @contextmanager
     def upload(self, disk: str, unsaved_bytes: int) -> Iterator[Event]:
-        """Take the lock when it is this upload's turn. The event says that it has to give up."""
+        """Wait for an upload slot and the disk's lock. The event is set when the upload must abort."""
         abort, mine = Event(), size_class(unsaved_bytes)
 
         def may_begin() -> bool:

@@ -17,7 +17,7 @@ from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.peers import Peers
 
-# After the last clone here, for the next one and for other hosts.
+# How long a memory image stays cached after the last clone, for later clones and other hosts.
 KEPT_S = 120.0
 _PIECE_BYTES = 16 * 1024 * 1024
 # A clone rewrites the description at the start of the file, which libvirt limits to 4 MiB.

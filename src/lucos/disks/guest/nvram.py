@@ -26,7 +26,7 @@ LIBVIRT = Path("/var/lib/libvirt")
 _TPM = "tpm"
 
 Files = dict[str, bytes]
-"""Compressed, by the names that `places` has."""
+"""Compressed file contents, keyed like the result of `places`."""
 
 
 def places(disk: str) -> dict[str, Path]:

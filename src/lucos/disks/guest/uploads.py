@@ -1,4 +1,4 @@
-"""Uploads a disk that takes no more writes, to its volume's image or to one that is set aside."""
+"""Uploads a disk that takes no more writes, to its volume's image or to the trash."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ class Uploads:
         self._disks = disks
         self._blobs = blobs
         self._catalogue = Catalogue(blobs)
-        self._lives = Generations(blobs)
+        self._generations = Generations(blobs)
 
     def store(self, disk: str, image: str, unsaved_bytes: int = 0) -> int:
-        """The version of `image` that has all of the disk, or 0 if that has another writer by now.
+        """Upload a disk to `image`. Returns the version, or 0 if the image has a newer writer.
 
-        `unsaved_bytes`, as the disk was last listed, decides with which uploads it takes turns.
+        `unsaved_bytes`, from the last inventory, selects the upload's size class.
         """
         folder = self._disks.folder(disk)
         self._check(folder, image)  # before it waits for a lock that others may need
@@ -33,7 +33,7 @@ class Uploads:
             mirror = self._disks.at_rest(disk)
             with mirror.abortable(abort):
                 if image.endswith(OF_ASIDE):
-                    self._disks.beginnings.set_aside(mirror, image, label)
+                    self._disks.creator.set_aside(mirror, image, label)
                     return self._commit(disk, mirror)
                 try:
                     return self._hand_back(folder, mirror, label)
@@ -48,24 +48,24 @@ class Uploads:
         return label
 
     def _hand_back(self, folder: DiskFolder, mirror: Mirror, label: Label) -> int:
-        vm, disk, beginnings = label.volume, folder.name, self._disks.beginnings
-        beginnings.claim(folder, vm)
-        if not self._lives.is_open(vm) and not mirror.unsaved_bytes and self._is_in(mirror, vm):
+        vm, disk, creator = label.volume, folder.name, self._disks.creator
+        creator.claim(folder, vm)
+        if not self._generations.is_open(vm) and not mirror.unsaved_bytes and self._is_in(mirror, vm):
             mirror.refill_store()
             return mirror.base.number  # a repeated request must not undo what a user did to the image since
         if folder.left and self._went_on(mirror, vm):
             raise Superseded(f"the host that took over the disk of {vm} has stored newer writes")
-        beginnings.prepare(folder, mirror, vm, label.origin)
+        creator.prepare(folder, mirror, vm, label.origin)
         try:
             version = self._commit(disk, mirror)
         except Refused:
-            beginnings.claim(folder, vm)
+            creator.claim(folder, vm)
             raise
-        journals = self._lives.journals(vm)
-        beginnings.claim(folder, vm)  # so these are not the journals of a later disk
+        journals = self._generations.journals(vm)
+        creator.claim(folder, vm)  # so these are not the journals of a later disk
         forget_state(folder.path)
-        self._lives.drop(journals)
-        self._lives.end(vm, disk)
+        self._generations.drop(journals)
+        self._generations.end(vm, disk)
         return version
 
     def _commit(self, disk: str, mirror: Mirror) -> int:
@@ -81,8 +81,13 @@ class Uploads:
         return self._catalogue.has(vm) and self._catalogue.get(vm).blob == mirror.base.blob
 
     def _went_on(self, mirror: Mirror, vm: str) -> bool:
-        """Whether the store may have more than this copy, which a move left. Both hosts use one name."""
+        """Whether the store may have newer data than this migration source's copy.
+
+        Both hosts use one name.
+        """
         if not self._catalogue.has(vm):
             return False
         latest = self._catalogue.resolve(vm).version
-        return self._lives.has_journal(vm) or (latest.root != mirror.base.root and not mirror.wrote(latest))
+        return self._generations.has_journal(vm) or (
+            latest.root != mirror.base.root and not mirror.wrote(latest)
+        )

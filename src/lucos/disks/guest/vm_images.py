@@ -23,7 +23,7 @@ class VmImages:
     def __init__(self, blobs: Blobs, lives: Generations) -> None:
         self._blobs = blobs
         self._catalogue = Catalogue(blobs)
-        self._lives = lives
+        self._generations = lives
         self.nvram = Nvram(blobs)
         self.transfers: dict[str, tuple[str, int, int]] = {}  # by VM: step, bytes done, and in all
         self._aborted: set[str] = set()
@@ -41,7 +41,7 @@ class VmImages:
                 blob = self._blobs.clone(found.image.blob, number, f"from {found.image.name}@{number}")
             else:
                 blob = self._blobs.create(size_bytes)
-            # Whoever is quicker makes it: nothing of that is lost.
+            # If another host creates the image first, that image stays.
             with suppress(AlreadyExists):
                 self._catalogue.add(disk, blob, about=about)
 
@@ -55,7 +55,7 @@ class VmImages:
             raise UnknownObject(f"{said(name)} has no versions yet, as no VM has run with it")
         found = self._catalogue.resolve(image)
         number = found.version.number
-        if self._lives.is_open(name):
+        if self._generations.is_open(name):
             raise Refused(
                 f"the host that had {said(name)} last has yet to hand it over", hint="try again in a moment"
             )
@@ -85,7 +85,7 @@ class VmImages:
         return found
 
     def remember(self, image: str, path: str) -> None:
-        """Keep a file, the memory of a VM, beside the version (`NAME@NUMBER`) that its disk was then."""
+        """Store a VM's memory file with the matching disk version (`NAME@NUMBER`)."""
         memory = DiskFile(Path(path), "raw", Path(path).stat().st_size)
         with self._blobs.keeping(), self._transfer(image, "storing its memory") as progress:
             chunks = memory.chunks(CHUNK_BYTES, progress)
@@ -94,7 +94,7 @@ class VmImages:
             self._catalogue.add(memory_of(image), blob, about={"of": "memory"})
 
     def recall(self, image: str, path: str) -> None:
-        """Write that memory to a file."""
+        """Write the memory stored with the version `image` to a file."""
         memory = self._blobs.open(self._catalogue.get(memory_of(image)).blob)
         with self._transfer(image, "fetching its memory") as progress:
             export_disk(memory, Path(path), "raw", force=True, progress=progress)
@@ -119,9 +119,9 @@ class VmImages:
             self.transfers.pop(vm, None)
 
     def forget(self, images: list[str]) -> None:
-        """Drop versions (`NAME@NUMBER`) that checkpoints made, unless they are in use.
+        """Drop checkpoint versions (`NAME@NUMBER`), unless they are in use.
 
-        With each go those beside it by which the disk only passed to another life or host.
+        Adjacent versions that only record a handover to another generation or host are dropped too.
         """
         for image in images:
             name, _, number = image.partition("@")
@@ -140,10 +140,10 @@ class VmImages:
 
 
 def about_for(image: str, about: dict[str, str]) -> dict[str, str]:
-    """What the image of a volume says of itself, if its origin says `about`."""
+    """The metadata of a volume's image, derived from its origin's metadata `about`."""
     return {**about, "of": "aside" if image.endswith(OF_ASIDE) else "vm"}
 
 
 def memory_of(image: str) -> str:
-    """The image with the memory of a VM that slept when its disk was the version `NAME@NUMBER`."""
+    """The name of the memory image that belongs to the disk version `NAME@NUMBER`."""
     return image.replace("@", "+memory")

@@ -1,1 +1,1 @@
-"""What the disk services of two hosts do while a VM moves between them."""
+"""Live migration of disks and memory between the disk services of two hosts."""

@@ -25,7 +25,7 @@ from lucos.images.stores.wire import Dialler, Frame, Op
 from lucos.model.ready import ready
 
 WINDOW_BYTES = 8 << 20
-"""So much is asked for ahead on each connection that copies a disk."""
+"""Bytes requested in advance on each connection that copies a disk."""
 _BRIEF = 1
 """As the offset of `DISK_FREEZE`: this host can read a `Handover.bitmap`."""
 
@@ -59,11 +59,12 @@ class Expected(msgspec.Struct, frozen=True):
 
 @ready
 class Frozen(msgspec.Struct, frozen=True):
-    """A disk that takes no more writes where it was, under `epoch`.
+    """The state of a disk that its source host has frozen at `epoch`.
 
-    It was based on `base`, in a blob of its `own`. `begun` names its VM if the store has not heard yet that
-    this life of it began. `in_step`: the handover lists only what the next host's replica lacks.
-    `replicas` are the others that have all. `node` names its host, which can keep its copy as a replica.
+    `base` is its base version, and `own` says whether it has its own blob. `begun` names its VM if the store
+    has not recorded this generation yet. `in_step`: the handover lists only the chunks that the destination's
+    replica lacks. `replicas` are the other complete replicas. `node` is the source host, which can keep its
+    copy as a replica.
     """
 
     handover: Handover
@@ -77,7 +78,7 @@ class Frozen(msgspec.Struct, frozen=True):
 
 
 class DiskSource(Protocol):
-    """What a host answers other hosts about its guests' disks, by name. Raises `LucError`."""
+    """The disk requests that a host serves to other hosts. Methods raise `LucError`."""
 
     def expect(self, disk: str, expected: Expected) -> None: ...
     def cancel(self, disk: str, meeting: str) -> None: ...
@@ -99,7 +100,7 @@ class Hosts:
         self._lock = Lock()
 
     def reach(self, address: str) -> Dialler:
-        """The one at `address` (host:port)."""
+        """The dialler for the disk service at `address` (host:port)."""
         with self._lock:
             if address not in self._diallers:
                 self._diallers[address] = self._dial(address)
@@ -118,14 +119,14 @@ class RemoteDisk:
         self._disk = disk
         self._chunk_bytes = chunk_bytes
         self.keep_as = ""
-        """The id of the replica that it becomes when it is released, if it is not to be deleted."""
+        """The replica id under which the source keeps its copy after release; "" deletes the copy."""
 
     def expect(self, expected: Expected) -> None:
-        """Tell that host that the disk is to come."""
+        """Announce the disk to the destination host."""
         self._ask(Op.DISK_EXPECT, payload=msgspec.json.encode(expected))
 
     def cancel(self, meeting: str) -> None:
-        """It does not come after all; the next try, which has another `meeting`, is not meant."""
+        """Cancel the migration attempt identified by `meeting`."""
         self._ask(Op.DISK_CANCEL, payload=meeting.encode())
 
     def read(self, offset: int, size_bytes: int) -> bytes:

@@ -1,8 +1,8 @@
-"""The disk of a guest that is about to come from another host.
+"""A guest's disk on the destination host of a live migration.
 
-Until its guest runs here, the truth is there: QEMU looks at the disk as it starts, and is shown what the
-other host has at that moment. The first write, or word that the guest runs here, takes the disk over: the
-other host's mirror takes no more writes, whoever may still think that the guest runs there.
+Until the guest runs here, the source is authoritative, and QEMU's reads are forwarded to it. The first write,
+or notice that the guest runs here, takes the disk over. The source's mirror then refuses all writes, which
+prevents split brain.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from lucos.disks.mirrors.local.copy import DISK
 from lucos.images.disk import Extent
 
 Read = Callable[[int, int], bytes]
-"""`(offset, size_bytes)` of what the other host has now. Raises `OSError` or `LucError`."""
+"""Reads `(offset, size_bytes)` from the source host. Raises `OSError` or `LucError`."""
 
 
 class IncomingDisk:
-    """A `Disk` that goes on as the mirror which `take_over` makes in the same `folder`, around the same file.
+    """A `Disk` that becomes the mirror which `take_over` creates in `folder`, using the same file.
 
-    That is the file of the `replica` which a copy before the switch has made here, if there is one.
+    If the disk was pre-copied to this host, the file is that `replica`.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class IncomingDisk:
         self._taking = Lock()
 
     def take(self) -> Mirror:
-        """The mirror; the disk is this host's from here on. Raises `OSError` or `LucError`."""
+        """Take the disk over, and return its mirror. Raises `OSError` or `LucError`."""
         with self._taking:
             if self.mirror is None:
                 self.mirror = self._take_over()

@@ -29,7 +29,7 @@ MEETING = Path("/run/libvirt/luc")
 that is called `*.tunnelmigrate.dest.VM`, or by our own rule `*.libvirt-UUID`.
 """
 BEGUN_S = 60.0
-"""For libvirtd to begin with a migration that was prepared."""
+"""Timeout for libvirtd to start a prepared migration."""
 DRIVE_CHECK_S = 0.25
 _ADDRESS_BYTES_MAX = 107
 
@@ -37,17 +37,17 @@ log = logging.getLogger(__name__)
 
 
 class Way(msgspec.Struct, frozen=True):
-    """The sockets by which a VM leaves: to the other host's libvirtd, and for its memory."""
+    """A migration's local sockets: one to the destination's libvirtd, and one for the guest's memory."""
 
     libvirt: str
     memory: str
 
 
 class Tunnel:
-    """For VMs with these `disks`. `folder` is for sockets that only root may use, QEMU listens in `meeting`.
+    """Tunnels the live migrations of the VMs with these `disks`.
 
-    `libvirt` are the places where this host's libvirtd may listen; the first that is there counts. `user` is
-    the one that QEMU runs as.
+    `folder` holds root-only sockets, and QEMU listens in `meeting`. `libvirt` lists candidate paths of
+    libvirtd's socket; the first that exists is used. `user` returns the user that QEMU runs as.
     """
 
     def __init__(
@@ -67,14 +67,14 @@ class Tunnel:
     # --- The host that a VM leaves ----------------------------------------------------------------------
 
     def open(self, disk: str, address: str, vm: str) -> Way:
-        """Have the host at `address` (host:port) expect a VM and its disk, and make the way there.
+        """Announce a VM and its disk to the host at `address` (host:port), and open a tunnel.
 
-        It closes when libvirtd hangs up. Raises `Unreachable`, and `Refused` for a host that cannot.
+        The tunnel closes when libvirtd disconnects. Raises `Unreachable` or `Refused`.
         """
-        # Never used before: the VM may come back while what it left by is being closed.
+        # A unique name: the VM may migrate back while its previous tunnel is still closing.
         meeting = f"{secrets.token_hex(2)}.tunnelmigrate.dest.{vm}"
         if len(os.fsencode(self._meeting / meeting)) > _ADDRESS_BYTES_MAX:
-            # Hosts that run the first release lack the rule for it, so that others keep their names.
+            # Only a fallback: hosts on 0.1.0 lack the AppArmor rule for this name.
             meeting = f"{secrets.token_hex(2)}.libvirt-{disk}"
         dialler = self._disks.reach(address)
         with closing(_connect(dialler)) as connection:
@@ -89,14 +89,16 @@ class Tunnel:
         self._open_meeting()
         way = Way(str(self._folder / meeting.partition(".")[0]), str(self._meeting / meeting))
         with ExitStack() as opened:
-            libvirt, memory = (opened.enter_context(_Door(path)) for path in (way.libvirt, way.memory))
+            libvirt, memory = (
+                opened.enter_context(_UnixListener(path)) for path in (way.libvirt, way.memory)
+            )
             if user := self._user():  # for post-copy QEMU itself connects, otherwise libvirtd for it
                 reserve(Path(way.memory), user)
             Thread(target=self._lead, args=(libvirt, memory, disk, dialler), name="way", daemon=True).start()
             opened.pop_all()
         return way
 
-    def _lead(self, libvirt: _Door, memory: _Door, disk: str, dialler: Dialler) -> None:
+    def _lead(self, libvirt: _UnixListener, memory: _UnixListener, disk: str, dialler: Dialler) -> None:
         def send_memory() -> None:
             while guest := memory.accept():
                 Thread(target=_cross, args=(guest, dialler, Op.MEMORY, disk), daemon=True).start()
@@ -110,7 +112,7 @@ class Tunnel:
 
     @property
     def handlers(self) -> Mapping[int, Handler]:
-        """For the server that other hosts reach: only for VMs that are expected here."""
+        """The handlers for incoming tunnels. They accept only VMs that are expected on this host."""
 
         def libvirt(connection: Connection, frame: Frame) -> None:
             self._disks.meeting(frame.key)
@@ -151,8 +153,8 @@ class Tunnel:
             os.chown(self._meeting, user.uid, user.gid)
 
 
-class _Door:
-    """A socket in the file system until the end of the `with` block."""
+class _UnixListener:
+    """A listening unix socket, removed at the end of the `with` block."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -164,18 +166,18 @@ class _Door:
             self._listener.close()
             raise Refused(f"cannot make the socket {path}: {error.strerror}") from None
 
-    def __enter__(self) -> _Door:
+    def __enter__(self) -> _UnixListener:
         return self
 
     def __exit__(self, *_: object) -> None:
         with suppress(FileNotFoundError):
             os.unlink(self._path)
-        # Closing alone would not wake who waits in `accept`.
+        # Closing alone would not wake a thread blocked in `accept`.
         self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
 
     def accept(self, timeout_s: float | None = None) -> socket.socket | None:
-        """Who comes next; None when nobody did, or nobody will."""
+        """The next connection; None after a timeout or once closed."""
         try:
             self._listener.settimeout(timeout_s)
             return self._listener.accept()[0]
@@ -191,7 +193,7 @@ def _connect(dialler: Dialler) -> Connection:
 
 
 def _ask(connection: Connection, op: Op, disk: str) -> None:
-    """Have the connection lead to what `op` names on the other host. Raises `LucError`."""
+    """Ask the other host to connect this connection to libvirtd or QEMU, by `op`. Raises `LucError`."""
     try:
         connection.send(op, disk)
         connection.answer()

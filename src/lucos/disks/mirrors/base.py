@@ -19,7 +19,7 @@ FILE = "state.json"
 STRAY_PINS = "stray-pins"
 """An empty file: the mirror may have more pins than that of its base."""
 UNSURE = "unsure"
-"""Instead of a boot: only what was flushed is to be believed, as after a crash of the machine."""
+"""A placeholder boot id: trust only flushed data, as after a host crash."""
 
 
 @ready
@@ -34,20 +34,20 @@ class MirrorState(msgspec.Struct, kw_only=True):
     chunk_bytes: int
     epoch: int
     boot: str = ""
-    """The boot of the machine during which it was opened; empty once it was closed."""
+    """The host's boot id when the mirror was opened; empty after a clean close."""
     elsewhere: list[int] = []
-    """Chunks modified on the host it came from, until all are on the medium here."""
+    """Chunks modified on the source host. Cleared once all are durable on this host."""
     elsewhere_bitmap: bytes = b""
-    """All of those, if `elsewhere` has only the first: see `Handover`."""
+    """The complete set as a bitmap, if `elsewhere` is truncated: see `Handover`."""
     version: Version | None = None
     """The version itself, so that the store need not be asked; mirrors of earlier releases have none."""
     own: bool = True
-    """False while the blob is somebody else's, as the store was away when the mirror was made."""
+    """False while the mirror has no blob of its own, as the store was unreachable at its creation."""
     logged: bool = False
-    """Whether it keeps an activity log. Earlier releases do not."""
+    """Whether the mirror keeps an activity log. Those of earlier releases do not."""
 
     def elsewhere_flags(self) -> bytes:
-        """A byte for each chunk, 1 for those; empty if there are none. Raises `OperationFailed`."""
+        """A byte per chunk, 1 if `elsewhere`; empty if there are none. Raises `OperationFailed`."""
         if not self.elsewhere:
             return b""
         chunks = -(-self.size_bytes // self.chunk_bytes)
@@ -61,7 +61,7 @@ class MirrorState(msgspec.Struct, kw_only=True):
 
 
 class Base:
-    """The store is asked only when it is needed, so that a mirror that has all of its disk works without."""
+    """A mirror's base version. Loaded lazily, so that a complete mirror works without the store."""
 
     def __init__(self, folder: Path, blobs: Blobs) -> None:
         self.folder = folder
@@ -75,7 +75,7 @@ class Base:
             raise OperationFailed(f"{folder / FILE} is damaged: {error}") from None
 
     def snapshot(self) -> Snapshot:
-        """Raises `LucError` when it cannot be had."""
+        """The snapshot of the base version. Raises `LucError` if it is unavailable."""
         if self._snapshot is None:
             if self.state.version is None:
                 self.state.version = self._blobs.open(self.state.blob, self.state.number).version
@@ -92,9 +92,9 @@ class Base:
         write_state(self.folder, self.state)
 
     def move(self, version: Version, epoch: int | None = None) -> None:
-        """Be based on another version from now on, one that has the same where the mirror is not modified.
+        """Rebase onto a version that has the same data wherever the mirror is unmodified.
 
-        `epoch` is the new one under which the disk is held, if that changes.
+        `epoch` is the disk's new epoch, if that changes.
         """
         before = self.state
         snapshot = self._blobs.open(version.blob, version.number)
@@ -129,7 +129,7 @@ class Base:
         self.state, self._snapshot = after, None
 
     def grow(self, size_bytes: int) -> None:
-        """Have zeros after the end of the disk, of which the mirror is closed. Raises `LucError`."""
+        """Extend the disk of a closed mirror with zeros. Raises `LucError`."""
         self.catch_up()
         if size_bytes > self.state.size_bytes:
             with self._blobs.keeping():
@@ -142,10 +142,9 @@ class Base:
         return chunk, data if len(data) == size else bytes(data).ljust(size, b"\0")
 
     def catch_up(self) -> None:
-        """Be based on the latest version if all since are this mirror's own, or changed nothing but the
-        holder.
+        """Rebase onto the latest version, if each newer one is this mirror's or changed only the holder.
 
-        It may not know its own when it ended, or lost touch with the store, in the middle of a commit.
+        A mirror misses its own version if it stops, or loses the store, during a commit.
         """
         if not self.state.own:
             return

@@ -17,27 +17,27 @@ WATCHED_S = 90.0
 """How long a new mirror watches its guest."""
 CHUNKS_MAX = 8192
 BOOTS_MAX = 5
-"""The order is settled after so many boots."""
+"""The number of boots after which the profile is final."""
 
 log = logging.getLogger(__name__)
 
 
 @ready
-class Learnt(msgspec.Struct, frozen=True):
+class BootProfile(msgspec.Struct, frozen=True):
     """Chunks by index, in the order in which `boots` guests first read them, on average."""
 
     boots: int = 0
     chunks: list[int] = []
 
-    def with_boot(self, chunks: list[int]) -> Learnt:
-        """What a boot did not read counts as read at its end: so the rare sinks, and falls off."""
+    def with_boot(self, chunks: list[int]) -> BootProfile:
+        """Merge in one boot. Unread chunks rank last, so rarely read chunks eventually drop out."""
         before = {chunk: rank for rank, chunk in enumerate(self.chunks)}
         now = {chunk: rank for rank, chunk in enumerate(chunks)}
 
         def rank(chunk: int) -> int:
             return self.boots * before.get(chunk, len(before)) + now.get(chunk, len(now))
 
-        return Learnt(self.boots + 1, sorted(before | now, key=rank)[:CHUNKS_MAX])
+        return BootProfile(self.boots + 1, sorted(before | now, key=rank)[:CHUNKS_MAX])
 
 
 def key(version: Version) -> str:
@@ -46,17 +46,16 @@ def key(version: Version) -> str:
     return f"learnt/{root.blob}/{root.number:08d}"
 
 
-def load(blobs: Blobs, version: Version) -> Learnt:
-    """What is known; nothing when it cannot be had, as a mirror does without."""
+def load(blobs: Blobs, version: Version) -> BootProfile:
+    """Load a boot profile. Profiles are optional, so any failure gives an empty one."""
     try:
-        return msgspec.msgpack.decode(blobs.providers.noted(key(version)), type=Learnt)
+        return msgspec.msgpack.decode(blobs.providers.noted(key(version)), type=BootProfile)
     except (NoObject, LucError, msgspec.MsgspecError):
-        return Learnt()
+        return BootProfile()
 
 
 class Watch:
-    """Notes what a guest reads first, and adds it to what is known of its image after `WATCHED_S`, or at
-    `end`."""
+    """Records a guest's first reads. Updates the boot profile after `WATCHED_S`, or at `end`."""
 
     def __init__(self, blobs: Blobs, version: Version) -> None:
         self._blobs = blobs
@@ -83,4 +82,4 @@ class Watch:
                 known = load(self._blobs, self._version).with_boot(chunks)
                 self._blobs.providers.note(key(self._version), msgspec.msgpack.encode(known))
             except LucError as error:
-                log.warning("what this boot read first is not kept: %s", error)
+                log.warning("the boot profile could not be saved: %s", error)

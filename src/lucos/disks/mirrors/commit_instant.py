@@ -27,7 +27,7 @@ SAMPLES = 128
 
 
 class Instant:
-    """Chunks that are FROZEN when this is made. Whoever modifies one of them calls `preserve` before."""
+    """A point-in-time view of the FROZEN chunks. Writers call `preserve` before modifying one."""
 
     def __init__(
         self,
@@ -47,9 +47,9 @@ class Instant:
         self._failure: OSError | None = None
 
     def preserve(self, chunk: int) -> None:
-        """Keep a copy of a chunk that is about to change; the caller has its lock.
+        """Keep a copy of a chunk that is about to change. The caller holds its lock.
 
-        Without room for it the commit fails, not the guest.
+        Without free space for the copy, the commit fails, not the guest's write.
         """
         local, fd = self._local, self._copies.fileno()
         try:

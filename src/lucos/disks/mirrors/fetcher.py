@@ -17,22 +17,22 @@ NEAR_S = 0.004
 BUFFERS_BYTES = 8 << 20
 """Large chunks are fetched by fewer threads, at least two, so that their buffers stay within this."""
 IDLE_S = 2.0
-"""Threads end after so long without work."""
+"""Idle timeout of a fetch thread."""
 AHEAD_MAX = 128
-"""Chunks wanted soon that may wait; the oldest are forgotten."""
+"""Length limit of the read-ahead queue; the oldest entries are dropped."""
 BESIDE_DEMAND = 2
 """Fetches of plans that may run while a guest waits for another chunk."""
 ZEROS_SHARE = 16
-"""A throttled plan gets on this many times faster where nothing has to come from afar."""
+"""Speed-up of a throttled plan over chunks that need no transfer."""
 RETRY_S = 1.0
 """How long a plan rests when a fetch of it failed."""
 
 
 @dataclass
 class Plan:
-    """Chunks to fetch when there is nothing better to do, in this order.
+    """Chunks to prefetch in this order, at the lowest priority.
 
-    With `rate_bytes_s` it is throttled, and rests whenever a guest waits.
+    With `rate_bytes_s` the plan is throttled, and pauses whenever a guest waits.
     """
 
     chunks: Iterator[int]
@@ -41,7 +41,7 @@ class Plan:
 
 
 class _Fetch:
-    """One that runs; whoever gets the lock `running` knows that it is over."""
+    """A fetch in progress. The lock `running` is released when it finishes."""
 
     def __init__(self) -> None:
         self.running = Lock()
@@ -82,11 +82,11 @@ class Fetcher:
 
     @property
     def waited_for(self) -> bool:
-        """Whether somebody is in `demand`."""
+        """Whether a thread is blocked in `demand`."""
         return self._waiting > 0
 
     def demand(self, chunks: Sequence[int]) -> None:
-        """Return when all are there. Raises `OSError` for the first that cannot be had."""
+        """Wait until all `chunks` are local. Raises `OSError` for the first that fails."""
         with self._changed:
             self._waiting += 1
             if len(chunks) > 1:
@@ -102,7 +102,7 @@ class Fetcher:
                     self._wake(self._threads_max)
 
     def ahead(self, chunks: Sequence[int]) -> None:
-        """These will probably be asked for soon."""
+        """Queue chunks for read-ahead."""
         with self._changed:
             self._ahead.extend(chunks)
             self._wake(len(chunks))
@@ -114,7 +114,7 @@ class Fetcher:
             self._wake(self._threads_max)
 
     def close(self) -> None:
-        """Let go of all that is not asked for by anybody; returns when no thread is left."""
+        """Stop prefetching, and wait for all threads to exit."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()
@@ -123,7 +123,7 @@ class Fetcher:
             thread.join()
 
     def _bring(self, chunk: int) -> bool:
-        """Fetch a chunk, or wait for who does; whether data came for this call."""
+        """Fetch a chunk, or wait for its running fetch. Returns whether this call transferred data."""
         waited = False
         while True:
             with self._changed:
@@ -140,7 +140,7 @@ class Fetcher:
         try:
             return self._fetch(chunk, buffer)
         except BaseException as error:
-            # Whatever it was: nobody who waits may take it for success.
+            # Waiting threads must see any exception as a failure.
             own.errno = (isinstance(error, OSError) and error.errno) or errno.EIO
             own.cause = error
             raise
@@ -172,7 +172,7 @@ class Fetcher:
                 if plan is not None and plan.rate_bytes_s:
                     cost_s = self._chunk_bytes / plan.rate_bytes_s
                     plan.due_s = begun_s + (cost_s if came else cost_s / ZEROS_SHARE)
-            except OSError:  # told to whoever waits, and logged where it happened
+            except OSError:  # already logged, and raised in the waiting threads
                 if plan is not None:
                     plan.due_s = monotonic() + RETRY_S
             finally:
@@ -181,7 +181,7 @@ class Fetcher:
                         self._planned -= 1
 
     def _next(self) -> tuple[int, Plan | None] | None:
-        """The best thing to do, once there is one; None when this thread is of no use."""
+        """Wait for the most urgent chunk and its plan. None tells the thread to exit."""
         end_s = monotonic() + IDLE_S
         with self._changed:
             while not self._closed:

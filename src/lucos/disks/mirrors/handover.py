@@ -12,7 +12,7 @@ from typing import Protocol, runtime_checkable
 import msgspec
 
 LISTED_MAX = 16384
-"""So many chunks are named one by one. More would make a guest's pause grow with its disk."""
+"""Limit on individually listed chunks. More would make a guest's pause grow with its disk."""
 
 _SLICE = 1 << 16
 """Chunks that are converted at a time, so that no copy of all is made. Most slices are all alike."""
@@ -22,11 +22,10 @@ _FLAGS = bytes.maketrans(b"01", b"\0\1")
 
 
 class Handover(msgspec.Struct, frozen=True, kw_only=True):
-    """A frozen mirror: the version it is based on, and its chunks by index, the latest touched by the guest
-    first.
+    """A frozen mirror's base version and chunk indexes, most recently used first.
 
-    Those `modified` exist nowhere else. If that list has only the first, `bitmap` has all: see `pack`.
-    Those `present` are as in the version; they tell what the guest works with.
+    `modified` chunks exist only on the source. If that list is truncated, `bitmap` has all: see `pack`.
+    `present` chunks are unmodified, and show the guest's working set.
     """
 
     blob: str
@@ -39,7 +38,7 @@ class Handover(msgspec.Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if self.size_bytes <= 0 or self.chunk_bytes <= 0:
-            raise ValueError("a disk has a size, and so have its chunks")
+            raise ValueError("the disk size and the chunk size must be positive")
         total = -(-self.size_bytes // self.chunk_bytes)
         for chunks in (self.modified, self.present):
             if chunks and not 0 <= min(chunks) <= max(chunks) < total:
@@ -59,10 +58,10 @@ class Source(Protocol):
     """The host that a disk comes from."""
 
     def read_chunk(self, index: int, into: memoryview) -> int:
-        """A whole chunk as it is there; how many bytes it has. Raises `OSError` or `LucError`."""
+        """Read a whole chunk from the source, and return its size. Raises `OSError` or `LucError`."""
 
     def release(self) -> None:
-        """Nothing more will be asked: all modified chunks are on the medium here."""
+        """Tell the source that all modified chunks are durable on this host."""
 
 
 @runtime_checkable
@@ -88,7 +87,7 @@ def pack(flags: bytes | bytearray | mmap) -> bytes:
 
 
 def unpack(bitmap: bytes, chunks: int) -> bytes:
-    """A byte for each chunk, 0 or 1. Raises `ValueError` unless `pack` was given so many `chunks`."""
+    """A byte per chunk, 0 or 1. Raises `ValueError` unless the bitmap has exactly `chunks` entries."""
     bits, flags = _bits(bitmap, chunks), BytesIO()
     for end in range(chunks % _SLICE or _SLICE, chunks + 1, _SLICE):
         size = min(end, _SLICE)

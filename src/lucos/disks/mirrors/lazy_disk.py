@@ -1,4 +1,4 @@
-"""A disk whose chunks come when they are first needed: the `Disk` part of a mirror."""
+"""A disk whose chunks are fetched on first use: the `Disk` part of a mirror."""
 
 from __future__ import annotations
 
@@ -28,29 +28,28 @@ from lucos.images.plain_file import file_extents, splice_all, write_all, zero_ra
 from lucos.images.stores import StoreAway
 
 AHEAD_BYTES = 8 << 20
-"""How far at most to read ahead of a guest that reads on and on."""
+"""Maximum read-ahead for sequential reads."""
 AHEAD_S = 1.0
 """Neighbouring chunks first read within this time of each other belong to one sequential read."""
 AWAY_S = 30.0
-"""How long a read waits for a store that is away, before it fails."""
+"""How long a read waits for an unreachable store before it fails."""
 
 log = logging.getLogger(__name__)
 
 
 class Tap(Protocol):
-    """Hears of each change right after it was made. Offsets and sizes are as the guest gave them."""
+    """Is notified after each change to a disk, with the guest's offset and size."""
 
     def write(self, offset: int, data: memoryview) -> None: ...
 
     def zero(self, offset: int, size_bytes: int, punch: bool) -> None: ...
 
     def flush(self, local: Callable[[], None]) -> bool:
-        """Do the guest's flush, of which `local` is this host's part. Whether no replica lacks anything."""
+        """Run a guest's flush; `local` flushes this host. Returns whether all replicas are in sync."""
 
 
 class LazyDisk(ABC):
-    """Reads fetch whole chunks; writes fetch only a chunk of which they change a part of a block that is
-    missing."""
+    """A read fetches whole chunks. A write fetches a chunk only if it partly covers a missing block."""
 
     def __init__(self, local: LocalCopy) -> None:
         self.size_bytes = local.size_bytes
@@ -67,7 +66,7 @@ class LazyDisk(ABC):
         self._run_max = 2 * max(1, AHEAD_BYTES // local.chunk_bytes)
         self._gate = Gate()
         self._visitors = Gate()
-        """For calls on behalf of other hosts, which may come while the disk is closed."""
+        """Guards calls on behalf of other hosts, which may race with closing the disk."""
         self._unflushed = Unflushed(local, self._gate)
         self._notes = self._unflushed.notes
         self._note = self._notes.append
@@ -75,13 +74,13 @@ class LazyDisk(ABC):
         self._instant: Instant | None = None
         self._closing = Event()
         self._expected: Container[int] = ()
-        """What earlier guests read first, if that is known. Only what is in here is read ahead after it."""
+        """The chunks of the boot profile. Read-ahead from one of them stays within the profile."""
 
     @abstractmethod
     def _original(self, chunk: int, into: memoryview) -> bool:
-        """Read what a chunk was before it was modified here; False, without touching `into`, for zeros.
+        """Read a chunk's unmodified content. For zeros, return False and leave `into` untouched.
 
-        Raises `OSError`, `LucError` or `NoObject`; never gives anything else than that content.
+        Raises `OSError`, `LucError` or `NoObject`, and never returns wrong data.
         """
 
     @abstractmethod
@@ -90,7 +89,7 @@ class LazyDisk(ABC):
 
     @abstractmethod
     def _before_change(self, chunk: int) -> None:
-        """A guest is about to change a chunk that is here as it was originally."""
+        """Called before the guest changes a chunk that is local and unmodified."""
 
     @abstractmethod
     def _noticed(self, chunk: int) -> None:
@@ -112,7 +111,7 @@ class LazyDisk(ABC):
             self._fetcher.demand(missing)
 
     def read_surely(self, offset: int, size_bytes: int) -> bytes:
-        """For another host: what was written, or an `OSError`, also when the kernel has lost it just now."""
+        """Read for another host. Raises `OSError` if the kernel has lost writes, even just now."""
         with self._visitors.writing():
             check = self.reading()
             self.ready(offset, size_bytes)
@@ -121,11 +120,11 @@ class LazyDisk(ABC):
             return data
 
     def reading(self) -> Callable[[], None]:
-        """A call that raises `OSError` if what was read of the file since now may not be what was written."""
+        """Return a check that raises `OSError` if reads from now on may have missed lost writes."""
         return partial(self._unflushed.check, self._unflushed.failures)
 
     def fetch(self, chunk: int) -> None:
-        """Return when a chunk is here, though no guest asks for it. Raises `OSError`."""
+        """Fetch a chunk that no guest has requested. Raises `OSError`."""
         if self._blocks[chunk] != WHOLE:
             with self._visitors.writing():
                 self._fetcher.demand([chunk])
@@ -149,7 +148,7 @@ class LazyDisk(ABC):
                 try:
                     write_all(self.fd, offset, data)
                 except OSError:
-                    self._tell_remains(offset, end)
+                    self._tap_partial_write(offset, end)
                     raise
                 self._note((offset, end))
                 if self._tap:
@@ -171,7 +170,7 @@ class LazyDisk(ABC):
         self._modify(offset, offset + len(data), change)
 
     def _changed(self, first: int, last: int) -> bool:
-        """Whether all of these chunks are here and were modified since the last commit, and lately."""
+        """Whether all chunks in the range are local, dirty and in recently written regions."""
         hot = 0 not in self._used[first >> self._region_shift : (last >> self._region_shift) + 1]
         return hot and self._blocks.whole(first, last) and self._masks.dirty(first, last)
 
@@ -248,7 +247,7 @@ class LazyDisk(ABC):
         return missing
 
     def _first_read(self, chunk: int) -> None:
-        """Read ahead, half as far as the guest has come in one go: no more than that can be in vain."""
+        """Read ahead by half the length of the current sequential run, which bounds the waste."""
         self._masks.visit(chunk)
         self._noticed(chunk)
         since = monotonic() - AHEAD_S
@@ -311,15 +310,15 @@ class LazyDisk(ABC):
             try:
                 change(begin, until)
             except OSError:
-                self._tell_remains(begin, until)
+                self._tap_partial_write(begin, until)
                 raise
             self._note((begin, until))
             if self._blocks[chunk] != WHOLE:
                 self._local.add(chunk, self._local.covered(chunk, offset, end))
             return True
 
-    def _tell_remains(self, begin: int, end: int) -> None:
-        """A change has failed, and may have been made in part."""
+    def _tap_partial_write(self, begin: int, end: int) -> None:
+        """After a failed, possibly partial write, send the range's actual content to the tap."""
         if (tap := self._tap) is None:
             return
         for chunk in range(begin >> self._shift, ((end - 1) >> self._shift) + 1):
@@ -334,9 +333,9 @@ class LazyDisk(ABC):
             return False
 
     def _fetch(self, chunk: int, buffer: memoryview) -> bool:
-        """Complete a chunk, if it still needs it; whether that took data from elsewhere.
+        """Fetch a chunk's missing blocks. Returns whether data was transferred.
 
-        Raises `OSError`: EIO when its content cannot be had.
+        Raises `OSError`, with EIO if the content is unavailable.
         """
         if self._blocks[chunk] == WHOLE:
             return False
@@ -348,7 +347,7 @@ class LazyDisk(ABC):
             except Exception as error:  # a guest understands only I/O errors
                 if self._blocks[chunk] == WHOLE:  # a copy has brought it, and has let go of its source
                     return False
-                log.error("chunk %d cannot be had: %s", chunk, error)
+                log.error("chunk %d cannot be fetched: %s", chunk, error)
                 raise OSError(errno.EIO, os.strerror(errno.EIO)) from error
             with self._local.lock(chunk):
                 if self._unflushed.failures == failures:  # or other blocks are missing now
@@ -389,7 +388,7 @@ class LazyDisk(ABC):
                     yield Extent(min(until, (chunk + 1) << self._shift) - at, hole=zeros)
 
     def _missing_chunks(self) -> Iterator[int]:
-        """All chunks of which something is missing, by index."""
+        """The indexes of all chunks with missing blocks."""
         for page in range(0, self._local.chunks, PAGE_CHUNKS):
             last = min(page + PAGE_CHUNKS, self._local.chunks) - 1
             if not self._blocks.whole(page, last):

@@ -42,10 +42,10 @@ log = logging.getLogger(__name__)
 
 
 class MirrorSettings(msgspec.Struct, frozen=True):
-    """`fill_bytes_s` is the rate at which to fetch what is missing and nobody asks for; 0 for never.
+    """`fill_bytes_s` is the rate at which missing chunks are fetched in the background; 0 disables that.
 
-    With `learn`, a new mirror fetches first what earlier boots of its image read first, and adds to that.
-    `copy_bytes_s` limits the copy from a former host; 0 for no limit.
+    With `learn`, a new mirror prefetches by its image's boot profile, and updates the profile. `copy_bytes_s`
+    limits the copy from a migration source; 0 for no limit.
     """
 
     fill_bytes_s: int = 0
@@ -101,10 +101,10 @@ class Mirror(LazyDisk):
         source: Source | None = None,
         peers: Peers | None = None,
     ) -> Self:
-        """The mirror in `folder`, however the process or the machine that had it open ended.
+        """Open the mirror in `folder`, recovering from a crash if necessary.
 
-        `source` is the host it was taken over from, if that still has something of it. With `peers` it reads
-        from other hosts rather than from the store, and they from it.
+        `source` is the migration source, if it still has chunks of the disk. With `peers`, hosts read chunks
+        from each other instead of the store.
         """
         mirror = cls(folder, blobs, settings, source, peers)
         if peers is not None:
@@ -125,11 +125,11 @@ class Mirror(LazyDisk):
         peers: Peers | None = None,
         own: bool = True,
     ) -> Self:
-        """A new mirror of a version, which is kept from being collected until `delete`.
+        """Create a mirror of a version, which is pinned against garbage collection until `delete`.
 
-        Without `own` the store is not told, as it is away, and the blob is another's: see `settle`.
-        With `handover` it goes on from another host's frozen mirror: `snapshot` has the content of the
-        version named there, and what was modified since comes from `source`.
+        Without `own`, the store is not contacted, and the mirror has no blob of its own: see `settle`. With
+        `handover`, it continues another host's frozen mirror. `snapshot` then has the content of that
+        mirror's base, and modified chunks come from `source`.
         """
         if not snapshot.size_bytes:
             raise InputError(f"blob {snapshot.blob} is empty: no disk can be made of it")
@@ -142,7 +142,7 @@ class Mirror(LazyDisk):
             raise AlreadyExists(f"there is a mirror in {folder} already")
         folder.mkdir(parents=True, exist_ok=True)
         for path in folder.iterdir():
-            # Left from a mirror that was never finished. What the disk's file has counts for nothing without.
+            # Left by an unfinished mirror. Without these files, the disk file's content is ignored.
             if path.name != DISK:
                 path.unlink()
         state = MirrorState(
@@ -184,7 +184,7 @@ class Mirror(LazyDisk):
 
     @staticmethod
     def disown(folder: Path, blobs: Blobs, size_bytes: int) -> None:
-        """Have a closed mirror pin nothing, and be so large at least."""
+        """Release a closed mirror's pins, and grow it to at least `size_bytes`."""
         state = Base(folder, blobs).state
         if pins := pins_held(folder, blobs):
             blobs.records.delete(pins)
@@ -195,12 +195,12 @@ class Mirror(LazyDisk):
 
     @property
     def local(self) -> LocalCopy:
-        """For those who copy it to other hosts."""
+        """The local copy, for replication and migration."""
         return self._local
 
     @contextmanager
     def steady(self) -> Iterator[bool]:
-        """Whether no commit runs. If so, none begins within."""
+        """Yield True and block commits, or yield False if a commit is running."""
         free = self._changing.acquire(blocking=False)
         try:
             yield free
@@ -229,12 +229,12 @@ class Mirror(LazyDisk):
         *,
         interim: bool = False,
     ) -> Version:
-        """Publish the disk as it is at one instant, while its guest writes on; the base if nothing changed.
+        """Publish a crash-consistent version while the guest keeps writing. Returns the base if unchanged.
 
-        The version is what a loss of power at that instant would leave. With `marked`, which is called right
-        after it, there is one also when nothing changed. `epoch` is the lease under which the disk is held,
-        by default the last one it was committed or made with. Raises `Refused` when a later one has the disk,
-        or somebody else wrote to the blob. After any failure all is as before, and may be tried again.
+        `marked` is called right after the version's instant, and forces a version even without changes.
+        `epoch` is the lease under which the disk is held; it defaults to the mirror's last. Raises `Refused`
+        if a later epoch holds the disk, or another writer changed the blob. A failure changes nothing, so the
+        call can be retried.
         """
         with self._changing:
             self._bring_modified()
@@ -267,7 +267,7 @@ class Mirror(LazyDisk):
 
     @contextmanager
     def abortable(self, abort: Event) -> Iterator[None]:
-        """Meanwhile `gather` and `commit` fail once the event is set."""
+        """Within this context, `gather` and `commit` fail once `abort` is set."""
         self._abort = abort
         try:
             yield
@@ -280,7 +280,7 @@ class Mirror(LazyDisk):
             return self._clone()
 
     def settle(self) -> None:
-        """Get a blob of its own, now that the store is back. Nothing is committed before that."""
+        """Give the mirror its own blob after a store outage. Required before the first commit."""
         if self.own:  # without waiting for a commit, which may take hours
             return
         with self._changing:
@@ -289,22 +289,22 @@ class Mirror(LazyDisk):
 
     @property
     def own(self) -> bool:
-        """Whether it has a blob of its own."""
+        """Whether the mirror has its own blob."""
         return self._base.state.own
 
     @property
     def whole(self) -> bool:
-        """Whether all that was modified on the host it came from is on the medium here."""
+        """Whether all chunks modified on the migration source are durable on this host."""
         return not self._base.state.elsewhere
 
     @property
     def elsewhere_bytes(self) -> int:
-        """How much has yet to come from that host, in whole chunks."""
+        """Bytes still to fetch from the migration source, in whole chunks."""
         return self._masks.count(ELSEWHERE) * self._local.chunk_bytes
 
     @property
     def unsaved_bytes(self) -> int:
-        """How much the store lacks, here or on the host it came from, also while a commit runs."""
+        """Bytes not yet in the store, including those on the migration source or in a running commit."""
         return min((self._local.chunks - self._masks.count(CLEAN)) * self._local.chunk_bytes, self.size_bytes)
 
     @property
@@ -319,16 +319,16 @@ class Mirror(LazyDisk):
 
     @property
     def known_base(self) -> Version | None:
-        """The same, as far as it is known without the store."""
+        """The base version, if it is known without asking the store."""
         return self._base.state.version
 
     @property
     def epoch(self) -> int:
-        """Under which the disk is held."""
+        """The fencing epoch under which the disk is held."""
         return self._base.state.epoch
 
     def rebase(self, version: Version | Callable[[Version], Version]) -> None:
-        """Go on from a version with the base's data, under its epoch; a function makes it of the base."""
+        """Rebase onto a version with equal data, and take its epoch. A callable is given the base."""
         with self._changing:
             if (successor := version(self.base) if callable(version) else version) != self.base:
                 self._base.move(successor, successor.epoch)
@@ -363,7 +363,7 @@ class Mirror(LazyDisk):
             )
 
     def freeze_unlisted(self) -> Handover:
-        """Like `freeze`, for a host that has all of it already. Its time does not grow with the disk."""
+        """Like `freeze` in constant time, without chunk lists, for a host that has all the data."""
         with self._changing:
             self._bring_modified()
             self._gate.end()
@@ -374,7 +374,7 @@ class Mirror(LazyDisk):
             )
 
     def refuse_writes(self) -> None:
-        """Have them fail with ESHUTDOWN from here on."""
+        """Make all further writes fail with ESHUTDOWN."""
         self._gate.end()
 
     def used(self, recent: list[int] | None = None) -> list[int]:
@@ -397,10 +397,7 @@ class Mirror(LazyDisk):
         """The other host has all it needs: the mirror may be deleted."""
 
     def close(self) -> None:
-        """Bring all to the medium and let go of the folder. Nobody may use the disk any more.
-
-        A commit under way fails.
-        """
+        """Flush the disk and unlock its folder. A running commit fails."""
         self._closing.set()
         for thread in (self._puller, self._offering):
             if thread.ident:
@@ -451,7 +448,7 @@ class Mirror(LazyDisk):
             self._instant.close()
         with self._gate.closed():
             self._masks.replace({TAKEN: CLEAN})
-            with suppress(OSError):  # whoever reads the file then takes more for modified than is
+            with suppress(OSError):  # the file then merely overstates the dirty chunks
                 self._masks.save_states()
         return version
 
@@ -519,12 +516,12 @@ class Mirror(LazyDisk):
             return [False] * count
 
     def _offer(self) -> None:
-        """Tell other hosts which chunks are here already. That needs the store, which may be away."""
+        """Advertise the local chunks to other hosts. Needs the store, which may be unreachable."""
         assert self._peers is not None
         try:
             base = self._base.snapshot()
         except (LucError, OSError) as error:
-            log.warning("what is here is not offered to other hosts: %s", error)
+            log.warning("local chunks are not offered to other hosts: %s", error)
             return
         here = takewhile(lambda _: not self._closing.is_set(), self._masks.kept_clean())
         self._peers.offer(self, base, here)
@@ -538,7 +535,7 @@ class Mirror(LazyDisk):
             self._watch.note(chunk)
 
     def _resume(self) -> None:
-        """Find out how the mirror was left, and that nobody else has it open."""
+        """Lock the mirror, and recover from an unclean shutdown."""
         _lock(self.fd, self._folder)
         self._base = Base(self._folder, self._blobs)  # another process may have changed it until now
         state, boot = self._base.state, boot_id()
@@ -587,7 +584,7 @@ class Mirror(LazyDisk):
             self._copying.release()
 
     def _copy(self, check: Callable[[], None]) -> None:
-        """The caller has `_copying`."""
+        """Copy the modified chunks from the migration source. The caller holds `_copying`."""
         if self._source is not None:
             transfer = Transfer(self._local, self._source, self._copy_bytes_s, self._unflushed.flush, check)
             transfer.run(self._base.state.elsewhere)
@@ -598,7 +595,7 @@ class Mirror(LazyDisk):
             raise OSError(errno.EIO, "this host's drive lost a part of the copy, or its source is gone")
 
     def _pull(self, source: Source) -> None:
-        """Bring all that was modified on the host this disk came from, then let go of that host."""
+        """Fetch all chunks modified on the migration source, then release the source."""
 
         def going_on() -> None:
             self.pull_error = None

@@ -19,7 +19,7 @@ from lucos.images.blobs.pins import REMOVED, all_named, release_removed
 from lucos.images.stores.base import NoObject, keys_in
 
 _HOLDER = "holder-"
-"""With the mirror's id, an empty file. It tells which pins to release when the state is damaged."""
+"""Prefix of an empty file named after the mirror's id. Identifies its pins if the state is damaged."""
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +36,7 @@ def pins_held(folder: Path, blobs: Blobs) -> list[str]:
     except OperationFailed as error:
         holders = {path.name.removeprefix(_HOLDER) for path in folder.glob(f"{_HOLDER}*")}
         if not holders:
-            log.warning("nobody knows which version this disk has pinned, so that stays: %s", error)
+            log.warning("this disk's pinned version is unknown, so the pin stays: %s", error)
         return _pins_by(holders, blobs)
     found = [pin_key(state.id, state.blob, state.number)] if state.own else []
     if found and (state.boot or (folder / STRAY_PINS).exists()):
@@ -50,9 +50,9 @@ def _pins_by(holders: set[str], blobs: Blobs) -> list[str]:
 
 
 def renew_pins(blobs: Blobs, roots: Sequence[Path]) -> None:
-    """Do so for all mirrors below `roots`. Raises `LucError` or `OSError`, and may be repeated.
+    """Renew the pins of all mirrors below `roots`. Idempotent. Raises `LucError` or `OSError`.
 
-    A pin has no name after an upgrade, and is marked or gone after its host was removed.
+    A pin lacks its host's name after an upgrade, and is marked or deleted after its host was removed.
     """
     seen: set[Path] = set()
     whole = pinned = True

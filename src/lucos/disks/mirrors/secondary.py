@@ -25,25 +25,25 @@ from lucos.images.stores.base import Data
 
 
 class Secondary(Mirror):
-    """Its base only says what its clean chunks are equal to. Nothing is written during these calls."""
+    """A replica's mirror. Its base only defines its clean chunks. No writes may run during these calls."""
 
     def is_based_on(self, version: Version) -> bool:
         return self.known_base is not None and self.known_base.root == version.root
 
     def follow(self, version: Version, modified: bytes) -> None:
-        """The other mirror has this base now, and has `modified` the chunks whose byte is 1."""
+        """Adopt the primary's new base version. `modified` has a 1 for each chunk that differs from it."""
         self._base.follow(version)
         self._masks.set_modified(modified)
-        with suppress(OSError):  # whoever reads the file then takes more for modified than is
+        with suppress(OSError):  # the file then merely overstates the dirty chunks
             self._masks.save_states()
 
     def promote(
         self, folder: Path, version: Version, epoch: int, *, own: bool = True, lacking: Handover | None = None
     ) -> None:
-        """Be an ordinary mirror of `version` in `folder`, which is empty or missing; see `Mirror.create`.
+        """Become an ordinary mirror of `version` in `folder`, which is empty or missing; see `Mirror.create`.
 
-        The chunks that `lacking` names are to come from the other host. Raises `OSError` or `LucError`, and
-        may be tried again.
+        The chunks in `lacking` are fetched from the other host. Raises `OSError` or `LucError`, and can be
+        retried.
         """
         state = self._base.state
         if lacking and lacking.modified:
@@ -69,14 +69,14 @@ class Secondary(Mirror):
         self._folder = self._local.folder = self._base.folder = folder
 
     def join(self, peers: Peers | None, source: Source, used: Sequence[int]) -> None:
-        """A guest runs on it now, which has `used` these chunks lately on the host `source`."""
+        """Start serving a guest migrated from `source`, and prefetch its recently `used` chunks."""
         self._peers, self._source = peers, source
         self._puller = Thread(target=self._pull, args=(source,), name="pull", daemon=True)
         self._puller.start()
         self._fetcher.plan(Plan(chunk for chunk in used if 0 <= chunk < self._local.chunks))
 
     def changes(self, snapshot: Snapshot) -> Iterator[tuple[int, Data]]:
-        """The whole chunks that make this disk of a version. Raises `OSError` or `LucError`."""
+        """The whole chunks to write over `snapshot` to get this disk. Raises `OSError` or `LucError`."""
         local, known = self._local, self.is_based_on(snapshot.version)
         for chunk, mask in self._blocks.present():
             if known and self._states[chunk] == CLEAN:

@@ -15,13 +15,13 @@ from lucos.disks.mirrors.local.copy import LocalCopy
 from lucos.disks.mirrors.local.masks import ELSEWHERE
 
 STREAMS_MAX = 4
-"""Connections: on a long link, the kernel's window limits each."""
+"""Limit on parallel connections. On a high-latency link, the TCP window limits each one."""
 STREAM_BYTES = 16 << 20
-"""So much is worth a connection of its own."""
+"""Bytes to copy per additional connection."""
 FLUSH_BYTES = 256 << 20
-"""A guest's flush waits for at most so much of the copy."""
+"""Flush interval of the copy, which bounds the data that a guest's flush waits for."""
 PAUSE_S = 0.1
-"""A copy that rests looks so often whether it has to end."""
+"""Interval at which a waiting copy checks for cancellation."""
 
 
 class Throttle:
@@ -33,7 +33,7 @@ class Throttle:
         self._due_s = monotonic()
 
     def due_s(self, size_bytes: int) -> float:
-        """Until when (monotonic) a stream has to rest that has just copied so much."""
+        """The monotonic time until which a stream must sleep after copying `size_bytes`."""
         with self._lock:
             if self._rate_bytes_s:
                 self._due_s = max(self._due_s, monotonic() - PAUSE_S) + size_bytes / self._rate_bytes_s
@@ -41,7 +41,7 @@ class Throttle:
 
 
 class Transfer:
-    """One pass over the chunks that are `ELSEWHERE`. `check` raises when it has to end."""
+    """One pass over the chunks that are `ELSEWHERE`. `check` raises to cancel it."""
 
     def __init__(
         self,
@@ -109,7 +109,7 @@ class Transfer:
             yield chunk
 
     def _count(self, size_bytes: int) -> None:
-        """Flush and rest as it is due after so much."""
+        """Account for `size_bytes` copied: flush and throttle when due."""
         with self._lock:
             flush, self._unflushed_bytes = divmod(self._unflushed_bytes + size_bytes, FLUSH_BYTES)
         due_s = self._throttle.due_s(size_bytes)

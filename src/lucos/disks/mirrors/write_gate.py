@@ -11,10 +11,10 @@ from threading import Condition, Lock
 
 
 class Gate:
-    """Writers call `enter(None)`, look at `shut`, write if it is not, and `leave` in any case.
+    """Writers call `enter(None)`, write unless `shut` is set, and always call `leave`.
 
-    This costs them no lock: appending to a deque and taking from it are single steps to other threads, and
-    whoever shuts the gate does so before counting who is inside.
+    Writers need no lock: deque operations are atomic, and the gate is shut before the writers inside are
+    counted.
     """
 
     def __init__(self) -> None:
@@ -33,7 +33,7 @@ class Gate:
 
     @contextmanager
     def writing(self) -> Iterator[None]:
-        """Be inside the open gate; waits for it. Raises `OSError` (ESHUTDOWN) once it has ended."""
+        """Wait for the gate to open, and enter. Raises `OSError` (ESHUTDOWN) after `end`."""
         self.enter(None)
         while self.shut:
             self.leave()
@@ -49,7 +49,7 @@ class Gate:
 
     @contextmanager
     def closed(self) -> Iterator[None]:
-        """Nobody is inside, and who comes waits."""
+        """Wait for current writers to leave, and block new ones within this context."""
         with self._shutting:
             self.shut = True
             with self._moved:

@@ -27,7 +27,7 @@ class Exports:
             self._server.add(Export(path.name, self._seeds[name], read_only=True))
 
     def remove(self, name: str) -> None:
-        """Raises `OperationFailed` when a request of the guest does not end."""
+        """Stop serving a disk and its seed. Raises `OperationFailed` if a guest request hangs."""
         self._server.remove(name)
         if seed := self._seeds.pop(name, None):
             self._server.remove(f"{name}{SEED}")

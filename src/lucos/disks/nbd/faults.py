@@ -46,7 +46,7 @@ class LastFault:
 
 
 def fault_of(error: OSError) -> Fault:
-    """The outermost cause that was written for people; else the innermost error of the system."""
+    """The outermost cause with a message for users, or else the innermost system error."""
     number = errno.EIO
     cause: BaseException | None = error
     while isinstance(cause, OSError):
@@ -61,7 +61,7 @@ def fault_of(error: OSError) -> Fault:
 
 
 def cause_of(error: OSError | LucError) -> str:
-    """One line for people, who may be at another host."""
+    """The cause in one line, worded for a user who may be on another host."""
     fault = fault_of(error) if isinstance(error, OSError) else Fault(errno.EIO, error.message, error.hint)
     if fault.message:
         return f"{fault.message} ({fault.hint})" if fault.hint else fault.message

@@ -13,7 +13,7 @@ from lucos.disks.nbd.transmission import MAX_REQUEST_BYTES, Export, Malformed, T
 
 MAX_OPTION_BYTES = 64 << 10
 MAX_OPTIONS = 1000
-"""A client that haggles longer is dropped."""
+"""A client that sends more options is disconnected."""
 PREFERRED_BYTES = 4096
 
 _CAN = Feature.HAS_FLAGS | Feature.FLUSH | Feature.CACHE | Feature.MULTI_CONN
@@ -21,7 +21,7 @@ _CAN_WRITE = Feature.FUA | Feature.TRIM | Feature.WRITE_ZEROES | Feature.FAST_ZE
 
 
 class Handshake:
-    """One client's options; `run` ends with what serves it."""
+    """Negotiates one client's options. `run` returns the `Transmission` that serves the client."""
 
     def __init__(
         self, sock: socket.socket, exports: Mapping[str, Export], other: Callable[[str], Export | None]
@@ -31,7 +31,7 @@ class Handshake:
         self._exports = exports
         self._structured = False
         self._allocation: str | None = None
-        """The export whose block status was asked for: it only holds for that one."""
+        """The export for which the client negotiated block status."""
 
     def run(self) -> Transmission | None:
         """None when the client leaves without an export. Raises `Malformed`, or `OSError` from the socket."""
@@ -61,7 +61,7 @@ class Handshake:
         raise Malformed("too many options")
 
     def _answer(self, option: int, data: bytes) -> Export | None:
-        """Answer one option; the export when the client goes on with it."""
+        """Answer one option. Returns the export if the client selects one."""
         if option == Option.LIST:
             self._list(data)
         elif option in (Option.INFO, Option.GO):
@@ -153,7 +153,7 @@ class Handshake:
         while len(data) < size_bytes:
             part = self._sock.recv(size_bytes - len(data))
             if not part:
-                raise Malformed("gone during the handshake")
+                raise Malformed("disconnected during the handshake")
             data += part
         return bytes(data)
 

@@ -17,17 +17,18 @@ CONTEST_S = 0.05
 CREDIT_S = 0.25
 """The most time that an idle disk saves up."""
 PAUSE_S = 0.0005
-"""Between two looks of those that wait."""
+"""Polling interval of waiting requests."""
 LINGER_S = 0.1
-"""A disk stays busy for as long as it was served, and so long at most: else others would slip into each gap
-between its requests.
+"""Limit on how long a disk counts as busy after its requests.
+
+It lingers for as long as it was served, so that other disks do not slip into each gap.
 """
 WAIT_MAX_S = 1.0
-"""However few shares a disk has, its guest must not think it broken."""
+"""Limit on a request's wait, so that a guest with few shares does not time out."""
 
 
 class Shares:
-    """Of the disks of one server, by name. Calls may come from any thread."""
+    """The I/O shares of one server's disks, by name. Thread-safe."""
 
     def __init__(self) -> None:
         self._shares: dict[str, int] = {}
@@ -41,7 +42,7 @@ class Shares:
         self._waiting = 0
 
     def set(self, shares: dict[str, int]) -> None:
-        """Disks that are not named have the usual shares."""
+        """Set the shares by disk. Unlisted disks get the default."""
         with self._lock:
             self._shares = shares
             self._used_s = {

@@ -32,7 +32,7 @@ CHUNK_MAGIC = 0x668E33EF
 DATA = Struct(">IIQIQ")
 """A chunk's header, and the offset of the data that follows."""
 DONE_DATA, DONE_STATUS, DONE_ERROR = ((1 << 16) + kind for kind in (1, 5, (1 << 15) + 1))
-"""Types of chunks, each the last one of its answer: all of ours are."""
+"""Chunk types with the DONE flag set. Each of our replies has a single chunk."""
 
 
 class Option(IntEnum):
@@ -83,7 +83,7 @@ class Feature(IntFlag):
 # Plain numbers: requests are compared with these.
 READ, WRITE, DISC, FLUSH, TRIM, CACHE, WRITE_ZEROES, BLOCK_STATUS = range(8)
 COMMAND = 0xFFFF
-"""What of a request's second number is the command."""
+"""Mask of the command bits in a request's second field."""
 FUA, NO_HOLE, DF, REQ_ONE, FAST_ZERO = (1 << bit for bit in range(16, 21))
 FLAGS = {
     READ: FUA | DF,
@@ -98,7 +98,7 @@ FLAGS = {
 
 ALLOCATION, ALLOCATION_ID = "base:allocation", 1
 HOLE_ZERO = 3
-"""The state of an extent that takes no room and reads as zeros; 0 is data."""
+"""The state of an unallocated extent that reads as zeros; 0 is data."""
 
 _ERRORS = {
     errno.EPERM: 1,

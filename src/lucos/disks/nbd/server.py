@@ -23,23 +23,23 @@ __all__ = ["Export", "NbdServer"]
 
 MAX_CLIENTS = 1024
 CUT_S = 5.0
-"""How long a call to a disk may last after its client was hung up on."""
+"""Timeout for a disk call to finish after its client was disconnected."""
 HANDSHAKE_S = 10.0
-"""How long a client may say nothing before it has chosen an export."""
+"""Idle timeout during the handshake."""
 SOCKET_BUFFER_BYTES = 4 << 20
-"""What a socket may hold; the system may allow less."""
+"""Requested socket buffer size; the system may allow less."""
 
 log = logging.getLogger(__name__)
 
 
 class NbdServer:
-    """Serves from when it is made until `close`, at `unix:PATH` or `tcp:HOST:PORT`; port 0 takes a free one.
+    """An NBD server at `unix:PATH` or `tcp:HOST:PORT`, running until `close`. Port 0 picks a free port.
 
-    `uri` is for clients, without the name of an export. A unix socket is for `user` alone if one is given.
-    `lend` may have an export for a name that is not known here, for as long as the client stays.
-    It takes the path, and the clients, of the listener `queued`. While it is `opening`, a client waits for an
-    export that is not there yet: QEMU would sleep for seconds before it asks again.
-    Raises `InputError` for an address that is none and `Refused` for one that cannot be had.
+    `uri` is the clients' URI without an export name. `user` restricts access to a unix socket. `lend` may
+    supply an export for an unknown name, for the duration of a connection. The server takes over the path and
+    the pending clients of the listener `queued`. While `opening`, clients wait for missing exports, because
+    QEMU would sleep for seconds before a retry. Raises `InputError` for an invalid address and `Refused` for
+    an unavailable one.
     """
 
     def __init__(
@@ -89,7 +89,7 @@ class NbdServer:
                     self._let_in(queued.accept()[0])
 
     def opened(self) -> None:
-        """All exports that clients had before were added."""
+        """End the `opening` phase: all previous exports have been added again."""
         with self._lock:
             self._opening = False
             self._added.notify_all()
@@ -103,10 +103,9 @@ class NbdServer:
             self._added.notify_all()
 
     def remove(self, name: str, timeout_s: float = 10.0) -> None:
-        """Take an export away from its clients: what they asked for is answered, then they are hung up on.
+        """Remove an export. Pending requests are answered, then its clients are disconnected.
 
-        Nobody uses the disk any more when this returns. Raises `UnknownObject`, and `OperationFailed` when a
-        call to the disk does not end.
+        The disk is unused on return. Raises `UnknownObject`, or `OperationFailed` if a disk call hangs.
         """
         with self._lock:
             if name not in self._exports:
@@ -116,7 +115,7 @@ class NbdServer:
         self._end(clients, timeout_s)
 
     def wait_left(self, name: str, timeout_s: float) -> None:
-        """Wait until those who use an export now have left it, or time runs out."""
+        """Wait up to `timeout_s` for an export's current clients to disconnect."""
         until_s = monotonic() + timeout_s
         with self._lock:
             clients = [client for client in self._clients if client.uses(name)]
@@ -155,7 +154,7 @@ class NbdServer:
                 self._let_in(sock)
             except (OSError, RuntimeError) as error:
                 if not self._closing.is_set():
-                    log.error("an NBD client cannot be let in: %s", error)
+                    log.error("an NBD client cannot be accepted: %s", error)
                     self._closing.wait(1.0)  # out of files, threads or memory, most likely
 
     def _let_in(self, sock: socket.socket) -> None:
@@ -242,7 +241,7 @@ class _Client:
 
 
 def _listen_unix(path: Path, user: QemuUser | None) -> socket.socket:
-    """Listen at a path, in place of a server that died there; one that lives keeps it."""
+    """Listen at `path`, replacing a stale socket but not a live server's."""
     listener = socket.socket(socket.AF_UNIX)
     try:
         if path.is_socket():

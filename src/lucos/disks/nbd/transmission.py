@@ -1,8 +1,7 @@
-"""One NBD connection after its handshake: requests in, answers out, as fast as Python goes.
+"""The transmission phase of one NBD connection, optimised for speed.
 
-All requests that a client has sent come in with one receive, and the answers to them leave with one send.
-What may take long (data to be fetched, flushes) is done aside by threads of the connection, so that it holds
-up nothing else.
+Pending requests are read with one receive, and answered with one send. Slow operations (fetches, flushes) run
+in worker threads, so that they block no other request.
 """
 
 from __future__ import annotations
@@ -37,33 +36,32 @@ from lucos.images.disk import Disk
 
 MAX_REQUEST_BYTES = 32 << 20
 PIECE_BYTES = 256 << 10
-"""Longer requests are done in pieces. Those of writes end at multiples of this, so that none cuts a block in
-two."""
+"""Longer requests are split. Write pieces end at multiples of this size, so none splits a block."""
 SMALL_BYTES = 64 << 10
 """The answers to shorter reads are gathered in one send with others."""
 GATHERED = 16
-"""So many answers leave together: the client has something to do while the next ones are made."""
+"""Replies per batch. The client processes one batch while the next is built."""
 ASIDE = 16
-"""How many requests of a connection may wait for data or the medium beside those that need not."""
+"""Limit on a connection's slow requests in worker threads."""
 MAX_EXTENTS = 4096
 PIPE_BYTES = 1 << 20
 SPLICED_BYTES = 192 << 10
 """Taken from the socket at once: less than it holds (208 KiB by default), so that clients need not wait."""
-LOOKS = 64
-"""How often to look for the next request before sleeping until it comes, some 100 us in all."""
+BUSY_POLLS = 64
+"""Number of polls for the next request before a blocking wait, about 100 us in total."""
 SOON_S = 100e-6
-"""A client whose requests follow each other so closely is worth looking out for."""
+"""Poll only if the client's last request arrived within this time."""
 
 log = logging.getLogger(__name__)
 
 
 class Malformed(Exception):
-    """The client does not speak the protocol, or not to its end: the connection cannot go on."""
+    """The client violated the protocol, or disconnected in the middle of a message."""
 
 
 @dataclass(frozen=True)
 class Export:
-    """A disk under a name; "" is the one that clients get who name none. `description` is for people."""
+    """A named disk; "" names the default export. `description` is human-readable."""
 
     name: str
     disk: Disk
@@ -73,7 +71,7 @@ class Export:
 
 
 class Pipe:
-    """Room for what is on its way from a socket to a file."""
+    """A pipe for splicing data from a socket to a file."""
 
     def __init__(self) -> None:
         self.out, self.into = os.pipe()
@@ -98,7 +96,7 @@ class Transmission:
         self._piece = memoryview(bytearray(wire.DATA.size + PIECE_BYTES))
         self._pipe = Pipe()
         self._leaving = self._has_turn = False
-        self._looks = 0
+        self._polls = 0
         self._sending = Lock()
         self._aside: dict[Future[None], float] = {}  # with the time at which each began
         self._busy_since_s = 0.0  # 0 while it waits for the client
@@ -106,7 +104,7 @@ class Transmission:
         self._threads = ThreadPoolExecutor(ASIDE, "nbd-aside")
 
     def run(self, shares: Shares) -> None:
-        """Until the client leaves. Raises `Malformed`, or `OSError` when the connection breaks."""
+        """Serve until the client disconnects. Raises `Malformed`, or `OSError` if the connection breaks."""
         self._shares = shares
         try:
             self._serve()
@@ -131,7 +129,7 @@ class Transmission:
         return began_s and perf_counter() - began_s
 
     def _serve(self) -> None:
-        """The loop that all speed depends on: locals, and no object per request that can be spared."""
+        """The hot loop. It uses locals, and avoids per-request allocations."""
         inbox, outbox = self._inbox, memoryview(bytearray(GATHERED * (wire.DATA.size + SMALL_BYTES)))
         disk, writable, structured = self._disk, not self.export.read_only, self._structured
         size_bytes, fd, has, write, preadv = disk.size_bytes, disk.fd, disk.has, disk.write, os.preadv
@@ -203,24 +201,24 @@ class Transmission:
                 wanted = len(inbox)
 
     def _receive(self, buffer: memoryview) -> int:
-        """Wait for the client, awake while it goes on at once: to wake up takes longer than to answer."""
+        """Receive from the client. Busy-polls a fast client, as waking up takes longer than a reply."""
         receive = self._sock.recv_into
-        for _ in range(self._looks):
+        for _ in range(self._polls):
             try:  # `suppress` would take longer than the look
                 return receive(buffer, 0, socket.MSG_DONTWAIT)
             except BlockingIOError:
                 continue
         began_s = perf_counter()
         received = receive(buffer)
-        self._looks = LOOKS if perf_counter() - began_s < SOON_S else 0
+        self._polls = BUSY_POLLS if perf_counter() - began_s < SOON_S else 0
         return received
 
     def _write(
         self, command: int, cookie: int, offset: int, length: int, begin: int, end: int
     ) -> tuple[int, int]:
-        """A write that is long, or more than a write, or cannot be done.
+        """Handle a write that is long, has flags or is invalid.
 
-        Its data begins at `begin` in the inbox, which is filled to `end`; returns both as they are after it.
+        Its data starts at `begin` in the inbox, which is filled up to `end`. Returns both, updated.
         """
         if length > MAX_REQUEST_BYTES:
             raise Malformed(f"{length} bytes to write at once")
@@ -245,14 +243,14 @@ class Transmission:
         return begin, end
 
     def _splice(self, offset: int, length: int) -> tuple[int, int, int]:
-        """Have some of the data that is to come go from the socket to the file without a copy.
+        """Splice part of the incoming data from the socket to the file.
 
-        Returns how much is dealt with, how much came into the inbox instead, and the errno of a failure.
+        Returns the bytes handled, the bytes read into the inbox instead, and the errno of a failure.
         """
         pipe = self._pipe
         come = os.splice(self._sock.fileno(), pipe.into, min(length, SPLICED_BYTES))
         if not come:
-            raise Malformed("gone in the middle of a write")
+            raise Malformed("disconnected in the middle of a write")
         try:
             if self._disk.splice(offset, come, pipe.out):
                 return come, 0, 0
@@ -263,7 +261,7 @@ class Transmission:
         return 0, os.readv(pipe.out, (self._inbox[:come],)), 0
 
     def _receive_rest(self, begin: int, end: int, size_bytes: int) -> tuple[int, int]:
-        """Have so many bytes from `begin` on in the inbox; where they, and all that has come, now are."""
+        """Receive until the inbox has `size_bytes` from `begin`. Returns the new `begin` and `end`."""
         inbox = self._inbox
         if begin == end or begin + size_bytes > len(inbox):
             inbox[: end - begin] = inbox[begin:end]
@@ -271,7 +269,7 @@ class Transmission:
         while end < begin + size_bytes:
             received = self._receive(inbox[end : begin + size_bytes])
             if not received:
-                raise Malformed("gone in the middle of a write")
+                raise Malformed("disconnected in the middle of a write")
             end += received
         return begin, end
 
@@ -300,13 +298,13 @@ class Transmission:
             return errno.EINVAL
         if kind == wire.BLOCK_STATUS and not (self._allocation and length):
             return errno.EINVAL
-        # Room that stays allocated may have to be written: whoever wants it fast must know.
+        # Space that stays allocated may have to be written, which is not a fast zero.
         if command & wire.FAST_ZERO and command & wire.NO_HOLE:
             return errno.ENOTSUP
         return 0
 
     def _do_aside(self, what: Callable[[int, int, int, int], None], *request: int) -> None:
-        """Let another thread do it, unless many are at it: then the client has to wait."""
+        """Run a request in a worker thread, or inline if all workers are busy."""
         if len(self._aside) < ASIDE:
             future = self._threads.submit(self._alone, what, *request)
             self._aside[future] = perf_counter()
@@ -315,7 +313,7 @@ class Transmission:
             what(*request)
 
     def _alone(self, what: Callable[[int, int, int, int], None], *request: int) -> None:
-        # A read that is done aside waits for other hosts, not for this one's medium.
+        # A read in a worker thread waits for other hosts, not for the local drive.
         has_turn = what == self._do and self._shares.begin(self.export.name)
         try:
             what(*request)
@@ -361,7 +359,7 @@ class Transmission:
                 begin, offset, length = 0, offset + got, length - got
 
     def _do(self, command: int, cookie: int, offset: int, length: int) -> None:
-        """Do and answer what may take long and returns no data."""
+        """Run and answer a slow request that returns no data."""
         kind, disk, status = command & wire.COMMAND, self._disk, b""
         try:
             if kind == wire.BLOCK_STATUS:
@@ -382,7 +380,7 @@ class Transmission:
             self._answer(command, cookie)
 
     def _answer(self, command: int, cookie: int, failure: int = 0) -> None:
-        """Answer without data: done, or the errno of why not."""
+        """Send a reply without data: success, or the errno `failure`."""
         number = 0 if failure == 0 else wire.error_number(failure)
         if self._structured and command & wire.COMMAND in (READ, wire.BLOCK_STATUS):
             self._send_chunk(wire.DONE_ERROR, cookie, pack(">IH", number, 0))

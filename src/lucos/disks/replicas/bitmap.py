@@ -41,7 +41,7 @@ class Bitmap:
         return other
 
     def saved(self) -> dict[int, bytes]:
-        """For `restore`. Its size and time depend on what is marked, and not on the disk."""
+        """Serialise for `restore`. The cost depends on the marked chunks, not on the disk's size."""
         return {number: pack(page) for number, page in self._pages.items()}
 
     def restore(self, saved: Mapping[int, bytes], how: int) -> None:

@@ -12,7 +12,7 @@ from lucos.images.peers import Peer
 from lucos.model.ready import ready
 
 NEAR_S, NEAR_FACTOR = 0.002, 2.0
-"""A host is as good as the nearest if it is no further than that many times as far, and so much more."""
+"""A host ties with the nearest if its distance is at most `NEAR_FACTOR` times as long, plus `NEAR_S`."""
 
 
 @ready
@@ -33,7 +33,7 @@ class Rank(IntEnum):
 
 
 def rank(peer: Peer | None, site: str, policy: Policy) -> Rank:
-    """Of a host for a disk at `site`. Nothing speaks against one that is not known now."""
+    """Rank a host for the replica of a disk at `site`. An unknown host ranks as good."""
     if peer is None:
         return Rank.GOOD
     if peer.leaves:

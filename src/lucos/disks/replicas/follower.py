@@ -1,4 +1,4 @@
-"""A replica as the host of its disk sees it: what it lacks, and the session with it while there is one."""
+"""The primary's view of a replica: its missing chunks, and the current session."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ Receipt = Callable[[], bool]
 
 
 class Follower:
-    """The replica `remote` on the host `node` at `address`. Each change is on its link, or is `behind`.
+    """The replica `remote` on the host `node` at `address`. Each change is sent, or marked in `behind`.
 
-    `record` names the record that may say that it is in step: then no flush is done without it. That record
-    is known to exist if it is `noted`.
+    `record` names the record that may declare the replica in sync. While that is set, every flush waits for
+    the replica. `noted` means that the record is known to exist.
     """
 
     def __init__(
@@ -44,12 +44,12 @@ class Follower:
         self.record = ""
         self.noted = False
         self.worth_keeping = False
-        """It was in step once, so it is better than nothing."""
+        """The replica was in sync once, so it is better than none."""
         self.awaited = False
-        """It is the copy that a move left, which becomes a replica once this host has all of it."""
+        """The migration source's copy, which becomes a replica once this host has the whole disk."""
         self.error: BaseException | None = None
         self.failures = 0
-        """Of sessions, since it last made progress."""
+        """Failed sessions since the replica last made progress."""
         self.heard_s = monotonic()
         self._flusher = Thread()
 
@@ -79,7 +79,7 @@ class Follower:
                 self._drop(link, error)
 
     def connect(self, new_bytes: int | None = None) -> Link:
-        """Begin a session. It is not in step before a `Resync`. Raises one of `FAILURES`."""
+        """Start a session. The replica is in sync only after a `Resync`. Raises one of `FAILURES`."""
         try:
             link = Link(self.remote, self.mirror.base, self.mirror.size_bytes, new_bytes)
         except FAILURES as error:
@@ -90,7 +90,7 @@ class Follower:
         return link
 
     def confirm(self, after: After = After.FLUSH) -> bool:
-        """Whether it is in step, and has all changes so far on its medium."""
+        """Flush the replica. Returns whether it is in sync and all changes are durable there."""
         return self.begin_flush(after)()
 
     def begin_flush(self, after: After = After.FLUSH) -> Receipt:
@@ -107,9 +107,9 @@ class Follower:
     def request(
         self, link: Link, after: After, more: Callable[[], bytes] | None = None, *, patient: bool = False
     ) -> Receipt:
-        """Send the changes that wait, and `more`, which is made while there is no other.
+        """Send the pending changes, plus the result of `more`, which is called under the lock.
 
-        One that is `patient` waits for a slow drive, too.
+        With `patient`, use the long timeout that allows for a slow drive.
         """
         try:
             connection = link.borrow()
@@ -152,7 +152,7 @@ class Follower:
         return wait
 
     def rebase(self, link: Link) -> None:
-        """Tell a replica that is in step what the store has by now, so that it never commits that again."""
+        """Send an in-sync replica the new base version, so that it never commits that data again."""
         mirror = self.mirror
         with mirror.steady() as steady:
             if not steady or (base := mirror.base).root == link.root:
@@ -167,7 +167,7 @@ class Follower:
                 link.root = base.root
 
     def lose(self, link: Link, error: BaseException | None) -> None:
-        """End a session. What it has not confirmed is behind."""
+        """End a session, and mark its unconfirmed chunks in `behind`."""
         link.cut()  # first: a writer may wait for that host with the lock
         with self.lock:
             self._drop(link, error)

@@ -17,18 +17,18 @@ from lucos.images.stores.base import Data
 from lucos.images.stores.wire import Connection, Op
 
 BATCH_BYTES = 128 << 10
-"""A batch leaves when it has so much."""
+"""A batch is sent when it reaches this size."""
 PIECE_BYTES = 256 << 10
 """The most data in one change of a guest."""
 IDLE_S = 60.0
-"""A connection is not left unused for longer, as the other host would end it."""
+"""Idle limit of a connection, after which the other host would close it."""
 
 
 class Link:
-    """Calls raise `OSError` or `LucError`, and it is of no use after that.
+    """A session with a replica. Unusable once a call has raised `OSError` or `LucError`.
 
-    `add`, `take` and `prune` need the lock of its follower. `pending` has the chunks that may not be on the
-    medium there, each with the count of `changes` at its last one. Those up to `confirmed` are.
+    `add`, `take` and `prune` need the follower's lock. `pending` maps chunks that may not be durable on the
+    replica to the value of `changes` at their last change. Changes up to `confirmed` are durable.
     """
 
     def __init__(self, remote: RemoteReplica, base: Version, size_bytes: int, new_bytes: int | None) -> None:
@@ -69,7 +69,7 @@ class Link:
         return bytes(self._batch[:used])
 
     def number(self) -> int:
-        """For the next batch, which has to be sent."""
+        """Allocate the next batch number. The caller must send that batch."""
         self._number += 1
         return self._number
 
@@ -77,7 +77,7 @@ class Link:
         connection.send(Op.REPLICA_WRITE, self._key, number, after, changes)
 
     def digests(self, connection: Connection, chunks: list[int]) -> bytearray:
-        """What `LocalCopy.digest` says there of each of these chunks."""
+        """The replica's `LocalCopy.digest` of each of these chunks."""
         connection.send(Op.REPLICA_DIGESTS, self._key, payload=b"".join(c.to_bytes(8) for c in chunks))
         return connection.answer()
 
@@ -122,14 +122,14 @@ class Link:
         connection.close()
 
     def cut(self) -> None:
-        """Have all calls fail, also those that wait."""
+        """Break the session, so that all calls fail, including blocked ones."""
         self.broken, self.in_step = True, False
         for connection in [*self._connections]:
             with suppress(OSError):
                 socket.socket.shutdown(connection.sock, socket.SHUT_RDWR)  # that of TLS drops its state
 
     def close(self) -> None:
-        """After `cut`, with the lock of its follower."""
+        """Close the connections. Call after `cut`, holding the follower's lock."""
         self.discard(self._stream)
         self._discard_spare()
 

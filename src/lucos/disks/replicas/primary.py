@@ -1,7 +1,7 @@
-"""The side of a disk's own host: it sends each change to the replicas, and keeps one of them in step.
+"""The primary side of disk replication: sends each change to the replicas, and keeps one in sync.
 
-One rule makes a replica worth having: no flush is done without a replica whose record says that it is in
-step. So a flush has that replica's answer, or it takes the record back first. Then the disk is at risk.
+Invariant: every flush reaches each replica that is recorded as in sync. A flush either gets that replica's
+acknowledgement, or first withdraws the record. The disk is then degraded.
 """
 
 from __future__ import annotations
@@ -35,19 +35,19 @@ from lucos.images.peers import Peer
 from lucos.images.stores.base import NoObject
 from lucos.images.stores.wire import Dialler
 
-LOOK_S, SOON_S = 2.0, 0.05
+POLL_S, SOON_S = 2.0, 0.05
 PATIENCE_S = 8.0
-"""Flushes wait for a replica until so long after the last one answered. Then the disk is at risk."""
+"""How long after a replica's last answer flushes wait for one. Then the disk is degraded."""
 WAIT_MAX_S, COPY_BYTES_S = 600.0, 100 << 20
-"""A silent replica is waited for as long as a new one would take at this rate, but no longer than that."""
+"""Wait for a silent replica as long as a new copy would take at `COPY_BYTES_S`, up to `WAIT_MAX_S`."""
 FAILURES_MAX = 3
 HOSTS_TRIED, SEARCH_S = 4, 10.0
 FLUSH_S, PENDING_MAX = 30.0, 65536
-"""A replica is flushed after so long, or so many chunks, if the guest does not do it."""
+"""The time and the number of pending chunks after which a replica is flushed without the guest."""
 RECHECK_S = 300.0
-"""The record is read again so often, as the registry may have gone back in time."""
+"""Interval for re-reading the replica's record, as the registry may have been restored from a backup."""
 UNASKED_S, ANNOUNCED_S = 600.0, 86_400.0
-"""A copy for a move ends if nobody asks about it for so long, or so long after the memory began to move."""
+"""Expiry of a migration's pre-copy: after the last status request, and after the memory transfer starts."""
 _DATA, _ZEROS, _HOLE = int(Kind.DATA), int(Kind.ZEROS), int(Kind.HOLE)
 
 log = logging.getLogger(__name__)
@@ -68,7 +68,7 @@ class Neighbours(Protocol):
     def reach(self, address: str) -> Dialler: ...
 
 
-class Parting(NamedTuple):
+class HandoverResult(NamedTuple):
     """The `replicas` of a disk that is handed over. `replica`, on the next host, lacks the flagged chunks."""
 
     replicas: State
@@ -77,9 +77,9 @@ class Parting(NamedTuple):
 
 
 class Primary:
-    """The `Tap` of a mirror, from now until `close`. Without a `holder` it only copies the disk for a move.
+    """Replicates a mirror, as its `Tap`, until `close`. Without a `holder` it only serves a migration.
 
-    `inherited` is what the disk's former host knew.
+    `inherited` is the replica state from the disk's former host.
     """
 
     def __init__(
@@ -166,7 +166,7 @@ class Primary:
         return not self._replicas
 
     def _do_without(self) -> None:
-        """Return when the replicas on record have all, after those that have not are taken off it."""
+        """Complete a flush by withdrawing the records of the replicas that do not confirm it."""
         self.wait_in_step()
         answered = {follower for follower in self._replicas if follower.record and follower.confirm()}
         if self._strays or any(each.record and each not in answered for each in self._replicas):
@@ -175,7 +175,7 @@ class Primary:
                 self._keep_on_record([each for each in recorded if each in answered or each.confirm()])
 
     def _keep_on_record(self, kept: Sequence[Follower]) -> None:
-        """Take back all other records. The caller has `_recording`."""
+        """Withdraw the records of all replicas except `kept`. The caller holds `_recording`."""
         others = [follower for follower in self._replicas if follower.record and follower not in kept]
         if self.holder and (others or self._strays):
             for follower in others:
@@ -189,7 +189,7 @@ class Primary:
     # --- The agent --------------------------------------------------------------------------------------
 
     def wait_in_step(self) -> None:
-        """Return when a replica is in step and on record, or the disk is at risk."""
+        """Wait until a replica is in sync and recorded, or the disk is degraded."""
 
         def is_over() -> bool:
             recorded = [follower for follower in self._replicas if follower.record]
@@ -202,7 +202,7 @@ class Primary:
 
     @property
     def replica(self) -> str:
-        """The host that is in step, and on record."""
+        """The host whose replica is in sync and recorded; "" for none."""
         return next((each.node for each in self._replicas if each.in_step and each.noted), "")
 
     @property
@@ -215,14 +215,14 @@ class Primary:
 
     @property
     def progress(self) -> str:
-        """For people: how far a new replica is, or one that catches up; "" if there is none."""
+        """The progress of a resync, as text for users; "" if none runs."""
         coming = [each for each in self._replicas if each.link and not each.in_step and not each.failures]
         best = min(coming, key=lambda follower: follower.left_bytes, default=None)
         return f"copying it to {best.node}: {amount(best.left_bytes)} left" if best else ""
 
     @property
     def risk(self) -> str:
-        """For people: why the disk is not as safe as it should be; "" if it is."""
+        """Why the disk is degraded, as text for users; "" if it is not."""
         if self.holder is None:
             return ""
         node = self.replica
@@ -256,9 +256,9 @@ class Primary:
     # --- Moves ------------------------------------------------------------------------------------------
 
     def precopy(self, address: str, rate_bytes_s: float) -> int | None:
-        """Have the host at `address` in step. How many bytes are left; None for none, or if it cannot be.
+        """Sync the disk to the host at `address`. Returns the bytes left; None if done or unsupported.
 
-        Raises `LucError` when the copy has failed.
+        Raises `LucError` if the copy has failed.
         """
         with self._looking:
             if self._closing.is_set():
@@ -289,14 +289,14 @@ class Primary:
         return follower.remote.id
 
     def cancel(self) -> None:
-        """The disk does not move."""
+        """Cancel the pre-copy of a migration."""
         with self._looking:
             follower, self._destination = self._destination, None
             if follower and follower not in self._replicas:
                 self._remove(follower)
 
-    def hand_over(self, replica: str) -> Parting:
-        """End, as writes have. The records are the next host's from here on, which has that `replica`."""
+    def hand_over(self, replica: str) -> HandoverResult:
+        """Stop replicating a frozen disk. Its records pass to the destination, which has `replica`."""
         answered = self._end()
         with self._recording:
             rest = [each for each in self._replicas if each.remote.id != replica and each in answered]
@@ -309,11 +309,13 @@ class Primary:
             self.holder = None  # the guest's former QEMU flushes once more
         for follower in (each for each in self._followers if each.remote.id == replica):
             with follower.lock:
-                return Parting(state, replica, follower.behind.flags() if follower.behind.count else b"")
-        return Parting(state)
+                return HandoverResult(
+                    state, replica, follower.behind.flags() if follower.behind.count else b""
+                )
+        return HandoverResult(state)
 
     def close(self) -> None:
-        """The disk takes no more writes."""
+        """Stop replicating and save the state, once the disk takes no more writes."""
         self._end()
         self._thread.join()
         with self._looking:
@@ -370,7 +372,7 @@ class Primary:
         self._save()
 
     def _settle(self, holder: Holder, best: Follower) -> None:
-        """Have this replica on record, and do without those that are no better."""
+        """Record `best` as the in-sync replica, and drop the replicas that are no better."""
         if best.noted and monotonic() - self._checked_s > RECHECK_S:
             self._checked_s = monotonic()
             best.noted = holder.stands(best.record)
@@ -448,13 +450,13 @@ class Primary:
         while not self._closing.is_set():
             self.look()
             failing = any(follower.link is None for follower in self._replicas)
-            self._wake.wait(min(pause_s, LOOK_S) if failing else LOOK_S)
+            self._wake.wait(min(pause_s, POLL_S) if failing else POLL_S)
             if any(follower.failures for follower in self._followers):  # which may have woken it at once
                 self._closing.wait(min(pause_s, SOON_S * 10))
             self._wake.clear()
             # After a move, the guest's flushes wait until its former host has made a replica of its copy.
             urgent = self._patience_s() > 0.0 and any(follower.awaited for follower in self._replicas)
-            pause_s = min(2 * pause_s, LOOK_S) if failing and not urgent else SOON_S
+            pause_s = min(2 * pause_s, POLL_S) if failing and not urgent else SOON_S
 
     # --- Followers --------------------------------------------------------------------------------------
 
@@ -463,7 +465,7 @@ class Primary:
         return Follower(self.mirror, node, address, remote, self._wake.set)
 
     def _create(self, node: str, address: str, rate_bytes_s: float, *, replica: bool) -> Follower:
-        """A follower with a new replica, which gets all that the store lacks."""
+        """Create a replica and its follower, and start sending all uncommitted chunks."""
         follower = self._new(new_id(), node, address)
         self._followers += (follower,)  # first, so that it gets each change that the states lack
         flags = self.mirror.local.masks.flags(DIRTY, FROZEN, TAKEN, ELSEWHERE, LOST)
@@ -499,7 +501,7 @@ class Primary:
         return there or self._create("the next host", address, rate_bytes_s, replica=False)
 
     def _is_at(self, follower: Follower, address: str) -> bool:
-        """A host may have another address for moves."""
+        """Whether the replica is at `address`, which may be its host's separate migration address."""
         if follower.address == address:
             return True
         with suppress(*FAILURES):
@@ -508,7 +510,7 @@ class Primary:
         return False
 
     def _remove(self, follower: Follower) -> None:
-        """Do without a replica that is not on record, or is gone."""
+        """Drop a replica that is unrecorded or lost."""
         self._replicas = tuple(each for each in self._replicas if each is not follower)
         if follower is self._destination:
             return
@@ -546,7 +548,7 @@ class Primary:
                 follower.lose(link, None)
 
     def _end(self) -> list[Follower]:
-        """End all sessions. Returns the followers that have all."""
+        """End all sessions. Returns the followers that confirmed all changes."""
         receipts = [(follower, follower.begin_flush()) for follower in self._followers]
         answered = [follower for follower, receipt in receipts if receipt()]
         self._closing.set()
@@ -604,7 +606,7 @@ def _trouble(error: LucError | OSError) -> str:
 
 
 def _failure(error: BaseException | None) -> str:
-    """What a host does, after its name."""
+    """Describe a failure, as a phrase to follow the host's name."""
     if isinstance(error, Unheard):
         return "runs an earlier release, or its disk service has failed"
     if isinstance(error, NoObject):

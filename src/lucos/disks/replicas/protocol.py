@@ -1,4 +1,4 @@
-"""What a disk's host says to a host that keeps a replica of it."""
+"""The protocol between a disk's host and the host of its replica."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ CHANGE = Struct(">BQI")
 STALLED_S, FLUSH_MAX_S = 20.0, 600.0
 """How long a guest waits for the other host's drive, and how long any other flush may take."""
 DEAD_S = 8.0
-"""How long that host may be silent."""
+"""Timeout after which a silent replica host counts as dead."""
 RECOVERED_NOTE = "as the VM flushed it on a lost host"
 """The note of a version that was made of a replica or a journal."""
 
 
 class Kind(IntEnum):
-    """`DATA` follows its change. So does a `Rebase`, in MessagePack."""
+    """The type of a change. `DATA` has a payload, and `REBASE` has a `Rebase` in MessagePack."""
 
     DATA = 0
     ZEROS = 1
@@ -36,10 +36,10 @@ class Kind(IntEnum):
 
 
 class After(IntEnum):
-    """What the replica's host does when it has applied a batch, and all with lower numbers.
+    """What the replica's host does after applying a batch and all earlier ones.
 
-    `IN_STEP` is a flush at the end of a resync. Only after that is a replica a disk as it was at one time.
-    `COUNTED` is the flush before it is put on record.
+    `IN_STEP` is the flush that ends a resync. Only then is the replica crash-consistent. `COUNTED` is the
+    flush before the replica is recorded as in sync.
     """
 
     NOTHING = 0
@@ -51,7 +51,10 @@ class After(IntEnum):
 
 @ready
 class Opening(msgspec.Struct, frozen=True):
-    """Begins a session, and ends the one before. With `new_bytes` it makes the replica, to hold so much."""
+    """Starts a session, ending the previous one.
+
+    `new_bytes` creates the replica, and is the space it needs.
+    """
 
     session: str
     base: Version
@@ -69,9 +72,9 @@ class Rebase(msgspec.Struct, frozen=True):
 
 @ready
 class Probe(msgspec.Struct, frozen=True):
-    """Asks whether the replica is there, or has become that `disk`.
+    """Asks whether the replica exists, or was promoted to `disk`.
 
-    With `over`, whether it is a disk as it was at one time, and newer than that version.
+    With `over`, also whether it is crash-consistent and newer than that version.
     """
 
     disk: str = ""
@@ -80,7 +83,7 @@ class Probe(msgspec.Struct, frozen=True):
 
 @ready
 class Promotion(msgspec.Struct, frozen=True):
-    """The replica over `base` becomes the ended `disk`."""
+    """A request to promote the replica, on top of `base`, to the stopped `disk`."""
 
     disk: str
     label: Label
@@ -88,7 +91,7 @@ class Promotion(msgspec.Struct, frozen=True):
 
 
 def new_id() -> str:
-    """Of a replica or a session. As a number it fits a frame's header, and is not 0."""
+    """A random replica or session id. As a number it fits a frame's header, and is not 0."""
     return id_of(1 + secrets.randbelow(2**64 - 1))
 
 
@@ -130,13 +133,13 @@ class RemoteReplica:
             self._ask(connection, Op.REPLICA_PROMOTE, promotion)
 
     def commit(self, latest: Version) -> Version:
-        """Have that host commit it on top of the latest version of a blob."""
+        """Have the replica's host commit the replica on top of a blob's latest version."""
         with self._patiently() as connection:
             return msgspec.msgpack.decode(self._ask(connection, Op.REPLICA_COMMIT, latest), type=Version)
 
     @contextmanager
     def _patiently(self) -> Iterator[Connection]:
-        """A connection that waits for as long as that host is there."""
+        """A connection without a timeout, which fails only if the host dies."""
         with closing(self.connect()) as connection:
             connection.set_timeout(None)
             yield connection

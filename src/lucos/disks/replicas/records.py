@@ -1,7 +1,7 @@
-"""The records by which all hosts know whether a replica has all that a guest has flushed.
+"""The records that tell all hosts whether a replica has all of a guest's flushed writes.
 
-A record says so until it has a *verdict*. The disk's host gives one to flush without that replica.
-Whoever goes on with the replica gives another. Only one of them can be first.
+A record means "in sync" until it has a *verdict*. The disk's host sets one verdict to flush without the
+replica. A host that fails over to the replica sets the other. Only the first takes effect.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from lucos.disks.replicas.protocol import new_id
 
 
 def taken(disk: str) -> str:
-    """A verdict. The other is `BEHIND`."""
+    """The verdict that a failover has taken the replica from `disk`. The other verdict is `BEHIND`."""
     return f"taken from {disk}"
 
 
@@ -26,14 +26,14 @@ class Holder:
     """
 
     def __init__(self, lives: Generations, vm: str, disk: str, prepare: Callable[[Mirror], None]) -> None:
-        self._lives = lives
+        self._generations = lives
         self._vm = vm
         self._disk = disk
         self._prepare = prepare
         self._prepared = False
 
     def check(self) -> None:
-        self._lives.require(self._vm, self._disk)
+        self._generations.require(self._vm, self._disk)
 
     def prepare(self, mirror: Mirror) -> None:
         if not (self._prepared or mirror.upload):  # a commit, which may take hours, has done it
@@ -41,8 +41,8 @@ class Holder:
         self._prepared = True
 
     def name(self, replica: str, last: str) -> str:
-        """For the record of a replica: the `last` one, unless that has a verdict."""
-        verdict = self._lives.verdict(last) if last else BEHIND
+        """The name for a replica's record: `last`, or a new name if `last` has a verdict."""
+        verdict = self._generations.verdict(last) if last else BEHIND
         if verdict == taken(self._disk):
             raise superseded(self._vm)
         return Journal.name_for(replica, new_id()) if verdict else last
@@ -50,31 +50,31 @@ class Holder:
     def note(self, name: str, node: str, address: str) -> None:
         journal = Journal(self._vm, name, node, address)
         self.check()
-        self._lives.note(journal)
+        self._generations.note(journal)
         try:
             self.check()
         except Superseded:
-            self._lives.drop([journal])
+            self._generations.drop([journal])
             raise
 
     def stands(self, name: str) -> bool:
-        known = any(journal.name == name for journal in self._lives.journals(self._vm))
-        return known and not self._lives.verdict(name)
+        known = any(journal.name == name for journal in self._generations.journals(self._vm))
+        return known and not self._generations.verdict(name)
 
     def withdraw(self, kept: Collection[str], others: Collection[str]) -> None:
-        """Have only the records `kept` say that a replica is in step. `others` may be on their way."""
-        journals = [journal for journal in self._lives.journals(self._vm) if journal.name not in kept]
+        """Withdraw all in-sync records except `kept`, including `others`, whose writes may be in flight."""
+        journals = [journal for journal in self._generations.journals(self._vm) if journal.name not in kept]
         self.check()  # so these are not the records of a later disk
         for name in {*others, *(journal.name for journal in journals if journal.replica)}:
-            if (verdict := self._lives.judge(name, BEHIND)) == taken(self._disk):
+            if (verdict := self._generations.judge(name, BEHIND)) == taken(self._disk):
                 raise superseded(self._vm)
-            if verdict != BEHIND:  # somebody began to take it from a former disk, and this one went on
-                self._lives.overrule(name, BEHIND)
-        self._lives.drop(journal for journal in journals if not journal.replica)
+            if verdict != BEHIND:  # an unfinished failover of an earlier disk, which this disk has succeeded
+                self._generations.overrule(name, BEHIND)
+        self._generations.drop(journal for journal in journals if not journal.replica)
         self.check()
 
     def tidy(self, kept: str = "") -> None:
         """Drop the records that were withdrawn. Their replicas may be deleted then."""
-        journals = [journal for journal in self._lives.journals(self._vm) if journal.name != kept]
+        journals = [journal for journal in self._generations.journals(self._vm) if journal.name != kept]
         self.check()
-        self._lives.drop(journal for journal in journals if self._lives.verdict(journal.name))
+        self._generations.drop(journal for journal in journals if self._generations.verdict(journal.name))

@@ -1,8 +1,8 @@
-"""How a replicated disk comes back when its own host is lost.
+"""Failover of a replicated disk whose host is lost.
 
-Hosts of 0.2.0 keep a journal in place of a replica. Such a writer puts a new journal on record, then checks
-that the disk is still its own. Whoever recovers the disk takes it, then reads the records. So either the
-writer fails, or its journal is read and thereby closed. `records` has the rule for replicas.
+Hosts on 0.2.0 keep a journal instead of a replica. Such a writer records a new journal, then checks that it
+still owns the disk. The recovering host takes the disk, then reads the records. So either the writer fails,
+or its journal is read and thereby closed. `records` has the rule for replicas.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Recovery:
 
     def __init__(self, blobs: Blobs, reach: Callable[[Journal], Dialler], replays: Path) -> None:
         self._blobs = blobs
-        self._lives = Generations(blobs)
+        self._generations = Generations(blobs)
         self._reach = reach
         self._replays = replays
         self._abandoned = [*replays.glob("*")]
@@ -66,12 +66,12 @@ class Recovery:
         self._commit(vm, fence, [record for record in records if record.replica])
 
     def sealed(self, vm: str) -> list[Journal]:
-        """The records of what has all that the VM flushed; none if that cannot be read.
+        """The records of the replica or journals with all flushed writes; empty if they are unreadable.
 
-        Journals take no more writes from here on.
+        The journals accept no more writes afterwards.
         """
         try:
-            return self._readable(vm, self._lives.journals(vm))
+            return self._readable(vm, self._generations.journals(vm))
         except Refused as error:
             log.warning("%s", error.message)
             return []
@@ -98,46 +98,49 @@ class Recovery:
             raise OperationFailed(why, hint="luc doctor shows whether its disk is full") from error
 
     def _take(self, vm: str, fence: str, *, behind: bool = False, disk: str = "") -> list[Journal]:
-        """Make `fence` the writer, if what the VM flushed can be had. Returns the records of that."""
-        records, writer = self._lives.journals(vm), self._lives.check(vm, fence)
-        if writer != fence and not records and self._lives.has_newer(vm):
+        """Make `fence` the writer if the flushed writes are readable.
+
+        Returns the records that locate them.
+        """
+        records, writer = self._generations.journals(vm), self._generations.check(vm, fence)
+        if writer != fence and not records and self._generations.has_newer(vm):
             raise _only_there(vm)
         # Before the disk is taken from its host: that one may have the only copy.
         found = self._readable(vm, records, behind=behind, disk=disk)
         if found and found[0].replica:
-            verdict = self._lives.judge(found[0].name, taken(writer))
-            if found[0] not in self._lives.journals(vm):
-                self._lives.drop(found)  # the verdict, which came after the record had gone
+            verdict = self._generations.judge(found[0].name, taken(writer))
+            if found[0] not in self._generations.journals(vm):
+                self._generations.drop(found)  # the verdict, which came after the record had gone
                 raise Refused(f"{said(vm)} has another replica by now", hint="try again")
             if verdict == BEHIND and not behind:
                 raise _only_there(vm)
-            if self._lives.writer(vm) not in (writer, fence):
+            if self._generations.writer(vm) not in (writer, fence):
                 raise Refused(f"{said(vm)} has begun again meanwhile", hint="try again")
-        self._lives.fence(vm, fence)
+        self._generations.fence(vm, fence)
         return found
 
     def _commit(self, vm: str, fence: str, replica: list[Journal] | None = None) -> None:
-        if self._lives.has_journal(vm):
+        if self._generations.has_journal(vm):
             version = self._fence_image(vm, fence)
-            records = self._lives.journals(vm)
-            self._lives.check(vm, fence)  # so these are not the records of a later disk
+            records = self._generations.journals(vm)
+            self._generations.check(vm, fence)  # so these are not the records of a later disk
             if found := replica or [record for record in records if not record.replica]:
                 self.replay(version, found)
-            self._lives.drop(records)
-        self._lives.end(vm, fence)
+            self._generations.drop(records)
+        self._generations.end(vm, fence)
 
     def _fence_image(self, vm: str, fence: str) -> Version:
         with self._blobs.records.surely():
             latest = Catalogue(self._blobs).resolve(vm).version
-        self._lives.check(vm, fence)
+        self._generations.check(vm, fence)
         return self._blobs.fence(latest.blob, latest.epoch + 1)
 
     def _readable(
         self, vm: str, records: list[Journal], *, behind: bool = False, disk: str = ""
     ) -> list[Journal]:
-        """Of these records, one of a replica that answers, or else all journals. Raises `Refused`."""
+        """Select the record of one reachable replica, or else all journals. Raises `Refused`."""
         replicas = [record for record in records if record.replica]
-        stale = [record for record in replicas if self._lives.verdict(record.name) == BEHIND]
+        stale = [record for record in replicas if self._generations.verdict(record.name) == BEHIND]
         tries = [(record, None) for record in replicas if record not in stale]
         latest = Catalogue(self._blobs).resolve(vm).version if behind and stale else None
         error = None
@@ -173,6 +176,6 @@ class Recovery:
 
 def _only_there(vm: str) -> Refused:
     return Refused(
-        f"the host that had {said(vm)} last still has what was written, and no replica was in step",
-        hint="try again when that host is back; luc start --from-store goes on without it",
+        f"the host that had {said(vm)} last still has what was written, and no replica was in sync",
+        hint="try again when that host is back; luc start --from-store continues without it",
     )

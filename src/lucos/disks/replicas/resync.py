@@ -20,13 +20,13 @@ from lucos.images.stores.wire import Connection
 
 BATCH_BYTES = 512 << 10
 TURN_BYTES = 4 << 20
-"""A stream takes so much at a time, and compares what is suspect of it with one request."""
+"""Bytes that a stream claims at a time. Their suspect chunks are compared in one request."""
 STREAM_S = 0.004
-"""So much of a round trip is worth another stream. On a short link they only get in each other's way."""
+"""Round-trip time per additional stream. On a low-latency link, streams only compete."""
 
 
 class Resync(Thread):
-    """One pass over what is behind. Calls `done` when the link is in step. A failure ends the session."""
+    """One pass over a replica's missing chunks. Calls `done` once in sync. A failure ends the session."""
 
     def __init__(self, follower: Follower, link: Link, rate_bytes_s: float, done: Callable[[], None]) -> None:
         super().__init__(name="resync", daemon=True)
@@ -126,7 +126,7 @@ class Resync(Thread):
         return used
 
     def _hand_to_link(self, chunks: list[int]) -> None:
-        """With the follower's lock."""
+        """Move chunks from `behind` to the link's pending set. The caller holds the follower's lock."""
         link = self._link
         self._check()
         link.changes += 1

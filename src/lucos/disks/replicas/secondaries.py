@@ -36,13 +36,13 @@ from lucos.images.stores.wire import Answer, Connection, Frame, Op
 PARTIAL = "partial"
 """An empty file in a replica's folder: a resync has begun and not ended."""
 SEALED = "sealed"
-"""Another one: it was committed for a disk whose host is lost, and takes no more writes of that host."""
+"""Marker file: the replica was committed after its primary was lost, and refuses that primary's writes."""
 COUNTED = "counted"
-"""And another: it was put on record, so it may have writes that nobody else has."""
+"""Marker file: the replica was recorded as in sync, so it may have the only copy of some writes."""
 SILENT_S = 60.0
-"""A session without a request for so long has ended."""
+"""Idle timeout of a session."""
 PARTIAL_S = 600.0
-"""A first copy is kept for so long without a session, as its disk's host may go on with it."""
+"""How long an unfinished first copy is kept without a session, as the primary may resume it."""
 BUFFER_BYTES = 1 << 20
 _SETTINGS = MirrorSettings(learn=False)
 _ID = re.compile(r"[0-9a-f]{16}")
@@ -117,7 +117,7 @@ class Session:
             self._changed.notify_all()
 
     def end(self) -> None:
-        """Return when nobody uses the mirror through it."""
+        """End the session, and wait for its running calls."""
         self.fail("another session has begun")
         with self._changed:
             self._changed.wait_for(lambda: not self._users)
@@ -169,9 +169,9 @@ class Secondaries:
         self._unwanted_s: dict[str, float] = {}
         self._thread = local()
         self.gone = True
-        """Set whenever a replica goes, for whoever keeps track of them."""
+        """Set whenever a replica is deleted or promoted, so that the caller refreshes its list."""
         self.leaves = False
-        """This host is about to leave its LUC, so it takes no new replica."""
+        """This host is about to leave the cluster, so it accepts no new replicas."""
         self.handlers: dict[int, Handler] = {
             Op.REPLICA_OPEN: handler(self._open_session),
             Op.REPLICA_WRITE: self._write,
@@ -288,7 +288,7 @@ class Secondaries:
 
     def _create(self, replica: str, base: Version, size_bytes: int) -> None:
         if self.leaves:
-            raise Refused("it leaves the LUC")
+            raise Refused("it leaves the cluster")
         if lie_apart(self._root, self._disks):
             raise Refused(f"its {self._root} and {self._disks} are on two file systems")
         free_bytes = measure_drive(self._root).room_bytes
@@ -301,7 +301,7 @@ class Secondaries:
             sync_folder(self._root)
 
     def _write(self, connection: Connection, frame: Frame) -> None:
-        """The batch with the number `offset`; `size_bytes` says what comes `After` it."""
+        """Apply a batch. The frame's `offset` is the batch number, and its `size_bytes` an `After` value."""
         if frame.payload_bytes > BUFFER_BYTES:
             changes = memoryview(connection.read(frame.payload_bytes))
         else:
@@ -348,7 +348,7 @@ class Secondaries:
 
     @contextmanager
     def _alone(self, replica: str, size_bytes: int) -> Iterator[Secondary]:
-        """A replica of that size at least, without a session."""
+        """Lock and open a replica, end its session, and grow it to at least `size_bytes`."""
         with self._locks.held(replica), _failing():
             folder = self._existing(replica)
             if session := self._sessions.pop(replica, None):
@@ -383,7 +383,7 @@ class Secondaries:
 
 @contextmanager
 def _failing() -> Iterator[None]:
-    """To a server of chunks, an `OSError` is one of the connection."""
+    """Convert `OSError` to `StoreFailed`, as the chunk server would take it for a connection error."""
     try:
         yield
     except OSError as error:

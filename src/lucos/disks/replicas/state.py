@@ -14,7 +14,7 @@ FILE = "replicas.json"
 
 @ready
 class Known(msgspec.Struct, frozen=True):
-    """A `Follower`. It may differ in the chunks `behind` (see `Bitmap.saved`)."""
+    """The saved state of a `Follower`. `behind` has the chunks that may differ (see `Bitmap.saved`)."""
 
     id: str
     node: str
@@ -28,9 +28,9 @@ class Known(msgspec.Struct, frozen=True):
 
 @ready
 class State(msgspec.Struct, frozen=True):
-    """Unless it was `closed`, the replicas may also differ in the hot regions of the activity log.
+    """A disk's saved replica state. Unless `closed`, replicas may also differ in the hot regions.
 
-    `strays`: records that it does not name may say that something is in step.
+    `strays`: records not listed here may still declare a replica in sync.
     """
 
     replicas: tuple[Known, ...] = ()
@@ -39,7 +39,7 @@ class State(msgspec.Struct, frozen=True):
 
     @property
     def in_step(self) -> str:
-        """The host that had all that was flushed, when this was written."""
+        """The host whose replica was in sync when the state was saved."""
         return next((known.node for known in self.replicas if known.noted and known.record), "")
 
 
@@ -55,7 +55,7 @@ def write_state(folder: Path, state: State) -> None:
 
 
 def forget_state(folder: Path) -> None:
-    """Before the disk is written without its replicas."""
+    """Delete the replica state. Call before the disk is written without its replicas."""
     if (folder / FILE).exists():
         (folder / FILE).unlink()
         sync_folder(folder)

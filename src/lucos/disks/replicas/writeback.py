@@ -1,4 +1,4 @@
-"""Early write-back: the drive takes a long run of writes while the link carries the rest, and not after."""
+"""Starts write-back of long sequential writes early, so that it overlaps with the network transfer."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ LONG_BYTES = 64 << 10
 """Shorter writes are left to the kernel, as guests often repeat them."""
 DUE_BYTES = 4 << 20
 SPAN_BYTES = 64 << 20
-"""Writes further apart are no run. The streams of a resync are nearer."""
+"""Maximum span of writes that count as sequential. A resync's streams stay within it."""
 
 
 class WriteBack:
-    """Of one file. It promises nothing, so threads may lose each other's notes."""
+    """Early write-back for one file. Best effort, so races between threads are harmless."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
         self._run = 0, 0, 0
 
     def note(self, offset: int, size_bytes: int) -> None:
-        """After a write of `LONG_BYTES` at least."""
+        """Record a write of at least `LONG_BYTES`, and start write-back when due."""
         begin, end, run_bytes = self._run
         begin, end = min(begin, offset), max(end, offset + size_bytes)
         if not run_bytes or end - begin > SPAN_BYTES:

@@ -28,9 +28,9 @@ COPY_COUNT = "copy-count"
 """The file, beside the folder of the disks, that keeps the count while no service runs."""
 LOOK_S, LIST_MAX_S = 5.0, 60.0
 SLICE_S = 0.5
-"""A long count rests for so long after as much work: guests share this process."""
+"""A long count alternates work and pauses of this length, as this process also serves guests."""
 REST_FACTOR = 20
-"""Work that repeats waits so many times as long as it took."""
+"""Periodic work pauses for this multiple of its duration."""
 ANSWER_S, STALE_S = 1.0, 180.0
 REPAIR_S = 300.0
 NAMED_MAX, LOSSES_MAX = 200, 20
@@ -48,7 +48,7 @@ class ConfiguredHosts:
 
 
 class CopyCounter:
-    """For the store that the `keepers` share. `repair` asks for a repair pass."""
+    """Counts the copies in the store that the hosts in `keepers` share. `repair` requests a repair pass."""
 
     def __init__(
         self,
@@ -242,7 +242,7 @@ class CopyCounter:
         return done
 
     def _needs_repair(self) -> bool:
-        """Not for a host that may only reboot, nor for what a restore is still copying."""
+        """Whether to repair now: not while a host may only be rebooting, or a restore is copying."""
         if isinstance(keepers := self._keepers, ConfiguredHosts):
             return False
         if len(self._hosts) < SAFE_COPIES or keepers.staying - keepers.heard - keepers.lost:
@@ -253,7 +253,7 @@ class CopyCounter:
         return [version for blobs in self._images.values() for versions in blobs for version in versions]
 
     def _list_images(self) -> None:
-        """Two requests, and one for each blob that has a new version or one that lacks copies."""
+        """List all images in two requests, plus one per blob that has a new or degraded version."""
         shelf = self._blobs.versions.shelf
         names, numbers = objects_in(self._blobs.records.home, "names/"), shelf.at_home()
         known = {each[0].blob: each for blobs in self._images.values() for each in blobs if each}

@@ -8,7 +8,7 @@ from lucos.images.blobs import Blobs
 
 
 class Durability:
-    """A disk belongs to `vm`, which began with `image`."""
+    """Saves and replicates disks. In each method, `vm` owns the disk and `image` is its origin."""
 
     def __init__(self, disks: GuestDisks, blobs: Blobs) -> None:
         self._disks = disks
@@ -22,9 +22,9 @@ class Durability:
     def replicate(
         self, disk: str, vm: str, image: str, on: bool, other_site: bool = False, group: str = ""
     ) -> None:
-        """Return when the disk has a replica, or is at risk, or is not replicated; see `Policy`.
+        """Enable or disable replication; see `Policy`. Enabling waits until in sync or degraded.
 
-        After a failure the disk is as before.
+        A failure leaves the disk unchanged.
         """
         self._disks.replicate(disk, f"{vm}\n{image}" if on else "", Policy(other_site, group))
         if on and (primary := self._primaries.get(disk)):

@@ -88,7 +88,9 @@ class Journals:
         connection.send(Answer.OK)
 
     def _read(self, connection: Connection, frame: Frame) -> None:
-        """Answer with some batches after the number `offset`, behind the number of the last of them."""
+        """Reply with the batches after number `offset`, about `BATCH_BYTES`, prefixed by the last one's
+        number.
+        """
         found, last = bytearray(), frame.offset
         with self._locked(frame.key):
             self._seal(frame.key)
@@ -122,7 +124,7 @@ class Journals:
 
 
 def read_journal(dialler: Dialler, name: str) -> Iterator[memoryview]:
-    """The batches of a journal, which takes no more from here on. Raises `OSError` or `StoreFailed`."""
+    """Seal a journal and yield its batches. Raises `OSError` or `StoreFailed`."""
     last = 0
     while True:
         with dialler.connection() as connection:

@@ -13,7 +13,7 @@ from lucos.disks.migration.disk_transfer import Frozen, Hosts
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local.activity_log import UNSURE
 from lucos.disks.replicas.choice import Policy, Rank, rank
-from lucos.disks.replicas.primary import Parting, Primary
+from lucos.disks.replicas.primary import HandoverResult, Primary
 from lucos.disks.replicas.protocol import new_id
 from lucos.disks.replicas.records import Holder
 from lucos.disks.replicas.recovery import Recovery
@@ -82,7 +82,7 @@ class Replication:
         return self._hosts.reach(address)
 
     def address_of(self, node: str, otherwise: str = "") -> str:
-        """Raises `Refused` for a host that is not known here, unless there is an address `otherwise`."""
+        """The address of `node`, or `otherwise` if it is unknown. Raises `Refused` if there is neither."""
         known = {peer.name: peer.address for peer in self.nearest()}
         if address := (known | {self.node: self._address}).get(node, otherwise):
             return address
@@ -112,22 +112,24 @@ class Replication:
         return self.primaries[disk]
 
     def stay(self, disk: str) -> None:
-        """The disk does not move."""
+        """Cancel the pre-copy of a disk's migration."""
         if primary := self.primaries.get(disk):
             primary.cancel()
             self._end_if_idle(disk)
 
-    def hand_over(self, disk: str, mirror: Mirror, replica: str) -> Parting:
-        """See `Primary.hand_over`. A disk that has ended goes by what its folder says."""
+    def hand_over(self, disk: str, mirror: Mirror, replica: str) -> HandoverResult:
+        """See `Primary.hand_over`. For a stopped disk, the saved replica state is used."""
         if primary := self.primaries.get(disk):
             return primary.hand_over(replica)
         state = read_state(mirror.local.folder) or State()
         sure = state.closed and next(mirror.local.activity.having(UNSURE), None) is None
         kept = tuple(known for known in state.replicas if sure and known.noted and not known.behind)
-        return Parting(State(kept, state.strays or kept != state.replicas, closed=True))
+        return HandoverResult(State(kept, state.strays or kept != state.replicas, closed=True))
 
     def inherit(self, frozen: Frozen, address: str, policy: Policy) -> tuple[State, str]:
-        """The replicas of a disk that comes from `address`, and the id for its copy there, if it stays."""
+        """The replica state of a disk migrated from `address`, and the replica id of the source's copy, if
+        kept.
+        """
         known = tuple(each for each in frozen.replicas.replicas if each.node != self.node)
         strays = frozen.replicas.strays or known != frozen.replicas.replicas
         peers = {peer.name: peer for peer in self.nearest()}
@@ -136,7 +138,7 @@ class Replication:
         return State(known + left, strays, closed=True), left[0].id if left else ""
 
     def end(self, disk: str) -> None:
-        """The disk takes no more writes. Its replica stays as it is."""
+        """Refuse further writes to a disk, and stop its replication. Its replica is kept."""
         if primary := self.primaries.pop(disk, None):
             primary.mirror.refuse_writes()
             primary.close()
@@ -160,7 +162,9 @@ class Replication:
             if replica in self.lives.witnesses(self.node):
                 secondaries.drop_idle(replica)
                 continue
-            log.warning("the registry has lost the record of the replica %s, so it is set aside", replica)
+            log.warning(
+                "the registry has lost the record of the replica %s, so it goes to the trash", replica
+            )
             try:
                 self._set_aside(replica)
             except (LucError, NoObject, OSError) as error:

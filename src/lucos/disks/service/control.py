@@ -35,11 +35,11 @@ _FIRST_OPERATIONS = {
     *("unsaved", "void"),
 }
 _LATER_ARGUMENTS = frozenset({"former", "force", "least", "source", "other_site", "group", "site", "leaves"})
-"""A process of 0.2.0 knows those operations, without these arguments. It cannot say so itself."""
+"""Arguments of `_FIRST_OPERATIONS` that 0.2.0 lacks. That release cannot report what it supports."""
 
 
 class NoAnswer(Unreachable):
-    """Of the process that was asked, and not of a host that this one asked in turn."""
+    """The local process did not answer. Not raised for a remote host that the process contacted."""
 
 
 class Unsupported(Refused):
@@ -53,7 +53,7 @@ class Request(msgspec.Struct, Generic[T], omit_defaults=True):
     answers: ClassVar[msgspec.json.Decoder[Any]]
 
     def arguments(self) -> dict[str, Any]:
-        """As they are sent."""
+        """The request's arguments in wire format."""
         return dict(msgspec.to_builtins(self))
 
     @classmethod
@@ -115,7 +115,7 @@ class _Answer(msgspec.Struct, omit_defaults=True):
 
 @contextmanager
 def answering(folder: Path, operations: Iterable[Operation]) -> Iterator[None]:
-    """Answer requests by `operations` meanwhile; only the process that has the disk's lock may."""
+    """Serve `operations` within this context. Only the process that holds the disk's lock may call this."""
     with _address(folder) as address:
         with suppress(FileNotFoundError):
             os.unlink(address)  # left by a process that was killed
@@ -129,9 +129,9 @@ def answering(folder: Path, operations: Iterable[Operation]) -> Iterator[None]:
 
 
 def ask(folder: Path, request: Request[T], silence_s: float | None = None) -> T:
-    """The answer of the process that has the disk in `folder` open, or the error that it raised.
+    """Send a request to the process that serves `folder`. Returns its answer or raises its error.
 
-    Raises `NoAnswer` when there is none, or it is silent for `silence_s`. Else waits as long as it takes.
+    Raises `NoAnswer` if no process listens, or after the timeout `silence_s` (none by default).
     """
     call = _Call(request.op, request.arguments())
     try:
@@ -162,7 +162,7 @@ def answers(folder: Path) -> bool:
 
 
 def server_pid(folder: Path) -> int | None:
-    """The process that `answers`; 0 if it is in another namespace."""
+    """The id of the process that serves `folder`; 0 if in another PID namespace, None if there is none."""
     with (
         suppress(FileNotFoundError),
         _address(folder) as address,
@@ -175,7 +175,7 @@ def server_pid(folder: Path) -> int | None:
 
 @contextmanager
 def _address(folder: Path) -> Iterator[str]:
-    """The socket by way of its open folder: a socket's address has room for some 100 bytes only."""
+    """A short path to the socket, through /proc/self/fd: socket addresses are limited to about 100 bytes."""
     fd = os.open(folder, os.O_PATH | os.O_DIRECTORY)
     try:
         yield f"/proc/self/fd/{fd}/{NAME}"
@@ -206,7 +206,7 @@ class _Handler(BaseRequestHandler):
         try:
             line = LineReader(self.request).read()
         except (EOFError, ConnectionError):
-            return  # somebody looked whether this process is there
+            return  # a liveness probe
         except LineTooLong:
             line = b""  # no request either
         try:

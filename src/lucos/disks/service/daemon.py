@@ -51,7 +51,7 @@ from lucos.images.stores.packs import begin_packs
 from lucos.images.stores.wire import Dialler, Timeouts
 
 COPIES = "copies"
-"""The folder, beside that of the disks, for what this host keeps of a store on another host."""
+"""The folder, beside the disks' folder, for local copies of a remote store."""
 
 
 def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None:
@@ -105,9 +105,9 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
         upkeep: Upkeep | SharedUpkeep
         counter: CopyCounter | ConfiguredStore
         if keepers:
-            mending = Repairer(keepers, partial(command, "mender"))
-            upkeep = SharedUpkeep(blobs, disks, peers, keepers, mending, offered, settings.own_store)
-            counter = CopyCounter(blobs, keepers, mending.request, settings.folder.with_name(COPY_COUNT))
+            repairer = Repairer(keepers, partial(command, "mender"))
+            upkeep = SharedUpkeep(blobs, disks, peers, keepers, repairer, offered, settings.own_store)
+            counter = CopyCounter(blobs, keepers, repairer.request, settings.folder.with_name(COPY_COUNT))
             stack.callback(counter.close)
         else:
             upkeep, counter = Upkeep(blobs, disks, peers), ConfiguredStore(blobs)
@@ -154,7 +154,7 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             disks.replication.secondaries.leaves = leaves
 
         def reloads() -> None:
-            """`Certificates.context` does."""
+            """A no-op: `Certificates.context` reloads renewed certificates."""
 
         def void(until: dict[str, float]) -> None:
             voided.replace(until)
@@ -169,7 +169,7 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             backups.adopt(node)
 
         def store_sites() -> list[str] | None:
-            return mending.sites() if keepers else None
+            return repairer.sites() if keepers else None
 
         operations = [
             operation(protocol.Attach)(disks.attach),
@@ -239,13 +239,13 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
 
 
 def read_settings(text: str) -> ServiceSettings:
-    """Those of a command's last word."""
+    """Parse the settings from their JSON command-line argument."""
     # Paths are the only fields that JSON does not know.
     return msgspec.json.decode(text, type=ServiceSettings, dec_hook=lambda _, path: Path(path))
 
 
 def begin_background(text: str, nice: int = 19) -> ServiceSettings:
-    """Start up a process beside the service, which gives way to guests. Returns its settings."""
+    """Initialise a helper process of the service, at a lower priority than guests. Returns its settings."""
     _begin_log()
     os.nice(nice)
     # Guests do not need it.

@@ -1,7 +1,7 @@
-"""What an agent asks of its host's disk service: each request, its name on the wire, and its answer.
+"""The requests from an agent to its host's disk service, with their wire names and answers.
 
-`service.py` names the method that answers each. The service outlives its agent, so either may be the older
-one. Names never change, and a new argument has a default, which is not sent.
+`daemon.py` maps each to its handler. The service outlives its agent, so either may be the older one. Names
+never change, and a new argument has a default, which is not sent.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class Resize(Request[None]):
 
 @request("end")
 class End(Request[None]):
-    """The disk's VM, booted from `image`, has ended."""
+    """The disk's VM, booted from `image`, has stopped."""
 
     disk: str
     vm: str = ""
@@ -76,7 +76,7 @@ class Detach(End):
 
 @request("store")
 class Store(Request[int]):
-    """Upload a disk that is ended. The answer is its version, or 0 if the image has another writer."""
+    """Upload a stopped disk. The answer is its version, or 0 if the image has another writer."""
 
     disk: str
     image: str
@@ -85,14 +85,14 @@ class Store(Request[int]):
 
 @request("shut")
 class Shut(Request[None]):
-    """End a disk and its upload, and stop serving it."""
+    """Mark a disk as stopped, abort its upload, and stop serving it."""
 
     disk: str
 
 
 @request("drop")
 class Drop(Request[None]):
-    """Delete a disk that is ended, left or arriving; with `left`, only one that is left."""
+    """Delete a stopped, handed-over or incoming disk; with `left`, only a handed-over disk."""
 
     disk: str
     left: bool = False
@@ -105,7 +105,7 @@ class Names(Request[list[str]]):
 
 @request("list")
 class ListDisks(Request[tuple[tuple[LocalDisk, ...], bool, int]]):
-    """All disks, whether their drive is nearly full, and its room in bytes. `machines` labels VMs' disks."""
+    """All disks, whether their drive is nearly full, and its free bytes. `machines` labels VMs' disks."""
 
     machines: Mapping[str, Label] | None = None
 
@@ -117,7 +117,7 @@ class Health(Request[dict[str, ExportHealth]]):
 
 @request("transfers")
 class Transfers(Request[dict[str, tuple[str, int, int]]]):
-    """What is on its way to or from the store, by disk or VM: the step, the bytes done, and in all."""
+    """Transfers in progress, by disk or VM: the step, bytes done and total bytes."""
 
 
 @request("share")
@@ -202,7 +202,7 @@ class Remember(Request[None]):
 
 @request("recall")
 class Recall(Request[None]):
-    """Write that memory to a file."""
+    """Write the memory stored with the version `image` to a file."""
 
     image: str
     path: str
@@ -238,7 +238,7 @@ class SaveNvram(Request[None]):
 
 @request("restore_nvram")
 class RestoreNvram(Request[None]):
-    """Write those files for a VM: from its `own` image if there is one, else from `image`."""
+    """Restore a VM's UEFI variables and TPM state: from its `own` image if that exists, else from `image`."""
 
     disk: str
     image: str
@@ -278,7 +278,7 @@ class Leave(Request[Way]):
 
 @request("keep")
 class Keep(Request[None]):
-    """The VM did not move after all."""
+    """Cancel the migration of a disk."""
 
     disk: str
     address: str
@@ -301,7 +301,7 @@ class Take(Request[None]):
 
 @request("elsewhere_bytes")
 class ElsewhereBytes(Request[int | None]):
-    """How much of these disks has yet to come from their former host; None once they are whole."""
+    """Bytes of these disks still to fetch from the migration source; None once they are complete."""
 
     disks: list[str]
 
@@ -430,19 +430,19 @@ class RestoreRoom(Request[int | None]):
 
 @request("use_targets")
 class UseTargets(Request[None]):
-    """The LUC's targets of backups, from which this host reads what restored images lack."""
+    """Set the cluster's backup targets, from which this host reads the missing data of restored images."""
 
     targets: list[Target]
 
 
 @request("restores")
 class Restores(Request[list[Following]]):
-    """The restored images of the whole LUC whose data is not all in the store."""
+    """The cluster's restored images whose data is not yet completely in the store."""
 
 
 @request("verify_backups")
 class VerifyBackups(Request[Verified]):
-    """Read these backups back, or all."""
+    """Verify `backups` by reading them back; all backups if the list is empty."""
 
     job: str
     target: Target
@@ -451,7 +451,7 @@ class VerifyBackups(Request[Verified]):
 
 @request("scrub_target")
 class ScrubTarget(Request[Verified]):
-    """As `VerifyBackups`, but throttled, and for one of so many `parts` of the packs, after `cursor`."""
+    """Like `VerifyBackups`, but throttled, and for 1/`parts` of the packs, starting after `cursor`."""
 
     job: str
     target: Target
@@ -474,7 +474,7 @@ class ScrubTrouble(Request[str]):
 
 @request("prune_backups")
 class PruneBackups(Request[Pruned]):
-    """Remove these backups, abandon these sessions, and free the room that nothing needs."""
+    """Delete the backups in `remove`, abandon the sessions in `abandon`, and free unreferenced data."""
 
     job: str
     target: Target
@@ -485,7 +485,7 @@ class PruneBackups(Request[Pruned]):
 
 @request("backup_jobs")
 class BackupJobs(Request[dict[str, tuple[str, int, int]]]):
-    """For each job that runs: its step, the bytes done, and in all (0 if unknown)."""
+    """For each running job: its step, bytes done and total bytes (0 if unknown)."""
 
 
 @request("cancel_backup_job")
@@ -500,7 +500,7 @@ class CancelBackupJob(Request[None]):
 
 @request("know")
 class Know(Request[None]):
-    """The other hosts, this one's site, and whether it `leaves` the LUC."""
+    """Set the other hosts, this host's site, and whether this host `leaves` the cluster."""
 
     others: list[Peer]
     site: str = ""
@@ -509,14 +509,17 @@ class Know(Request[None]):
 
 @request("void")
 class Void(Request[None]):
-    """Refuse the certificates of removed hosts that were made until these Unix times."""
+    """Revoke the certificates of removed hosts that were issued up to these Unix times."""
 
     until: dict[str, float]
 
 
 @request("reloads")
 class Reloads(Request[None]):
-    """Does nothing. A service that knows it uses renewed certificates and authorities without a restart."""
+    """A capability probe.
+
+    A service that accepts it reloads renewed certificates and CAs without a restart.
+    """
 
 
 @request("reach_registry")
@@ -528,7 +531,7 @@ class ReachRegistry(Request[None]):
 
 @request("forget_host")
 class ForgetHost(Request[None]):
-    """A host is gone for good."""
+    """A host was permanently removed from the cluster."""
 
     node: str
 
@@ -547,7 +550,7 @@ class HandOverStep(Request[int]):
 
 @request("stay")
 class Stay(Request[None]):
-    """Take back a hand-over."""
+    """Cancel the hand-over of this host's images."""
 
 
 @request("store_sites")
@@ -564,4 +567,4 @@ class StoreHealth(Request[StoreCopies | None]):
 
 @request("last")
 class Last(Request[bool]):
-    """Not answered while the service runs: who waits learns at once when it ends."""
+    """Blocks until the service stops, so that the caller learns of the exit at once."""

@@ -16,7 +16,7 @@ _RECORD = "qemu-user"
 
 @ready
 class QemuUser(msgspec.Struct, frozen=True):
-    """By numbers, as libvirt names it."""
+    """The numeric user and group that libvirt runs QEMU as."""
 
     uid: int
     gid: int
@@ -31,7 +31,7 @@ def admit(folder: Path, socket: Path, user: QemuUser) -> None:
 
 
 def known_user(folder: Path) -> QemuUser | None:
-    """Who was admitted last; None before libvirt was asked for the first time: there are no VMs yet."""
+    """The recorded QEMU user; None before libvirt was first queried, when there are no VMs yet."""
     try:
         return msgspec.json.decode((folder / _RECORD).read_bytes(), type=QemuUser)
     except (FileNotFoundError, msgspec.MsgspecError):
@@ -39,12 +39,12 @@ def known_user(folder: Path) -> QemuUser | None:
 
 
 def reserve(socket: Path, user: QemuUser) -> None:
-    """Leave the socket to that user, whatever the umask was."""
+    """Restrict a socket to `user`, regardless of the umask."""
     socket.chmod(0o600)
     os.chown(socket, user.uid, user.gid)
 
 
 def open_way(folder: Path) -> None:
-    """Let everybody pass through a folder of sockets; who may use them, each says by itself."""
+    """Make a folder of sockets traversable by all users. Each socket's own mode controls access."""
     folder.mkdir(parents=True, exist_ok=True)
     folder.chmod(folder.stat().st_mode & 0o7777 | 0o111)

@@ -16,9 +16,9 @@ _RECORD = "voided"
 
 
 class RevokedCertificates:
-    """`until` has by host the latest beginning (Unix time) of the validity of a void certificate.
+    """`until` maps each host to a Unix time: its certificates valid from then or earlier are revoked.
 
-    It is kept in `folder`: the disk service may start where no agent runs.
+    The list is saved in `folder`, because the disk service may start without an agent.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -33,7 +33,7 @@ class RevokedCertificates:
             self.until = until
 
     def has(self, certificate: bytes) -> bool:
-        """Whether a certificate (DER), which the LUC's authority signed, is void."""
+        """Whether a certificate (DER) signed by the cluster's CA is revoked."""
         if not self.until:
             return False
         read = x509.load_der_x509_certificate(certificate)

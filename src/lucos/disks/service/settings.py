@@ -32,14 +32,14 @@ TARGETS = "backup-targets"
 
 
 class ServiceSettings(msgspec.Struct, frozen=True):
-    """`folder` has the disks of host `node` and the socket for commands, `socket` is where QEMU finds them.
+    """The settings of the disk service on the host `node`.
 
-    Other hosts' services reach this one at `listen`:`port`; disks of VMs that move at the address `migration`
-    and images at `storage`, where these are set. `stores` are URLs (see `stores.opening`); `offered` is a
-    folder that this host lets the others use as one of theirs. With `SHARED` alone the hosts find out who
-    offers one, and agree in the `registry`: URLs of etcd, or one SQLite file. `libvirt` are the places where
-    libvirtd may listen. Live migrations need the `certificates`. `bandwidth_mibps` limits the copy of a
-    disk that has moved here.
+    `folder` has the disks and the control socket. `socket` is QEMU's NBD socket. Other hosts connect to
+    `listen`:`port`, or, if set, to `migration` for disk migration and to `storage` for images. `stores` are
+    store URLs, and `offered` is a folder that this host offers as a store. With only `SHARED`, hosts discover
+    the offered stores through the `registry`: etcd URLs, or one SQLite file. `libvirt` lists candidate paths
+    of libvirtd's socket. Live migration needs `certificates`. `bandwidth_mibps` limits the copy of a disk
+    that has migrated here.
     """
 
     node: str
@@ -60,18 +60,18 @@ class ServiceSettings(msgspec.Struct, frozen=True):
 
     @property
     def shared(self) -> bool:
-        """Whether the hosts keep images for each other without anybody's choice."""
+        """Whether the hosts share the image store automatically, without a configured list of stores."""
         return self.stores == (SHARED,)
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Where it listens."""
+        """The addresses on which the service listens."""
         wanted = dict.fromkeys(filter(None, (self.listen, self.migration, self.storage)))
         everywhere = [address for address in wanted if address in ("0.0.0.0", "::")]
         return tuple(everywhere[:1] or wanted)
 
     def command(self, part: str = "service") -> list[str]:
-        """What starts the service, or another program of `lucos.images.serving`."""
+        """The command line of the service, or of another program in `lucos.images.serving`."""
         settings = msgspec.json.encode(self, enc_hook=str).decode()
         return [sys.executable, "-m", f"lucos.images.serving.{part}", settings]
 
@@ -80,9 +80,9 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         return KnownTargets(self.folder.with_name(TARGETS))
 
     def open_blobs(self, copies: Path | None = None) -> Blobs:
-        """All images of the LUC, as this host reaches them.
+        """Open the cluster's image store.
 
-        With a folder for `copies` it can do without a store on another host for a while.
+        A folder for local `copies` lets this host ride out an outage of a remote store.
         """
         if self.shared:
             keepers = self.find_keepers(self.registry)
@@ -111,7 +111,7 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         return at_port(self.storage or self.listen, self.port) if self.offered else ""
 
     def connect(self, registry: Sequence[str]) -> Connection:
-        # Loaded where it is needed, as it takes some room.
+        # Imported lazily, to save memory.
         from lucos.actors.real.etcd.client import EtcdClient
         from lucos.actors.real.etcd.registry import EtcdRecords
         from lucos.actors.real.sqlite_registry import SqliteRecords

@@ -13,21 +13,18 @@ from collections.abc import Callable
 from contextlib import suppress
 from threading import Event, Lock, Thread
 
-LAST_WORDS_S = 10.0
-"""For what is still on its way back when one end has said all."""
+DRAIN_TIMEOUT_S = 10.0
+"""Idle timeout of the remaining direction after one direction has closed."""
 BUFFER_BYTES = 512 * 1024
 SILENT_S = 20
-"""How long the other host may say nothing at all, not even that it received, before it counts as gone."""
+"""Time without any packet, even an ACK, after which the other host counts as dead."""
 
 
 def relay(near: socket.socket, far: socket.socket) -> None:
-    """Pass on what comes from either to the other; returns when both have ended, and closes them.
-
-    `far` leads to another host.
-    """
+    """Relay in both directions until both have ended, then close the sockets. `far` is the remote one."""
     _watch(far)
     near.setblocking(True)
-    end = _Sealed(far) if isinstance(far, ssl.SSLSocket) else far
+    end = _LockedTlsSocket(far) if isinstance(far, ssl.SSLSocket) else far
     ended = Event()
     there, back = _Way(near, end, ended), _Way(end, near, ended)
     ended.wait()
@@ -37,7 +34,7 @@ def relay(near: socket.socket, far: socket.socket) -> None:
     far.close()
 
 
-class _Sealed:
+class _LockedTlsSocket:
     """A TLS socket for one thread that reads and one that writes: OpenSSL takes only one call at a time."""
 
     def __init__(self, sock: ssl.SSLSocket) -> None:
@@ -46,7 +43,7 @@ class _Sealed:
         self._lock = Lock()
 
     def recv_into(self, buffer: memoryview) -> int:
-        """All that is there, at least one byte; 0 at the end."""
+        """Receive all available data, at least one byte. Returns 0 at EOF."""
         got = self._call(self._sock.recv_into, buffer)
         # A call brings a piece of TLS, which is small.
         with suppress(ssl.SSLWantReadError), self._lock:
@@ -59,7 +56,7 @@ class _Sealed:
             data = data[self._call(self._sock.send, data) :]
 
     def shutdown(self, how: int) -> None:
-        # Not by way of `ssl`, which would forget the keys although the other direction goes on.
+        # Bypass `ssl`, which would discard the keys while the other direction is still open.
         socket.socket.shutdown(self._sock, how)
 
     def _call(self, call: Callable[[memoryview], int], data: memoryview) -> int:
@@ -77,9 +74,11 @@ class _Sealed:
 
 
 class _Way(Thread):
-    """Passes on what comes from `source`, at once; `ended` is set when it has ended, or nobody wants it."""
+    """Copies one direction, from `source` to `sink`. Sets `ended` at EOF or on an error."""
 
-    def __init__(self, source: socket.socket | _Sealed, sink: socket.socket | _Sealed, ended: Event) -> None:
+    def __init__(
+        self, source: socket.socket | _LockedTlsSocket, sink: socket.socket | _LockedTlsSocket, ended: Event
+    ) -> None:
         super().__init__(name="stream", daemon=True)
         self._source = source
         self._sink = sink
@@ -99,11 +98,11 @@ class _Way(Thread):
         self._ended.set()
 
     def finish(self) -> None:
-        """Return when it has ended; it is ended when nothing moves any more."""
+        """Wait for this direction to end, and shut it down if it stays idle."""
         moved = -1
         while self.is_alive() and moved != self._moved:
             moved = self._moved
-            self.join(LAST_WORDS_S)
+            self.join(DRAIN_TIMEOUT_S)
         if self.is_alive():
             self._hang_up()
             self.join()

@@ -1,8 +1,8 @@
-"""A new disk service takes the place of the one that runs, of any release: `systemctl reload luc-disks`.
+"""Replaces the running disk service, of any release, with a new one: `systemctl reload luc-disks`.
 
-A restart would keep guests waiting while Python loads and the store is asked. And a QEMU that finds nobody at
-the socket tries again after 1, 3, 7 and 15 s. So the successor does all it can first, and lets QEMU queue.
-If it fails before that, the old service goes on.
+A restart would stall guests while Python loads and the store is queried. QEMU also retries a missing socket
+only after 1, 3, 7 and 15 s. So the successor initialises first, then lets QEMU's connections queue. If it
+fails before that, the old service keeps running.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from lucos.disks.service.qemu_user import QemuUser, reserve
 PREDECESSOR = "LUC_DISKS_PREDECESSOR"
 """The variable with the process id of the service that is to be replaced."""
 END_S = 20.0
-"""For the old service to end, as in the unit. Its disks are opened as after a crash if it is killed then."""
+"""Stop timeout of the old service, as in the unit. If it is killed, its disks get crash recovery."""
 _LOOK_S = 0.002
 _SERVES = b"serves\n"
 
@@ -74,7 +74,7 @@ def succeed(pid: int, path: Path, user: QemuUser | None) -> socket.socket:
 
 
 def _signal(pid: int, number: signal.Signals) -> None:
-    """Also its children, as systemd does."""
+    """Send a signal to a process and its children, as systemd does."""
     pids = [pid]
     for children in Path(f"/proc/{pid}/task").glob("*/children"):
         with suppress(OSError):

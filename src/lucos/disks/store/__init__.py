@@ -1,1 +1,1 @@
-"""A host's part in the LUC's image store: it offers chunks, repairs copies and frees room."""
+"""A host's part in the cluster's image store: serving chunks, repair and garbage collection."""

@@ -1,7 +1,7 @@
-"""Starts collections in the background, some time after room was freed.
+"""Starts garbage collection in the background, some time after data was released.
 
-Each runs in a process of its own, as it takes CPU time for all that the store has, and guests wait
-for the disk service. That process is `gc`.
+Each run has its own process, `gc`, because its CPU time grows with the store and would delay guests in the
+disk service.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from lucos.images.blobs import Blobs
 from lucos.images.blobs.maintenance.garbage_collection import clear_dead, last_collection
 
 PAUSE_S = 300.0
-"""The least time between the starts of two collections, whichever hosts start them."""
+"""Minimum interval between two garbage collections, cluster-wide."""
 PAUSE_PER_WORK = 20
-"""The pause is so many times as long as the last collection took."""
+"""The pause, as a multiple of the last garbage collection's duration."""
 PAUSE_MAX_S = 86_400.0
 RETRY_S = 5.0
 
@@ -26,7 +26,7 @@ log = logging.getLogger("lucos.images")
 
 
 class Collector:
-    """Works until `close`. `command` starts a collection; none starts before `prepare` has succeeded."""
+    """Schedules garbage collection until `close`. Runs `command`, but only after `prepare` has succeeded."""
 
     def __init__(self, blobs: Blobs, command: Callable[[], list[str]], prepare: Callable[[], None]) -> None:
         self._blobs = blobs
@@ -40,7 +40,7 @@ class Collector:
         self._thread.start()
 
     def freed(self) -> None:
-        """Something in the store may be needed no more. Returns at once."""
+        """Schedule a garbage collection. Returns at once."""
         self._due.set()
 
     def close(self) -> None:
@@ -52,7 +52,7 @@ class Collector:
         self._thread.join()
 
     def _run(self) -> None:
-        # Not at once: hosts boot together, and a store that is asked too early counts as away for VMs, too.
+        # Delayed: hosts boot together, and a store queried too early counts as unreachable for VMs too.
         while not self._closing.wait(RETRY_S) and not self._try(self._begin):
             pass
         while not self._closing.is_set():
@@ -69,7 +69,7 @@ class Collector:
             self.freed()
 
     def _collect(self) -> None:
-        """After a pause, collect unless another host has begun to: that one finds the same."""
+        """Pause, then collect garbage unless another host has started to meanwhile."""
         self._due.clear()
         before = last_collection(self._blobs)
         for _ in range(round(min(max(PAUSE_S, PAUSE_PER_WORK * before.took_s), PAUSE_MAX_S) / PAUSE_S)):
@@ -92,6 +92,6 @@ class Collector:
         try:
             work()
         except (LucError, OSError) as error:
-            log.warning("the room of unused data is freed later: %s", error)
+            log.warning("garbage collection is postponed: %s", error)
             return False
         return True

@@ -1,6 +1,6 @@
-"""Chooses the hosts that store the LUC's images: the first few, automatically.
+"""Automatically chooses the storage hosts: the first few hosts, which store the cluster's images.
 
-`hosts/NODE` among the records says where the store of NODE is. Whoever finds too few of them offers its own.
+The record `hosts/NODE` has the address of NODE's store. A host that finds too few stores offers its own.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from lucos.model.ready import ready
 
 KEEPERS_MAX = 5
 ELSEWHERE_MIN = 2
-"""So many are outside the site that has most, even if that makes more: they are a quorum when it is lost."""
+"""Minimum of storage hosts outside the largest site, even beyond the maximum: a quorum if it is lost."""
 REREAD_S = 300.0
 """A record may change without changing its size."""
 LOST_S = 600.0
-"""A host that is silent for so long is replaced."""
+"""Time after which an unreachable storage host is replaced."""
 
 _HOSTS = "hosts/"
 
@@ -43,13 +43,13 @@ class Keeper(msgspec.Struct, frozen=True):
 
 
 def copies_among(hosts: int, used: int) -> tuple[int, int]:
-    """How many copies of each chunk are made on the `used` ones of so many hosts, and how many are enough."""
+    """The number of copies per chunk and the write quorum, with `used` of `hosts` storage hosts in use."""
     replicas = min(1 if hosts < 2 else 2 if hosts < 5 else 3, used)
     return replicas, max(1, min(replicas // 2 + 1, hosts - 1))
 
 
 class Keepers:
-    """Those hosts, as `node` at `site` sees them; `open_store` has the store at an address."""
+    """The storage hosts, as `node` at `site` sees them. `open_store` opens the store at an address."""
 
     def __init__(
         self, records: ChunkStore, node: str, open_store: Callable[[str], ChunkStore], site: str = ""
@@ -62,7 +62,7 @@ class Keepers:
         self._heard_s: dict[str, float] = {}
         self.listed: dict[str, Keeper] = {}
         self.heard: set[str] = set()
-        """The names of those that answered when they were last asked."""
+        """The storage hosts that answered the last probe."""
         self._entries: list[Entry] = []
         self._remembered: dict[str, Keeper] = {}
         self._read_s = 0.0
@@ -74,19 +74,19 @@ class Keepers:
 
     @property
     def lost(self) -> set[str]:
-        """The names of those that are silent for long."""
+        """The storage hosts that have been unreachable for more than `LOST_S`."""
         now_s = time.monotonic()
         return {node for node in self.listed if now_s - self._heard_s[node] > LOST_S}
 
     def sites_of(self, nodes: Iterable[str]) -> dict[str, str]:
-        """Where these are; empty until all have told that, as the upgraded ones would seem a second site."""
+        """The site of each host. Empty until all report one, as upgraded hosts would seem a second site."""
         sites = {node: self.listed[node].site for node in nodes}
         return {} if None in sites.values() else {node: site or "" for node, site in sites.items()}
 
     def look(self) -> None:
-        """Find out who keeps images, and who of them answers. Raises `StoreFailed`."""
+        """Refresh the list of storage hosts, and probe each. Raises `StoreFailed`."""
         entries = [*self.records.list(_HOSTS)]
-        # All hosts of a LUC look: mostly one question is enough. A host that moved does not answer.
+        # Every host polls, so usually one request must do. A host with a new address does not answer.
         old = time.monotonic() - self._read_s > REREAD_S
         if old or entries != self._entries or self.heard != self.listed.keys():
             self._read(entries)
@@ -96,7 +96,7 @@ class Keepers:
         self.heard = {node for node, answered in zip(self.listed, answers, strict=True) if answered}
 
     def _read(self, entries: Iterable[Entry]) -> None:
-        """Have `listed` be what the records say."""
+        """Load `listed` from the records."""
         found = {}
         for entry in entries:
             with suppress(NoObject):  # it left just now
@@ -115,13 +115,13 @@ class Keepers:
         self.listed = listed
 
     def begin(self, address: str) -> None:
-        """Look for the first time, and join if that can be done now. Raises `StoreFailed`."""
+        """Refresh the list of storage hosts, and try to join it. Raises `StoreFailed`."""
         self.look()
         with suppress(StoreFailed):
             self.join(address)
 
     def join(self, address: str) -> None:
-        """Keep images here, too, at `address`, if there is one and too few others do."""
+        """Register this host's store at `address`, if it has one and more storage hosts are needed."""
         own = Keeper(address, site=self._site)
         if address and (self.listed[self.node] != own if self.node in self.listed else self._is_needed()):
             self.records.put([(_HOSTS + self.node, msgspec.json.encode(own))])
@@ -136,17 +136,17 @@ class Keepers:
         return sites[self._site] < most and sites.total() - most < ELSEWHERE_MIN
 
     def leave(self) -> None:
-        """What this host has does not count any more, though it can still be read here."""
+        """Mark this host as leaving: its copies stay readable, but no longer count."""
         keeper = msgspec.structs.replace(self.listed[self.node], leaves=True)
         self.records.put([(_HOSTS + self.node, msgspec.json.encode(keeper))])
         self.look()
 
     def forget(self, node: str) -> None:
-        """It keeps no images any more."""
+        """Remove `node` from the storage hosts."""
         self.records.delete([_HOSTS + node])
 
     def open(self) -> Blobs:
-        """The images, after a `look`."""
+        """Open the image store on the hosts that `look` has found."""
         stores, settings, leaving = self._choice()
         blobs = Blobs(stores, settings, self.records, self.node)
         blobs.providers.use(stores, settings, leaving)
@@ -160,11 +160,11 @@ class Keepers:
             self._used = used
 
     def _choice(self) -> tuple[list[ChunkStore], BlobSettings, set[str]]:
-        """The stores to use, how, and the names of those that leave."""
+        """The stores to use, their settings, and the names of the leaving stores."""
         if not self.listed:
             raise OperationFailed("no host keeps images yet", hint="systemctl status luc-disks says why")
         used, staying = self.heard, self.staying
-        # Those that are away are left out, unless too few are left to keep what is written.
+        # Skip unreachable hosts, unless too few would remain for writes.
         if len(used & staying) < max(1, min(2, len(staying) - 1)):
             used = {*self.listed}
         replicas, quorum = copies_among(len(staying), len(used & staying))

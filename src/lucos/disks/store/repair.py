@@ -14,10 +14,10 @@ from lucos.disks.store.keepers import Keepers
 from lucos.images.stores import NoObject
 from lucos.model.ready import ready
 
-AGAIN_S = 300.0
-"""After a try that failed, as when there is no room."""
+RETRY_S = 300.0
+"""Retry delay after a failed repair, for example on a full store."""
 MISSED_S = 21_600.0
-"""How often to look for what a host has missed that was silent for a moment."""
+"""Interval of routine repairs, which restore copies missed during brief outages."""
 MENDED = "mended"
 """The record of type `Mended`."""
 
@@ -26,9 +26,9 @@ log = logging.getLogger("lucos.images")
 
 @ready
 class Mended(msgspec.Struct, frozen=True):
-    """All copies were there `among` these hosts; those that are `behind` were silent since.
+    """The last complete repair ran `among` these hosts. The hosts `behind` have been unreachable since.
 
-    `sites` are where they were then, unless they had none.
+    `sites` has their sites at that time, if any.
     """
 
     among: frozenset[str] = frozenset()
@@ -37,7 +37,7 @@ class Mended(msgspec.Struct, frozen=True):
 
 
 class Repairer:
-    """`look` is called now and again after that of the `keepers`; `command` makes good what is missing."""
+    """Runs `command` to restore missing copies. Call `look` periodically, after refreshing `keepers`."""
 
     def __init__(self, keepers: Keepers, command: Callable[[], Sequence[str]]) -> None:
         self._keepers = keepers
@@ -54,7 +54,10 @@ class Repairer:
         self._requested.set()
 
     def look(self) -> None:
-        """Start a repair or check on it. Unasked, only the first keeper repairs. Raises `StoreFailed`."""
+        """Start or poll a repair.
+
+        Unless requested, only the first storage host repairs. Raises `StoreFailed`.
+        """
         keepers = self._keepers
         if self._process is not None:
             if self._process.poll() is None:
@@ -62,7 +65,7 @@ class Repairer:
             if self._process.returncode == 0:
                 self._write(self._aim)
             else:
-                self._again_s = self._due_s = time.monotonic() + AGAIN_S
+                self._again_s = self._due_s = time.monotonic() + RETRY_S
             self._process = None
             return
         here = keepers.heard & keepers.staying
@@ -86,16 +89,16 @@ class Repairer:
             self._process = subprocess.Popen(self._command(), stdin=subprocess.DEVNULL)
 
     def sites(self) -> list[str]:
-        """Those over which copies were last spread, and whose hosts have missed nothing since.
+        """The sites over which copies were last spread, and whose hosts have missed no writes since.
 
-        With fewer than two, the loss of a site takes images along. Raises `StoreFailed`.
+        With fewer than two, losing a site loses images. Raises `StoreFailed`.
         """
         mended = self._read()
         nodes = (mended.among - mended.behind) & self._keepers.heard & self._keepers.staying
         return sorted({mended.sites.get(node, "") for node in nodes})
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Until what is under way has ended; whether there was something, and it was done."""
+        """Wait for the running repair. Returns whether there was one and it succeeded."""
         try:
             return self._process is not None and self._process.wait(timeout_s) == 0
         except subprocess.TimeoutExpired:

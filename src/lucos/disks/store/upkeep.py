@@ -24,16 +24,16 @@ from lucos.images.stores import FileStore, NoObject, StoreFailed
 
 LOOK_S = 5.0
 MANY_HOSTS = 10
-"""With so many hosts each looks half as often, and so on."""
+"""The polling interval grows by `LOOK_S` for each `MANY_HOSTS` other hosts."""
 
 HAND_OVER_S = 60.0
 """How long one `HandOver` request copies."""
 STEP_S = 5.0
-"""The same for `HandOverStep`."""
+"""How long one `HandOverStep` request copies."""
 STAYS_S = 600.0
-"""A host that wanted to leave, and is still there after that, keeps images again."""
+"""Time after which a host that started to leave, but is still a member, stores images again."""
 WHOLE, GIVEN = "whole", "given"
-"""Objects in the store of a host that leaves: it can be used by itself, or others have all that it had."""
+"""Markers in a leaving host's store: it is usable standalone, or other hosts have all its data."""
 
 log = logging.getLogger(__name__)
 
@@ -46,7 +46,7 @@ def release(blobs: Blobs, node: str) -> None:
 
 
 class Upkeep:
-    """Works until `close` if the store of `blobs` is on another host; else there is nothing to do."""
+    """Maintains local copies of a remote store until `close`. Does nothing for a local store."""
 
     def __init__(self, blobs: Blobs, disks: GuestDisks, peers: Peers) -> None:
         self._blobs = blobs
@@ -62,13 +62,13 @@ class Upkeep:
             self._thread.start()
 
     def hold(self, images: list[str]) -> None:
-        """These are the images that VMs may have to start again from on this host, from now on."""
+        """Set the images to keep locally, because VMs may have to restart from them on this host."""
         if images != self._images:
             self._images = images
             self._changed.set()
 
     def forget_host(self, node: str) -> None:
-        """It is gone for good."""
+        """Release the store's records of a permanently removed host."""
         release(self._blobs, node)
 
     def close(self) -> None:
@@ -93,7 +93,7 @@ class Upkeep:
 
 
 class SharedUpkeep:
-    """The same where hosts keep images for each other; `store` is this one's part, if any, at `address`."""
+    """Background maintenance of a shared image store. `store` is this host's part, if any, at `address`."""
 
     def __init__(
         self,
@@ -101,7 +101,7 @@ class SharedUpkeep:
         disks: GuestDisks,
         peers: Peers,
         keepers: Keepers,
-        mending: Repairer,
+        repairer: Repairer,
         store: FileStore | None,
         address: str,
     ) -> None:
@@ -109,7 +109,7 @@ class SharedUpkeep:
         self._disks = disks
         self._peers = peers
         self._keepers = keepers
-        self._mending = mending
+        self._repairer = repairer
         self._store = store
         self._address = address
         self._leaves_until_s = 0.0
@@ -124,13 +124,13 @@ class SharedUpkeep:
         """Several hosts have all images: none needs copies of its own."""
 
     def takes(self) -> bool:
-        """Whether others may keep more here."""
+        """Whether this host's store accepts new data."""
         return time.monotonic() > self._leaves_until_s
 
     def hand_over(self, alone: bool) -> None:
-        """Have others keep what this host has, or have its store be of use by itself if it is `alone`.
+        """Copy this host's images to the other hosts, or with `alone` make its store usable standalone.
 
-        Raises `Refused` as `hand_over_step` does, and when it takes longer. The next call continues it.
+        Raises `Refused` like `hand_over_step`, and after `HAND_OVER_S`. The next call then continues.
         """
         if alone and self._store:
             with self._lock:
@@ -181,7 +181,7 @@ class SharedUpkeep:
         keepers.leave()
         keepers.adjust(self._blobs)
         staying, takers = keepers.staying, keepers.staying & keepers.heard
-        self._mending.close()  # a repair that runs still counts this host's copies
+        self._repairer.close()  # a repair that runs still counts this host's copies
         while not store.seal():
             self._closing.wait(0.01)
             yield 0
@@ -199,14 +199,14 @@ class SharedUpkeep:
             self._keepers.adjust(self._blobs)
 
     def forget_host(self, node: str) -> None:
-        """It is gone for good: what it had is copied again."""
+        """Forget a permanently removed host. Repair then replaces its copies."""
         self._keepers.forget(node)
         release(self._blobs, node)
 
     def close(self) -> None:
         self._closing.set()
         self._thread.join()
-        self._mending.close()
+        self._repairer.close()
 
     def _run(self) -> None:
         while not self._closing.wait(LOOK_S * (1 + self._peers.others / MANY_HOSTS)):
@@ -218,7 +218,7 @@ class SharedUpkeep:
                 log.warning("cannot find out which hosts keep images: %s", error)
 
     def _stay(self) -> None:
-        """This host does not leave, or not now."""
+        """Cancel this host's leaving, and make its store writable again."""
         self._leaves_until_s, self._leaving = 0.0, None
         if self._store:
             self._store.unseal()
@@ -233,6 +233,6 @@ class SharedUpkeep:
             keepers.join(self._address)
         keepers.adjust(self._blobs)
         if self.takes():
-            self._mending.look()
+            self._repairer.look()
         if isinstance(keepers.records, Standby):
             keepers.records.settle()

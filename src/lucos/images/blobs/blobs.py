@@ -35,12 +35,12 @@ from lucos.images.stores.base import ChunkStore, Data, StoreFull
 
 BATCH_BYTES = 8 * 1024 * 1024
 BATCHES = 4
-"""So many batches of chunks are on their way to a store at once."""
+"""Limit on concurrent uploads of chunk batches."""
 DRAFT_CHUNKS, DRAFT_LEAVES = 65_536, 4096
-"""Changes of so many chunks, or in so many leaves, are published as a draft: either takes 20 MB."""
+"""The number of changed chunks, or leaves, at which a draft is published. Either takes 20 MB."""
 
 SPREAD = 1024
-"""Items that wait for a thread at most."""
+"""Limit on the items queued for the thread pool."""
 
 SAVE = "to keep this disk, luc image serve it, copy it with qemu-img convert, and import the copy"
 
@@ -49,10 +49,9 @@ Chunks = dict[int, ChunkRef | None]
 
 
 class Blobs:
-    """The blobs of a set of providers. Calls block, and may come from any thread and any number of processes.
+    """The blobs of a set of providers. Calls block, and are safe across threads and processes.
 
-    A blob that has neither a name in the catalogue nor a pin goes at the next collection, unless it was made
-    within `keeping`.
+    Garbage collection deletes a blob without a name or a pin, unless `keeping` still protects it.
     """
 
     def __init__(
@@ -62,12 +61,14 @@ class Blobs:
         records: ChunkStore | None = None,
         node: str = "",
     ) -> None:
-        """Names and versions are published at the first provider, or at a store for small `records`: then any
-        of the providers may be lost. `node` is this host's name in its LUC, which its pins and intents carry.
+        """Names and versions are published at the first provider, or in a separate store, `records`.
+
+        With `records`, any provider may be lost. `node` is this host's name in the cluster, which its pins
+        and intents carry.
         """
         self.node = node
         self.freed: Callable[[], None] = lambda: None
-        """Is called when a version, a name or a mirror has gone, so that a collection may find something."""
+        """Called after a version, name or mirror was deleted, to schedule garbage collection."""
         self.providers = Providers(providers, settings or BlobSettings())
         self.records = Records(self.providers, records)
         self.intents = Intents(self.records.home, node)
@@ -103,7 +104,7 @@ class Blobs:
             return self._first(uuid.uuid4().hex[:16], self._version(blob, number), note)
 
     def keeping(self) -> AbstractContextManager[str]:
-        """Blobs that this thread makes within need no name before its end."""
+        """Within this context, protect this thread's new, unnamed blobs from garbage collection."""
         return self.intents.held()
 
     def latest(self, blob: str) -> Version:
@@ -114,7 +115,7 @@ class Blobs:
         return self.snapshot(self._version(blob, number))
 
     def snapshot(self, version: Version) -> Snapshot:
-        """A version to read, by what is known of it."""
+        """A readable snapshot of a version whose header is already known."""
         return Snapshot(
             version, self.versions.tree(version), self.providers, self.threads, self.versions.pending
         )
@@ -167,7 +168,7 @@ class Blobs:
             return version
 
     def enlarge(self, version: Version, size_bytes: int, writer: bytes = b"") -> Version:
-        """Publish the latest version of a blob with zeros after its end; raises and names it as `commit`."""
+        """Publish a version extended with zeros to `size_bytes`. Errors and `writer` are as in `commit`."""
         last, rest = divmod(version.size_bytes, version.chunk_bytes)
         chunks = []
         if rest:  # hosts pass chunks on at their full length
@@ -240,9 +241,9 @@ class Blobs:
         return {key.rpartition("/")[2]: int(number) for key, number in tags.items()}
 
     def succeed(self, blob: str, source: Version, note: str = "", after: int = 0) -> Version:
-        """Go on in `blob` with what a version of another has; who wrote to it before can commit no more.
+        """Publish the content of `source` as the next version of `blob`, fencing its earlier writers.
 
-        Raises `Refused` unless the version `after`, if one is named, is the latest.
+        If `after` is given, raises `Refused` unless that version is the latest.
         """
         with self.intents.held():
             return self.versions.succeed(blob, source, note, after)
@@ -258,7 +259,7 @@ class Blobs:
         return byte_ranges(a.tree.differences(b.tree), a.chunk_bytes, max(a.size_bytes, b.size_bytes))
 
     def spread(self, work: Callable[[Item], object], items: Iterable[Item]) -> None:
-        """Do `work` on each item, many at once; not from one of the threads that do it."""
+        """Run `work` on the items in the thread pool. Must not be called from a pool thread."""
         source = iter(items)
         while batch := list(islice(source, SPREAD)):
             futures = [self.threads.submit(work, item) for item in batch]
@@ -331,10 +332,10 @@ class Blobs:
     def _drafted(
         self, version: Version, base: Version, chunks: Iterable[tuple[int, Data]]
     ) -> tuple[Version | None, Chunks]:
-        """Keep the chunks of a version in bounded memory: its last draft if it is large, and the rest.
+        """Upload a version's chunks in bounded memory. Returns the last draft, if any, and the other chunks.
 
-        Drafts are the versions of a blob without a name. As with the source of a clone, a collection keeps
-        of them the nodes that others refer to.
+        Drafts are versions of an unnamed blob. As with a clone's source, garbage collection keeps only their
+        referenced nodes.
         """
         draft = None
         rest: Chunks = {}
@@ -351,7 +352,7 @@ class Blobs:
         return draft, rest
 
     def _upload(self, version: Version, chunks: Iterable[tuple[int, Data]]) -> Generator[Chunks]:
-        """Keep chunks of a version, many at once, without taking more from the iterable than goes up."""
+        """Upload a version's chunks in parallel, consuming the iterable only as fast as the upload."""
         codec = check_codec(version.codec)
         batch = max(1, BATCH_BYTES // version.chunk_bytes)
         waiting: deque[Future[Chunks]] = deque()
@@ -370,7 +371,7 @@ class Blobs:
             self.freed()  # no version refers to the chunks that did fit
             raise
         finally:
-            # Also after a failure: the caller's memory is his again when this ends.
+            # Also after a failure, as the caller may reuse its buffers on return.
             wait(waiting)
 
     def _keep(self, pieces: list[tuple[int, Data]], codec: int, small: bool) -> Chunks:

@@ -21,17 +21,17 @@ from lucos.model.ready import ready
 from lucos.model.vm.data_disk import OF_DISK
 
 NAMED_MAX = 20
-"""So many images are named to somebody who asked for one that there is not."""
+"""Limit on the images listed in the hint for an unknown image."""
 # Checkpoints of a VM have its full name, of 127 characters, and more after it.
 _NAME = re.compile(r"[A-Za-z0-9][\w.+-]{0,159}", re.ASCII)
 
 
 @ready
 class Named(msgspec.Struct, frozen=True):
-    """An image by name: its disk is `blob`.
+    """A named image, whose disk is `blob`.
 
-    `parts` are further blobs that belong to it, such as its kernel; `about` says how it boots. Both are for
-    those who start VMs from it. `owner` is the user who made it; hosts and earlier releases name none.
+    `parts` are its other blobs, such as a kernel, and `about` is its boot metadata. `owner` is the user who
+    created it; empty if a host or an earlier release did.
     """
 
     name: str
@@ -50,7 +50,7 @@ class Reference(NamedTuple):
 
 
 class Catalogue:
-    """The names in a store. Whoever creates a name first has it."""
+    """The image names in a store. Creating a name is atomic: the first writer wins."""
 
     def __init__(self, blobs: Blobs) -> None:
         self._blobs = blobs
@@ -66,11 +66,11 @@ class Catalogue:
         owner: str = "",
         tags: Sequence[str] = (),
     ) -> Named:
-        """Name a blob; from here on it stays."""
+        """Name a blob, which protects it from garbage collection."""
         _check(name, "name")
         image = Named(name, blob, time.time(), parts or {}, about or {}, owner)
         self._blobs.providers.keep_reserve()
-        # Within an intent, so that no collection takes the blobs away between the look and the name.
+        # The intent keeps garbage collection from deleting the blobs before they are named.
         with self._blobs.intents.held():
             for each in (blob, *image.parts.values()):
                 self._blobs.latest(each)
@@ -88,7 +88,7 @@ class Catalogue:
             raise UnknownObject(f"no image {name}", hint=self._instead(name)) from None
 
     def _instead(self, name: str) -> str:
-        """What to do when there is no image of that name."""
+        """The hint for an unknown image name."""
         if name == "mini":
             return "luc image build mini makes it"
         if self.has(name + OF_DISK):
@@ -107,7 +107,7 @@ class Catalogue:
             yield unpack_name(key, data)
 
     def remove(self, name: str) -> None:
-        """Forget a name; the next collection gives back what only it needed."""
+        """Remove a name. The next garbage collection frees the image's exclusive data."""
         self.get(name)
         self._records.delete([f"names/{name}"])
         self._blobs.freed()
@@ -156,12 +156,12 @@ class Catalogue:
             return ()
 
     def all_image_tags(self) -> dict[str, tuple[str, ...]]:
-        """By the blobs of the images."""
+        """The tags of all images, by blob."""
         found = self._records.objects("labels/")
         return {key.removeprefix("labels/"): _unpack_tags(data) for key, data in found.items()}
 
     def set_image_tags(self, blob: str, tags: Sequence[str]) -> None:
-        """A collection deletes them with the blob."""
+        """Replace an image's tags. Garbage collection deletes them with the blob."""
         if tags:
             self._records.put(f"labels/{blob}", " ".join(tags).encode())
         else:

@@ -1,4 +1,4 @@
-"""Chunks: pieces of images under the hash of their plain bytes, so that equal ones are kept once."""
+"""Chunks: pieces of images, addressed by the hash of their uncompressed data for deduplication."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from lucos.common.errors import EnvironmentMissing, InputError
 from lucos.images.stores.base import Data
 
 CODECS = {"none": 0, "lz4": 1, "zstd": 2}
-"""How chunks are kept, and the number that says so in trees."""
+"""The compression codecs, and their numbers in trees."""
 _SUFFIXES = ("", ".lz4", ".zst")
 
 CHUNK_BYTES = 256 * 1024
@@ -20,7 +20,7 @@ CHUNK_BYTES_MIN = 4 * 1024
 CHUNK_BYTES_MAX = 16 * 1024 * 1024
 ENTRY_BYTES = 36
 ID_BYTES = 33
-"""Those of a packed `ChunkRef` that say which chunk it is."""
+"""The length of the prefix of a packed `ChunkRef` that identifies the chunk."""
 
 
 class ChunkRef(NamedTuple):
@@ -62,7 +62,7 @@ def zeros_digest(size_bytes: int) -> bytes:
 
 
 def pack(data: Data, codec: int) -> tuple[int, Data]:
-    """The bytes to keep for a chunk and their codec: 0 where compressing it gains nothing."""
+    """Compress a chunk. Returns the codec and the data; codec 0 if compression gains nothing."""
     packed: Data = data
     if codec == CODECS["lz4"]:
         packed = _module("lz4.block").compress(data, store_size=False)
@@ -72,7 +72,7 @@ def pack(data: Data, codec: int) -> tuple[int, Data]:
 
 
 def unpack(packed: bytes, codec: int, size_bytes: int) -> bytes:
-    """The plain bytes, `size_bytes` at most; raises `ValueError` for what was not packed here."""
+    """Decompress a chunk of at most `size_bytes`. Raises `ValueError` for invalid data."""
     try:
         if codec == CODECS["lz4"]:
             plain: bytes = _module("lz4.block").decompress(packed, uncompressed_size=size_bytes)
@@ -88,14 +88,14 @@ def unpack(packed: bytes, codec: int, size_bytes: int) -> bytes:
 
 
 def check_packed(ref: ChunkRef, packed: bytes) -> None:
-    """Raises `ValueError` when these are not the bytes to keep for a chunk."""
+    """Raise `ValueError` unless the stored bytes match the chunk's hash."""
     plain = unpack(packed, ref.codec, CHUNK_BYTES_MAX) if ref.codec else packed
     if digest(plain) != ref.hash:
         raise ValueError("it has another hash")
 
 
 def check_codec(codec: str) -> int:
-    """The number of a codec whose library is there."""
+    """The number of a codec. Raises if the codec is unknown or its library is missing."""
     if codec not in CODECS:
         raise InputError(f"no codec {codec!r}", hint=f"codecs are {', '.join(CODECS)}")
     if codec != "none":

@@ -32,7 +32,7 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
     chunk_bytes: int
     codec: str
     epoch: int = 0
-    """The lease epoch of the disk's holder who published it; who holds an earlier one is refused."""
+    """The publisher's lease epoch. Commits with an earlier epoch are refused."""
     parent: tuple[str, int] | None = None
     """Blob and number it was made from."""
     root: bytes
@@ -43,11 +43,11 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
     writer: bytes = b""
     """Random, so that a writer knows its own version when an answer was lost."""
     intent: str = ""
-    """The intent (see `intents`) under which the blob was made: while it is there, the blob needs no name."""
+    """The write intent under which the blob was created. It protects the blob until that has a name."""
     dropped: bool = False
-    """Only its nodes are still of use, to other versions."""
+    """The version is deleted, but other versions may still refer to its tree nodes."""
     interim: bool = False
-    """Nobody was told its number: it may go once a later version goes on from it."""
+    """A background save whose number was never exposed. It may be dropped once a version follows it."""
 
     @property
     def by_mirror(self) -> bool:
@@ -56,7 +56,7 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def follows(self) -> bool:
-        """Whether it goes on from the version before it, and not from an earlier one or another blob."""
+        """Whether the version's parent is the preceding version of the same blob."""
         return self.parent == (self.blob, self.number - 1)
 
     @property
@@ -78,7 +78,10 @@ def versions_in(keys: Iterable[str]) -> dict[str, list[int]]:
 
 
 def pack_tombstone(version: Version) -> bytes:
-    """What keeps a number taken. To earlier releases it is a dropped version with one byte of nodes."""
+    """A tombstone, which reserves a version number. Earlier releases read it as a dropped version.
+
+    Its nodes are one byte long.
+    """
     rest = bytes(TOMBSTONE_BYTES - HEADER_BYTES)
     return pack_header(msgspec.structs.replace(version, dropped=True, nodes=digest(rest))) + rest
 
@@ -86,12 +89,12 @@ def pack_tombstone(version: Version) -> bytes:
 def pack_header(version: Version) -> bytes:
     header = msgspec.msgpack.encode(version)
     if _PREFIX.size + len(header) > HEADER_BYTES:
-        raise InputError("the note is too long", hint="notes have some 600 bytes of room")
+        raise InputError("the note is too long", hint="notes are limited to about 600 bytes")
     return (_PREFIX.pack(_MAGIC, seal(header), len(header)) + header).ljust(HEADER_BYTES, b"\0")
 
 
 def unpack_header(key: str, data: bytes) -> Version:
-    """Raises `ValueError` for what is no version, or not the one of its key."""
+    """Decode a header. Raises `ValueError` if it is invalid or does not match `key`."""
     if len(data) < HEADER_BYTES:
         raise ValueError("it is cut off")
     magic, sealed, size_bytes = _PREFIX.unpack_from(data)

@@ -1,7 +1,7 @@
 """Write intents: records that protect new chunks from garbage collection until a version refers to them.
 
-A writer's intent is there from before it looks which chunks exist until after it published what refers to
-them. Whether its process still lives is asked of the kernel, not of a clock.
+A writer records its intent before it checks which chunks exist, and deletes it after publishing. The kernel,
+not a clock, tells whether the writer is still alive.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ from lucos.model.ready import ready
 log = logging.getLogger("lucos.images")
 
 WRITE_MAX_S = 43_200.0
-"""A writer that began longer ago publishes nothing any more, and is later taken for lost."""
+"""Maximum duration of a write. An older write may not publish, and later counts as dead."""
 SHARED_S = 10.0
 """Writes that begin within this time share an intent, so that it ends however busy its process is."""
 
 
 @ready
 class Intent(msgspec.Struct, frozen=True):
-    """A process that writes: `space` is where `pid` means something, `born` tells it from a later one.
+    """A writing process. `space` is its boot and PID namespace; its start time `born` detects PID reuse.
 
-    `host` is the name of its machine, and `node` the name that this has in a LUC.
+    `host` is the system's hostname, and `node` the host's name in the cluster.
     """
 
     host: str
@@ -53,7 +53,7 @@ class Intent(msgspec.Struct, frozen=True):
 
     @property
     def where(self) -> str:
-        """Its host in the LUC. Earlier releases do not say: a host is mostly named after its machine."""
+        """The host's name in the cluster. Earlier releases omit it, so the hostname is the fallback."""
         return self.node or self.host.partition(".")[0].lower()
 
     def alive(self, node: str = "") -> bool | None:
@@ -86,7 +86,7 @@ class Intents:
 
     @contextmanager
     def held(self) -> Iterator[str]:
-        """An intent for as long as this lasts. Within one thread, those inside another one are the same."""
+        """Hold a write intent within this context. Nested uses in one thread share the intent."""
         outer: str = getattr(self._thread, "intent", "")
         if outer:
             yield outer
@@ -101,7 +101,7 @@ class Intents:
             self._end(name)
 
     def check(self) -> None:
-        """Raises `Refused` when this thread's write was, or may have been, taken for lost."""
+        """Raise `Refused` if this thread's intent has expired or was deleted."""
         name = getattr(self._thread, "intent", "")
         took_s = time.monotonic() - self._thread.began_s if name else 0.0
         if took_s > WRITE_MAX_S:
@@ -109,7 +109,7 @@ class Intents:
         # A host is silent for longer than this before it can be removed.
         if took_s > SHARED_S and not self._home.has([f"intents/{name}"]):
             hint = "luc node ls shows whether this host is a member; then begin it again"
-            raise Refused("this write was given up, as its host was removed from the LUC", hint=hint)
+            raise Refused("this write was given up, as its host was removed from the cluster", hint=hint)
 
     def _begin(self) -> str:
         with self._lock:
@@ -133,7 +133,7 @@ class Intents:
         try:
             self._home.delete(over)
         except StoreFailed as error:
-            # What was done under it is done. The next one takes it along.
+            # The write itself is complete. The next intent's end retries the deletion.
             log.warning("an intent stays for now: %s", error.message)
             with self._lock:
                 self._over += over

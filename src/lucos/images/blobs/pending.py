@@ -1,4 +1,4 @@
-"""What versions refer to before the store has it: the data of a backup that is being restored."""
+"""Data that versions refer to before the store has it, while a backup is being restored."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from lucos.images.blobs.chunks import ChunkRef
 from lucos.images.stores.base import StoreAway, StoreFailed
 
 RESTORES = "restores/"
-"""A record for each such backup."""
+"""Prefix of the records of restores in progress."""
 
 Result = TypeVar("Result")
 
 
 class Pending(Protocol):
-    """Answers None for what it knows nothing of. Raises `StoreFailed`."""
+    """Reads data that is still being restored. Returns None for unknown data. Raises `StoreFailed`."""
 
     def node(self, pointer: bytes, size_bytes: int) -> bytes | None: ...
 

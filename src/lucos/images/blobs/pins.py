@@ -29,7 +29,7 @@ def pins_of(blobs: Blobs, blob: str = "", suffix: str = "") -> dict[str, str]:
 
 
 def all_named(blobs: Blobs) -> None:
-    """Put on record that no pin without a name is this host's."""
+    """Record that all of this host's pins carry its name."""
     blobs.records.home.put([(_HOLDERS + blobs.node, b"")])
 
 
@@ -52,17 +52,19 @@ def release_removed(blobs: Blobs, node: str) -> tuple[str, ...]:
 
 
 def orphans(blobs: Blobs, members: Callable[[], Collection[str]]) -> dict[str, str]:
-    """The pins that none of the LUC's `members` holds, as in `pins_of`.
+    """The pins that none of the cluster's `members` holds, as in `pins_of`.
 
-    Raises `Refused` while a pin without a name may be a member's.
+    Raises `Refused` while a pin without a host name may be a member's.
     """
-    # In this order: who is on record has named its pins before they are read, and who pins has joined before.
+    # Order matters: a recorded host has already named its pins, and a host joins before it pins.
     named = {entry.key.removeprefix(_HOLDERS) for entry in blobs.records.home.list(_HOLDERS)}
     pins, hosts = pins_of(blobs), {*members()}
     if "" in pins.values() and (unsure := ", ".join(sorted(hosts - named))):
         raise Refused(
             f"disks on {unsure} may need versions that are pinned without a host's name",
-            hint="upgrade LUC OS there, then systemctl restart luc-disks; "
-            "luc node remove HOST for a host that is gone for good",
+            hint=(
+                "upgrade LUC OS there, then systemctl restart luc-disks; luc node remove HOST for a "
+                "host that is permanently lost"
+            ),
         )
     return {key: host for key, host in pins.items() if host not in hosts}

@@ -31,13 +31,13 @@ log = logging.getLogger("lucos.images")
 SLOW_S = 0.25
 """A provider that takes longer for a chunk, or to say what it has, is asked last."""
 AVOIDED_S = 10.0
-"""How long a provider is asked last at first; twice as long each time it did not get better."""
+"""Initial time for which a bad provider is asked last. It doubles while the provider stays bad."""
 AVOIDED_MAX_S = 320.0
-ROOM_S = 10.0
-"""How old the answer may be by which the least used provider is chosen."""
+FREE_SPACE_CACHED_S = 10.0
+"""How long a provider's free space is cached for the least-used policy."""
 PROVIDERS_USUAL = 5
 TRASH = "trash/"
-"""Before the key of what a collection took away but did not delete yet."""
+"""Key prefix of objects that garbage collection has moved but not yet deleted."""
 RESERVE = "reserve"
 RESERVE_BYTES = 4 * 1024 * 1024
 PREFIXES = ("", TRASH, "")
@@ -78,9 +78,9 @@ class Provider:
         self.store = store
         self.site = site
         self.leaves = False
-        """Whether it will be gone soon: it is read, and what it has does not count."""
+        """Whether the provider is leaving: it is still read, but its copies do not count."""
         self.full = False
-        """Whether it refused the last chunks for lack of space."""
+        """Whether the provider refused the last chunks for lack of space."""
         self._alone = alone
         self.mark = mark(store.name)
         self.near = near
@@ -91,11 +91,11 @@ class Provider:
 
     @property
     def silent(self) -> bool:
-        """Whether it could not be reached of late: it may take seconds to find out that it still cannot."""
+        """Whether the provider was recently unreachable. Another attempt may block for seconds."""
         return time.monotonic() < self._silent_until_s
 
     def good(self) -> bool:
-        """Whether it did well of late. After a pause one caller gets True, and so probes it."""
+        """Whether the provider is healthy. After its back-off, one caller gets True and so probes it."""
         if not self._avoided_s:
             return True
         now_s = time.monotonic()
@@ -105,7 +105,7 @@ class Provider:
         return True
 
     def call(self, work: Callable[[ChunkStore], Result]) -> Result:
-        """Do `work`, which takes little time where all is well, and remember how it went."""
+        """Run a normally quick request, and back off from the provider if it fails or is slow."""
         began_s = time.monotonic()
         try:
             result = self.write(work)
@@ -120,7 +120,7 @@ class Provider:
         return result
 
     def write(self, work: Callable[[ChunkStore], Result]) -> Result:
-        """Not timed: how long a write takes says more about how many write at once."""
+        """Run a request without timing it, as a write's duration mostly reflects concurrency."""
         try:
             return work(self.store)
         except StoreAway:
@@ -153,9 +153,9 @@ class Provider:
                 raise
 
     def free_bytes(self) -> float:
-        """Its room as of late; that of a store without a limit is endless."""
+        """The provider's cached free space; infinite for a store without a limit."""
         room, asked_s = self._room
-        if time.monotonic() - asked_s > ROOM_S:
+        if time.monotonic() - asked_s > FREE_SPACE_CACHED_S:
             try:
                 free = self.store.free_bytes()
                 room = float("inf") if free is None else free
@@ -186,9 +186,9 @@ class Providers:
         self.use(stores, settings)
 
     def use(self, stores: Sequence[ChunkStore], settings: BlobSettings, leaving: Container[str] = ()) -> None:
-        """Go on with these stores; those named in `leaving` will be gone soon.
+        """Switch to these stores; `leaving` names those about to be removed.
 
-        One that was in use already is known by its name, and the new one of that name is closed.
+        If a store of the same name is in use already, it is kept and the new one is closed.
         """
         quorum = settings.quorum or settings.replicas // 2 + 1
         if not 1 <= quorum <= settings.replicas <= len(stores):
@@ -219,7 +219,7 @@ class Providers:
             store.close()
 
     def keep_reserve(self) -> None:
-        """Set some room aside at providers that may become full, so that a collection can begin even then."""
+        """Reserve space at providers that can fill up, so that garbage collection can start even then."""
 
         def keep(provider: Provider) -> None:
             if provider.store.free_bytes() is not None and not provider.store.has([RESERVE]):
@@ -233,7 +233,7 @@ class Providers:
     def each(
         self, providers: Iterable[Provider], work: Callable[[Provider], Result]
     ) -> dict[Provider, Result | StoreFailed]:
-        """Do the same on several providers at once; failures are results."""
+        """Run `work` on several providers in parallel. `StoreFailed` is returned as a result."""
 
         def one(provider: Provider) -> Result | StoreFailed:
             try:
@@ -246,7 +246,7 @@ class Providers:
         return dict(zip(asked, results, strict=True))
 
     def free_bytes(self, copies: int) -> int | None:
-        """How much data the stores that answer can take in so many copies. None if they have no limit."""
+        """Capacity of the reachable stores for data with `copies` copies each. None if unlimited."""
         asked = [provider for provider in self.all if not (provider.silent or provider.leaves)]
         answers = self.each(asked, lambda provider: provider.write(lambda store: store.free_bytes())).values()
         free = sorted(inf if each is None else each for each in answers if not isinstance(each, StoreFailed))
@@ -263,7 +263,7 @@ class Providers:
         return {key: sum(key in there for there in found) for key in keys}
 
     def store(self, chunks: Sequence[tuple[ChunkRef, Data]], *, small: bool = False) -> list[ChunkRef]:
-        """Keep packed chunks, as far as they are not there yet; the refs say where they are.
+        """Store the compressed chunks that are not present yet. The returned refs name their providers.
 
         A `small` write may use the space reserved for guests: a VM needs such writes to start or to grow.
         """
@@ -282,7 +282,7 @@ class Providers:
                 for key in there:
                     holders[key].append(provider)
         # Each round gives chunks that lack copies to the next providers that did not fail.
-        while lots := self._lots(holders, [provider for provider in order if provider not in failures]):
+        while lots := self._batches(holders, [provider for provider in order if provider not in failures]):
             for provider, failure in self.each(lots, partial(_put, lots, data, small)).items():
                 if isinstance(failure, StoreFailed):
                     failures[provider] = failure
@@ -311,7 +311,7 @@ class Providers:
     def read_part(
         self, ref: ChunkRef, offset: int, size_bytes: int | None, parse: Callable[[bytes], Result]
     ) -> Result:
-        """What `parse` makes of a part of a chunk as it is kept; it raises `ValueError` for damage."""
+        """Read a range of a chunk's stored bytes through `parse`, which raises `ValueError` for damage."""
 
         def read(store: ChunkStore, prefix: str) -> Result:
             data = store.get(prefix + ref.key, offset, size_bytes)
@@ -323,7 +323,7 @@ class Providers:
         return self._anywhere(ref, read)
 
     def _anywhere(self, ref: ChunkRef, read: Callable[[ChunkStore, str], Result]) -> Result:
-        """What `read` gets of a chunk from the first provider that has it, given what precedes the key."""
+        """Call `read(store, key_prefix)` on one provider after another, until one has the chunk."""
         order = self.all
         if len(order) > 1:
             order = sorted(
@@ -353,7 +353,7 @@ class Providers:
         raise kind(f"chunk {ref.hash.hex()} cannot be had: {why}")
 
     def note(self, key: str, data: Data) -> None:
-        """Keep what is only of use, and not needed, wherever that can be done. Raises `StoreFailed`."""
+        """Write optional data to all providers. Raises `StoreFailed` only if all fail."""
         put = [(key, data)]
         done = self.each(self.all, lambda p: p.write(lambda store: store.put(put))).values()
         failures = [failure for failure in done if failure]
@@ -361,7 +361,7 @@ class Providers:
             raise failures[0]
 
     def noted(self, key: str) -> bytes:
-        """What was noted last, or earlier where that did not arrive. Raises `NoObject` and `StoreFailed`."""
+        """Read data written by `note`, possibly stale. Raises `NoObject` and `StoreFailed`."""
         failure = None
         for provider in sorted(self.all, key=lambda provider: not provider.good()):
             try:
@@ -378,7 +378,7 @@ class Providers:
         return isinstance(store, Standby) and store.here(ref.key)
 
     def _placement(self) -> list[Provider]:
-        """The providers that stay, those first that should get the next chunks."""
+        """The providers that are not leaving, in order of preference for the next chunks."""
         staying = [provider for provider in self.all if not provider.leaves]
         first = next(self._turn) % len(staying)
         turned = staying[first:] + staying[:first]
@@ -402,7 +402,9 @@ class Providers:
                     return [*chosen[:-1], provider]
         return chosen
 
-    def _lots(self, holders: dict[str, list[Provider]], order: list[Provider]) -> dict[Provider, list[str]]:
+    def _batches(
+        self, holders: dict[str, list[Provider]], order: list[Provider]
+    ) -> dict[Provider, list[str]]:
         """Which chunks each provider should get, so that all have enough copies if that can be."""
         lots: dict[Provider, list[str]] = {}
         for key, have in holders.items():

@@ -1,6 +1,6 @@
-"""What hosts have to agree on: names, versions, pins, and who does what with them.
+"""The image store's metadata records: names, versions, pins and their users.
 
-Records are published at one home. The stores get copies, which are read while the home has trouble.
+One store, the *home*, is authoritative. The other stores get copies, which are read while the home fails.
 """
 
 from __future__ import annotations
@@ -62,10 +62,10 @@ class Records:
         *,
         anywhere: bool = False,
     ) -> Result:
-        """What `parse` makes of a record, or a part of it: that at home or, when that has trouble, a copy.
+        """Read a record, or a range of it, through `parse`. Falls back to a copy if the home fails.
 
-        `parse` raises `ValueError` for data that is damaged. What the home does not have is only asked of
-        others when it has to be `anywhere`: they may not have heard that it was deleted.
+        `parse` raises `ValueError` for damaged data. A record that the home lacks is looked up elsewhere only
+        with `anywhere`, as copies may have missed its deletion.
         """
         home, others = self._at, self._others
         missing = None
@@ -81,12 +81,12 @@ class Records:
                 failure = failure or error
             except ValueError as error:
                 log.warning("%s of %s is damaged: %s", key, provider.store.name, error)
-                hint = "luc image verify lists all that is"
+                hint = "luc image verify lists all damage"
                 failure = StoreFailed(f"{key} of {provider.store.name} is damaged: {error}", hint=hint)
         raise failure or missing or NoObject(key)
 
     def has(self, keys: Iterable[str]) -> set[str]:
-        """Those of these records that are there; when the home has trouble, as far as its copies go."""
+        """The `keys` that exist. Falls back to the copies if the home fails."""
         asked = list(keys)
         try:
             return self._at.call(lambda store: store.has(asked))
@@ -142,18 +142,18 @@ class Records:
             self._tell(lambda store: store.put([(key, data)]))
 
     def _tell(self, news: Callable[[ChunkStore], None]) -> None:
-        """Have others do what was done at home. With a home apart nobody waits for those that are silent."""
+        """Repeat a change on the other stores. With a separate home, unreachable stores are skipped."""
         others = [provider for provider in self._others if not (self.apart and provider.silent)]
         self._providers.each(others, lambda provider: provider.write(news))
 
     @property
     def copied(self) -> bool:
-        """Whether others have copies."""
+        """Whether records are copied to the other stores."""
         return self.apart or self._providers.settings.replicas > 1
 
     @contextmanager
     def surely(self) -> Iterator[None]:
-        """What is found out within is so, and not only was so when it was copied. Else raises `StoreAway`."""
+        """Raise `StoreAway` if a read within this context may have come from a stale local copy."""
         home = self.home
         before = home.failures if isinstance(home, Standby) else 0
         yield
@@ -161,7 +161,7 @@ class Records:
             raise StoreAway(f"store {home.name} did not answer")
 
     def lacks(self, root: bytes) -> bool:
-        """Whether something of versions with this tree can be had nowhere, as the home is away."""
+        """Whether data of the tree `root` is unavailable, because the only store is unreachable."""
         home = self.home
         alone = len(self.everywhere) == 1
         return isinstance(home, Standby) and home.away and alone and not home.whole(root)

@@ -46,14 +46,14 @@ class Snapshot:
         return self._providers.here(ref)
 
     def read_chunk(self, index: int, into: memoryview) -> int:
-        """Chunk `index` into `into`, which has room for a whole one; how many bytes it has."""
+        """Read chunk `index` into a buffer large enough for it. Returns its size."""
         (ref,) = self.refs(index, 1)
         size_bytes = min(self.chunk_bytes, self.size_bytes - index * self.chunk_bytes)
         self._fill(index, ref, into[:size_bytes])
         return size_bytes
 
     def read_ref(self, index: int, ref: ChunkRef, buffer: memoryview) -> int:
-        """Chunk `index`, whose ref is known, as it was hashed; how many bytes it has."""
+        """Read chunk `index` by its known ref, without padding. Returns its size."""
         if self._pending is None:
             return self._providers.read_into(ref, buffer)
         stored = partial(self._providers.read_into, ref, buffer)
@@ -93,7 +93,7 @@ class Snapshot:
     def _read_each(
         self, turns: Iterator[int], refs: list[ChunkRef | None], offset: int, buffer: memoryview
     ) -> None:
-        """Read those chunks of `refs` whose turn it is; the first one holds `offset`."""
+        """Read the chunks of `refs` whose indexes come from `turns`. `refs[0]` contains `offset`."""
         size = self.chunk_bytes
         for at in turns:
             begin = at * size - offset % size

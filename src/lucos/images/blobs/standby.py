@@ -16,13 +16,13 @@ from lucos.images.stores import ChunkStore, Entry, FileStore, NoObject, StoreAwa
 from lucos.images.stores.base import Data, RecordLister, keys_in, objects_in
 from lucos.images.stores.remote import ChunkVerifier
 
-KNOCK_S = 1.0
+PROBE_S = 1.0
 OWED = "owed/"
-"""Before the key of a pin that was let go while the store was away."""
+"""Key prefix of pins that were released while the store was unreachable."""
 LISTED = ("names/", "tags/", "hosts/")
-"""What copies are a whole list of, if there are any."""
+"""Prefixes whose local copies, if any, form a complete listing."""
 OWED_S = 60.0
-"""Such pins stay for so long after it is back: what hosts did meanwhile needs pins of its own first."""
+"""Delay of deferred unpinning after the store returns, so that hosts can create their new pins first."""
 
 
 _VERSION = re.compile(r"blobs/(\w+)/(\d{8})")
@@ -33,15 +33,15 @@ Result = TypeVar("Result")
 
 
 def whole_key(root: bytes) -> str:
-    """A copy that is there once all is that versions with this tree need."""
+    """The key of the marker which says that the tree `root` is completely copied."""
     return f"whole/{root.hex()}"
 
 
 class Standby(RecordLister, ChunkVerifier):
-    """A `ChunkStore`: `store`, with `copies` of some of its objects.
+    """A `ChunkStore` that wraps `store` with local `copies` of some of its objects.
 
-    Chunks that are here are read here. Records are asked of the store, and read here while it is away. Once
-    it has not answered, nobody waits for it until it does.
+    Chunks are read locally if possible. Records are read locally only while the store is unreachable. After a
+    failure, calls fail fast until the store answers again.
     """
 
     def __init__(self, store: ChunkStore, copies: FileStore) -> None:
@@ -130,13 +130,13 @@ class Standby(RecordLister, ChunkVerifier):
             self.copies.put((OWED + key, b"") for key in gone)
 
     def remember(self, prefix: str, records: Mapping[str, bytes]) -> None:
-        """Keep copies of these, which are all that there are under a prefix."""
+        """Replace the local copies under `prefix` with `records`."""
         if not self.away:
             self.copies.put(records.items())
             self.copies.delete([entry.key for entry in self.copies.list(prefix) if entry.key not in records])
 
     def settle(self) -> None:
-        """Let go of the pins that were let go while the store was away, once that is safe."""
+        """Delete the pins that were released during an outage, once that is safe."""
         if self.away or time.monotonic() - self._back_s < OWED_S:
             return
         if owed := [entry.key for entry in self.copies.list(OWED)]:
@@ -163,7 +163,7 @@ class Standby(RecordLister, ChunkVerifier):
             raise
 
     def _copy(self, key: str) -> bytes | None:
-        """A chunk as it is kept here, if it is whole."""
+        """The local copy of a chunk; None if it is missing or damaged."""
         try:
             copy = self.copies.get(key)
             if not self.copies.vouches(key, copy):
@@ -202,7 +202,7 @@ class Standby(RecordLister, ChunkVerifier):
 
     def _await(self) -> None:
         """Find out when the store is back."""
-        while not self._closing.wait(KNOCK_S):
+        while not self._closing.wait(PROBE_S):
             try:
                 self._store.has(["names"])
             except StoreFailed:

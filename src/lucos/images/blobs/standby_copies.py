@@ -1,4 +1,4 @@
-"""Copies of the images that a host may need while their store is away: made in the background, bounded."""
+"""Bounded background copying of the images that a host may need while their store is unreachable."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from lucos.images.blobs.tree import NOTHING
 from lucos.images.stores.base import Data, NoObject, StoreFailed
 
 RATE_BYTES_S = 64 * 1024 * 1024
-"""What all hosts together take from the store for their copies, and one that makes missing ones."""
+"""Rate limit for the local copies of all hosts together, and for a host that repairs the store."""
 FREE_MIN, FREE_LOW = 0.1, 0.05
-"""Copies leave this part of the file system free; when less than the second is left, they go."""
-AGAIN_S = 600.0
-"""When to look for room again."""
+"""Copying leaves the fraction `FREE_MIN` of the file system free. Below `FREE_LOW`, copies are deleted."""
+RETRY_S = 600.0
+"""Retry delay after running out of space."""
 BATCH = 8
 PAUSE_S = 0.05
 
@@ -50,9 +50,9 @@ class Copies:
         self._again_s = 0.0
 
     def keep(self, images: Iterable[str], bases: Iterable[Version], closing: Event) -> None:
-        """Have copies of these images, those first that matter most, and of what disks here are based on.
+        """Keep local copies of `images`, in order of priority, and of the base versions of local disks.
 
-        All others go. Raises `StoreFailed`; what was begun goes on the next time.
+        Deletes all other copies. Raises `StoreFailed`; the next call resumes.
         """
         if len(self._blobs.providers.all) > 1:  # chunks are on several hosts already
             return
@@ -78,8 +78,8 @@ class Copies:
         if closing.is_set():
             return
         if crowded or not whole:
-            log.warning("the disk has no room for copies of all images that this host may need")
-        self._kept, self._again_s = wanted, time.monotonic() + (math.inf if whole else AGAIN_S)
+            log.warning("the drive lacks space for copies of all images that this host may need")
+        self._kept, self._again_s = wanted, time.monotonic() + (math.inf if whole else RETRY_S)
 
     def _resolve(self, images: Iterable[str]) -> Iterator[Reference]:
         for image in images:
@@ -98,7 +98,7 @@ class Copies:
         }
 
     def _copy(self, version: Version, records: set[str], chunks: set[str], closing: Event) -> bool:
-        """Copy what is missing of these; False when there is no room, or no time."""
+        """Copy a version's missing objects. Returns False if space runs out or `closing` is set."""
         missing = chunks - self._copies.has(chunks)
         if not missing and self._standby.whole(version.root):
             return True
@@ -127,13 +127,13 @@ class Copies:
         return data
 
     def _drop(self, needed: set[str]) -> None:
-        """Delete all copies but these. Word that one is whole goes first."""
+        """Delete all copies except `needed`, starting with the completeness markers."""
         gone = [entry.key for entry in self._copies.list() if entry.key not in needed]
         gone = [key for key in gone if not key.startswith(OWED)]
         gone.sort(key=lambda key: not key.startswith("whole/"))
         self._copies.delete(gone)
 
     def _free(self, after_bytes: int = 0) -> float:
-        """The part of the file system that is free, or will be after so much was written."""
+        """The fraction of the file system that is free after writing `after_bytes`."""
         room = os.statvfs(self._copies.root)
         return (room.f_bavail * room.f_frsize - after_bytes) / (room.f_blocks * room.f_frsize)

@@ -25,14 +25,14 @@ NOTHING = bytes(POINTER_BYTES)
 _NO_CHUNK = bytes(ENTRY_BYTES)
 
 SEAL_BYTES = 16
-"""After each node: a hash of it and its pointer, so that nobody takes damage for zeros."""
+"""Size of the checksum after each node. It covers node and pointer, so damage never reads as zeros."""
 
 Load = Callable[[bytes, int], bytes]
 """Reads the node at a pointer; told its size in bytes."""
 
 
 class Place(NamedTuple):
-    """A pointer in words."""
+    """A decoded node pointer."""
 
     blob: str
     number: int
@@ -44,7 +44,7 @@ def seal(data: bytes | bytearray, pointer: bytes = b"") -> bytes:
 
 
 def unseal(pointer: bytes, data: bytes) -> bytes:
-    """The node in what lies at its pointer. Raises `ValueError` when it is damaged."""
+    """Verify and strip a node's checksum. Raises `ValueError` if the node is damaged."""
     node = data[:-SEAL_BYTES]
     if data[-SEAL_BYTES:] != seal(node, pointer):
         raise ValueError("a part of the tree is not as it was written")
@@ -187,7 +187,7 @@ class NodeSet:
         return at < len(bits) and bool(bits[at] & bit)
 
     def has_beside(self, pointer: bytes) -> bool:
-        """Whether it has any node of the version that holds this one."""
+        """Whether the set has any node of the version that `pointer` points into."""
         return pointer[:_HOME_BYTES] in self._bits
 
 

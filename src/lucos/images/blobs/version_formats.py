@@ -29,34 +29,34 @@ _NO_NODES = digest(b"")
 
 
 class Shelf(Protocol):
-    """What `Versions` asks of the home. The first node of each version is at the offset `HEADER_BYTES`."""
+    """The storage format behind `Versions`. A version's first node is at the offset `HEADER_BYTES`."""
 
     def create(self, version: Version, nodes: Data) -> bool:
         """Publish a version; False when its number is taken."""
 
     def header(self, blob: str, number: int) -> Version:
-        """Raises `NoObject`."""
+        """Read a version's header. Raises `NoObject`."""
 
     def headers(self, blob: str) -> dict[int, Version]:
-        """Those headers of a blob that one request brings. `header` reads the others."""
+        """The headers of a blob that one request can fetch. `header` reads the others."""
 
     def numbers(self, blob: str) -> list[int]:
         """The versions of a blob that were not stripped, in order."""
 
     def at_home(self, blob: str = "") -> dict[str, list[int]]:
-        """The same by blob, of one or of all, and never from a copy. Stripped ones may be among them."""
+        """Version numbers by blob, of one blob or all, read from the home only. May include stripped ones."""
 
     def replace(self, version: Version) -> None:
-        """Have a version, which is there, say something else."""
+        """Overwrite the header of an existing version."""
 
     def strip(self, version: Version) -> None:
-        """Give back the room of a dropped version, whose nodes nobody refers to."""
+        """Free the space of a dropped version whose nodes are unreferenced."""
 
     def node(self, pointer: bytes, size_bytes: int) -> bytes:
         """The node at a pointer. Raises `StoreFailed`."""
 
     def latest(self, blob: str) -> int:
-        """The highest number; 0 when there is none."""
+        """The highest version number of a blob; 0 if there is none."""
 
     def chunk(self, blob: str, number: int) -> str:
         """The key of the chunk that has a version's nodes; "" when there is none."""
@@ -65,7 +65,7 @@ class Shelf(Protocol):
         """Raises `ValueError` when a version's record is not as it was written."""
 
     def restore(self, key: str, copy: bytes) -> bool:
-        """Have the home keep a record again, of which somebody has a copy; False when it is there."""
+        """Recreate a record in the home store from a copy. Returns False if it exists."""
 
 
 class WholeVersions:
@@ -107,7 +107,7 @@ class WholeVersions:
         self._records.put(key, pack_header(version) + self._records.get(key, HEADER_BYTES))
 
     def strip(self, version: Version) -> None:
-        """The key stays: `latest` needs it, here and in earlier releases."""
+        """Replace a version with a tombstone: `latest` needs its key, also in earlier releases."""
         key, tombstone = version_key(version.blob, version.number), pack_tombstone(version)
         if self._records.home.get(key, 0, TOMBSTONE_BYTES + 1) != tombstone:
             self._records.put(key, tombstone)
@@ -127,11 +127,11 @@ class WholeVersions:
         raise StoreFailed(f"{key} is missing: others need its part of the tree")
 
     def latest(self, blob: str) -> int:
-        """Numbers have no gaps, so this takes few questions."""
+        """Find the highest version number. Numbers have no gaps, so few requests are needed."""
         known = self._newest(blob)
         low, hinted = known[0] or self._hint(blob), not known[0]
         while True:
-            # A ladder in one question; mostly only its foot is there and that is all.
+            # Probe exponential steps in one request. Usually only the first exists.
             steps = {version_key(blob, low + step): low + step for step in _LADDER}
             reached = max((steps[key] for key in self._records.has(steps)), default=0)
             if reached == low:
@@ -160,7 +160,7 @@ class WholeVersions:
 
 
 class SmallVersions:
-    """The home has the headers alone. New nodes of a version are a chunk, with as many copies as others."""
+    """The home stores only headers. A version's new nodes form a chunk, replicated like any other."""
 
     def __init__(self, records: Records, providers: Providers) -> None:
         self._records = records

@@ -1,7 +1,6 @@
-"""Versions of blobs, published by creating the next number.
+"""Versions of blobs, published by atomically creating the next number.
 
-Whoever creates a number first has that version; nobody waits for anybody, and a writer that dies leaves
-nothing that others would have to undo.
+The first writer to create a number wins. There are no locks, and a crashed writer leaves nothing to undo.
 """
 
 from __future__ import annotations
@@ -28,11 +27,11 @@ from lucos.images.stores.base import Data, NoObject, StoreFailed
 NODES_CACHED = 1024
 """Nodes in memory, of 4.6 kB at most; enough for 32 GiB read in any order."""
 TRIES_MAX = 1000
-"""Tries at publishing. Each one lost is a version that another writer published."""
+"""Limit on attempts to publish. Each failed attempt means that another writer published first."""
 BACK_MAX = 64
-"""So many versions before a new one are searched for those that it replaces; checkpoints lie between."""
+"""How many versions back to search for replaced interim versions; checkpoints may lie between."""
 COMPACTED_MAX = 1024
-"""So many leaves of earlier versions a new one takes over at most: 4.7 MB."""
+"""Limit on the leaves that a new version copies from earlier ones: 4.7 MB."""
 
 log = logging.getLogger("lucos.images")
 
@@ -64,22 +63,22 @@ class Versions:
         return version
 
     def header(self, blob: str, number: int) -> Version:
-        """What is there under a number, also when it was dropped. Raises `NoObject`."""
+        """A version's header, even if the version was dropped. Raises `NoObject`."""
         return self.shelf.header(blob, number)
 
     def mark(self, version: Version, *, dropped: bool) -> None:
-        """Say whether a version may be opened."""
+        """Set or clear a version's `dropped` flag."""
         self.shelf.replace(msgspec.structs.replace(version, dropped=dropped))
 
     def latest(self, blob: str) -> Version:
-        """The highest number there is."""
+        """The latest version of a blob."""
         number = self.shelf.latest(blob)
         if number == 0:
             raise UnknownObject(f"there is no blob {blob}")
         return self.get(blob, number)
 
     def first(self, blob: str) -> Version:
-        """The earliest that was not dropped."""
+        """The earliest version that was not dropped."""
         try:
             return self.get(blob, 1)
         except UnknownObject:
@@ -160,7 +159,7 @@ class Versions:
         return version if self._create(version, nodes) else None
 
     def succeed(self, blob: str, source: Version, note: str, after: int = 0) -> Version:
-        """Publish what a version of another blob has as the next one of `blob`, under a new epoch."""
+        """Publish the content of `source` as the next version of `blob`, under a new epoch."""
         for _ in range(TRIES_MAX):
             latest = self.latest(blob)
             if after not in (0, latest.number):
@@ -183,9 +182,9 @@ class Versions:
         raise Refused(f"blob {blob}: {TRIES_MAX} other versions came first")
 
     def replaced_by(self, version: Version) -> list[int]:
-        """The interim versions that a version goes on from.
+        """The preceding interim versions that `version` supersedes.
 
-        What a blob held when it was reverted is not among these: no later version has that.
+        The search stops at a revert, because no later version contains the data from before it.
         """
         found = []
         for _ in range(BACK_MAX):
@@ -202,10 +201,10 @@ class Versions:
         return found
 
     def with_handovers(self, blob: str, number: int) -> list[int]:
-        """A version, and those next to it by which a later epoch took the blob over, which changed nothing.
+        """A version, plus the adjacent ones that only record a takeover by a later epoch.
 
-        The first is not among these: the room that a disk takes is counted from it. Nor is the last
-        before a revert. Raises `UnknownObject`.
+        Excludes version 1, from which a disk's space is measured, and the last version before a revert.
+        Raises `UnknownObject`.
         """
 
         def took_over(number: int) -> bool:
@@ -224,10 +223,10 @@ class Versions:
         return found
 
     def _to_compact(self, base: Version, changed: Iterable[int]) -> list[int]:
-        """A chunk of each leaf that the version after `base` copies, so that those which hold them can go.
+        """Choose leaves for the next version to copy, so that old versions can be freed. One chunk per leaf.
 
-        A version stays, with all its nodes, while one of them is in use. So every 2nd version copies what is
-        left of the one before, every 4th of the 3 before, and so on: a tree lies in few versions.
+        A version keeps all its nodes while any is in use. So every 2nd version copies the live leaves of the
+        one before, every 4th those of the 3 before, and so on. A tree then spans few versions.
         """
         number, written = base.number + 1, {index // FANOUT for index in changed}
 

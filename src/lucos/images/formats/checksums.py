@@ -11,7 +11,7 @@ from lucos.common.errors import InputError
 from lucos.images.formats.qemu import Progress
 
 _ALGORITHMS = {128: "sha512", 96: "sha384", 64: "sha256"}
-"""By the digits of a checksum, the strongest first."""
+"""Hash algorithms by the number of hex digits, the strongest first."""
 _HEX = "[0-9a-fA-F]"
 # `HASH  NAME` or `HASH *NAME`, as sha256sum writes it, or `SHA256 (NAME) = HASH`.
 _LINE = re.compile(

@@ -1,7 +1,7 @@
 """Resumable downloads.
 
-What came is kept in a folder that is named after the address and what its server says of the file. So a later
-try finds the part that it can go on from, and never one of another release.
+A partial file is kept in a folder named after the URL and the file's size and validator. So a retry resumes
+only the same revision of the file.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ from lucos.images.formats.checksums import compare, find_checksum
 from lucos.images.formats.qemu import Progress
 
 STALLED_S = 30.0
-"""After so long without a byte a connection is given up."""
+"""Idle timeout of a connection."""
 TRIES = 6
-"""In a row that bring nothing new."""
+"""Limit on consecutive attempts without progress."""
 PAUSE_S = 1.0
-"""After the first of these; each further one is twice as long."""
+"""Delay before the first retry. It doubles with each further retry."""
 TEXT_BYTES_MAX = 16 * 1024 * 1024
 _BLOCK_BYTES = 1024 * 1024
 
@@ -47,7 +47,7 @@ def is_address(text: str) -> bool:
 
 
 def name_in(place: str) -> str:
-    """The name of the file at a path or an address. Raises `InputError` if that can have none."""
+    """The file name in a path or URL. Raises `InputError` for an unusable URL."""
     if not is_address(place):
         if "://" in place:
             raise InputError("no address that begins with https: or http:", file=place)
@@ -66,9 +66,10 @@ def name_in(place: str) -> str:
 
 @contextmanager
 def opened(place: str, folder: Path, progress: Progress, checksums: str = "") -> Iterator[Path]:
-    """The file at a path or an address, for as long as the block lasts; `folder` as in `fetched`.
+    """Yield the local path of a file or URL, downloading to `folder` if necessary.
 
-    It is compared with a list of `checksums`: an address, a file, or the name of one beside that address.
+    `checksums` names a checksum list to verify it against: a URL, a file, or a name relative to the file's
+    URL.
     """
     checksum = _listed(place, checksums) if checksums else ""
     with fetched(place, folder, progress) if is_address(place) else nullcontext(Path(place)) as path:
@@ -91,7 +92,7 @@ def _listed(place: str, checksums: str) -> str:
 
 
 class _Source(NamedTuple):
-    """What a server says of a whole file. Without a `mark` nobody can tell whether it is still the same."""
+    """A remote file's size and validator (`mark`: Last-Modified or ETag). Resuming needs the validator."""
 
     size_bytes: int | None
     mark: str
@@ -118,9 +119,9 @@ def _fetch_text(url: str) -> str:
 
 @contextmanager
 def fetched(url: str, folder: Path, progress: Progress) -> Iterator[Path]:
-    """The file at an address, as long as the block lasts.
+    """Download a URL, and yield the file for the duration of the context.
 
-    If that fails, what has come stays in `folder` for the next try, unless the file is at fault. See
+    After a failure, the data stays in `folder` for a retry, unless the file itself is invalid. See
     `forget_fetched`.
     """
     name = name_in(url)
@@ -145,7 +146,7 @@ def fetched(url: str, folder: Path, progress: Progress) -> Iterator[Path]:
 
 
 def forget_fetched(folder: Path) -> None:
-    """Delete what nobody is fetching just now."""
+    """Delete the partial downloads that no process is using."""
     for path in folder.glob("*/*"):
         with suppress(OSError), path.open("rb") as file:
             if _locked(file):
@@ -168,12 +169,13 @@ def _check_room(url: str, folder: Path, needed_bytes: int) -> None:
     free_bytes = unreserved_bytes(folder)
     if needed_bytes > free_bytes:
         raise OperationFailed(
-            f"no room for {url}: {size_of(needed_bytes)} are to come, {folder} has {size_of(free_bytes)}"
+            f"not enough space for {url}: {size_of(needed_bytes)} are needed, {folder} has "
+            f"{size_of(free_bytes)}"
         )
 
 
 def _fetch(url: str, source: _Source, answer: HTTPResponse, file: IO[bytes], progress: Progress) -> None:
-    """Fill the file, which may have the beginning, with as many answers as that takes."""
+    """Complete a possibly partial download, retrying after failures."""
     tries, most = 0, file.seek(0, os.SEEK_END)
     while True:
         try:
@@ -196,7 +198,7 @@ def _fetch(url: str, source: _Source, answer: HTTPResponse, file: IO[bytes], pro
 
 
 def _ask_again(url: str, source: _Source, had: int) -> HTTPResponse:
-    """Ask for what is missing, and for the byte before: else of a whole file there is nothing to ask for."""
+    """Request the rest of a file, plus one earlier byte so that the range is never empty."""
     answer = _ask(url, max(0, had - 1) if source.mark else 0)
     if _Source.of(answer) != source:
         answer.close()
@@ -205,7 +207,7 @@ def _ask_again(url: str, source: _Source, had: int) -> HTTPResponse:
 
 
 def _receive(answer: HTTPResponse, source: _Source, file: IO[bytes], progress: Progress) -> None:
-    """Write what comes where it belongs. Raises `OSError` or `HTTPException` when the connection fails."""
+    """Write a response's body at its offset. Raises `OSError` or `HTTPException` if the connection fails."""
     begin = answer.headers.get("Content-Range", "").removeprefix("bytes ").partition("-")[0]
     at = int(begin) if answer.status == 206 and begin.isdecimal() else 0
     if at > file.seek(0, os.SEEK_END):
@@ -219,7 +221,7 @@ def _receive(answer: HTTPResponse, source: _Source, file: IO[bytes], progress: P
             while left:
                 left = left[file.write(left) :]
         except OSError as error:
-            file.truncate(0)  # others need that room
+            file.truncate(0)  # free the space
             raise OperationFailed(f"cannot write {file.name}: {error.strerror}") from None
         at += len(data)
         progress("fetching", at, source.size_bytes or at)
@@ -237,7 +239,7 @@ class _Redirects(HTTPRedirectHandler):
 
 
 def _ask(url: str, begin: int = 0) -> HTTPResponse:
-    """The answer to a request for a file, from a byte on. Raises `LucError`."""
+    """Request a URL from byte `begin` on. Raises `LucError`."""
     headers = {"User-Agent": f"luc/{__version__}", "Accept-Encoding": "identity"}
     if begin:
         headers["Range"] = f"bytes={begin}-"

@@ -24,15 +24,15 @@ MAGIC = b"ustar"
 """Found at byte 257 of a tar archive, where a disk has boot code."""
 FILES_MAX = 1000
 DISKS_MAX = 256
-"""As many as a VM of VMware's can have."""
+"""The most disks that a VMware VM can have."""
 TEXT_BYTES_MAX = 16 * 1024 * 1024
-"""Of the description, and of the manifest."""
+"""Size limit of the OVF and of the manifest."""
 _CHECKSUM = re.compile(r"^[ \t]*(SHA1|SHA256|SHA512)[ \t]*\((.+)\)[ \t]*=[ \t]*([0-9a-fA-F]+)", re.MULTILINE)
 _BLOCK_BYTES = 4 * 1024 * 1024
 
 
 class Member(NamedTuple):
-    """A file in the archive: `size_bytes` from `offset` on, but for one that is `sparse`."""
+    """A file in the archive. Unless `sparse`, its data is the `size_bytes` at `offset`."""
 
     name: str
     offset: int
@@ -41,11 +41,10 @@ class Member(NamedTuple):
 
 
 def disk_members(path: Path, progress: Progress) -> list[Member]:
-    """The disks of the VM, the one it boots from first; whole, if the archive has a manifest.
+    """The VM's disks, boot disk first, verified against the manifest if there is one.
 
-    Of an archive that has one file and no description, this is the disk.
-
-    Raises `InputError` naming what is missing or differs.
+    In an archive with a single file and no OVF, that file is the disk. Raises `InputError` naming what is
+    missing or differs.
     """
     found = _members(path)
     if len(found) == 1 and not found[0].name.lower().endswith(".ovf"):
@@ -118,7 +117,7 @@ def verify_beside(ovf: Path, progress: Progress) -> None:
 
 
 def _checksums(manifest: bytes) -> list[tuple[str, str, str]]:
-    """Algorithm, file and checksum."""
+    """Parse a manifest into (algorithm, file, checksum)."""
     lines = _CHECKSUM.findall(manifest.decode("utf-8-sig", errors="replace"))
     return list(dict.fromkeys((algorithm, normpath(name), value.lower()) for algorithm, name, value in lines))
 

@@ -33,7 +33,7 @@ class Drive(NamedTuple):
 
     @property
     def address(self) -> str:
-        """As VMware writes it: scsi0:1."""
+        """The drive's address in VMware's notation, such as scsi0:1."""
         return f"{self.bus}{text(self.controller, 'Address') or 0}:{text(self.item, 'AddressOnParent')}"
 
 
@@ -60,7 +60,10 @@ class Description:
         return config_of(self.hardware, key)
 
     def boot_order(self) -> list[Element]:
-        """Items, by VMware's sections or oVirt's numbers. A section without an item stands there itself."""
+        """Items in boot order, by VMware's sections or oVirt's numbers.
+
+        A section replaces its missing item.
+        """
         by_id = {text(item, "InstanceID"): item for item in reversed(self.items)}
         if named := [each for each in sections(self.root, "BootOrderSection") if self.applies(each)]:
             return [by_id.get(attribute(each, "instanceId") or "#", each) for each in named]
@@ -68,7 +71,7 @@ class Description:
         return sorted(numbered, key=lambda item: _number(text(item, "BootOrder")))
 
     def boot_drives(self) -> list[Drive]:
-        """Those that it names to boot from, in that order."""
+        """The drives that the OVF names as bootable, in boot order."""
         by_item = {drive.item: drive for drive in self.drives}
         by_address = {drive.address: drive for drive in self.drives}
         addresses = attribute(self.config("bios.hddOrder"), "value").lower().replace(",", " ").split()
@@ -79,7 +82,7 @@ class Description:
         )
 
     def _items(self) -> list[Element]:
-        """Items for a configuration add to those with the same id. Of two like children the later counts."""
+        """The hardware items. A configuration's items merge into those with the same id; later values win."""
         items: list[Element] = []
         places: dict[tuple[str, str], int] = {}
         configured: set[tuple[str, str]] = set()
@@ -99,7 +102,7 @@ class Description:
         return items
 
     def _drives(self) -> list[Drive]:
-        """In the order of their places on the VM's controllers."""
+        """The drives, ordered by controller and port."""
         files = {attribute(file, "id"): file for file in self.root.iterfind(".//{*}References/{*}File")}
         disk_of_file = {attribute(disk, "fileRef"): disk for disk in self.disks.values()}
         numbers = {text(item, "InstanceID"): n for n, item in reversed(list(enumerate(self.items)))}
@@ -132,7 +135,7 @@ class Description:
 
 
 def drives(root: Element) -> list[Drive]:
-    """The one that the VM boots from comes first."""
+    """The VM's drives, boot drive first."""
     description = Description(root)
     first = next((drive for drive in description.boot_drives() if drive.href), None)
     return sorted(description.drives, key=lambda drive: drive is not first)
@@ -167,13 +170,13 @@ def attribute(element: Element | None, name: str) -> str:
 
 
 def child(element: Element | None, name: str) -> Element | None:
-    """OVF 0.9 writes InstanceId for InstanceID."""
+    """The first child with this name, ignoring case: OVF 0.9 writes InstanceId for InstanceID."""
     children = () if element is None else element
     return next((each for each in children if kind_of(each).lower() == name.lower()), None)
 
 
 def text(element: Element | None, name: str) -> str:
-    """Of a child."""
+    """The text of the child element `name`; "" if it is missing."""
     found = child(element, name)
     return "" if found is None else (found.text or "").strip()
 

@@ -1,6 +1,6 @@
-"""Disk files as people download them: packed by gzip, xz, bzip2, zstd, zip or tar.
+"""Compressed or archived disk files: gzip, xz, bzip2, zstd, zip and tar.
 
-They are unpacked into a nameless sparse file, so that a killed import leaves nothing behind.
+They are unpacked into an anonymous sparse file, so that a killed import leaves nothing behind.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ _DAMAGED = (
 )
 _BLOCK_BYTES = 1024 * 1024
 _ZSTD_BYTES = 2048
-"""Read at once: they may be 64 MiB of zeros."""
+"""Compressed bytes per read. Small, because they may expand to 64 MiB of zeros."""
 
 
 def packer_of(beginning: bytes) -> str:
-    """What packed a file that begins so; "" for nothing."""
+    """The compression format indicated by a file's first bytes; "" for none."""
     return next((packer for magic, packer in PACKERS.items() if beginning.startswith(magic)), "")
 
 
 class Unpacked:
-    """A file without a name, which is there as long as this object; other processes may read it at `path`."""
+    """An anonymous file that lives as long as this object. Other processes can read it at `path`."""
 
     def __init__(self, name: str, file: IO[bytes]) -> None:
         self.name = name
@@ -80,7 +80,7 @@ class _Part(io.RawIOBase):
 
 
 def unpack(path: Path, packer: str, progress: Progress, member: Member | None = None) -> Unpacked:
-    """What is packed in `path`, or in a member of it. Raises `InputError` when that is damaged."""
+    """Decompress `path`, or one archive member. Raises `InputError` if it is damaged."""
     name = f"{path}, its disk {member.name}" if member else str(path)
     offset, total = (member.offset, member.size_bytes) if member else (0, path.stat().st_size)
     try:

@@ -36,7 +36,7 @@ _REASONS = (
     ),
     (
         "non-NULL",
-        "it has only what differs from another file, its parent",
+        "differencing disks are not supported: it needs its parent file",
         "clone it to one whole file with the program that made it",
     ),
 )
@@ -47,9 +47,9 @@ class NeedsConverting(InputError):
 
 
 class Probed(NamedTuple):
-    """`node` reads as the disk; `windows` are the beginnings of those parts of it that have data.
+    """A probed disk. `node` is its QEMU block node, and `windows` are the offsets of its parts with data.
 
-    `snapshots` are names of earlier states in the file, which are not read.
+    `snapshots` names the file's internal snapshots, which are not imported.
     """
 
     format: str
@@ -60,7 +60,7 @@ class Probed(NamedTuple):
 
 
 def probe(path: Path, format: str, kept_in: Node, file_bytes: int, window_bytes: int) -> Probed:
-    """Judge the disk that `kept_in` reads: `file_bytes` bytes in the file `path`. `format` may be "".
+    """Validate the disk in the block node `kept_in`: `file_bytes` bytes of `path`. `format` may be "".
 
     Raises `InputError` naming the file.
     """
@@ -69,7 +69,7 @@ def probe(path: Path, format: str, kept_in: Node, file_bytes: int, window_bytes:
         _judge(path, found, kept_in)
         node: Node = {"driver": found["format"], "file": kept_in, **_OPTIONS.get(found["format"], {})}
         if found["format"] in CHECKED:
-            # 0: no error; 3: some room in the file is wasted.
+            # 0: no error; 3: leaked clusters.
             checked = msgspec.json.decode(run("check", "--output=json", named(node), fine=(0, 2, 3)))
             end = checked.get("image-end-offset", 0)
             # After a crash, lazy reference counts are not as its tables say. Reading needs none.
@@ -96,7 +96,7 @@ def check_unused(path: Path, kept_in: Node) -> None:
 
 
 def _unreadable(path: Path, said: str) -> InputError:
-    """Why qemu-img does not read a file, by its words."""
+    """Translate an error message of qemu-img into an `InputError`."""
     for words, why, hint in _REASONS:
         if words in said:
             return InputError(why, file=str(path), hint=hint.format(path))

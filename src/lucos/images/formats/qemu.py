@@ -30,7 +30,7 @@ _PERCENT = re.compile(rb"\((\d+)\.\d+/100%\)")
 
 
 class QemuFailed(OperationFailed):
-    """qemu-img said no; the message is its last words without the file's name."""
+    """qemu-img failed. Carries its last error line, without the file's name."""
 
 
 def check_format(format: str) -> None:
@@ -69,7 +69,7 @@ def convert(fd: int, target: Path, format: str, progress: Progress) -> None:
 
 @contextmanager
 def _started(arguments: Sequence[str], pass_fds: Sequence[int], fine: tuple[int, ...]) -> Iterator[IO[bytes]]:
-    # Neither a pipe, which somebody would have to empty, nor a file, for which there may be no room.
+    # Not a pipe, which would need draining, and not a file, as the drive may be full.
     with open(os.memfd_create("complaints"), "w+b") as complaints:
         try:
             process = subprocess.Popen(
@@ -92,10 +92,10 @@ def _started(arguments: Sequence[str], pass_fds: Sequence[int], fine: tuple[int,
                 raise
         if process.returncode not in fine:
             complaints.seek(0)
-            raise QemuFailed(_last_words(complaints.read().decode(errors="replace")))
+            raise QemuFailed(_last_error_line(complaints.read().decode(errors="replace")))
 
 
-def _last_words(complaints: str) -> str:
+def _last_error_line(complaints: str) -> str:
     """`qemu-img: Could not open 'json:{...}': Image is corrupt` -> `Image is corrupt`."""
     last = (complaints.strip() or "qemu-img failed without a word").splitlines()[-1]
     return re.sub(r"^(qemu-img: )?(.*'(json|file):.*?': )?", "", last)

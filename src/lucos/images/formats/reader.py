@@ -1,7 +1,7 @@
-"""Reads the disks in files, chunk by chunk, holes left out.
+"""Reads disk files chunk by chunk, skipping holes.
 
-A format that needs translation is read in windows: qemu-img writes one into a nameless sparse file, from
-which it is read. So little room is needed however large the disk, and a killed import leaves nothing behind.
+Other formats than raw are read in windows, which qemu-img converts into an anonymous sparse file. So an
+import needs little space however large the disk, and leaves nothing behind if it is killed.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ WINDOW_BYTES = 256 * 1024 * 1024
 """A multiple of every chunk size."""
 SECTOR_BYTES = 512
 PACKED_MAX = 2
-"""A packed archive may have packed disks. More than that no program makes."""
+"""Limit on nested compression: a compressed archive may contain compressed disks."""
 VMDK_PARTS_MAX = 1000
 """qemu-img opens all parts each time, and compares each with each. ESXi's have 2 GiB."""
 VMDK_TEXT_BYTES_MAX = 1024 * 1024
@@ -45,7 +45,7 @@ class DiskFile:
         self._probed = probed
         self.snapshots = probed.snapshots if probed else ()
         self.kept_in: tuple[Unpacked, ...] = ()
-        """These have to stay open while the disk is read."""
+        """Temporary files that must stay open while the disk is read."""
 
     def chunks(self, chunk_bytes: int, progress: Progress) -> Iterator[tuple[int, bytes]]:
         """(index, bytes) of all chunks with data in them, in order; the last one of the disk may be short.
@@ -69,7 +69,7 @@ class DiskFile:
         return data
 
     def _windows(self) -> Iterator[tuple[int, int, int]]:
-        """(where in the disk, bytes, a file that begins with them) of all parts that have data."""
+        """For each window with data: its disk offset, its size, and a file descriptor to read it."""
         if self._probed is None:
             with self.path.open("rb") as file:
                 yield 0, self.size_bytes, file.fileno()
@@ -94,7 +94,7 @@ class DiskFile:
 
 
 def _data_in(fd: int, size_bytes: int, chunk_bytes: int) -> Iterator[int]:
-    """Where the chunks begin that are not all hole."""
+    """The offsets of the chunks that are not entirely holes."""
     position = 0
     while position < size_bytes:
         try:
@@ -114,10 +114,10 @@ def _data_in(fd: int, size_bytes: int, chunk_bytes: int) -> Iterator[int]:
 def open_disks(
     path: Path, format: str = "", progress: Progress = lambda *_: None, *, packed: int = 0
 ) -> Sequence[DiskFile]:
-    """The disks in a file, the one to boot from first; only OVA files may have several.
+    """The disks in a file, boot disk first. Only an OVA may have several.
 
-    `format` is one of `FORMATS`, or found out when empty; `packed` is how often what is in the file was.
-    Raises `InputError` for what is no disk, not whole or encrypted, or lies partly in other files.
+    `format` is one of `FORMATS`, or empty to detect it. `packed` counts the layers of compression removed so
+    far. Raises `InputError` if the file is not a disk, is truncated or encrypted, or depends on other files.
     """
     if format:
         check_format(format)
@@ -147,7 +147,9 @@ def open_disks(
         return [disk for member in members for disk in _inside(path, whole, member, progress, packed)]
     if vhd.is_child(beginning):
         hint = "merge both with the program that made them"
-        raise InputError("it has only what differs from another VHD, its parent", file=str(path), hint=hint)
+        raise InputError(
+            "differencing VHDs are not supported: it needs its parent", file=str(path), hint=hint
+        )
     disk = _translated(path, "", whole, file_bytes)
     if disk.format != "raw":
         return [disk]
@@ -169,9 +171,9 @@ def open_disks(
 def _unpacked(
     path: Path, packer: str, format: str, progress: Progress, packed: int, member: Member | None = None
 ) -> Sequence[DiskFile]:
-    """The disks in a packed file or member. What it is unpacked to lasts as long as they do."""
+    """The disks in a compressed file or member. The unpacked file lives as long as the disks."""
     if packed == PACKED_MAX:
-        raise InputError("packed again and again", file=str(path), hint="unpack it first")
+        raise InputError("too many layers of compression", file=str(path), hint="unpack it first")
     unpacked = unpack(path, packer, progress, member)
     try:
         disks = open_disks(unpacked.path, format, progress, packed=packed + 1)

@@ -1,6 +1,6 @@
-"""VHDs, as Azure and Hyper-V have them.
+"""VHD files of Azure and Hyper-V.
 
-A fixed one is a raw disk, and a footer that is none of it; others begin with a copy of that.
+A fixed VHD is a raw disk followed by a footer. The other types also start with a copy of the footer.
 """
 
 from __future__ import annotations
@@ -9,18 +9,18 @@ import struct
 
 FOOTER_BYTES = 512
 _FOOTER = struct.Struct(">8s40xQ4xII")
-"""Its mark, the disk's size in bytes, its type, and the complement of the sum of all other bytes."""
+"""The footer's cookie, disk size in bytes, disk type and checksum (the complement of the byte sum)."""
 _SUM = slice(64, 68)
 _FIXED, _CHILD = 2, 4
 
 
 def is_child(beginning: bytes) -> bool:
-    """Whether a VHD that begins so has only what differs from another file."""
+    """Whether these first bytes are those of a differencing VHD."""
     return beginning.startswith(b"conectix") and _FOOTER.unpack_from(beginning)[2] == _CHILD
 
 
 def disk_bytes(footer: bytes) -> int | None:
-    """How large the disk is that ends with these bytes; None if they are no footer of a fixed VHD."""
+    """The disk size in a fixed VHD's footer; None if `footer` is not such a footer."""
     if len(footer) != FOOTER_BYTES:
         return None
     mark, size_bytes, kind, checksum = _FOOTER.unpack_from(footer)

@@ -19,9 +19,9 @@ from lucos.images.plain_file import write_all
 _SUFFIXES = {**{f".{name}": name for name in FORMATS}, ".img": "raw"}
 _BLOCK_BYTES = 8 * 1024 * 1024
 _BLKZEROOUT = 0x127F
-"""Has the kernel write zeros to a range of a block device, as fast as that can."""
+"""The ioctl that zeroes a range of a block device."""
 _SECTOR_BYTES = 4096
-"""Of any block device, or a multiple."""
+"""A multiple of the sector size of any block device."""
 
 
 class Readable(Protocol):
@@ -62,12 +62,11 @@ def export_disk(
     cached: bool = True,
     progress: Progress,
 ) -> None:
-    """Write `disk` as the new file `target`, whole or not at all; only with `force` in the place of another.
+    """Write `disk` atomically to the new file `target`.
 
-    With `force` it is also written to a block device. Unless `cached`, a raw file goes to the drive while
-    it is written, and leaves the page cache.
-    Needs room for the data once more while it writes another format than raw. Raises `InputError`,
-    `AlreadyExists`, or `OperationFailed` when the file cannot be written.
+    `force` is needed to replace a file or write to a block device. Unless `cached`, a raw file is written
+    back and evicted from the page cache as it grows. Other formats need temporary space for a second copy of
+    the data. Raises `InputError`, `AlreadyExists`, or `OperationFailed` if the file cannot be written.
     """
     format = format_for(target, format)
     if target.exists() and not force:
@@ -99,7 +98,7 @@ def export_disk(
 
 
 def export_to_pipe(disk: Readable, pipe: IO[bytes], format: str, *, progress: Progress) -> None:
-    """Write `disk` into a pipe; another format than raw needs room in TMPDIR. Raises `OperationFailed`."""
+    """Write `disk` into a pipe. Formats other than raw need space in TMPDIR. Raises `OperationFailed`."""
     try:
         if format in ("", "raw"):
             at = 0
@@ -150,7 +149,7 @@ def _fill_device(disk: Readable, device: Path, progress: Progress) -> None:
 
 
 def _zero(device: int, begin: int, end: int) -> None:
-    """The kernel zeroes whole sectors; their neighbours are written."""
+    """Zero a range of a device: whole sectors by ioctl, and the edges by writes."""
     first = min(begin + -begin % _SECTOR_BYTES, end)
     last = max(end - end % _SECTOR_BYTES, first)
     if first < last:
@@ -170,7 +169,7 @@ def _write_raw(disk: Readable, fd: int, progress: Progress, *, cached: bool = Tr
 
 
 def blocks_of(disk: Readable, progress: Progress) -> Iterator[tuple[int, memoryview]]:
-    """(offset, data) of all that is not zeros. The next one has the memory of the one before."""
+    """Yield (offset, data) for all data extents. Each block reuses the previous block's buffer."""
     buffer = memoryview(bytearray(_BLOCK_BYTES))
     for start, size_bytes in disk.extents():
         for offset in range(start, start + size_bytes, _BLOCK_BYTES):

@@ -1,7 +1,7 @@
-"""Versions of images as files, `/IMAGE/NUMBER`, through FUSE. Open ones are mirrors: they come as used.
+"""Exposes image versions as files, `/IMAGE/NUMBER`, through FUSE. Open files are mirrors, fetched on demand.
 
-COMMIT and CLONE are ioctls, see `ioctls`. What was written is in the mirror's local files before the writer
-hears of it, so it outlives this process.
+COMMIT and CLONE are ioctls, see `ioctls`. A write reaches the mirror's local files before it is acknowledged,
+so it survives a crash of this process.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ from lucos.images.plain_file import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE
 
 DISK = "disk"
 SERVED = 7
-"""From this on, libfuse's results mean that it was mounted, and ended by a signal."""
+"""libfuse results from this value up mean that the mount succeeded, and a signal ended it."""
 SEEK_BYTES = 1 << 30
-"""How much of a disk is looked at in one go for data or a hole."""
+"""Bytes examined per step of SEEK_DATA and SEEK_HOLE."""
 
 log = logging.getLogger(__name__)
 
@@ -86,7 +86,7 @@ def mount(
 
 
 def _free(folder: Path) -> None:
-    """Take away what is left of a mount whose process was killed."""
+    """Check the mount point, and unmount a stale mount left by a killed process."""
     try:
         if not stat.S_ISDIR(os.stat(folder).st_mode):
             raise InputError(f"{folder} is not a folder")
@@ -101,7 +101,7 @@ def _free(folder: Path) -> None:
 
 @contextmanager
 def _errnos() -> Iterator[None]:
-    """Tell errors the way file systems do."""
+    """Convert `LucError` to `OSError` with a matching errno."""
     try:
         yield
     except LucError as error:
@@ -116,11 +116,11 @@ class _Open(NamedTuple):
     disk: Mirror
     writing: bool
     version: Version | None
-    """What it began as, for a mirror opened here."""
+    """The version that the mirror started from, if this file system opened it."""
 
 
 class _Files:
-    """The operations, called by libfuse's threads. Those on open files cost no question to the store."""
+    """The FUSE operations, called by libfuse's threads. Those on open files need no store lookup."""
 
     use_ns = True
 

@@ -15,9 +15,9 @@ LOCKS = 64
 
 
 class SharedMirrors:
-    """Mirrors in folders below `folder`, named by the version they began as.
+    """Mirrors in folders below `folder`, named after their initial version.
 
-    Those that nobody opened to write go at `close`. The others stay, modified or not, until `discard`.
+    `close` deletes the mirrors that were never opened for writing. The others stay until `discard`.
     """
 
     def __init__(self, blobs: Blobs, folder: Path) -> None:
@@ -47,7 +47,7 @@ class SharedMirrors:
                 mirror.close()
 
     def discard(self, blob: str, number: int) -> None:
-        """Forget what was written: it is as published again. Raises `Refused` while somebody has it open."""
+        """Discard the local writes to a version. Raises `Refused` while it is open."""
         folder = self._at(blob, number)
         with self._lock(folder):
             if folder in self._open:
@@ -55,7 +55,7 @@ class SharedMirrors:
             self._delete(folder)
 
     def close(self) -> None:
-        """Nobody uses any of them any more."""
+        """Close all mirrors, and delete the read-only ones."""
         with ExitStack() as all_of_them:
             while self._open:
                 all_of_them.callback(self._open.popitem()[1][0].close)

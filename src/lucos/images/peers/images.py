@@ -28,8 +28,8 @@ class Holder(Protocol):
 
 
 @dataclass
-class Theirs:
-    """What another host that is interested said that it has."""
+class PeerChunks:
+    """The chunks that another host reported to have."""
 
     held: Held
     instance: bytes = b""
@@ -55,10 +55,10 @@ class Image:
         self.lock = Lock()
         self.here = Held(chunks)
         self.instance = os.urandom(8)
-        self.attic = Originals(folder, chunk_bytes)
+        self.preserved = Originals(folder, chunk_bytes)
         self.begun_s = monotonic()
         self.holders: dict[Holder, bytearray] = {}
-        self.elsewhere: dict[str, Theirs] = {}
+        self.elsewhere: dict[str, PeerChunks] = {}
         self.fetches: dict[int, Fetch] = {}
         self.delegated: dict[int, Future[None]] = {}
         """Chunks that others have asked this host to fetch from the store, until they are here."""
@@ -66,7 +66,7 @@ class Image:
         """When others were last asked what they have."""
 
     def join(self, holder: Holder) -> None:
-        """Called with the lock, as all that follow down to `read`."""
+        """Register a mirror. This and the following methods before `read` need the lock."""
         self.holders.setdefault(holder, bytearray(len(self.here.bits)))
 
     def add(self, holder: Holder, chunk: int) -> None:
@@ -90,8 +90,8 @@ class Image:
         held = self.holders.get(holder)
         return held is not None and bool(held[chunk >> 3] >> (chunk & 7) & 1)
 
-    def interested(self, host: str) -> Theirs:
-        return self.elsewhere.setdefault(host, Theirs(Held(self.chunks)))
+    def interested(self, host: str) -> PeerChunks:
+        return self.elsewhere.setdefault(host, PeerChunks(Held(self.chunks)))
 
     def holding(self, chunk: int) -> Iterable[str]:
         """Other hosts that have a chunk."""
@@ -100,12 +100,12 @@ class Image:
     def learn(self, host: str, news: News) -> None:
         theirs = self.interested(host)
         if theirs.instance != news.instance:
-            theirs = self.elsewhere[host] = Theirs(Held(self.chunks), news.instance)
+            theirs = self.elsewhere[host] = PeerChunks(Held(self.chunks), news.instance)
         theirs.held.learn(news.pages)
         theirs.stamp = news.stamp
 
     def read(self, chunk: int, hash_: bytes, into: memoryview) -> bool:
-        """A chunk from a mirror here that still has it as it was, or the attic. Called without the lock."""
+        """Read an unmodified chunk from a local mirror or from `preserved`. Call without the lock."""
         with self.lock:
             holders = self._holding(chunk)
         for holder in holders:
@@ -118,15 +118,15 @@ class Image:
                 return True
             with self.lock:
                 self.discard(holder, chunk)  # the guest has changed it
-        if self.attic.read(chunk, into) == len(into) and digest(into) == hash_:
+        if self.preserved.read(chunk, into) == len(into) and digest(into) == hash_:
             return True
         with self.lock:
             self._check(chunk)
         return False
 
     def _check(self, chunk: int) -> None:
-        """It may be that nobody has this chunk here any more."""
-        if chunk in self.here and chunk not in self.attic and not self._holding(chunk):
+        """Stop advertising a chunk if no local copy is left."""
+        if chunk in self.here and chunk not in self.preserved and not self._holding(chunk):
             self.here.discard(chunk)
 
     def _holding(self, chunk: int) -> list[Holder]:

@@ -9,10 +9,10 @@ from lucos.model.ready import ready
 
 @ready
 class Read(msgspec.Struct, frozen=True, array_like=True):
-    """Asks for a chunk of the image whose tree has this root. Whoever knows its hash may have it.
+    """Requests a chunk of the image with this tree root. Knowing the chunk's hash authorises the read.
 
-    The answer is the chunk, or `ELSEWHERE` with a host to ask as its key, "" for none. After a chunk the
-    sender says whether it is right, by a frame whose `offset` is 1 if so.
+    The answer is the chunk, or `ELSEWHERE` with another host to ask as its key ("" for none). The sender
+    acknowledges a chunk with a frame whose `offset` is 1 if the hash matches.
     """
 
     sender: str
@@ -21,7 +21,7 @@ class Read(msgspec.Struct, frozen=True, array_like=True):
     hash: bytes
     size_bytes: int
     owner: bool
-    """The one asked is to fetch it for all, and not to ask others to."""
+    """The receiver must fetch the chunk on behalf of all hosts, without delegating."""
 
 
 @ready
@@ -31,13 +31,13 @@ class Ask(msgspec.Struct, frozen=True, array_like=True):
     sender: str
     root: bytes
     instance: bytes = b""
-    """The receiver's, as far as the sender knows it, and what its stamp was then."""
+    """The receiver's last known instance id. `stamp` is its change counter at that time."""
     stamp: int = 0
 
 
 @ready
 class News(msgspec.Struct, frozen=True, array_like=True):
-    """Pages of chunks held that changed since. Stamps restart with a new `instance`."""
+    """The pages of a host's chunk bitmap that changed since the given stamp. Each `instance` counts anew."""
 
     instance: bytes
     stamp: int

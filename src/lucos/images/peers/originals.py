@@ -48,7 +48,7 @@ class Originals:
             self._slots[chunk] = slot
 
     def read(self, chunk: int, into: memoryview) -> int:
-        """How much came, 0 when it is not here."""
+        """Read a chunk. Returns its size, or 0 if it is not cached."""
         with self._lock:
             if self._file is None or chunk not in self._slots:
                 return 0

@@ -27,7 +27,7 @@ ASKING_THREADS = 16
 PRESERVING_S = 600.0
 """How long after an image's first use here chunks that guests change are kept for other hosts."""
 HOPS_MAX = 10
-"""How often a chunk's reader is sent on. Enough for a thousand hosts that want it at once."""
+"""Limit on redirects per read. Enough for a thousand hosts that want a chunk at once."""
 OWNERS = 2
 """How many hosts are asked to fetch a chunk for all before a reader goes to the store itself."""
 
@@ -35,11 +35,11 @@ log = logging.getLogger(__name__)
 
 
 class PeerSettings(msgspec.Struct, frozen=True):
-    """At most `uploads` chunks leave this host at once, and `per_peer` reads are under way with each other.
+    """At most `uploads` chunks are sent at once, and `per_peer` reads run against each peer.
 
-    A read that others have not served within `deadline_s` goes to the store. Who was late or wrong is left
-    alone for `shun_s`. While chunks are missing, `news_peers` hosts are asked every `news_s` what they have.
-    An image's first read waits that long for their answers. A new connection may take `connect_s`.
+    A read falls back to the store after `deadline_s`. A late or faulty peer is avoided for `shun_s`. While
+    chunks are missing, `news_peers` hosts are polled every `news_s` for their chunks. An image's first read
+    waits up to `news_s` for the answers. `connect_s` is the connection timeout.
     """
 
     uploads: int = 4
@@ -91,7 +91,7 @@ class Peers:
         self.name = name
         self.site = ""
         self.informed = False
-        """Whether it was told who the other hosts are."""
+        """Whether `know` has supplied the list of other hosts."""
         self.handlers: dict[int, Callable[[Connection, Frame], None]] = {
             Op.PEER_READ: self._serve_read,
             Op.PEER_NEWS: self._serve_news,
@@ -119,7 +119,7 @@ class Peers:
         return sorted((link.peer for link in self._links.values()), key=lambda peer: peer.distance_s)
 
     def know(self, peers: Iterable[Peer], site: str = "") -> None:
-        """These are the other hosts there are, from now on; some tens of the nearest are enough."""
+        """Replace the list of other hosts. A few dozen of the nearest are enough."""
         links = {}
         for peer in peers:
             link = self._links.get(peer.name)
@@ -141,7 +141,7 @@ class Peers:
         image = self._image(snapshot, holder)
         data = into[: min(snapshot.chunk_bytes, snapshot.size_bytes - index * snapshot.chunk_bytes)]
         with image.lock:
-            image.discard(holder, index)  # it says so itself; nobody must wait for it now
+            image.discard(holder, index)  # the mirror lacks the chunk, so no reader may wait for it
         while not image.read(index, ref.hash, data):
             with image.lock:
                 running = image.fetches.get(index)
@@ -165,20 +165,20 @@ class Peers:
         return len(data)
 
     def preserve(self, holder: Holder, chunk: int) -> None:
-        """Called before a guest changes a chunk that its mirror holds as it came."""
+        """Keep a copy of an unmodified chunk for other hosts, before a guest changes it."""
         for image in list(self._images.values()):
             if not image.held_by(holder, chunk):
                 continue
             if self._links and time.monotonic() < image.begun_s + PRESERVING_S:
                 try:
-                    image.attic.keep(chunk, holder.fd)
+                    image.preserved.keep(chunk, holder.fd)
                 except OSError as error:  # others read it from the store then
                     log.warning("chunk %d is not kept for other hosts: %s", chunk, error)
             with image.lock:
                 image.discard(holder, chunk)
 
     def offer(self, holder: Holder, snapshot: Snapshot, chunks: Iterable[int]) -> None:
-        """A mirror was opened that has these chunks of a version as they are there."""
+        """Advertise the unmodified chunks of a newly opened mirror."""
         image = self._image(snapshot, holder)
         for chunk in chunks:
             with image.lock:
@@ -192,7 +192,7 @@ class Peers:
                     image.leave(holder)
                     if not image.holders:
                         del self._images[image.root]
-                        image.attic.close()
+                        image.preserved.close()
 
     def close(self) -> None:
         """End connections and threads. Mirrors are closed before."""
@@ -200,7 +200,7 @@ class Peers:
         self._fetching.shutdown(cancel_futures=True)
         self.know([])
         for image in self._images.values():
-            image.attic.close()
+            image.preserved.close()
 
     def _image(self, snapshot: Snapshot, holder: Holder) -> Image:
         root, now = snapshot.version.root, time.monotonic()
@@ -259,7 +259,7 @@ class Peers:
     def _read_elsewhere(self, image: Image, index: int, hash_: bytes, into: memoryview, fetch: Fetch) -> bool:
         """Read a chunk from another host; False when it should come from the store."""
         until_s = time.monotonic() + self._settings.deadline_s
-        for host, owner in self._whom(image, index, hash_):
+        for host, owner in self._hosts_to_ask(image, index, hash_):
             for _ in range(HOPS_MAX):
                 link = self._links.get(host)
                 if link is None or time.monotonic() > until_s:
@@ -278,8 +278,8 @@ class Peers:
                 host, owner = elsewhere, False
         return False
 
-    def _whom(self, image: Image, index: int, hash_: bytes) -> Iterator[tuple[str, bool]]:
-        """Whom to ask, and whether as owner: the nearest who has the chunk, then who fetches it for all."""
+    def _hosts_to_ask(self, image: Image, index: int, hash_: bytes) -> Iterator[tuple[str, bool]]:
+        """Yield (host, as owner): the nearest host with the chunk, then the hosts that fetch it for all."""
         now, links = time.monotonic(), self._links
         with image.lock:
             holding = image.holding(index)
@@ -297,7 +297,7 @@ class Peers:
                 yield host, True
 
     def _ask(self, link: _Link, ask: Read, into: memoryview, until_s: float, fetch: Fetch) -> str | None:
-        """ "" when the chunk came, or whom to ask instead, or None."""
+        """Request a chunk. Returns "" on success, a host name for a redirect, or None on failure."""
         if not link.free.acquire(timeout=max(0.0, until_s - time.monotonic())):
             return None
         try:
@@ -338,7 +338,7 @@ class Peers:
         connection.send(Answer.ELSEWHERE, elsewhere or "")
 
     def _find(self, image: Image, ask: Read) -> str | None:
-        """ "" when the chunk is here by now, or who is being asked for it, or None."""
+        """Locate a chunk. Returns "" if it is local, the host it is being fetched from, or None."""
         with image.lock:
             if ask.index in image.here:
                 return ""

@@ -9,7 +9,7 @@ PAGE_BYTES = 64
 
 
 class Held:
-    """A set of chunk numbers below `chunks`. Callers keep threads apart."""
+    """A set of chunk numbers below `chunks`. Not thread-safe."""
 
     def __init__(self, chunks: int) -> None:
         self.bits = bytearray(-(-chunks // 8))

@@ -15,10 +15,10 @@ class _Waiting:
 
 
 class Uploads:
-    """At most `at_once` chunks leave this host at the same time; others wait for their turn.
+    """Limits concurrent chunk uploads to `at_once`, and queues the rest.
 
-    When a host has got a chunk, half of those who wait for the same one are sent there: a chunk spreads in
-    about as many steps as the number of hosts has binary digits.
+    Once a host has received a chunk, half of the hosts waiting for it are redirected there. So a chunk
+    reaches n hosts in about log2(n) steps.
     """
 
     def __init__(self, at_once: int) -> None:
@@ -45,7 +45,7 @@ class Uploads:
         return waiting.elsewhere
 
     def end(self, chunk: bytes, holder: str) -> None:
-        """The chunk was sent, and `holder` has it now; "" when it does not."""
+        """Finish an upload. `holder` is the host that received the chunk; "" if the upload failed."""
         with self._lock:
             if holder:
                 same = [waiting for waiting in self._waiting if waiting.chunk == chunk]

@@ -39,7 +39,7 @@ from lucos.images.blobs.maintenance.scrub import local_stores, scrub
 from lucos.images.formats.qemu import Progress
 
 NICE = 5
-"""People wait for these jobs. At 19, a backup on a crowded host got nowhere in nine minutes."""
+"""Users wait for these jobs. At nice 19, a backup on a busy host made no progress in nine minutes."""
 REPORT_S = 0.2
 _KINDS = {
     kind.op: kind

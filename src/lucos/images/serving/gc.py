@@ -1,4 +1,4 @@
-"""One collection, apart from the process that guests wait for.
+"""Runs one garbage collection, outside the process that serves guests.
 
 Its one argument is `ServiceSettings` as JSON.
 """
@@ -27,9 +27,9 @@ def main(text: str) -> None:
                 take_in(blobs)
             done = collect(blobs)
     except LucError as error:
-        log.error("the room of unused data was not freed: %s (%s)", error.message, error.hint)
+        log.error("garbage collection failed: %s (%s)", error.message, error.hint)
         sys.exit(1)
-    log.info("a collection gave back %d MiB", done.size_bytes >> 20)
+    log.info("garbage collection freed %d MiB", done.size_bytes >> 20)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Makes missing copies of images, apart from the process that guests wait for.
+"""Restores missing copies of images, outside the process that serves guests.
 
 Its one argument is `ServiceSettings` as JSON.
 """

@@ -16,7 +16,7 @@ from lucos.images.stores.s3 import S3Settings, S3Store
 from lucos.images.stores.wire import Certificates
 
 SHARED = "luc:"
-"""Stands for the stores of all hosts that keep images for their LUC."""
+"""Stands for the stores of all storage hosts of the cluster."""
 S3 = "s3:"
 FORMS = (
     "a folder, file:FOLDER, luc://HOST:PORT[?tls=FOLDER with ca.pem, host.pem and host.key]"
@@ -51,15 +51,15 @@ def open_bucket(url: str, credentials: Mapping[str, str], settings: S3Settings) 
 
 
 def folder_of(url: str) -> Path | None:
-    """None unless the store is a folder."""
+    """The folder in a store's URL; None for other kinds of store."""
     folder = url.removeprefix("file:").removeprefix("//")
     return Path(folder).absolute() if folder and not url.startswith((SHARED, S3)) else None
 
 
 def open_stores(urls: Sequence[str], mine: Sequence[str], offered: Path | None) -> list[ChunkStore]:
-    """The stores at `urls`, the home of all versions first.
+    """Open the stores at `urls`. The first is the home of all versions.
 
-    Of those that this host offers, named `mine`, the folder itself is used.
+    A store named in `mine` is this host's own, and is opened directly as the folder `offered`.
     """
     stores = [*map(open_store, urls)]
     if stores and isinstance(stores[0], S3Store):

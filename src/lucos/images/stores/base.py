@@ -1,7 +1,6 @@
 """The ChunkStore port: named objects that are written whole and never changed in place.
 
-Calls block and may come from any thread. Keys are ASCII, parts joined by `/`. Whoever writes an object
-decides what it means; a store only keeps bytes.
+Calls block and are thread-safe. Keys are ASCII, with parts joined by `/`. Objects are opaque to a store.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from lucos.common.errors import OperationFailed
 Data = bytes | bytearray | memoryview
 
 GENERATION = "generation"
-"""A random object in a host's store. Whoever finds that the store has lost chunks deletes it."""
+"""Key of a store's random generation id, which is deleted when the store is found to have lost chunks."""
 
 
 class NoObject(Exception):
@@ -24,15 +23,15 @@ class NoObject(Exception):
 
 
 class StoreFailed(OperationFailed):
-    """Not done: the store is unreachable, full, late or broken. It may have been done all the same."""
+    """The store is unreachable, full, slow or broken. The operation may still have taken effect."""
 
 
 class StoreAway(StoreFailed):
-    """It cannot be reached, or does not answer."""
+    """The store is unreachable, or does not answer."""
 
 
 class StoreFull(StoreFailed):
-    """It has no free space, apart from what is reserved for guests."""
+    """The store has no free space, apart from the reserve for guests."""
 
 
 FREE_SPACE = "free some space with `luc image gc`, or add a host; luc doctor --all shows all drives"
@@ -44,42 +43,43 @@ class Entry(NamedTuple):
 
 
 class ChunkStore(Protocol):
-    """What an adapter offers. Every method may raise `StoreFailed`, after retries of its own within bounds.
+    """An object store. Every method may raise `StoreFailed`, after bounded retries.
 
-    What a call wrote is durable when it returns, and whole or absent whatever happens meanwhile.
+    Each object is written atomically, and is durable when the call returns.
     """
 
     name: str
     """Its address, for people and for records: `file:/var/lib/luc/store`, `s3://bucket/prefix`, `luc://host:port`."""
 
     waits: bool
-    """Whether reads mostly wait for others, so that many at once are faster."""
+    """Whether reads are latency-bound, so that parallel reads are faster."""
 
     def put(self, objects: Iterable[tuple[str, Data]]) -> None:
         """Write objects, replacing those there. Many at once cost less than one by one."""
 
     def create(self, key: str, data: Data) -> bool:
-        """Write an object unless the key is taken: then False. Of all who try, one gets True."""
+        """Create an object atomically.
+
+        Returns False if the key exists; only one concurrent caller gets True.
+        """
 
     def get(self, key: str, offset: int = 0, size_bytes: int | None = None) -> bytes:
         """The object, or the part asked for; shorter where the object ends. Raises `NoObject`."""
 
     def read_into(self, key: str, buffer: memoryview) -> int:
-        """Read the object's beginning into `buffer`, without a copy; how much came. Raises `NoObject`."""
+        """Read an object's start into `buffer`, and return the byte count. Raises `NoObject`."""
 
     def vouches(self, key: str, data: Data) -> bool:
-        """Whether `data`, as just read, is known to be what belongs under `key`. False says nothing: then it
-        has to be compared with its hash.
-        """
+        """Whether the store's own checksum confirms `data` for `key`. If not, the caller must hash it."""
 
     def has(self, keys: Iterable[str]) -> set[str]:
-        """Those of `keys` that are there."""
+        """The subset of `keys` that exists."""
 
     def list(self, prefix: str = "") -> Iterator[Entry]:
         """All objects whose key starts with `prefix` (whole parts: `chunks/` or `blobs/ab12/`), by key."""
 
     def delete(self, keys: Iterable[str]) -> None:
-        """Remove objects; those not there are fine."""
+        """Delete objects, ignoring missing ones."""
 
     def rename(self, key: str, to: str) -> None:
         """Move an object, replacing what is at `to`. Raises `NoObject`."""

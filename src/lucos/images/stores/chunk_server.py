@@ -19,17 +19,17 @@ from lucos.images.stores.base import NoObject, StoreFailed, StoreFull
 from lucos.images.stores.files import FileStore
 from lucos.images.stores.packs import index_key
 from lucos.images.stores.remote import VERIFY
-from lucos.images.stores.requests import Nonsense, check_request
+from lucos.images.stores.requests import InvalidRequest, check_request
 from lucos.images.stores.wire import FULL, Answer, Certificates, Connection, Frame, Op
 from lucos.model.host_port import at_port
 
 IDLE_S = 300.0
-"""Clients that send nothing for so long are dropped; they come back when they need something."""
+"""Idle timeout of a client's connection. Clients reconnect on demand."""
 CONNECTIONS_MAX = 1024
 LISTED_BYTES = 256 * 1024
 
 Handler = Callable[[Connection, Frame], None]
-"""Reads a frame's payload and sends one answer. Raises `NoObject` or `LucError` for answers that say so."""
+"""Reads a frame's payload and sends one answer. `NoObject` and `LucError` become error answers."""
 
 Void = Callable[[bytes], bool]
 
@@ -37,10 +37,10 @@ log = logging.getLogger(__name__)
 
 
 class ChunkServer:
-    """Serves frames at `host:port` until it is closed. Port 0 takes a free one: see `port`.
+    """Serves frames at `host:port` until it is closed. Port 0 picks a free one: see `port`.
 
-    Without `certificates` whoever reaches the port may do all that the handlers do. With them, `void` tells
-    which of those that the authority signed (DER) do not count.
+    Without `certificates`, clients are not authenticated. With them, `void` says whether a CA-signed
+    certificate (DER) is revoked.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class ChunkServer:
         self._server.server_close()
 
     def review(self) -> None:
-        """Hang up on clients whose certificates became void."""
+        """Disconnect clients whose certificates were revoked."""
         self._server.hang_up_on_void()
 
     def _accept(self) -> None:
@@ -99,7 +99,7 @@ class _Server(ThreadingTCPServer):
         super().__init__(address, _Session)
 
     def verify_request(self, request: object, _client: object) -> bool:
-        """Called before a thread is there for it."""
+        """Enforce the connection limit, before a thread is started."""
         assert isinstance(request, socket.socket)
         with self._lock:
             if len(self._clients) >= CONNECTIONS_MAX:
@@ -117,7 +117,7 @@ class _Server(ThreadingTCPServer):
         log.exception("an answer to %s failed", client)
 
     def secure(self, request: socket.socket, context: ssl.SSLContext) -> ssl.SSLSocket:
-        """The client of `request` over TLS: a socket of its own, and the one to hang up on from now on."""
+        """Wrap a client's socket in TLS, and track the new socket in its place."""
         request.settimeout(IDLE_S)
         with self._lock:
             if self._hung_up:
@@ -127,7 +127,7 @@ class _Server(ThreadingTCPServer):
         try:
             client.do_handshake()
             if self._is_void(client):
-                raise ConnectionError("its host was removed from the LUC")
+                raise ConnectionError("its host was removed from the cluster")
         except BaseException:
             client.close()
             raise
@@ -149,7 +149,8 @@ class _Server(ThreadingTCPServer):
             self._hung_up = True
             for client in self._clients.values():
                 with suppress(OSError):
-                    socket.socket.shutdown(client, socket.SHUT_RDWR)  # that of TLS takes its state away, too
+                    # The TLS socket's own method would discard its state.
+                    socket.socket.shutdown(client, socket.SHUT_RDWR)
 
 
 class _Session(BaseRequestHandler):
@@ -164,7 +165,7 @@ class _Session(BaseRequestHandler):
             while frame := connection.receive():
                 check_request(frame)
                 self._answer(connection, frame)
-        except Nonsense as error:
+        except InvalidRequest as error:
             log.warning("%s sent an invalid request: %s", self.client_address[0], error)
         except OSError as error:
             log.debug("%s: %s", self.client_address, error)

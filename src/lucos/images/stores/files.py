@@ -1,16 +1,16 @@
-"""Objects as files of a folder, on a local disk or a shared file system.
+"""Objects as files in a folder, on a local drive or a shared file system.
 
-A file is written whole under another name, brought to the medium, then renamed or linked to its own: readers
-see all of it or nothing. What a writer that died left behind goes when the next one starts or deletes; after
-`ABANDONED_S` if it was on another host, whose locks may not be seen here.
+A file is written under a temporary name, synced, then renamed or linked, so writes are atomic. A dead
+writer's temporary files are removed when another writer starts or deletes. Those of another host, whose locks
+may be invisible here, are removed after `ABANDONED_S`.
 
-Where the folder has `packs`, new chunks go there. A chunk may then be both packed and a file: packs are asked
-first, and both are renamed or deleted. Neither replaces the other.
+If the folder has `packs`, new chunks go there. A chunk may then exist both in a pack and as a file. Packs are
+read first, renames and deletions apply to both, and neither replaces the other.
 
-Other users cannot read any of it: it is the disks of VMs.
+Other users have no access, because the data is VM disks.
 
-A file also has a checksum, made in a third of the time of the hash that chunks are named by. Where it is
-missing, as the file system has no extended attributes or a copy of the folder lost them, reads take longer.
+Each file has a checksum in an extended attribute, which takes a third of the time of the chunk's hash. Reads
+are slower if the file system, or a copy of the folder, lacks that attribute.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ from lucos.images.stores.packindex import sync_folders
 from lucos.images.stores.packs import PACKS, Packs, Reader, index_key
 
 THREADS = 8
-LOT = 8
-"""Files that a thread writes before it waits for the medium: each wait may end the journal's transaction."""
+SYNC_BATCH = 8
+"""Files that a thread writes before it syncs them, as each fsync may commit a journal transaction."""
 
 FOLDER_TRIES = 100
 ABANDONED_S = 3600.0
-"""Since another host's writer last began a file."""
+"""Idle time after which another host's temporary folder counts as abandoned."""
 
 # No part of a key begins with a dot: `..` leads out of the folder, and `.tmp` is the adapter's own.
 _KEY = re.compile(rf"(?!{PACKS}(/|$))\w[\w.+=@-]*(/\w[\w.+=@-]*)*", re.ASCII)
@@ -56,10 +56,10 @@ _UNSAVED_MARKS: dict[str, set[str]] = {}
 UNSAVED_MARKS_MAX = 1000
 
 _FOLDERS = ("blobs", "chunks", "names", "tags", "pins", "learnt", "intents", "trash", PACKS, _TEMPORARY)
-"""Those of images, which earlier releases left open to other users."""
+"""The store's folders, which earlier releases left readable by other users."""
 
 _CHECKSUM = "user.luc.gmac"
-"""The extended attribute that has it."""
+"""The extended attribute that holds a file's checksum."""
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -96,7 +96,7 @@ class FileStore:
                 close_to_others(f"{root}/{folder}")
 
     def put(self, objects: Iterable[tuple[str, Data]], *, vouch: bool = True) -> None:
-        """`vouch` unless it may be that data and key do not belong together."""
+        """Write objects. Pass `vouch=False` if the data is not known to match its key."""
         others: list[tuple[str, Data]] = []
 
         def chunks() -> Iterator[tuple[bytes, Data]]:
@@ -311,7 +311,7 @@ class FileStore:
             raise StoreFailed(f"store {self.name}: {error.strerror}") from error
 
     def _admitted(self, objects: Iterable[tuple[str, Data]], stack: ExitStack) -> Iterator[tuple[str, Data]]:
-        """The objects. From the first chunk until `stack` ends, the store cannot be sealed."""
+        """Yield the objects. From the first chunk until `stack` closes, a lock prevents `seal`."""
         locked = False
         for key, data in objects:
             if not locked and index_key(key) and not (locked := self._lock_root(fcntl.LOCK_SH, stack)):
@@ -337,9 +337,9 @@ class FileStore:
             raise StoreFull(text, hint=FREE_SPACE)
 
     def _read(self, key: str, read: Reader[Result], most_bytes: int = 0) -> Result:
-        """What `read` makes of an object. With `most_bytes`, a file counts as so large, which saves asking.
+        """Call `read` on an object's file range. `most_bytes` stands in for the file's size, saving an fstat.
 
-        A context manager would cost 3 us, a chunk takes 40.
+        No context manager here: it would add 3 us to a chunk's 40.
         """
         try:
             if (packed := index_key(key)) and (result := self._packs.read(packed, read)) is not None:
@@ -355,7 +355,7 @@ class FileStore:
     def _put_files(self, objects: Iterable[tuple[str, Data]], *, vouch: bool) -> None:
         writes = []
         try:
-            for lot in _lots(objects):  # whatever fails, the files of those before are removed
+            for lot in _batches(objects):  # whatever fails, the files of those before are removed
                 writes.append(self._threads.submit(self._write, lot, vouch=vouch))  # noqa: PERF401
             written = [file for write in writes for file in write.result()]
             changed: set[str] = set()
@@ -366,15 +366,12 @@ class FileStore:
                 if not write.cancel() and write.exception() is None:
                     _remove(temporary for temporary, _ in write.result())
             raise
-        list(self._threads.map(sync_folders, _lots(changed)))
+        list(self._threads.map(sync_folders, _batches(changed)))
 
     def _write(
         self, objects: Sequence[tuple[str, Data]], *, vouch: bool, bulk: bool = True
     ) -> Sequence[tuple[str, str]]:
-        """Write files of no name yet and bring them to the medium; where each is, and where it belongs.
-
-        They get checksums to `vouch` for them.
-        """
+        """Write and sync temporary files. Returns (temporary, target) paths. `vouch` adds checksums."""
         files: list[tuple[str, str]] = []
         fds: list[int] = []
         try:
@@ -403,7 +400,7 @@ class FileStore:
         return files
 
     def _place(self, move: Callable[[str, str], None], source: str, target: str) -> set[str]:
-        """`os.replace` or `os.link`, with the folders that it needs; those whose entries changed."""
+        """Run `os.replace` or `os.link`, creating missing folders. Returns the folders to sync."""
         folder = os.path.dirname(target)
         changed = {folder}
         for _ in range(FOLDER_TRIES):
@@ -423,7 +420,7 @@ class FileStore:
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), folder)
 
     def _remove_empty(self, paths: Iterable[str]) -> None:
-        """Remove the folders that these were the last in, those directly in the root aside."""
+        """Remove the empty parent folders of these paths, except top-level folders."""
         for folder in {os.path.dirname(path) for path in paths}:
             with suppress(OSError):
                 while os.path.dirname(folder) not in (self.root, os.path.dirname(self.root)):
@@ -448,7 +445,7 @@ class FileStore:
                     yield Entry(prefix + name, os.stat(f"{folder}/{name}").st_size)
 
     def _begin_file(self) -> tuple[str, int]:
-        """A new file of no name yet: its path, and a descriptor to write to."""
+        """Create a temporary file. Returns its path and a writable descriptor."""
         while True:
             folder = self._own_folder()
             path = f"{folder}/{next(self._numbers)}"
@@ -461,7 +458,7 @@ class FileStore:
                         self._own = None
 
     def _own_folder(self) -> str:
-        """Where this writer's unfinished files are; a lock that ends with the process says that it lives."""
+        """This writer's temporary folder. A lock on it shows that the process is alive."""
         own = self._own
         if own is None:
             with self._lock:
@@ -520,7 +517,7 @@ def _remove(paths: Iterable[str]) -> None:
             os.unlink(path)
 
 
-def _lots(items: Iterable[Item]) -> Iterator[list[Item]]:
+def _batches(items: Iterable[Item]) -> Iterator[list[Item]]:
     source = iter(items)
-    while lot := list(islice(source, LOT)):
+    while lot := list(islice(source, SYNC_BATCH)):
         yield lot

@@ -1,7 +1,7 @@
-"""The format of a pack: chunks one after the other, each behind a header that says which it is.
+"""The pack format: a sequence of records, each a header and a chunk.
 
-A record begins at a block of the file system and fills its last one. So no write touches a block of an
-earlier record, and a hole in place of one record gives all its room back.
+Records are aligned and padded to file system blocks. So no write touches a block of an earlier record, and
+punching a hole frees all of a record's space.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _SEAL_BYTES = 16
 HEADER_BYTES = _FIELDS.size + _SEAL_BYTES
 _PADDING = memoryview(bytes(BLOCK_BYTES))
 _GMAC = AESGCM(bytes(16))
-"""Made for speed in hardware; against chance and not against malice, so its key is no secret."""
+"""GMAC as a hardware-accelerated checksum. It detects only accidental damage, so its key is public."""
 
 log = logging.getLogger("lucos.images")
 
@@ -57,7 +57,7 @@ def whole_blocks(size_bytes: int) -> int:
 
 
 def checksum(name: bytes, data: Data) -> bytes:
-    """Of data and name, so that chunks which were mixed up are noticed. A name has 8 to 128 bytes."""
+    """A checksum over data and name, which also detects swapped chunks. A name has 8 to 128 bytes."""
     return _GMAC.encrypt(name, b"", data)
 
 
@@ -74,7 +74,7 @@ def write_record(fd: int, pack: int, offset: int, name: bytes, data: Data, *, vo
 
 
 def read_header(fd: int, pack: int, offset: int) -> Header | None:
-    """That of the record which begins there, if one does."""
+    """The header of the record at `offset`; None if no valid record starts there."""
     data = os.pread(fd, HEADER_BYTES, offset)
     fields = data[: _FIELDS.size]
     if not data.startswith(_MAGIC) or data[_FIELDS.size :] != _seal(pack, offset, fields):
@@ -113,7 +113,7 @@ def whole_records(fd: int, pack: int, offset: int) -> Iterator[tuple[bytes, Plac
 
 
 def read_range(fd: int, offset: int, size_bytes: int) -> bytes:
-    """Shorter only where the file ends."""
+    """Read a range of a file; shorter only at the end of the file."""
     data = os.pread(fd, size_bytes, offset)
     while len(data) < size_bytes and (more := os.pread(fd, size_bytes - len(data), offset + len(data))):
         data += more
@@ -121,7 +121,7 @@ def read_range(fd: int, offset: int, size_bytes: int) -> bytes:
 
 
 def fill(fd: int, offset: int, buffer: memoryview) -> int:
-    """As `read_range`, into `buffer`; how much came."""
+    """Like `read_range`, into `buffer`. Returns the byte count."""
     came = os.preadv(fd, [buffer], offset)
     while 0 < came < len(buffer) and (more := os.preadv(fd, [buffer[came:]], offset + came)):
         came += more
@@ -129,5 +129,5 @@ def fill(fd: int, offset: int, buffer: memoryview) -> int:
 
 
 def _seal(pack: int, offset: int, fields: bytes) -> bytes:
-    """With the place, so that nothing in a guest's data passes for a header, not even a copy of a pack."""
+    """A header's checksum. It covers the position, so guest data, even a copied pack, never passes as one."""
     return blake2b(struct.pack(">QQ", pack, offset) + fields, digest_size=_SEAL_BYTES).digest()

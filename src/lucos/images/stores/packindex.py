@@ -1,7 +1,7 @@
-"""The index of a folder of packs, in SQLite: which chunk is where. It can be made again from the packs.
+"""The SQLite index of a folder of packs, which locates each chunk. It can be rebuilt from the packs.
 
-Whoever changes packs or index holds a shared lock on the folder, and who makes a new index an exclusive one.
-So nobody acts on an index that was replaced. Readers take no lock, and do not wait for writers.
+Writers hold a shared lock on the folder, and a rebuild holds an exclusive one, so no writer uses a replaced
+index. Readers take no lock, and do not wait for writers.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from lucos.common.atomic_files import sync_folder
 from lucos.images.stores.packfile import Place
 
 KEPT = 8
-"""Idle connections."""
+"""Limit on pooled idle connections."""
 CACHE_KIB = 256
-"""Of each. The page cache has the rest."""
+"""SQLite's cache size per connection. The kernel's page cache does the rest."""
 WRITER_S = 30.0
 """How long to wait for another process to end its transaction."""
 REBUILD_S = 10.0
-"""How long to wait for another one who makes the index again, which may take hours."""
+"""How long to wait for another process's rebuild of the index, which may take hours."""
 RESERVE_BYTES = 8 << 20
-"""Set aside, with half the size of the index, for the transactions of a collection on a full drive."""
+"""Space reserved, plus half the index's size, so that garbage collection works on a full drive."""
 STEP_BYTES = 1 << 20
 
 _BEGUN, _COMPLETE = 1, 2
@@ -54,7 +54,7 @@ END;
 PRAGMA user_version = {_BEGUN};
 COMMIT;
 """
-"""`known_bytes`: how far a pack is indexed. `dead` are records whose room was not given back yet."""
+"""`known_bytes` is a pack's indexed length. `dead` lists records whose space is not freed yet."""
 
 _DAMAGE = (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 _UNREADABLE = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, sqlite3.SQLITE_IOERR_CORRUPTFS)
@@ -102,7 +102,7 @@ class Tables:
         return self._rows(query, after, before, most)
 
     def packs(self, below_bytes: int = 2**62) -> dict[int, int]:
-        """How far each is indexed, the largest first."""
+        """The indexed length of each pack, the largest first."""
         query = "SELECT pack, known_bytes FROM packs WHERE known_bytes < ? ORDER BY known_bytes DESC"
         return dict(self._rows(query, below_bytes))
 
@@ -121,7 +121,7 @@ class Tables:
         return [(key, Place(*place)) for *place, key in rows]
 
     def enter(self, pack: int, known_bytes: int, records: Sequence[tuple[bytes, Place]]) -> bool:
-        """Add records of a pack that are on the medium; whether they have replaced any."""
+        """Index durable records of a pack. Returns whether they replaced any others."""
 
         def enter() -> bool:
             self.db.execute(
@@ -143,7 +143,7 @@ class Tables:
         self._change(lambda: self.db.executemany(_DELETE, ((key,) for key in keys)))
 
     def rename(self, key: bytes, to: bytes) -> bool:
-        """Whether it was there."""
+        """Rename a chunk. Returns whether it existed."""
 
         def rename() -> bool:
             if found := self.find(key) is not None:
@@ -188,7 +188,7 @@ _DELETE = "DELETE FROM chunks WHERE key = ?"
 
 
 class Index:
-    """That of `folder`, for any number of threads. All that fails raises `OSError`."""
+    """The pack index in `folder`. Thread-safe. Failures raise `OSError`."""
 
     def __init__(self, folder: str) -> None:
         self._folder = folder
@@ -196,7 +196,7 @@ class Index:
         self._idle: deque[Tables] = deque()
 
     def read(self, work: Callable[[Tables], Result]) -> Result:
-        """Also on a drive that is full or takes no writes."""
+        """Run a read-only query. Works on a full or read-only drive too."""
         try:
             return self._use(work)
         except Unusable:
@@ -211,7 +211,7 @@ class Index:
             raise
 
     def guess(self, key: bytes) -> Place | None:
-        """Where a chunk is or was, in half the time: the index may have been replaced. None says nothing."""
+        """Look a chunk up in half the time, in a possibly replaced index. None does not prove its absence."""
         try:
             tables = self._idle.pop()
         except IndexError:
@@ -229,17 +229,17 @@ class Index:
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Meanwhile nobody replaces the index."""
+        """Prevent a rebuild of the index within this context."""
         with _locked(self._folder, fcntl.LOCK_SH, REBUILD_S):
             yield
 
     def rebuild(self, fault: Unusable, fill: Callable[[Tables], None]) -> None:
-        """Make the index, or go on with it, unless another one has done so since the `fault`."""
+        """Start or resume a rebuild, unless another process has rebuilt the index since `fault`."""
         with ExitStack() as stack:
             try:
                 stack.enter_context(_locked(self._folder, fcntl.LOCK_EX, REBUILD_S))
             except OSError as error:
-                if error.errno == errno.EBUSY:  # those who use the new one may never all pause
+                if error.errno == errno.EBUSY:  # users of a rebuilt index may never all release it
                     return
                 raise
             self.close()
@@ -274,7 +274,7 @@ class Index:
                 self.read(copy)
 
     def keep_reserve(self) -> None:
-        """Raises ENOSPC when the drive has no room for it, and so none for chunks."""
+        """Allocate the reserve. Raises ENOSPC if it does not fit, in which case no chunks may be added."""
         wanted = RESERVE_BYTES + _size(self._path) // 2 // STEP_BYTES * STEP_BYTES
         if _size(path := f"{self._folder}/reserve") < wanted:
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -348,7 +348,7 @@ class Index:
 
 
 def sync_folders(folders: Iterable[str]) -> None:
-    """Bring the entries of folders to the medium."""
+    """Sync these folders, ignoring deleted ones."""
     for folder in folders:
         with suppress(FileNotFoundError):  # it was emptied and removed meanwhile
             sync_folder(Path(folder))
@@ -356,7 +356,7 @@ def sync_folders(folders: Iterable[str]) -> None:
 
 @contextmanager
 def _locked(path: str, kind: int, wait_s: float, flags: int = 0) -> Iterator[None]:
-    """Raises EBUSY after `wait_s`: the holder may be a command that somebody has suspended."""
+    """Hold a file lock. Raises EBUSY after `wait_s`, as the holder may be a suspended command."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | flags, 0o600)
     try:
         began_s = time.monotonic()
@@ -384,7 +384,7 @@ def _failure(error: sqlite3.Error | UnicodeDecodeError, inode: int) -> OSError:
 
 
 def _lacks_room(error: sqlite3.Error) -> bool:
-    """SQLite takes a quota that is used up for an error of the drive."""
+    """Whether an error may mean a full drive. SQLite reports an exhausted quota as an I/O error."""
     return error.sqlite_errorcode in (
         sqlite3.SQLITE_FULL,
         sqlite3.SQLITE_IOERR_SHMSIZE,
@@ -393,7 +393,7 @@ def _lacks_room(error: sqlite3.Error) -> bool:
 
 
 def _take_from_reserve(folder: str) -> bool:
-    """A little at a time, as guests take whatever becomes free."""
+    """Release one step of the reserve. Small steps, because guests consume any free space."""
     left = _size(path := f"{folder}/reserve")
     if left:
         os.truncate(path, max(left - STEP_BYTES, 0))
@@ -401,7 +401,7 @@ def _take_from_reserve(folder: str) -> bool:
 
 
 def _create(path: str) -> None:
-    """SQLite gives the files beside a database its mode."""
+    """Create an empty private database file. SQLite's auxiliary files inherit its mode."""
     os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600))
 
 

@@ -1,8 +1,8 @@
-"""The chunks of a folder in few large files, `packs/NUMBER.pack`, with an index.
+"""Stores a folder's chunks in a few large files, `packs/NUMBER.pack`, with an index.
 
-A writer locks a pack, appends, waits for the medium, and only then tells the index. A deletion leaves the
-index first, and then becomes a hole. So the index never names what a crash can take away. What a pack has
-beyond the part that the index knows is checked and taken in: that mends both a crash and a lost index.
+A writer locks a pack, appends, syncs, and only then updates the index. A deletion updates the index first,
+then punches a hole. So the index never lists data that a crash can lose. Data beyond a pack's indexed length
+is verified and indexed, which recovers from both a crash and a lost index.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ from lucos.images.stores.packindex import Index, Tables, Unusable, sync_folders
 
 PACKS = "packs"
 PACK_BYTES = 1 << 30
-"""Nothing more is begun in a pack of this size."""
+"""A pack of this size accepts no further writes."""
 ROWS = 500
-"""Of one query. None lasts long: the log of the index grows while one does."""
+"""Rows per query. Queries must be short, as the write-ahead log grows while one runs."""
 
 _LOCAL = ("ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "tmpfs", "overlay")
-"""File systems of one machine, as SQLite needs them, that can punch holes."""
+"""File systems that are local, as SQLite requires, and can punch holes."""
 _MOUNTS = Path("/proc/self/mounts")
 _EXPORTS = Path("/var/lib/nfs/etab")
 
@@ -52,21 +52,21 @@ _PACK = re.compile(r"([0-7][0-9a-f]{15})\.pack")
 
 Result = TypeVar("Result")
 Reader = Callable[[int, int, int], Result]
-"""Gets a file, where an object begins in it, and its size."""
+"""A callback that takes a file descriptor, an object's offset and its size."""
 
 
-@lru_cache(maxsize=256)  # who reads a chunk asks twice
+@lru_cache(maxsize=256)  # each chunk read calls this twice
 def index_key(key: str) -> bytes | None:
-    """What the index calls an object; None unless it is a chunk."""
+    """An object's key in the index; None unless it is a chunk."""
     if match := _KEY.fullmatch(key):
         return (b"\1" if match[1] else b"\0") + bytes.fromhex(match[3]) + (match[4] or "").encode()
     return None
 
 
 def begin_packs(root: Path) -> None:
-    """Have all who use this store keep new chunks in packs, unless other machines may see its folder.
+    """Enable packs for a store's new chunks, unless other hosts may access its folder.
 
-    Earlier releases cannot read these, so none of their processes may use the folder any more.
+    Earlier releases cannot read packs, so none of their processes may still use the folder.
     """
     if root.is_dir() and is_local(root) and not _is_exported(root):
         (root / PACKS).mkdir(0o700, exist_ok=True)
@@ -88,9 +88,9 @@ def link_packs(source: Path, root: Path) -> None:
 
 
 class Packs:
-    """Those of the store at `root`, if it has any, now or later. Keys are those of `index_key`.
+    """The packs of the store at `root`, which may be enabled later. Keys come from `index_key`.
 
-    Any number of threads and processes of one machine may use them. All that fails raises `OSError`.
+    Safe across the threads and processes of one host. Failures raise `OSError`.
     """
 
     def __init__(self, root: str) -> None:
@@ -107,7 +107,7 @@ class Packs:
         self._index.close()
 
     def read(self, key: bytes, read: Reader[Result]) -> Result | None:
-        """What `read` makes of a chunk; None when it is not here."""
+        """Call `read` on a chunk's range of its pack. Returns None if the chunk is not in a pack."""
         if not (self._opened or self.exist()):
             return None
         place = self._index.guess(key) or self._find(key)
@@ -132,14 +132,14 @@ class Packs:
         return None
 
     def vouches(self, key: bytes, data: Data) -> bool:
-        """Knows only the chunk that this thread read last."""
+        """Whether `data` matches its record's checksum. Works only for this thread's last read."""
         header: Header | None = getattr(self._last, "header", None)
         if header is None or header.name != key[1:]:
             return False
         return header.vouched and header.checksum == checksum(header.name, data)
 
     def has(self, keys: Sequence[bytes]) -> set[bytes]:
-        """Asks the packs, too: nobody may rely on a chunk whose file was lost."""
+        """The `keys` that exist. Checks the pack files too, in case one was lost."""
         there = set()
         for pack, records in groupby(self._find_all(keys), lambda record: record[1].pack):
             with suppress(FileNotFoundError), self._open(pack, os.O_RDONLY) as fd:
@@ -176,25 +176,25 @@ class Packs:
             raise
         if replaced:
             with suppress(OSError):  # the next deletion does it
-                self._index.change(self._give_back)
+                self._index.change(self._free_dead)
 
     def delete(self, keys: Sequence[bytes]) -> None:
         def delete(tables: Tables) -> None:
             for at in range(0, len(keys), ROWS):
                 tables.delete(keys[at : at + ROWS])
-            self._give_back(tables)
+            self._free_dead(tables)
 
         self._ask(self._index.change, delete)
 
     def rename(self, key: bytes, to: bytes) -> bool:
-        """Into the trash or out of it; whether it was there. A new index has nothing in the trash."""
+        """Move a chunk into or out of the trash; False if absent. A rebuilt index has an empty trash."""
         return bool(self._ask(self._index.change, lambda tables: tables.rename(key, to)))
 
     def _find(self, key: bytes) -> Place | None:
         return self._ask(self._index.read, lambda tables: tables.find(key))
 
     def _find_all(self, keys: Sequence[bytes]) -> Sequence[tuple[bytes, Place]]:
-        """In the order of their places."""
+        """Locate chunks, sorted by pack and offset."""
 
         def find(tables: Tables) -> Sequence[tuple[bytes, Place]]:
             return [
@@ -206,7 +206,7 @@ class Packs:
     def _ask(
         self, use: Callable[[Callable[[Tables], Result]], Result], work: Callable[[Tables], Result]
     ) -> Result | None:
-        """What `work` makes of the index, which is made first if need be. None where there are no packs."""
+        """Run `work` on the index, rebuilding it if necessary. Returns None if there are no packs."""
         if not self._opened and not self._begin():
             return None
         try:
@@ -220,7 +220,7 @@ class Packs:
                 self._opened = False
             elif error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EROFS) or _packs_in(self._folder):
                 raise
-            return None  # a drive without room for a first index may have chunks that are files
+            return None  # a drive too full for a first index may still have chunk files
 
     def _begin(self) -> bool:
         if not self.exist():
@@ -238,7 +238,7 @@ class Packs:
     def _append(
         self, pack: int, fd: int, start: int, chunks: Iterable[tuple[bytes, Data]], *, vouch: bool
     ) -> tuple[Sequence[tuple[bytes, Place]], int]:
-        """Bring chunks to the medium; where they are, and where the pack ends now."""
+        """Append chunks and sync. Returns their locations and the pack's new length."""
         records, end = [], start
         try:
             for key, data in chunks:
@@ -260,7 +260,7 @@ class Packs:
 
     @contextmanager
     def _pack_with_room(self) -> Iterator[tuple[int, int, int]]:
-        """One that nobody else writes to: its number, its file, and where it ends."""
+        """Lock a pack that is not full. Yields its number, file descriptor and length."""
         begun = self._index.change(lambda tables: tables.packs(PACK_BYTES))
         for pack in chain(begun, iter(partial(secrets.randbits, 63), None)):
             with ExitStack() as stack:
@@ -288,11 +288,11 @@ class Packs:
                         self._take_in(pack, fd, tables)
 
     def _take_in(self, pack: int, fd: int, tables: Tables, *, again: bool = False) -> int:
-        """Index what a locked pack has beyond its known part, or all of it `again`; where it ends."""
+        """Index the unindexed tail of a locked pack, or all of it with `again`. Returns its length."""
         start, end = 0 if again else tables.known_bytes(pack), whole_blocks(os.fstat(fd).st_size)
         if end <= start:
             return start
-        # Only the medium counts: after a write that failed, memory has what the medium has not.
+        # Read from the drive: after a failed write, the page cache has data that the drive lacks.
         os.fdatasync(fd)
         plain_file.drop_cached(fd)
         sync_folders([self._folder])
@@ -302,7 +302,7 @@ class Packs:
         tables.enter(pack, end, ())
         return end
 
-    def _give_back(self, tables: Tables) -> None:
+    def _free_dead(self, tables: Tables) -> None:
         """Punch holes in place of dead records, and remove packs that have no others."""
         pack: int | None = -1
         while pack is not None and (pack := tables.next_with_dead(pack)) is not None:
@@ -324,9 +324,9 @@ class Packs:
             if not tables.is_empty(pack):
                 return
             if os.fstat(fd).st_nlink == 1:
-                if tables.dead(pack, 1):  # who deleted that comes here, too
+                if tables.dead(pack, 1):  # the process that deleted that record gets here too
                     return
-                # No file goes on the word of the index alone. This one is all holes, and quickly read.
+                # Never delete a pack on the index alone. This one should be all holes, so it reads quickly.
                 if any(whole_records(fd, pack, 0)):
                     self._take_in(pack, fd, tables, again=True)
                     return
@@ -335,10 +335,10 @@ class Packs:
 
     @contextmanager
     def _locked(self, pack: int, flags: int = 0) -> Iterator[int]:
-        """Raises `BlockingIOError` while another one has it."""
+        """Open and lock a pack. Raises `BlockingIOError` if it is locked already."""
         with self._open(pack, os.O_RDWR | flags) as fd:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            os.stat(self._path(pack))  # who had it before may have removed it
+            os.stat(self._path(pack))  # the previous lock holder may have removed it
             yield fd
 
     @contextmanager
@@ -354,7 +354,7 @@ class Packs:
 
 
 def _punch(fd: int, dead: Iterable[tuple[bytes, Place]]) -> None:
-    """Only where the pack agrees with the index about what is there."""
+    """Punch holes for dead records, but only where the record's header matches the index."""
     runs: list[list[int]] = []
     for key, place in dead:
         with suppress(OSError):  # a bad sector

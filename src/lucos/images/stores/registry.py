@@ -1,4 +1,4 @@
-"""Small objects as records of the LUC's registry, on which its hosts agree without any one of them."""
+"""Stores small objects in the registry (etcd), so that they depend on no single host."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ if TYPE_CHECKING:
 
 CONNECTIONS = 4
 ANSWER_S = 5.0
-"""For one answer."""
+"""Timeout of one request."""
 GIVE_UP_S = 10.0
-"""Writes that may have been done are tried again for so long: soon another member of the registry leads."""
+"""How long writes with an unknown outcome are retried, to ride out a leader election."""
 PAUSE_S = 0.2
 
 _SPACE = "images/"
 _END = "/"
-"""Ends each key, as the registry is asked for all that begin with one."""
+"""Terminates each key, because the registry matches keys by prefix."""
 
 
 class RegistryStore(RecordLister):
-    """A `ChunkStore` for objects of some kB, reached by connections that `connect` makes.
+    """A `ChunkStore` for objects of a few kB, over connections from `connect`.
 
-    What is written while another host writes the same object counts as written before, and is replaced.
+    A write that loses a race against another host counts as having been overwritten.
     """
 
     waits = True
@@ -50,7 +50,7 @@ class RegistryStore(RecordLister):
     def create(self, key: str, data: Data) -> bool:
         value = bytes(data)
         reply, doubt = self._try(RegistryPut(0, _named(key), value, 0))
-        # Who creates says something that nobody else does.
+        # Each creator's value is unique, so it identifies an earlier attempt of ours.
         return reply.ok or (doubt and any(record.value == value for record in reply.records))
 
     def get(self, key: str, offset: int = 0, size_bytes: int | None = None) -> bytes:
@@ -106,14 +106,14 @@ class RegistryStore(RecordLister):
         return self._try(RegistryGet(0, _named(key), keys_only))[0].records
 
     def _write(self, request: Callable[[int], Write], version: int) -> None:
-        """Do what `request` makes of a record's version, which mostly is `version`."""
+        """Run a compare-and-swap, guessing the record's `version`, and retry once with the actual one."""
         reply, _ = self._try(request(version))
         now = reply.records[0].version if reply.records else 0
         if not reply.ok and now != version:
             self._try(request(now))
 
     def _try(self, request: Request) -> tuple[RegistryReply, bool]:
-        """The answer, and whether an earlier try may have been done. Raises `StoreAway`."""
+        """Send a request. Also returns whether an earlier attempt may have applied. Raises `StoreAway`."""
         until_s = time.monotonic() + GIVE_UP_S
         doubt = False
         while True:

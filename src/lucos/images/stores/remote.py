@@ -16,7 +16,7 @@ PAUSE_S = 0.1
 VERIFY = "verify"
 """As the key of `Op.HAS`: read the chunks back. The answer repeats it; earlier releases ignore it."""
 VERIFY_CHUNKS = 32
-"""Per request, so that a busy hard disk answers in time."""
+"""Chunks verified per request, few enough for a busy hard disk to answer in time."""
 
 _T = TypeVar("_T")
 
@@ -30,9 +30,9 @@ class ChunkVerifier(ABC):
 
 
 class RemoteStore(ChunkVerifier):
-    """A `ChunkStore` at `luc://host:port`. Without `certificates` anybody there may read and write.
+    """A `ChunkStore` at `luc://host:port`. Without `certificates`, there is no authentication.
 
-    What a broken connection interrupted is tried again, except where it matters whether it was done already.
+    Idempotent requests are retried after a broken connection.
     """
 
     waits = True
@@ -98,7 +98,7 @@ class RemoteStore(ChunkVerifier):
         return found
 
     def list(self, prefix: str = "") -> Iterator[Entry]:
-        # Not tried again: some of it was given away already.
+        # No retry: some entries were already yielded.
         try:
             with self._dialler.connection() as connection:
                 connection.send(Op.LIST, prefix)
@@ -136,7 +136,7 @@ class RemoteStore(ChunkVerifier):
             try:
                 with self._dialler.connection(small=small) as connection:
                     return question(connection)
-            except ConnectionError as error:  # a time-out has taken long enough, and is none
+            except ConnectionError as error:  # timeouts are not retried
                 if attempt == tries - 1:
                     raise self._failed(error) from error
                 time.sleep(PAUSE_S * 2**attempt)

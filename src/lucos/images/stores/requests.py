@@ -8,7 +8,7 @@ from lucos.images.stores.wire import FRAME_BYTES_MAX, Frame, Op
 
 WORDS_BYTES = 64 * 1024
 EXPECTED_BYTES = 8 * 1024 * 1024
-"""With the seed of a guest, which is a floppy in text."""
+"""Size limit of `DISK_EXPECT`, which carries the guest's floppy-sized cloud-init seed as text."""
 READ_BYTES = 64 * 1024 * 1024
 
 _OF_REPLICAS = frozenset(op for op in Op if op.name.startswith("REPLICA_"))
@@ -28,7 +28,7 @@ _PAYLOAD_BYTES: dict[int, int] = {
     Op.DISK_CANCEL: WORDS_BYTES,
     Op.JOURNAL_APPEND: READ_BYTES,
 }
-"""The most that may come with each request."""
+"""The payload size limit of each operation."""
 _OF_DISKS = frozenset(
     (Op.DISK_EXPECT, Op.DISK_CANCEL, Op.DISK_READ, Op.DISK_FREEZE, Op.DISK_RELEASE, Op.LIBVIRT, Op.MEMORY)
 ) | {Op.JOURNAL_CREATE, Op.JOURNAL_APPEND, Op.JOURNAL_READ, Op.DISK_RENAME, Op.DISK_THAW, *_OF_REPLICAS}
@@ -36,18 +36,18 @@ _OF_DISKS = frozenset(
 DISK_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,127}")
 
 
-class Nonsense(ConnectionError):
-    """No host of ours sends that: the connection is of no use."""
+class InvalidRequest(ConnectionError):
+    """An invalid request, after which the connection is closed."""
 
 
 def check_request(frame: Frame) -> None:
-    """Raise `Nonsense` for what is no request. Keys of objects are checked by the store that has them."""
+    """Raise `InvalidRequest` for an invalid request. The store validates object keys itself."""
     most = _PAYLOAD_BYTES.get(frame.code)
     if most is None:
-        raise Nonsense(f"there is no operation {frame.code}")
+        raise InvalidRequest(f"there is no operation {frame.code}")
     if frame.payload_bytes > most:
-        raise Nonsense(f"{Op(frame.code).name} with {frame.payload_bytes} bytes")
+        raise InvalidRequest(f"{Op(frame.code).name} with {frame.payload_bytes} bytes")
     if frame.code in _OF_DISKS and not DISK_NAME.fullmatch(frame.key):
-        raise Nonsense(f"{frame.key[:200]!r} is not the name of a disk")
+        raise InvalidRequest(f"{frame.key[:200]!r} is not the name of a disk")
     if frame.code == Op.DISK_READ and (frame.size_bytes > READ_BYTES or frame.offset >= 2**62):
-        raise Nonsense(f"{frame.size_bytes} bytes of a disk from {frame.offset} on")
+        raise InvalidRequest(f"{frame.size_bytes} bytes of a disk from {frame.offset} on")

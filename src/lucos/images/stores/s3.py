@@ -1,4 +1,4 @@
-"""Objects in a bucket of S3, or of what speaks like it (Ceph's radosgw, MinIO, Garage), by way of obstore."""
+"""Objects in an S3-compatible bucket (AWS, Ceph's radosgw, MinIO, Garage), through obstore."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ LISTED = 1000
 REASON_CHARS_MAX = 600
 
 PROOF = ".created-once"
-"""An object that the server is to refuse to create twice; `list` leaves it out."""
+"""The object used to test for conditional writes; `list` omits it."""
 MARK = "luc-creator"
-"""Metadata of an object: by it who created it knows that, though the answer was lost."""
+"""The metadata key by which a creator recognises its own object after a lost reply."""
 
 CREDENTIALS: dict[str, Literal["access_key_id", "secret_access_key", "session_token"]] = {
     "AWS_ACCESS_KEY_ID": "access_key_id",
@@ -91,7 +91,7 @@ class S3Store:
         self._bucket = self._client(settings.tries - 1, False)
         self._needs_checksum = False
         self.home = False
-        """Whether versions are published here: then nothing is sent before the server has proven itself."""
+        """Whether versions are published here. If so, no write precedes the test for conditional writes."""
         self._proving = threading.Lock()
         self._conditional: bool | None = None
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="s3")
@@ -180,7 +180,7 @@ class S3Store:
         raise self._failed(key, failure) from failure
 
     def _creator(self, key: str) -> str | None:
-        """The mark of who created an object, "" if it has none; None when it is not there."""
+        """An object's creator mark: "" if it has none, None if the object does not exist."""
 
         try:
             found = self._ask(key, lambda: self._bucket.get(key).attributes)
@@ -252,7 +252,7 @@ class S3Store:
         return self._ask(key, lambda: self._bucket.head(key))["size"]
 
     def _each(self, function: Callable[[_S], _T], items: Iterable[_S]) -> Sequence[_T]:
-        """Call `function` for all at once; returns when none is under way any more, also after a failure."""
+        """Map `function` over `items` in parallel. Waits for all calls, even after a failure."""
         calls = [self._threads.submit(function, item) for item in items]
         wait(calls)
         return [call.result() for call in calls]

@@ -29,11 +29,11 @@ _HEADER = struct.Struct(">BHQQQ")
 JOINED_BYTES = 16 * 1024
 """Payloads up to this size are copied behind their header, to leave in one packet with it."""
 PIECE_BYTES = 1024 * 1024
-"""What must get through within the time-out, each time."""
+"""Payloads are sent in pieces of this size, each with its own timeout."""
 UNSEEN_BYTES = 8 * 1024 * 1024
-"""What memory is taken for before anything of it has come."""
+"""Limit on the memory allocated for a payload before any of it has arrived."""
 FRAME_BYTES_MAX = 1024 * 1024 * 1024
-"""The first version of a full image of 4 TiB is as large; nothing else comes near."""
+"""The size limit of a frame. Only the first version of a full 4 TiB image comes near it."""
 
 
 class Op(IntEnum):
@@ -89,7 +89,7 @@ class Frame(NamedTuple):
 
 
 class Certificates(msgspec.Struct, frozen=True):
-    """PEM files for mutual TLS: the LUC's authority, this host's certificate and key."""
+    """PEM files for mutual TLS: the cluster's CA, and this host's certificate and key."""
 
     ca: Path
     certificate: Path
@@ -127,13 +127,13 @@ class Certificates(msgspec.Struct, frozen=True):
             ) from None
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.verify_mode = ssl.CERT_REQUIRED
-        # One end may have said all while the other goes on; frames tell by themselves whether they are whole.
+        # Allow half-closed connections. The framing detects truncation.
         context.options |= ssl.OP_IGNORE_UNEXPECTED_EOF
         return context
 
 
 class _Reloading(ssl.SSLContext):
-    """Hands each socket to a context of the present files, since a context cannot forget an authority."""
+    """Delegates each socket to a context with the current files, since a context cannot forget a CA."""
 
     def __new__(cls, _files: Certificates, _purpose: ssl.Purpose) -> _Reloading:
         return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
@@ -157,7 +157,7 @@ class _Reloading(ssl.SSLContext):
 
 
 class Connection:
-    """One end of a connection. Whatever it cannot do raises `OSError`; it is of no use after that."""
+    """One end of a connection. Failures raise `OSError`, and leave the connection unusable."""
 
     def __init__(self, sock: socket.socket, timeout_s: float | None) -> None:
         """See `set_timeout`."""
@@ -168,7 +168,7 @@ class Connection:
         self.used_s = time.monotonic()
 
     def set_timeout(self, timeout_s: float | None) -> None:
-        """How long to wait when nothing moves, None for ever."""
+        """Set the idle timeout; None disables it."""
         self.sock.settimeout(timeout_s)
 
     def send(
@@ -217,7 +217,7 @@ class Connection:
         return self.read(self.begin_answer())
 
     def begin_answer(self) -> int:
-        """Read an answer up to its payload; how large that is. Raises `NoObject` and `StoreFailed` too."""
+        """Read an answer's header, and return its payload size. Also raises `NoObject` and `StoreFailed`."""
         frame = self.receive()
         if frame is None:
             raise ConnectionError("the other end left")
@@ -230,7 +230,7 @@ class Connection:
         raise (StoreFull if frame.offset == FULL else StoreFailed)(message, hint=hint)
 
     def read(self, size_bytes: int) -> bytearray:
-        """So many bytes. What is large gets its memory as it arrives: a header alone costs none."""
+        """Read exactly `size_bytes`. A large buffer grows as data arrives, not on the header's claim."""
         data = bytearray(min(size_bytes, UNSEEN_BYTES))
         self.read_into(memoryview(data))
         while (had := len(data)) < size_bytes:
@@ -250,15 +250,15 @@ class Connection:
             buffer = buffer[came:]
 
     def idle(self) -> bool:
-        """Whether it is still there, with nothing under way."""
+        """Whether the connection is still open, and has no unread data."""
         poll = select.poll()
         poll.register(self.sock, select.POLLIN)
         return not poll.poll(0)
 
     def watch(self, on: bool, dead_s: float = 0.0) -> None:
-        """Ask every second whether the other host is there, also while it owes an answer.
+        """Switch TCP keepalive probes, one per second, on or off.
 
-        `dead_s`, how long it may be silent, is set once.
+        `dead_s`, the time until a silent host counts as dead, needs to be set only once.
         """
         if dead_s:
             self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
@@ -282,9 +282,9 @@ class Connection:
 
 
 class Timeouts(msgspec.Struct, frozen=True):
-    """For reaching the other end, and for how long nothing may move then; `answer_s` for what is small.
+    """Timeouts for connecting, for a stalled transfer, and for small requests (`answer_s`).
 
-    A host that does not even confirm what was sent to it for `dead_s` has gone, however busy others may be.
+    A host that sends no TCP ACK for `dead_s` counts as dead, however busy it is.
     """
 
     connect_s: float = 3.0
@@ -294,7 +294,7 @@ class Timeouts(msgspec.Struct, frozen=True):
 
 
 class Dialler:
-    """Connections to one address, kept for the next who needs one."""
+    """A connection pool for one address."""
 
     IDLE_S = 60.0
     KEPT = 16
@@ -307,7 +307,7 @@ class Dialler:
 
     @contextmanager
     def connection(self, *, small: bool = False) -> Iterator[Connection]:
-        """One that nobody else uses meanwhile; it is kept if only an answer, good or bad, ends the block."""
+        """Borrow a connection. It returns to the pool after a complete answer, even an error answer."""
         connection = self._take() or self.connect()
         stalled_s = self._timeouts.stalled_s
         connection.set_timeout(min(self._timeouts.answer_s, stalled_s) if small else stalled_s)
@@ -343,7 +343,7 @@ class Dialler:
         return None
 
     def connect(self) -> Connection:
-        """A new one, for the caller to close. Raises `OSError`."""
+        """Open a new connection, which the caller closes. Raises `OSError`."""
         sock = socket.create_connection(self._address, self._timeouts.connect_s)
         try:
             if self._context:

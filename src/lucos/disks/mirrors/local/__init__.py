@@ -1,1 +1,1 @@
-"""A mirror's files on its host's drive, and what a crash leaves of them."""
+"""A mirror's files on its host's drive, and their recovery after a crash."""

@@ -1,8 +1,7 @@
-"""The activity log of a mirror, as in DRBD and Linux RAID: the regions in which a crash may leave doubts.
+"""A mirror's activity log, as in DRBD and Linux RAID: the regions that a crash may leave inconsistent.
 
-A region is *hot* on the medium before anything is written to it. It cools when it has rested, and all that is
-known of it is on the medium, and on the replicas. So work after a crash depends on what the guest did last,
-and not on the size of its disk.
+A region is durably marked *hot* before it is written. It cools once it is idle, its state is durable, and the
+replicas have its data. So crash recovery scales with the guest's recent writes, not with the disk's size.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from lucos.images.plain_file import drop_cached, reserved, write_all
 FILE = "activity"
 REGION_BYTES = 64 << 20
 REST_S = 120.0
-"""A region cools after one or two such times without a write."""
+"""A region cools after one to two of these periods without a write."""
 
 HOT, UNSURE = 1, 2
 """Bits of a region's byte. It is unsure if it was hot at a crash, until the replicas were compared."""
@@ -41,7 +40,7 @@ class ActivityLog:
         self._lock = Lock()
 
     def heat(self, first: int, last: int) -> None:
-        """These chunks are about to be written. Raises `OSError`."""
+        """Durably mark the regions of these chunks as hot, before a write. Raises `OSError`."""
         begin, end = first >> self.shift, (last >> self.shift) + 1
         with self._lock:
             marks = bytes(mark | HOT for mark in self._marks[begin:end])
@@ -50,7 +49,7 @@ class ActivityLog:
             self.used[begin:end] = b"\1" * (end - begin)
 
     def crashed(self) -> None:
-        """The mirror was not closed. Raises `OSError`."""
+        """After an unclean shutdown, mark all hot regions as unsure. Raises `OSError`."""
         # Also if nothing changes: the last process may have ended before it had synced the file.
         self._write(0, bytes(HOT | UNSURE if mark & HOT else mark for mark in self._marks))
 
@@ -68,7 +67,7 @@ class ActivityLog:
         return self._rested
 
     def cool(self, regions: list[int]) -> None:
-        """All of these regions is safe, unless they were used since `rested`. Raises `OSError`."""
+        """Clear the hot bit of the `regions` that were not written since `rested`. Raises `OSError`."""
         with self._lock:
             for region in regions if regions is self._rested else ():
                 if not self.used[region]:
@@ -76,7 +75,7 @@ class ActivityLog:
             write_all(self._fd, 0, memoryview(self._marks))
 
     def compared(self) -> None:
-        """No replica differs because of a crash. Raises `OSError`."""
+        """Clear the unsure bits, once the replicas were compared after a crash. Raises `OSError`."""
         with self._lock:
             if (marks := bytes(mark & HOT for mark in self._marks)) != self._marks:
                 self._write(0, marks)

@@ -52,16 +52,16 @@ class Blocks:
         return True
 
     def present(self) -> Iterator[tuple[int, int]]:
-        """The chunks of which something is there, with their masks."""
+        """The chunks with at least one local block, and their masks."""
         for number, page in self.filled():
             yield from ((chunk, mask) for chunk, mask in enumerate(page, number << PAGE_SHIFT) if mask)
 
     def filled(self) -> Iterator[tuple[int, array[int]]]:
-        """The pages that may have something, with their numbers."""
+        """The numbers and contents of the pages that may be non-empty."""
         return ((number, page) for number, page in enumerate(self.pages) if page is not _NONE)
 
     def flags(self, first: int, end: int) -> bytes:
-        """A byte for each chunk from `first` up to `end`: 1 if something of it is there."""
+        """A byte per chunk from `first` up to `end`: 1 if any of its blocks is local."""
         found = bytearray()
         for number in range(first >> PAGE_SHIFT, -(-end // PAGE_CHUNKS)):
             page = self.pages[number]
@@ -70,13 +70,13 @@ class Blocks:
         return bytes(found[first % PAGE_CHUNKS :][: end - first])
 
     def page_bytes(self, number: int) -> bytes:
-        """A page as files have it."""
+        """A page in its on-disk format."""
         page = self.pages[number]
         data = _NONE_BYTES if page is _NONE else _ALL_BYTES if page is _ALL else page.tobytes()
         return data[: 8 * self._chunks - number * PAGE_BYTES]
 
     def load(self, fd: int) -> list[int]:
-        """Be as a file says. Returns the numbers of the pages that this may have changed."""
+        """Load the masks from a file. Returns the numbers of the pages that may have changed."""
         changed: list[int] = []
         data = bytearray(_READ_BYTES)
         alike = [(page.tobytes() * _READ_PAGES, [page] * _READ_PAGES) for page in (_NONE, _ALL)]

@@ -1,4 +1,4 @@
-"""The local copy of a disk: a sparse file, and the masks that tell which of its blocks count."""
+"""The local copy of a disk: a sparse file, and masks of its valid blocks."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from lucos.disks.mirrors.local.masks import (
 from lucos.images.plain_file import write_all, zero_range
 
 DISK = "disk"
-"""The sparse file; whoever has the mirror open has its lock."""
+"""The sparse file. The process that has the mirror open holds a lock on it."""
 
 ABSENT = bytes(16)
 
@@ -52,13 +52,13 @@ class LocalCopy:
         self.activity = ActivityLog(folder, self.chunks, chunk_bytes)
         self._locks = [Lock() for _ in range(LOCKS)]
         self.fetched: deque[tuple[int, int, bool]] = deque()
-        """Blocks of chunks that came since the last flush, and whether from the host that the disk left."""
+        """Fetched since the last flush: chunk, block mask, and whether from the migration source."""
         self.lost: dict[int, int] = {}
-        """Blocks of chunks that the guest wrote and that are nowhere any more."""
+        """By chunk, the blocks that the guest wrote and the drive lost."""
         self.failed: set[int] = set()
-        """Chunks of which something did not get to the medium."""
+        """Chunks with a failed write-back."""
         self.rewritten: set[int] = set()
-        """Those of them that were written again since the last flush."""
+        """The `failed` chunks that were rewritten since the last flush."""
 
     def lock(self, chunk: int) -> Lock:
         return self._locks[chunk % LOCKS]
@@ -83,9 +83,9 @@ class LocalCopy:
         return (1 << last) - (1 << first)
 
     def mark(self, blocks: dict[int, int], ranges: Iterable[tuple[int, int]]) -> None:
-        """Add all blocks of which these ranges of bytes touch something, by chunk.
+        """Add the blocks that these byte ranges touch to `blocks`, by chunk.
 
-        This is done for each write of a guest, so one within a chunk takes no further call.
+        Runs for every guest write, so the single-chunk case is inlined.
         """
         block_bytes, known = self.block_bytes, blocks.get
         for begin, end in ranges:
@@ -97,7 +97,7 @@ class LocalCopy:
                 blocks[chunk] = known(chunk, 0) | self.touched(chunk, begin, end)
 
     def covered(self, chunk: int, begin: int, end: int) -> int:
-        """The blocks of a chunk of which bytes `begin` to `end` of the disk leave nothing."""
+        """The mask of a chunk's blocks that lie entirely within disk bytes `begin` to `end`."""
         start = chunk * self.chunk_bytes
         first = -(-max(begin - start, 0) // self.block_bytes)
         last = (
@@ -122,7 +122,7 @@ class LocalCopy:
         return os.fstat(self.fd).st_blocks * 512
 
     def digest(self, chunk: int) -> bytes:
-        """Of what is here of a chunk, and where; `ABSENT` for nothing."""
+        """A hash of a chunk's local blocks and their mask; `ABSENT` if it has none."""
         with self.lock(chunk):
             if not (mask := self.masks.blocks[chunk]):
                 return ABSENT
@@ -132,8 +132,7 @@ class LocalCopy:
             return hasher.digest(len(ABSENT))
 
     def fill(self, chunk: int, data: memoryview | None) -> None:
-        """Complete a chunk with what it was before it was modified, None for zeros; the caller has its
-        lock."""
+        """Fill a chunk's missing blocks from `data`, or with zeros for None. The caller holds its lock."""
         start = chunk * self.chunk_bytes
         missing = WHOLE & ~self.masks.blocks[chunk]
         elsewhere = self.masks.states_map[chunk] == ELSEWHERE
@@ -147,7 +146,7 @@ class LocalCopy:
         self.fetched.append((chunk, missing, elsewhere))
 
     def add(self, chunk: int, blocks: int) -> None:
-        """These blocks are in the file now; the caller has the chunk's lock."""
+        """Mark blocks as present in the file. The caller holds the chunk's lock."""
         masks = self.masks
         masks.add(chunk, blocks)
         if chunk in self.failed:
@@ -161,15 +160,13 @@ class LocalCopy:
             masks.mark(chunk, DIRTY)
 
     def lose_fetched(self, chunk: int, blocks: int, *, elsewhere: bool) -> None:
-        """These blocks have to be fetched again; the copy is `still`."""
+        """Mark fetched blocks as missing again. The caller holds all chunk locks."""
         self.masks.blocks[chunk] &= ~blocks
         if elsewhere and self.masks.states_map[chunk] != CLEAN:
             self.masks.states_map[chunk] = ELSEWHERE
 
     def lose_written(self, chunk: int, blocks: int) -> None:
-        """The guest wrote these blocks, which are lost unless a commit has brought them to the store; the
-        copy is `still`.
-        """
+        """Mark written blocks as lost, unless they were committed. The caller holds all chunk locks."""
         masks = self.masks
         masks.blocks[chunk] &= ~blocks
         if masks.states_map[chunk] == CLEAN:
@@ -180,9 +177,9 @@ class LocalCopy:
         masks.states_map[chunk] = LOST
 
     def resume(self, elsewhere: bytes) -> None:
-        """Go on from what the files say.
+        """Restore the chunk states from the files.
 
-        `elsewhere` is empty, or has a 1 for each chunk that is or was to come from another host.
+        `elsewhere` is empty, or has a 1 for each chunk that the migration source had modified.
         """
         masks = self.masks
         if not masks.new:
@@ -206,5 +203,5 @@ class LocalCopy:
 
 
 def _zeros(number: int) -> int:
-    """How many zeros a number ends in."""
+    """The number of trailing zero bits."""
     return (number & -number).bit_length() - 1

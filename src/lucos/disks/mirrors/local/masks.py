@@ -17,9 +17,15 @@ from lucos.disks.mirrors.local.blocks import WHOLE as WHOLE
 from lucos.images.plain_file import drop_cached, reserved, write_all
 
 CLEAN, DIRTY, FROZEN, TAKEN, ELSEWHERE, LOST = range(6)
-"""What a chunk is to the next version: as in the base, modified, part of the commit that runs, read by it and
-not modified since, modified on the host the disk came from, which still has the blocks missing here, or
-modified here and lost in part on its way to the medium."""
+"""Chunk states.
+
+CLEAN: equal to the base.
+DIRTY: modified.
+FROZEN: part of the running commit.
+TAKEN: read by the running commit, and not modified since.
+ELSEWHERE: modified on the migration source, which still has the blocks missing here.
+LOST: modified here, and partly lost in a failed write-back.
+"""
 
 _SEARCHED = 4096
 _SLICE = 1 << 18
@@ -30,20 +36,20 @@ Words = list[tuple[int, bytes]]
 
 
 class Masks:
-    """`blocks[i]` tells which blocks of chunk `i` are in the local file, `states_map[i]` what it is to the
-    next version, `touched[i]` when the guest last asked for it (monotonic seconds, 0.0 for never).
+    """The per-chunk state of a mirror.
 
-    All are read in memory, which is no mapping of a file: on a full disk a store to such a mapping ends the
-    process. Whoever changes them has the files changed first, and gets an `OSError` when that fails.
-    After a crash of the machine the files may tell of data that never reached the medium; what was brought
-    there is recorded in a file of its own, which `recover` goes back to.
+    For chunk `i`, `blocks[i]` masks its local blocks, `states_map[i]` is its state, and `touched[i]` is the
+    guest's last access (monotonic seconds, 0.0 for never).
+
+    The files are not memory-mapped, because a write to a mapping on a full drive kills the process. Each
+    change goes to the files first, and raises `OSError` on failure. After a host crash the files may list
+    data that was never flushed. A separate file records the flushed blocks, and `recover` reverts to it.
     """
 
     def __init__(self, folder: Path, chunks: int) -> None:
-        """`chunks` is how many there are, at least one. Files that are not there begin with no block and all
-        clean."""
+        """Open the files for at least one chunk. New files start with all chunks missing and clean."""
         self.void = _size(folder / "masks") > 0 and not _size(folder / "states")
-        """Whether who had the files open before said that they must not be believed; see `discredit`."""
+        """Whether the previous process marked the files as invalid; see `discredit`."""
         self.new = not any(_size(folder / name) for name in ("masks", "states", "flushed"))
         """Whether there were no files before."""
         # A file of states that is empty stays so until `lose_all`, whatever ends this process before.
@@ -61,7 +67,7 @@ class Masks:
         self._failed = self._unsynced = False
 
     def distrust(self) -> None:
-        """Nobody knows what of `blocks` was recorded: the next flush does it with all."""
+        """Make the next flush record all of `blocks`, as the recorded state is unknown."""
         self._changed.update(range(len(self.blocks.pages)))
 
     def add(self, chunk: int, blocks: int) -> None:
@@ -72,13 +78,13 @@ class Masks:
         self._changed.add(chunk // PAGE_CHUNKS)
 
     def remove(self, chunk: int) -> None:
-        """No block of a chunk counts any more."""
+        """Mark all blocks of a chunk as missing."""
         write_all(self._masks, 8 * chunk, memoryview(bytes(8)))
         self.blocks[chunk] = 0
         self._changed.add(chunk // PAGE_CHUNKS)
 
     def mark(self, chunk: int, state: int) -> None:
-        # For whoever opens the files later, what a commit is about to read is modified like any other.
+        # The files record a chunk of a running commit as DIRTY already.
         if state != DIRTY or self.states_map[chunk] not in (FROZEN, TAKEN):
             os.pwrite(self._states, bytes((state,)), chunk)
         self.states_map[chunk] = state
@@ -116,7 +122,7 @@ class Masks:
         return self.states_map[:].translate(bytes(state in states for state in range(256)))
 
     def visit(self, chunk: int) -> None:
-        """The guest may be the first to touch something near this chunk."""
+        """Record an access near this chunk, so that `recent` searches there."""
         self._visited.add(chunk - chunk % _SEARCHED)
 
     def recent(self, most: int) -> list[int]:
@@ -137,14 +143,14 @@ class Masks:
                 self.states_map[part] = states.translate(translation)
 
     def set_modified(self, flags: bytes) -> None:
-        """Have those chunks be clean whose byte is 0, in memory; nobody may write meanwhile."""
+        """Mark the chunks whose flag is 0 as clean, in memory only. Writers must be blocked."""
         for part in self._slices():
             kept = int.from_bytes(flags[part]) * 0xFF
             states = self.states_map[part]
             self.states_map[part] = (int.from_bytes(states) & kept).to_bytes(len(states))
 
     def suspect(self, ranges: Iterable[range]) -> None:
-        """Count all that is here of these chunks as modified, in memory. A commit finds out what is not."""
+        """Mark the local chunks in these ranges as dirty, in memory. A commit skips unchanged data."""
         for chunks in ranges:
             self.states_map[chunks.start : chunks.stop] = self.blocks.flags(chunks.start, chunks.stop)
 
@@ -152,7 +158,7 @@ class Masks:
         return (slice(first, first + _SLICE) for first in range(0, len(self.states_map), _SLICE))
 
     def save(self) -> None:
-        """Have the files say what is in memory; nothing may change meanwhile."""
+        """Write the in-memory state to the files. Writers must be blocked."""
         for fd in (self._masks, self._states):
             drop_cached(fd)
         self._save_blocks(range(len(self.blocks.pages)))
@@ -167,14 +173,14 @@ class Masks:
             write_all(self._states, part.start, memoryview(self.states_map[part.start : part.stop]))
 
     def unrecorded(self) -> Words:
-        """What `record` is to be given once the data of all blocks there are now is on the medium."""
-        # Each of these two steps is one to other threads; a page that comes back in between is copied below.
+        """The changed mask pages, to pass to `record` once their data is durable."""
+        # Each step is atomic. A page that changes again between them is copied below.
         pages = list(self._changed)
         self._changed.difference_update(pages)
         return [(page * PAGE_BYTES, self.blocks.page_bytes(page)) for page in pages]
 
     def record(self, words: Words) -> None:
-        """Bring word of flushed blocks to the medium; after a failure the next flush writes it again."""
+        """Durably record the masks of flushed blocks. After a failure, the next flush retries."""
         if not words:
             return
         try:
@@ -190,17 +196,17 @@ class Masks:
             raise
 
     def _compare(self, words: Words) -> None:
-        """After a failure, the medium is believed once it returns what it was given."""
+        """After a failure, verify the written masks by reading them back from the drive."""
         drop_cached(self._flushed)
         if any(os.pread(self._flushed, len(word), offset) != word for offset, word in words):
-            raise OSError(errno.EIO, "it returns something else than was written")
+            raise OSError(errno.EIO, "the drive returns data that differs from what was written")
         self._failed = False
 
     def not_recorded(self, words: Words) -> None:
         self._changed.update(offset // PAGE_BYTES for offset, _ in words)
 
     def lose_all(self) -> None:
-        """Begin from files that are `void`: all may have been modified, and nothing is known to be here."""
+        """Recover from `void` files: mark all chunks as missing and LOST."""
         self.blocks.clear()
         self.states_map[:] = bytes((LOST,)) * len(self.states_map)
         try:
@@ -210,7 +216,7 @@ class Masks:
             raise
 
     def discredit(self) -> None:
-        """The files cannot be changed: whoever opens them next must not believe what they say."""
+        """Mark files that cannot be updated as invalid, so that the next process ignores their content."""
         with suppress(OSError):  # of a file system that takes no more changes
             os.ftruncate(self._states, 0)
         nowhere = os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
@@ -218,7 +224,7 @@ class Masks:
         os.close(nowhere)
 
     def recover(self, hot: list[range] | None) -> None:
-        """Believe only the blocks that were flushed, and the states outside the `hot` chunks, if known."""
+        """After a host crash, keep only flushed blocks, and the states outside the `hot` chunks, if known."""
         changed = self.blocks.load(self._flushed)
         if hot is None or self.void or next(self.having(LOST), None) is not None:
             self.suspect([range(len(self.states_map))])
@@ -229,7 +235,7 @@ class Masks:
             self.save_states(hot)
 
     def sync(self) -> bool:
-        """Bring the files to the medium; whether they can be believed later, if there was a flush before."""
+        """Sync the mask and state files. Returns False if this or any earlier sync failed."""
         try:
             os.fdatasync(self._masks)
             os.fdatasync(self._states)

@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 
 class Unflushed:
-    """Whoever writes to the file adds to `notes` right after it, still inside the gate."""
+    """A disk's unflushed writes. Writers append to `notes` after each write, inside the gate."""
 
     def __init__(self, local: LocalCopy, gate: Gate) -> None:
         self._local = local
@@ -45,17 +45,17 @@ class Unflushed:
         self._syncing = Lock()
         self._begun = self._done = 0
         self.failures = 0
-        """How often something may have been lost; changes only while no chunk does."""
+        """The number of write-back failures. Changes only while all chunks are locked."""
 
     def distrust(self) -> None:
-        """A process that ended suddenly wrote to the file: nobody knows what it flushed."""
+        """Treat all data as unflushed, because the previous process crashed."""
         self._unknown = True
         self._local.masks.distrust()
         if self._local.masks.void:
             self._local.masks.lose_all()
 
     def flush(self) -> None:
-        """Bring all that was written before to the medium. Raises `OSError`, also while something is lost."""
+        """Make all earlier writes durable. Raises `OSError`, also while any block is lost."""
         wanted = self._begun + 1
         with self._syncing:
             if self._done >= wanted:  # one that began after this call has done it
@@ -70,7 +70,7 @@ class Unflushed:
             self._done = number
 
     def _bring(self) -> Words:
-        """Have all on the medium but what is lost, also after a failure that lost nothing; word of it."""
+        """Sync the file, retrying once if a failure lost nothing. Returns the mask pages to record."""
         for again in (True, False):
             words = self._local.masks.unrecorded()
             try:
@@ -97,9 +97,7 @@ class Unflushed:
         self._unknown = False
 
     def check(self, failures: int) -> None:
-        """Raise `OSError` if what was read may not be what was written; it was read since there were so many
-        `failures`.
-        """
+        """Raise `OSError` if a write-back has failed since the failure count was `failures`."""
         with self._syncing:
             try:
                 plain_file.check_written(self._local.fd)
@@ -109,9 +107,7 @@ class Unflushed:
             raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     def require_whole(self, failures: int | None = None) -> None:
-        """Raise `OperationFailed` if something is lost, or what was read since there were so many `failures`
-        may be wrong.
-        """
+        """Raise `OperationFailed` if data is lost, or if the failure count is no longer `failures`."""
         if failures is not None:
             with suppress(OSError):
                 self.check(failures)
@@ -124,7 +120,7 @@ class Unflushed:
             )
 
     def shorten(self) -> None:
-        """Note by chunk what was noted by write, if that is much."""
+        """Fold the per-write notes into per-chunk masks once they exceed `NOTES_MAX`."""
         if len(self.notes) > NOTES_MAX and self._syncing.acquire(blocking=False):
             try:
                 self._kept.forget()
@@ -143,14 +139,14 @@ class Unflushed:
             os.fdatasync(self._local.fd)
 
     def _sync_and_compare(self) -> None:
-        """A medium that lost something before is believed once it returns what it was given."""
+        """Sync, then read the rewritten chunks back, because the drive has lost data before."""
         local = self._local
         with local.still():
             written = [self._digest(chunk) for chunk in local.rewritten]
             os.fdatasync(local.fd)
             plain_file.drop_cached(local.fd)
             if written != [self._digest(chunk) for chunk in local.rewritten]:
-                raise OSError(errno.EIO, "it returns something else than was written")
+                raise OSError(errno.EIO, "the drive returns data that differs from what was written")
             local.failed -= {chunk for chunk in local.rewritten if local.masks.blocks[chunk] == WHOLE}
             local.rewritten.clear()
 

@@ -1,7 +1,7 @@
-"""Copies of what a guest wrote last, made before it is brought to the medium.
+"""In-memory copies of a guest's latest writes, taken before a flush.
 
-When that fails, as on a thin volume that is full, the kernel may drop what it could not write. With the
-copies it is written again: the guest goes on once there is room, and has lost nothing.
+If the flush fails, as on a full thin volume, the kernel may drop the unwritten data. The copies are then
+written again, so the guest continues without loss once there is free space.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from lucos.disks.mirrors.local.copy import LocalCopy
 from lucos.images import plain_file
 
 BYTES_MAX = 1 << 20
-"""Kept of a disk while it is flushed; of more there are no copies, as they would cost too much time."""
+"""Limit on the bytes copied per flush. Larger flushes get no copies, which would be too slow."""
 WRITES_MAX = 256
 
 _buffers: deque[bytearray] = deque(maxlen=8)
-"""Used before: memory that is new costs more than the copy."""
+"""A pool of buffers: allocating memory costs more than the copy."""
 
 
 class Kept:
@@ -28,12 +28,12 @@ class Kept:
         self._places: dict[tuple[int, int], int] = {}
         """Where in the buffer the copy of a part of the file begins."""
         self.notes = 0
-        """Of how many writes there are copies, the oldest ones that were noted."""
+        """The number of oldest noted writes that have copies."""
 
     def copy(self, notes: deque[tuple[int, int]], count: int) -> None:
-        """Copy what the first `count` of all noted writes left, by whole blocks; nothing if it is much.
+        """Copy the blocks of the first `count` writes, unless they exceed the limits.
 
-        Raises `OSError` if the kernel has lost something of it already.
+        Raises `OSError` if the kernel has already lost some of them.
         """
         if not 0 < count <= WRITES_MAX:
             return
@@ -56,7 +56,7 @@ class Kept:
         self._buffer, self._places, self.notes = buffer, places, count
 
     def write_again(self) -> dict[int, int]:
-        """Which blocks of which chunks are in the file again; all or, as there is no room, none."""
+        """Write the copies to the file. Returns their block masks by chunk; empty on failure."""
         local = self._local
         written: dict[int, int] = {}
         try:
@@ -75,7 +75,7 @@ class Kept:
 
 
 def _merged(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
-    """The same parts of a file, in order, none of which touches another."""
+    """Sort the ranges, and merge overlapping or adjacent ones."""
     merged: list[tuple[int, int]] = []
     last_begin = last_end = -1
     for begin, end in sorted(ranges):

@@ -1,4 +1,4 @@
-"""A Bloom filter of chunks: a set of fixed size, which may have more than was added but never less."""
+"""A Bloom filter of chunks: a set of fixed size, with false positives but no false negatives."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from collections.abc import Iterable
 from lucos.images.blobs.chunks import ID_BYTES, ChunkRef
 
 WORDS_MIN = 4 << 20
-"""32 MiB. With the chunks of 4 TiB in it, it takes one in 200 others for its own."""
+"""32 MiB. With the chunks of 4 TiB, the false-positive rate is 1 in 200."""
 CHUNKS_A_WORD = 8
-"""Beyond 8 TiB it grows by a byte a chunk, and errs for one in 30."""
+"""Beyond 8 TiB the filter grows by a byte per chunk, with a false-positive rate of 1 in 30."""
 
 _TWO_BITS = [1 << (bits & 63) | 1 << (bits >> 6) for bits in range(4096)]
 
 
 class ChunkFilter:
-    """Each chunk sets up to four bits of one word. Each filter errs about other chunks than the last."""
+    """Each chunk sets up to four bits of one word. A random salt varies the false positives per filter."""
 
     def __init__(self, chunks: int = 0) -> None:
-        """It will get about so many `chunks`."""
+        """`chunks` is the expected number of entries."""
         self.chunks = 0
-        """How many different ones it has got, at least."""
+        """A lower bound on the number of distinct chunks added."""
         self._salt = os.urandom(8)
         # Pages count as memory only once they are used.
         self._words = memoryview(mmap.mmap(-1, 8 * max(WORDS_MIN, chunks // CHUNKS_A_WORD))).cast("Q")

@@ -49,7 +49,7 @@ class _Paused(Exception):
 
 
 def generation_of(store: ChunkStore) -> bytes:
-    """Raises `StoreFailed`."""
+    """A store's generation id, created if missing. Raises `StoreFailed`."""
     with suppress(NoObject):
         return store.get(GENERATION)
     store.create(GENERATION, uuid.uuid4().bytes)
@@ -60,7 +60,7 @@ def generation_of(store: ChunkStore) -> bytes:
 
 
 class CopyCount:
-    """`stores` are those that answer, by generation, the nearest first. Any thread may ask `placements`."""
+    """Counts copies in the reachable `stores` (by generation, nearest first). `placements` is thread-safe."""
 
     def __init__(self, blobs: Blobs) -> None:
         self.stores: dict[bytes, ChunkStore] = {}
@@ -71,7 +71,7 @@ class CopyCount:
         self._recounted_s = time.time()
 
     def placements(self, version: Version) -> Placements | None:
-        """None if the version was not counted."""
+        """The sets of stores that hold a version's chunks; None if the version was not counted."""
         if version.root == NOTHING:
             return frozenset()
         count = self._counts.get(version.root)

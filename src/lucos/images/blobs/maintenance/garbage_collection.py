@@ -1,11 +1,11 @@
 """Garbage collection: frees data that no image refers to, while other processes write.
 
-What is unreferenced is first moved to `trash/`, where readers still find it. Whoever looked before that
-whether a chunk exists had an intent by then. Once all those intents are gone, all that came of them is
-published: what turned out to be needed moves back, the rest is deleted. While some still write, that is left
-to the next collection.
+Unreferenced objects are first moved to `trash/`, where readers still find them. Any writer that saw such a
+chunk before the move already had an intent. Once those intents are gone, their versions are published.
+Objects that are referenced after all move back, and the rest are deleted. If such writers are still active,
+the next run does this.
 
-Which chunks are in use is kept in a Bloom filter, so a few that are not stay until a later collection.
+A Bloom filter tracks the used chunks, so a few unused ones survive until a later run.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ from lucos.images.stores.base import ChunkStore, Entry, NoObject, RecordLister, 
 from lucos.model.ready import ready
 
 LOST_S = 2 * WRITE_MAX_S
-"""A writer of another machine whose intent was seen for so long is taken for lost. No clock decides more."""
+"""Age at which another host's intent counts as dead. This is the only decision based on a clock."""
 
 LISTED_MAX = 32_768
 """Where a list has more objects to be moved or deleted, the rest is listed folder by folder."""
 ASKED_MAX = 1024
 """Keys in one request."""
 RANGES_MAX = 8192
-"""So many ranges of unused versions fit into a record; the longest are taken."""
+"""Limit on the ranges of unused versions in a record; the longest are kept."""
 
 Range = tuple[str, int, int]
 """Versions of a blob: the first number and the last."""
@@ -58,7 +58,7 @@ _running: set[str] = set()
 
 
 class Collected(msgspec.Struct, frozen=True):
-    """What a collection deleted. `waiting_for` are writers whose end the next one has to await."""
+    """What a garbage collection deleted. The next run must wait for the writers in `waiting_for`."""
 
     objects: int
     size_bytes: int
@@ -67,12 +67,11 @@ class Collected(msgspec.Struct, frozen=True):
 
 @ready
 class _Record(msgspec.Struct):
-    """`collections/NUMBER`: who collects.
+    """The record `collections/NUMBER` of one garbage collection.
 
-    Once it is done, `waiting` are the intents that began before its last move, and since when they are known.
-    `unused` are the dropped versions that nothing referred to then: they go with the trash.
-    `took_s` is how long the last one took that went through the store, and `chunks` about how many it
-    found in use.
+    Once `done`, `waiting` has the intents that started before its last move, with the time each was first
+    seen. `unused` are the dropped versions that were unreferenced then; they are deleted with the trash.
+    `took_s` is the duration of the last full scan, and `chunks` its estimate of the used chunks.
     """
 
     by: Intent
@@ -85,7 +84,7 @@ class _Record(msgspec.Struct):
 
 
 class LastCollection(NamedTuple):
-    """`complete`: it has ended, and left nothing to the next one. Number 0 stands for none."""
+    """The last garbage collection; number 0 for none. `complete`: it finished, and deferred nothing."""
 
     number: int
     complete: bool
@@ -96,7 +95,7 @@ def collect(blobs: Blobs) -> Collected:
     """Delete what no name, pin or living writer needs. Raises `Refused` while another collection runs."""
     name = uuid.uuid4().hex
     _running.add(name)
-    # On a full disk even moving things away needs some room.
+    # On a full drive, even renames need some free space.
     blobs.providers.release_reserve()
     try:
         return _Collection(blobs, name).run()
@@ -130,7 +129,7 @@ def clear_dead(blobs: Blobs, removed: str = "") -> None:
         home.delete(over)
     keys, record = _last(home)
     if not record.done and record.by.space and (dead(record.by) or not _runs(record, blobs.node)):
-        # A process of nowhere that began long ago: earlier releases take that for over, too.
+        # No namespace and an old start time: earlier releases treat that as dead, too.
         record.by = msgspec.structs.replace(record.by, space="", started_s=0.0)
         home.put([(keys[-1], msgspec.json.encode(record))])
 
@@ -147,14 +146,14 @@ class _Collection:
 
     def run(self) -> Collected:
         key, before = self._begin()
-        # What a collection that died moved last is not known: then everybody who writes now counts.
+        # The last moves of a crashed run are unknown, so all current writers count then.
         waiting = self._writers(before.waiting if before.done else None, before.waiting)
         began_s, took_s, unused = time.monotonic(), before.took_s, before.unused
         chunks = before.chunks
         if not waiting:
             used = ChunkFilter(chunks)
             self._settle(used)
-            # Where somebody always writes, no collection gets to the end of its own.
+            # With continuous writers, no run gets to strip the versions that it found itself.
             self._strip(unused)
             dropped = self._reach.dropped
             self._move(used)
@@ -211,7 +210,7 @@ class _Collection:
     def _writers(
         self, which: Container[str] | None, known: Mapping[str, float]
     ) -> dict[str, tuple[Intent, float]]:
-        """The intents of `which` (None: of all) that are not over, and since when they are known."""
+        """The live intents among `which` (None: all), and when each was first seen. Deletes dead ones."""
         found = {}
         now_s = time.time()
         for name, intent in intents_in(self._home).items():
@@ -223,7 +222,7 @@ class _Collection:
         return found
 
     def _move(self, used: ChunkFilter) -> None:
-        """Put out of the way what is not referred to."""
+        """Move unreferenced objects to the trash."""
         reach, versions = self._reach, self._blobs.versions
         records = []
         for prefix in ("blobs/", "tags/", "labels/", "nvram/"):
@@ -242,13 +241,13 @@ class _Collection:
                     versions.mark(version, dropped=True)
 
         def move(provider: Provider) -> None:
-            # What guests read first (see `mirrors.learning`) is kept by the version that has the tree's root.
+            # A boot profile (see `mirrors.boot_profile`) is kept by the version with the tree's root.
             learnt = (entry.key for entry in provider.store.list("learnt/"))
             provider.store.delete(
                 [key for key in learnt if f"blobs/{key.removeprefix('learnt/')}" not in reach.records]
             )
             self._rename(provider.store, ((key, TRASH + key) for key in records))
-            for lot in _lots(provider.store, "chunks/", lambda key: key not in used):
+            for lot in _batches(provider.store, "chunks/", lambda key: key not in used):
                 self._rename(provider.store, ((entry.key, TRASH + entry.key) for entry in lot))
 
         self._everywhere(move)
@@ -267,13 +266,15 @@ class _Collection:
             return name in reach.records or name in used
 
         def revive(provider: Provider) -> None:
-            for lot in _lots(provider.store, TRASH, lambda key: _blob(key.removeprefix(TRASH)) in reach.live):
+            for lot in _batches(
+                provider.store, TRASH, lambda key: _blob(key.removeprefix(TRASH)) in reach.live
+            ):
                 revived.set()
                 self._rename(provider.store, ((key, key.removeprefix(TRASH)) for key, _ in lot))
 
         def settle(provider: Provider) -> None:
             store = provider.store
-            for lot in _lots(store, TRASH, lambda key: delete or needed(key)):
+            for lot in _batches(store, TRASH, lambda key: delete or needed(key)):
                 left = {key.removeprefix(TRASH): size_bytes for key, size_bytes in lot}
                 keep = {key for key in left if needed(key)}
                 there = store.has(keep) if keep else set()
@@ -297,9 +298,9 @@ class _Collection:
         return {version for version in reach.dropped if version_key(*version) not in reach.records}
 
     def _strip(self, ranges: Iterable[Range]) -> None:
-        """Give back the room of those of these versions that are still unused.
+        """Free the space of the versions in `ranges` that are still unused.
 
-        All writers must have ended who began before they were found to be so: one might take a number again.
+        All writers that started before these were found must have finished, or one might reuse a number.
         """
         versions, unused = self._blobs.versions, self._unused()
         for blob, first, last in ranges:
@@ -329,7 +330,7 @@ class _Collection:
         return {"ended/" + life.decode().partition(" ")[0] for life in lives.values()}
 
     def _everywhere(self, work: Callable[[Provider], None]) -> None:
-        """Do it at all providers; those other than the home may be away, and have their turn another time."""
+        """Run `work` at all providers. Only the home's failure is raised; a later run covers the others."""
         places = self._blobs.records.everywhere
         failure = self._blobs.providers.each(places, work)[places[0]]
         if isinstance(failure, StoreFailed):
@@ -344,14 +345,14 @@ class _Collection:
 
 
 def _keys(home: ChunkStore, prefix: str) -> Iterable[str]:
-    """Not all at once, unless the home has small records only: there may be years of tombstones."""
+    """List keys lazily, as there may be years of tombstones, unless the home has only small records."""
     return home.list_keys(prefix) if isinstance(home, RecordLister) else (key for key, _ in home.list(prefix))
 
 
-def _lots(store: ChunkStore, prefix: str, wanted: Callable[[str], bool]) -> Iterator[list[Entry]]:
-    """The objects under a prefix whose keys are `wanted`, some at a time.
+def _batches(store: ChunkStore, prefix: str, wanted: Callable[[str], bool]) -> Iterator[list[Entry]]:
+    """Yield the `wanted` objects under a prefix in batches.
 
-    No list is under way while the caller works: another host would not wait for that.
+    No listing stays open while the caller works, because a remote store would time out.
     """
 
     def listed(folder: str, after: str = "", most: int | None = None) -> list[Entry]:
@@ -371,7 +372,7 @@ def _lots(store: ChunkStore, prefix: str, wanted: Callable[[str], bool]) -> Iter
 
 
 def _ranges(versions: Iterable[tuple[str, int]]) -> list[Range]:
-    """The longest first."""
+    """Merge consecutive versions into ranges, the longest first."""
     ranges = []
     for (blob, _), run in groupby(enumerate(sorted(versions)), lambda at: (at[1][0], at[1][1] - at[0])):
         numbers = [number for _, (_, number) in run]
@@ -389,7 +390,7 @@ def _last(home: ChunkStore) -> tuple[list[str], _Record]:
 
 
 def _read(home: ChunkStore, keys: Iterable[str]) -> dict[str, bytes]:
-    """Those of these records that are there."""
+    """Read the records with these keys, skipping missing ones."""
     found = {}
     for key in keys:
         with suppress(NoObject):

@@ -1,6 +1,6 @@
-"""Keeps a host from collecting while its LUC has hosts of 0.2.0, whose saves a collection can damage.
+"""Blocks garbage collection while the cluster has hosts on 0.2.0, whose saves it can damage.
 
-The agent knows the hosts, and other processes collect. So the agent leaves a file in the host's state.
+Only the agent knows the hosts, so it leaves a file in the state directory for the collecting processes.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ _FILE = "older-hosts"
 
 
 def hold(state_dir: Path, hosts: str) -> None:
-    """Without `hosts`, collections may run again."""
+    """Block garbage collection because of `hosts`, or unblock it if that is empty."""
     if hosts:
         (state_dir / _FILE).write_text(hosts)
     else:
@@ -26,6 +26,6 @@ def check_hold(state_dir: Path) -> None:
     except FileNotFoundError:
         return
     raise Refused(
-        f"no room is freed while {hosts} may run an earlier release: that can delete data that they save",
-        hint="luc upgrade FILE.deb upgrades all hosts; then they free the room by themselves",
+        f"no space is freed while {hosts} may run an earlier release: that can delete data that they save",
+        hint="luc upgrade FILE.deb upgrades all hosts; then they free the space automatically",
     )

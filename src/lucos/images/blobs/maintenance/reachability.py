@@ -19,14 +19,13 @@ _NO_CHUNK = bytes(ENTRY_BYTES)
 
 
 class Traversal:
-    """Goes through what was published since the last `walk`; each node is visited once. It keeps no chunks.
+    """An incremental traversal: each `walk` visits only new tree nodes. It stores no chunk keys.
 
-    A blob is live when it, or an image it is a part of, has a name; when a version of it is pinned; or when
-    who made it is still at it.
+    A blob is live if it belongs to a named image, has a pinned version, or its creator's intent is active.
     """
 
     def __init__(self, blobs: Blobs, *, skip_broken: bool = False) -> None:
-        """With `skip_broken`, what cannot be read is passed over: not for those who delete."""
+        """`skip_broken` ignores unreadable objects. Callers that delete must not use it."""
         self._blobs = blobs
         self._skip_broken = skip_broken
         self.found: dict[str, list[int]] = {}
@@ -40,7 +39,7 @@ class Traversal:
         """Keys of versions that are live or hold nodes that live ones refer to."""
         self._nodes = NodeSet()
         self._needed: set[str] = set()
-        """The blobs that are live not only for a removed host, which may have taken a part of them along."""
+        """The live blobs, except those that only a removed host pins, which may be partly lost."""
 
     def walk(self, *, compare: bool = False) -> Iterator[set[bytes]]:
         """Find what is live now, and yield the chunks that it refers to as packed `ChunkRef`s, leaf by leaf.
@@ -71,7 +70,7 @@ class Traversal:
                     )  # other versions may share those that were not walked to their end
 
     def _unvisited(self, blob: str) -> Iterator[tuple[int, Callable[[int], Version]]]:
-        """The numbers of a blob's versions that are to be visited, each with what reads its header."""
+        """The unvisited version numbers of a blob, each with a function that reads its header."""
         found = self.found.get(blob, [])
         numbers = [number for number in found if (blob, number) not in self.versions]
         while numbers:
@@ -85,7 +84,7 @@ class Traversal:
             found += numbers
 
     def headers(self, blob: str, numbers: Sized) -> Callable[[int], Version]:
-        """What reads the headers of these versions of a blob, with few requests. It raises as `header`."""
+        """A function like `header` that reads these versions' headers with few requests."""
         versions, known = self._blobs.versions, {}
         if len(numbers) > 1:
             with suppress(StoreFailed):  # said with the version that it concerns
@@ -94,9 +93,9 @@ class Traversal:
 
     def find_live(self) -> set[tuple[str, int]]:
         """Set `found` and `live`; the versions that are pinned."""
-        # The home alone knows: of what a copy has not heard, too much would be deleted.
+        # Ask only the home: a stale copy would get live data deleted.
         home = self._blobs.records.home
-        # In this order: who makes a blob has an intent before, and gives it a name before the intent ends.
+        # Order matters: a creator records an intent first, and names its blob before the intent ends.
         self.found = self._blobs.versions.shelf.at_home()
         writing = {
             name for name, intent in intents_in(home).items() if intent.alive(self._blobs.node) is not False
@@ -118,7 +117,7 @@ class Traversal:
         return pinned
 
     def _unreadable(self, blob: str, number: int, error: NoObject | StoreFailed) -> StoreFailed:
-        """The error that says who needs a version that cannot be read, and how to give it up."""
+        """The error for an unreadable version, naming its user and how to delete it."""
         if isinstance(error, StoreAway):
             return StoreAway(error.message, hint=error.hint or "luc node ls shows which hosts are alive")
         names = [
@@ -130,7 +129,9 @@ class Traversal:
             cure = f"luc image verify lists the damage, and luc image rm {names[0]} gives the image up"
         elif hosts:
             what = f"version {number} of blob {blob}, which a disk on {hosts[0]} needs,"
-            cure = f"if {hosts[0]} is gone for good: luc node remove {hosts[0]}, then luc image gc --orphans"
+            cure = (
+                f"if {hosts[0]} is permanently lost: luc node remove {hosts[0]}, then luc image gc --orphans"
+            )
         else:
             what = f"version {number} of blob {blob}, which a disk on an unknown host needs,"
             cure = "if that host was removed: luc image gc --orphans"
@@ -169,7 +170,7 @@ class Traversal:
                 yield {*inside} - {*known, _NO_CHUNK}
 
     def _hold(self, pointer: bytes) -> set[bytes]:
-        """The version that has this node is needed; returns the chunk with its nodes, if there is one."""
+        """Mark the version that holds a node as needed. Returns the chunk with its nodes, if any."""
         home = place(pointer)
         self.records.add(version_key(home.blob, home.number))
         key = self._blobs.versions.shelf.chunk(home.blob, home.number)
@@ -184,7 +185,7 @@ class Traversal:
 
 
 class Reach(Traversal):
-    """Also keeps the keys of all chunks, in some 165 bytes each."""
+    """A traversal that also stores all chunk keys, at about 165 bytes each."""
 
     def __init__(self, blobs: Blobs, *, skip_broken: bool = False) -> None:
         super().__init__(blobs, skip_broken=skip_broken)
@@ -195,7 +196,7 @@ class Reach(Traversal):
         self._keep(self.walk())
 
     def add(self, version: Version) -> None:
-        """All that a version refers to belongs to what was found."""
+        """Add all records and chunks that a version refers to."""
         self._keep(self.visit(version))
 
     def _keep(self, leaves: Iterable[set[bytes]]) -> None:

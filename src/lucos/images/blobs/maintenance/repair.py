@@ -36,11 +36,11 @@ RECORDS = (
     "blobs/",
 )
 REFILLING = "refilling"
-"""A record that is at home as long as not all others were brought back."""
+"""A marker in the home store while its records are being restored."""
 OWNER = "owner"
-"""Names a home apart, and in a store the home whose records it has copies of."""
+"""Key of a separate home store's id. In other stores, it identifies the home whose records they copy."""
 LOST_MAX = 10_000
-"""So many lost objects are named."""
+"""Limit on the lost objects that are listed by key."""
 
 
 class Repaired(msgspec.Struct, frozen=True):
@@ -76,7 +76,7 @@ def take_in(blobs: Blobs) -> None:
 
 
 def hand_records_over(blobs: Blobs, leaving: ChunkStore) -> None:
-    """Have the home and a store that stays hold all records of one that leaves. Raises `StoreFailed`."""
+    """Copy a leaving store's records to the home and at least one remaining store. Raises `StoreFailed`."""
     take_in(blobs)
     home, *others = blobs.records.everywhere
     if not leaving.has([OWNER]) or leaving.get(OWNER) != home.store.get(OWNER):
@@ -88,7 +88,7 @@ def hand_records_over(blobs: Blobs, leaving: ChunkStore) -> None:
 
 
 def stand_alone(blobs: Blobs, store: ChunkStore) -> None:
-    """Have a store that has all chunks keep names and versions, too, so that it can be used by itself."""
+    """Copy names and versions into a store that has all chunks, to make it usable standalone."""
     home = blobs.records.home
     for blob, numbers in blobs.versions.shelf.at_home().items():
         known, latest = {*numbers}, blobs.versions.header(blob, numbers[-1])
@@ -117,7 +117,7 @@ def _nodes(blobs: Blobs, version: Version) -> bytes:
 
 
 def drop_stale_copies(home: ChunkStore, other: Provider) -> None:
-    """Delete a store's copies of pins and fences that went while it was silent for a moment."""
+    """Delete a store's copies of pins and fences that were deleted while it was unreachable."""
     if home.has([OWNER, REFILLING]) == {OWNER} and _belongs(other, home.get(OWNER)):
         for prefix in ("pins/", "lives/", "journals/", "verdicts/", "witnesses/"):
             copies = {entry.key for entry in other.store.list(prefix)}  # first, as in a repair
@@ -168,7 +168,7 @@ class _Repair:
 
         def refill(other: Provider) -> None:
             for prefix in RECORDS if empty else ("blobs/",):
-                # A blob of which the home has nothing was deleted while the other was away.
+                # A blob unknown to the home was deleted while the other store was unreachable.
                 keys = (entry.key for entry in other.store.list(prefix) if entry.key not in present)
                 self._restore(other, (key for key in keys if empty or key.split("/")[1] in blobs))
 
@@ -177,7 +177,7 @@ class _Repair:
             home.store.delete([REFILLING])
 
     def take_in(self, home: Provider, others: list[Provider]) -> None:
-        """Publish what stores have that were used by themselves, or with another home."""
+        """Import the records of stores that were used standalone, or with another home."""
         home.store.create(OWNER, uuid.uuid4().hex.encode())
         owner = home.store.get(OWNER)
 
@@ -206,7 +206,7 @@ class _Repair:
                 self._records += not key.startswith("chunks/")
 
     def copy_records(self, home: Provider, other: Provider) -> None:
-        """Make another provider's records those of the home."""
+        """Synchronise another provider's records with the home's."""
         if self._blobs.records.apart and not _belongs(other, home.store.get(OWNER)):
             return  # it came just now, and may have some of its own
         for prefix in RECORDS:
@@ -224,7 +224,7 @@ class _Repair:
             other.store.delete((copies.keys() | present.keys()) - still)
 
     def _copy_chunks(self, keys: set[str]) -> None:
-        """Copy those that lack copies, then count again, as a write needs only a quorum."""
+        """Copy under-replicated chunks, then count again, as a write needs only a quorum."""
         if not (before := self._lacking(keys)):
             return
         unnamed = self._more_lost
@@ -263,7 +263,7 @@ class _Repair:
                 self._more_lost += 1
 
     def _right(self, key: str) -> bytes | None:
-        """An object as it should be, from any provider."""
+        """An intact copy of an object from any provider, or None."""
         for prefix in PREFIXES:
             for provider in self._blobs.records.everywhere:
                 with suppress(NoObject, StoreFailed, ValueError):

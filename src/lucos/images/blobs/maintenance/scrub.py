@@ -18,18 +18,18 @@ from lucos.images.stores.files import FileStore
 from lucos.model.ready import ready
 
 SLICES = 256
-"""By the first byte of a chunk's hash."""
+"""A store is sliced by the first byte of each chunk's hash."""
 INTERVAL_S = 1800.0
-"""Between two slices, so a store is read in about a week."""
+"""Interval between two slices, so that a store is read in about a week."""
 RETRY_SLICES = 32
-"""Chunks without a good copy are looked for on backup targets again after so many slices."""
+"""Number of slices after which backup targets are searched again for unrepaired chunks."""
 REPORTED_S = 86_400.0
 """How long repaired damage is reported: the drive may be failing."""
 BATCH_CHUNKS = 32
 STATE = "scrub"
 
 GoodCopy = Callable[[str, bool], Data | None]
-"""Gets a chunk's key, and whether to search backup targets too."""
+"""Finds an intact copy, given a chunk's key and whether to search backup targets too."""
 
 
 @ready
@@ -48,7 +48,7 @@ def local_stores(blobs: Blobs) -> list[FileStore]:
 
 
 def scrub(store: FileStore, good_copy: GoodCopy, *, whole: bool = False) -> None:
-    """Read the next slice, or the `whole` store. Then repair all marked chunks, whoever has marked them."""
+    """Read the next slice, or the `whole` store. Then repair all chunks that are marked as damaged."""
     state = _state(store)
     if not whole and 0 <= time.time() - state.time_s < INTERVAL_S / 2:
         return  # hosts that share a folder share its scrub
@@ -68,7 +68,7 @@ def scrub(store: FileStore, good_copy: GoodCopy, *, whole: bool = False) -> None
 
 
 def trouble(store: FileStore) -> str:
-    """What the administrator should know, or ""."""
+    """A warning about damage that the scrub found, or ""."""
     state = _state(store)
     if state.damaged and any(store.damaged()):
         return f"{counted(state.damaged, 'damaged chunk')} in {store.root} could not be repaired"

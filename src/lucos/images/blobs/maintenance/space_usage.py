@@ -14,21 +14,21 @@ from lucos.images.stores.base import NoObject, StoreFailed
 
 _HASH_BYTES = 32
 _OTHERS = 1
-"""The bit of what has no name, such as disks of VMs that run."""
+"""The bit for unnamed blobs, such as the disks of running VMs."""
 
 Users = defaultdict[bytes, int]
 """A node or chunk -> the images that have it, a bit for each."""
 
 
 class Room(NamedTuple):
-    """In bytes of data before packing, of all versions. Without the image, `own_bytes` would be free."""
+    """An image's uncompressed space over all versions. Deleting the image would free `own_bytes`."""
 
     own_bytes: int
     shared_bytes: int
 
 
 def room_of(blobs: Blobs, images: Iterable[Named]) -> dict[str, Room]:
-    """By the names of images, which have to be all there are. Reads each part of their trees once."""
+    """The space of each image, by name. `images` must be all images. Reads each tree node once."""
     bits: dict[str, int] = {}
     names = {}
     for number, image in enumerate(images, 1):
@@ -66,7 +66,7 @@ def _roots(blobs: Blobs, bits: dict[str, int]) -> dict[int, dict[int, Users]]:
 
 
 def _chunks(blobs: Blobs, levels: dict[int, Users]) -> Counter[int]:
-    """Who has chunks, by the images that have the same, and how many they are."""
+    """The number of chunks for each set of images (a bit mask) that shares them."""
     load = blobs.versions.load
     for level in range(max(levels), -1, -1):
         below: Users = levels[level - 1] if level else defaultdict(int)

@@ -27,9 +27,9 @@ ASKED_MAX = 256
 
 
 class Damage(msgspec.Struct, frozen=True):
-    """An object that a provider has wrong, or (`provider` empty) that is nowhere.
+    """A damaged object at `provider`, or a missing object if `provider` is empty.
 
-    `lost` means that no provider has it right; `images` are the versions concerned, as `NAME@7`.
+    `lost` means that no intact copy exists. `images` are the affected versions, as `NAME@7`.
     """
 
     key: str
@@ -91,7 +91,7 @@ class _Check:
         self.objects = self.size_bytes = 0
         self.away: set[str] = set()
         self.damages: set[tuple[str, str, str, bool]] = set()
-        """As the first fields of `Damage`."""
+        """The damage found, as tuples of the first four fields of `Damage`."""
         self._wrong: defaultdict[str, dict[str, str]] = defaultdict(dict)
         """Key -> provider -> problem."""
         self._records: dict[str, set[str]] = {}
@@ -170,7 +170,7 @@ def check_object(blobs: Blobs, key: str, data: bytes) -> None:
 
 
 def _concerned(blobs: Blobs, numbers: dict[str, list[int]], wrong: set[str]) -> dict[str, list[str]]:
-    """For each wrong object the versions that refer to it."""
+    """For each damaged object, the versions that refer to it."""
     below: dict[bytes, frozenset[str]] = {NOTHING: frozenset()}
 
     def search(tree: Tree, pointer: bytes, level: int) -> frozenset[str]:
