@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from lucos.hypervisors.libvirt.apparmor import let_guests_in
+from lucos.hypervisors.libvirt.apparmor import install_guest_rules
 
 INCLUDE = "  include if exists <abstractions/libvirt-qemu.d>\n"
 
 
 @pytest.mark.parametrize(("profile", "added"), [(INCLUDE, ""), ("  /dev/net/tun rw,\n", INCLUDE)])
 def test_rules_are_included_once(tmp_path: Path, profile: str, added: str) -> None:
-    let_guests_in(tmp_path)  # no AppArmor
+    install_guest_rules(tmp_path)  # no AppArmor
     assert not [*tmp_path.iterdir()]
     (tmp_path / "abstractions").mkdir()
     (tmp_path / "abstractions/libvirt-qemu").write_text(profile)
@@ -21,6 +21,6 @@ def test_rules_are_included_once(tmp_path: Path, profile: str, added: str) -> No
     own.parent.mkdir(parents=True)
     own.write_text("# mine\n")
     for _ in range(2):
-        let_guests_in(tmp_path)
+        install_guest_rules(tmp_path)
         assert "/luc/disks.sock rw," in (tmp_path / "abstractions/libvirt-qemu.d/luc").read_text()
         assert own.read_text() == f"# mine\n{added}"

@@ -31,8 +31,8 @@ def test_the_page_states_the_limits_that_are_kept() -> None:
         "VMs of a VE file": f"{reader.VMS_MAX:,}",
         "VE, each VM with": size_of(protocol.REQUEST_BYTES_MAX),
         "VE, packed": f"{registry.VALUE_BYTES_MAX:,} bytes",
-        "`[cloud-init]`": f"{size_of(cloud_init.TOLD_BYTES_MAX)} for a VM, "
-        f"{size_of(cloud_init.TOLD_BYTES_SUM_MAX)} for all of a VE",
+        "`[cloud-init]`": f"{size_of(cloud_init.CLOUD_INIT_BYTES_MAX)} for a VM, "
+        f"{size_of(cloud_init.CLOUD_INIT_BYTES_SUM_MAX)} for all of a VE",
         "script of rules": f"{syntax.TEXT_MAX:,} characters, sets of {values.SET_MAX:,} elements, "
         f"brackets {values.DEPTH_MAX} deep, blocks {compiler.BLOCKS_MAX} deep",
         "scripts that import": f"{modules.IMPORTS_MAX:,}, and {modules.IMPORT_DEPTH_MAX} deep",

@@ -42,7 +42,7 @@ def test_a_guest_comes_back_with_its_data():
     Path("shop.luc").write_text(Path("shop.luc").read_text().replace("orders", DISK))
     sh("luc lab up --nodes 2")
     sh("luc run shop.luc")
-    assert "the LUC has no target" in sh("luc ps")
+    assert "the cluster has no target" in sh("luc ps")
     wait_for("shop.db")
     write("shop.db", "first")
     sh(f"luc backup target add nas {nas} >key")

@@ -17,7 +17,7 @@ from support.command_lines import resolve_command
 
 
 @pytest.mark.parametrize("page", documents.PAGES, ids=documents.name_of)
-def test_linksresolve_command(page: Path) -> None:
+def test_links_resolve(page: Path) -> None:
     for link in documents.links(page):
         if link.startswith("https://"):
             continue

@@ -115,7 +115,7 @@ NETWORK_FIRST: list[tuple[str, list[Edit]]] = [
 def test_a_vm_that_booted_from_the_network_still_does(kind: str, edits: list[Edit]) -> None:
     assert imported(kind, *edits).vm["network_boot"] == "first"
     assert (
-        "changed: it boots from the network only when a card is on a LAN"
+        "changed: it boots from the network only when a NIC is on a LAN"
         in imported(kind, *edits, lan="").text
     )
     assert "network_boot" not in imported(kind).vm
@@ -126,7 +126,7 @@ def test_what_a_boot_order_loses_is_named() -> None:
     assert "booted from its CD first" in usual
     assert "left out: booting from the network if its disk has no system" in usual
     for order, said in {
-        "net1;virtio1": "the cards in its boot order were 2, and are now 1, 2",
+        "net1;virtio1": "the NICs in its boot order were 2, and are now 1, 2",
         "ide2": "its disk was not in its boot order",
         "virtio0;virtio1": "had several disks",
         "hostpci0;virtio0\nhostpci0: 01:00": "from a device that it no longer has",
@@ -273,7 +273,7 @@ def test_secure_boot(kind: str, edit: Edit, firmware: str, in_doubt: bool) -> No
 def test_mac_addresses() -> None:
     ovirt = "<r:Address>{type=pci, slot=0x03}</r:Address><r:MACAddress>56:6f:12:00:00:07</r:MACAddress>"
     assert imported("ovf", ("<r:Address>00:50.*?</r:Address>", ovirt)).vm["mac"] == "56:6f:12:00:00:07"
-    assert "card 2 gets a new MAC address: card 1 has the same" in imported("conf", ("00:02", "00:01")).text
+    assert "NIC 2 gets a new MAC address: NIC 1 has the same" in imported("conf", ("00:02", "00:01")).text
 
 
 @pytest.mark.parametrize("lan", ["", "office"])
@@ -283,7 +283,7 @@ def test_ten_cards_and_no_more(lan: str) -> None:
 
     assert len(imported("conf", cards(10), lan=lan).vm["card"]) == 9
     assert len(imported("conf", cards(10), ("=front", "=front,link_down=1"), lan=lan).vm["card"]) == 10
-    with pytest.raises(InputError, match="it has 11 network cards, and a VM of LUC OS may have 10"):
+    with pytest.raises(InputError, match="it has 11 NICs, and a VM of LUC OS may have 10"):
         imported("conf", cards(11), lan=lan)
 
 

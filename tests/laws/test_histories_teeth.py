@@ -62,7 +62,7 @@ FAULTS = {
         "lacks the writes",
         12,
         (
-            (durability.may_go_back, "vm.leased and (asked or", "vm.leased and (True or"),
+            (durability.may_roll_back, "vm.leased and (asked or", "vm.leased and (True or"),
             (Acquisition._without_hosts, "if replicated and", "if False and"),
         ),
     ),

@@ -332,8 +332,8 @@ def test_a_vm_that_was_at_risk_waits_for_its_host() -> None:
     assert "at risk: copying it to" in story.do(requests.Disks(volumes=True))[0].safety
     story.lose(story.home)
     assert not story.fleet.running()
-    assert story.said("it had no replica in step; luc start a.x --from-store")
-    assert "no replica in step" in story.do(requests.Losses(story.home))[0]
+    assert story.said("it had no replica in sync; luc start a.x --from-store")
+    assert "no replica in sync" in story.do(requests.Losses(story.home))[0]
     story.luc.repair_host(story.home)
     story.pass_time(60.0)
     assert story.fleet.where(VM) == story.home

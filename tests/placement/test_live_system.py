@@ -16,7 +16,7 @@ from lucos.placement.moment import Moment
 from lucos.placement.preparation.validation import validate
 from lucos.placement.problem import Objective
 from lucos.placement.solver.solve import solve
-from lucos.placement.verification.instants import broken, narrowed, speaks_of
+from lucos.placement.verification.instants import applies_to_vm, broken, narrowed
 
 HERE = ("h1", "h2")
 
@@ -131,9 +131,9 @@ def test_every_kind_can_be_judged_of_any_part(kind: str) -> None:
 
 
 def test_a_rule_that_names_no_vm_binds_all() -> None:
-    assert speaks_of(Constraint("drain", nodes=("h1",)), "a")
-    assert speaks_of(Constraint("split", sets=(("a",), ("b",))), "b")
-    assert not speaks_of(Constraint("spread", ("a", "b")), "c")
+    assert applies_to_vm(Constraint("drain", nodes=("h1",)), "a")
+    assert applies_to_vm(Constraint("split", sets=(("a",), ("b",))), "b")
+    assert not applies_to_vm(Constraint("spread", ("a", "b")), "c")
 
 
 def test_judging_needs_no_arrays() -> None:

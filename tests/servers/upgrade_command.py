@@ -130,7 +130,7 @@ def test_old_hosts_are_upgraded_by_ssh_or_by_hand(luc: Servers) -> None:
         h1.sh("apt-get install -qqy --no-install-recommends ./new.deb")
         luc.wait_calm()
         assert "on h2, h3 is too old" in luc.refused("h1", "ve", "tag", "plain", "prod")
-        assert "no room is freed while h2, h3" in luc.refused("h1", "image", "gc")
+        assert "no space is freed while h2, h3" in luc.refused("h1", "image", "gc")
         with upgrading(luc, "h1", "new.deb") as process:
             read_until(process, "h2: healthy")
             line = read_until(process, "type there: ").partition("type there: ")[2]

@@ -814,7 +814,7 @@ class AgingHistory(History):
 
     def _hear(self, event: Event) -> None:
         super()._hear(event)
-        if event.kind == "volume.deleted" and "goes after" in event.text:
+        if event.kind == "volume.deleted" and "is deleted after" in event.text:
             self.counts["expired"] += 1
 
     def _tend_on(self) -> None:

@@ -11,7 +11,7 @@ from threading import Event, Thread
 _NO_LOGIN = 2**32 - 1
 
 
-def begin_process() -> None:
+def set_up_process() -> None:
     """Make new files private, and raise the limit of open files to the hard limit.
 
     The default limit is 1024, which the disks of some 100 VMs use up.
@@ -39,7 +39,7 @@ def login_name(pid: int, uid: int) -> str:
     return user_name(uid if login == _NO_LOGIN else login)
 
 
-def asked_to_end() -> Event:
+def termination_event() -> Event:
     """An event that is set on SIGINT or SIGTERM. Call this from the main thread only.
 
     A pipe is needed: handlers run in the main thread, which does not wake if another thread got the signal.

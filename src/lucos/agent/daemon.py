@@ -58,7 +58,7 @@ from lucos.agent.storage.standby_images import keep_holding
 from lucos.backups.control.messages import BACKUPS
 from lucos.backups.control.runner import BackupRunner
 from lucos.cluster.etcd.connection import open_registry
-from lucos.cluster.etcd.keeper import Keeper
+from lucos.cluster.etcd.keeper import RegistrySupervisor
 from lucos.cluster.etcd.releases import ETCD_TAG, installed_release
 from lucos.cluster.join.protocol import JOINING_OFFSET
 from lucos.cluster.join.revocation import Exclusion
@@ -72,7 +72,7 @@ from lucos.cluster.upgrade.installer import Installer
 from lucos.cluster.upgrade.messages import INSTALLER
 from lucos.common.errors import LucError, UnknownObject, Unreachable
 from lucos.compat.migration_progress import AskProgress, progress_of
-from lucos.environments.luc_rules.keeper import RulesKeeper
+from lucos.environments.luc_rules.keeper import RulesWatcher
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.near.tracker import NearTracker
 from lucos.environments.publishing.publisher import Publisher
@@ -109,7 +109,7 @@ from lucos.resources.host.symptoms import Probed
 from lucos.resources.messages import HOST, KEEPER, RULES, SCHEDULER, StepAside, SteppedAside, VolumesChanged
 from lucos.resources.records import TIMEOUT_S
 from lucos.resources.schedulers.strategies import make_scheduler
-from lucos.volumes.keeper import VOLUMES_TAG, VolumeKeeper
+from lucos.volumes.keeper import VOLUMES_TAG, VolumeManager
 
 log = logging.getLogger("lucos.agent")
 
@@ -118,7 +118,7 @@ FIND_TIMEOUT_S = 3.0
 ASIDE_TIMEOUT_S = 6.0
 # How often a host with a partial view reads the addresses of all hosts.
 MEET_S = 600.0
-# For this long after a membership change, `VolumeKeeper` checks often for degraded disks.
+# For this long after a membership change, `VolumeManager` checks often for degraded disks.
 RISK_S = 30.0
 
 
@@ -218,7 +218,7 @@ class Agent:
             self._encryption.cover,
         )
         self._lans = Lans(config.network.lans, complain)
-        self.keeper = Keeper(self, self._note)
+        self.keeper = RegistrySupervisor(self, self._note)
         self.renewer = Renewer(self, self.keeper, self._use_keys, self.disk_service.reloads, self._note)
         self._registry = open_registry(
             config, self.keeper.endpoints, lambda to, message: self.runtime.deliver(to, message, REGISTRY)
@@ -279,8 +279,8 @@ class Agent:
         runtime.spawn(MEMBERSHIP, self._make_membership)
         runtime.spawn(NETWORKS, self._make_networks)
         runtime.spawn(PORTS, lambda world: Publisher(world, self.config.lease))
-        runtime.spawn(KEEPER, lambda world: VolumeKeeper(world, self._all_keep_volumes))
-        runtime.spawn(RULES, lambda world: RulesKeeper(world, me.site))
+        runtime.spawn(KEEPER, lambda world: VolumeManager(world, self._all_keep_volumes))
+        runtime.spawn(RULES, lambda world: RulesWatcher(world, me.site))
         runtime.spawn(HOST, lambda world: Host(world, self._host_settings()))
         runtime.spawn(SCHEDULER, lambda world: make_scheduler(world, self.config.scheduler))
         runtime.spawn(ENVIRONMENTS, lambda world: Environments(world, self.config.volumes))

@@ -14,7 +14,7 @@ from logging.handlers import RotatingFileHandler
 
 import msgspec
 
-from lucos.actors.process import begin_process
+from lucos.actors.process import set_up_process
 from lucos.agent.config import AgentConfig
 from lucos.api.errors import clear_ending, write_ending
 from lucos.common.errors import LucError, OperationFailed
@@ -91,7 +91,7 @@ def _share_memory_arenas() -> None:
 
 def run(config: AgentConfig) -> None:
     """Run the agent until SIGTERM or SIGINT; raises classes of lucos.common.errors when it cannot."""
-    begin_process()
+    set_up_process()
     _share_memory_arenas()
     _set_up_logs(config.agent.log)
     try:

@@ -47,7 +47,7 @@ def with_durability(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironm
     return replace(ve, vms=tuple(map(chosen, ve.vms)))
 
 
-def may_go_back(ve: VirtualEnvironment, vm: VmSpec) -> bool:
+def may_roll_back(ve: VirtualEnvironment, vm: VmSpec) -> bool:
     """Whether the VM may restart by itself with older data than it had flushed."""
     asked = vm.durability != REPLICATED and not vm.waits_for_host
     return vm.leased and (asked or ve.reliability.restart_from is RestartFrom.IMAGE)

@@ -180,17 +180,17 @@ def _with_replicas(
     for vm in (configuration.instances[name] for name, cost in costs.items() if cost.large):
         free = (vm.node or "", vm.replica if vm.spec.id in favoured else "")
         if hosts := tuple(host for host in free if host and not configuration.nodes[host].draining):
-            wishes.append(copy_wish(vm.spec.id, hosts, vm.disk_mib))
-    return replace(problem, constraints=with_lesser(problem.constraints, wishes))
+            wishes.append(disk_locality_rule(vm.spec.id, hosts, vm.disk_mib))
+    return replace(problem, constraints=with_weaker_rules(problem.constraints, wishes))
 
 
-def copy_wish(vm: str, hosts: tuple[str, ...], disk_mib: int) -> Constraint:
+def disk_locality_rule(vm: str, hosts: tuple[str, ...], disk_mib: int) -> Constraint:
     """The soft rule that a VM ends up on a host that has its disks. It weighs more the larger they are."""
     weight = 1 + (disk_mib >> 10).bit_length()
     return Constraint("fence", (vm,), hosts, continuous=False, weight=weight, label=UNNAMED)
 
 
-def with_lesser(rules: Iterable[Constraint], wishes: Sequence[Constraint]) -> tuple[Constraint, ...]:
+def with_weaker_rules(rules: Iterable[Constraint], wishes: Sequence[Constraint]) -> tuple[Constraint, ...]:
     """`rules` and `wishes`, weighted so that any soft one of `rules` counts more than all `wishes`."""
     scale = 1 + sum(wish.weight for wish in wishes)
     return (*(replace(rule, weight=rule.weight * scale) for rule in rules), *wishes)

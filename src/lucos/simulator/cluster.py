@@ -12,7 +12,7 @@ from lucos.actors.simulated import Link, Network, SimulatedNode, Simulation
 from lucos.actors.simulated.policy import SimulatedPolicies, SimulatedPolicy
 from lucos.actors.simulated.registry import SimulatedRegistry, SimulatedRegistryStore
 from lucos.actors.simulated.solver import SimulatedSolver, SolverCost
-from lucos.environments.luc_rules.keeper import RulesKeeper
+from lucos.environments.luc_rules.keeper import RulesWatcher
 from lucos.environments.luc_rules.record import KEY
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.near.tracker import NearTracker
@@ -47,7 +47,7 @@ from lucos.resources.schedulers.strategies import SchedulerSettings, make_schedu
 from lucos.simulator.coordinates import coordinates_of
 from lucos.simulator.oracle import OracleMembership, OraclePlatform
 from lucos.simulator.platform import HostPlan, Platform, SitePlan, VmPlan
-from lucos.volumes.keeper import VolumeKeeper
+from lucos.volumes.keeper import VolumeManager
 from lucos.volumes.settings import VolumeSettings
 
 MEMBERSHIP_PORT = 7411
@@ -194,9 +194,9 @@ class SimulatedLuc:
             node.spawn(POLICY, lambda world: SimulatedPolicy(world, self.policies))
         node.spawn(MEMBERSHIP, self._overlay)
         if self._environments:
-            node.spawn(KEEPER, VolumeKeeper)
+            node.spawn(KEEPER, VolumeManager)
         if host.rules:
-            node.spawn(RULES, lambda world: RulesKeeper(world, plan.site))
+            node.spawn(RULES, lambda world: RulesWatcher(world, plan.site))
         node.spawn(HOST, lambda world: Host(world, host))
         node.spawn(SCHEDULER, lambda world: make_scheduler(world, self.scheduler))
         if self._environments:

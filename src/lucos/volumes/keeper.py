@@ -75,7 +75,7 @@ class _Outdated(LucError):
     """An action has begun or ended since the disks were listed."""
 
 
-class VolumeKeeper(Actor):
+class VolumeManager(Actor):
     """The volume manager. It delays the upload of stopped VMs' disks only while `may_rest` returns True.
 
     Hosts of earlier releases read the store without first requesting an upload.

@@ -81,7 +81,7 @@ def test_a_host_that_is_off_counts_and_holds_collections_until_it_is_upgraded(
             await agent.roster.hold(node, Named(node, node))
         assert await hold_collections(agent) == ["h2", "h3"]
         images = Library(tmp_path)
-        with pytest.raises(Refused, match="no room is freed while h2, h3"):
+        with pytest.raises(Refused, match="no space is freed while h2, h3"):
             images.collect()
         await agent.roster.remove("h2", "h1", 0.0)
         await note_upgraded(SimpleNamespace(node="h3", runtime=agent, roster=agent.roster))

@@ -195,7 +195,7 @@ def test_the_rules_of_the_luc_win() -> None:
     proposal = sites.ask(requests.PlanRules(change))
     sites.ask(requests.ApplyRules(change, proposal.revision, proposal.plan))
     sites.use(90.0, h2=100)
-    assert sites.state().startswith("cannot move to s2: the rules of the LUC keep shop off h2")
+    assert sites.state().startswith("cannot move to s2: the rules of the cluster keep shop off h2")
 
 
 def test_a_full_site_gets_the_vm_once_it_has_room(sites: Sites) -> None:

@@ -52,7 +52,7 @@ SETTLE_S = 10.0
 log = logging.getLogger("lucos.registry")
 
 
-class Keeper:
+class RegistrySupervisor:
     """Manages this host's part in etcd membership.
 
     `endpoints` lists etcd's URLs, nearest first, and changes in place. `note` emits an event. Hold `changing`

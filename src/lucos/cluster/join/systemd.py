@@ -13,7 +13,7 @@ from lucos.api import requests
 from lucos.api.client import Client
 from lucos.api.errors import read_ending
 from lucos.common.errors import EnvironmentMissing, OperationFailed, Unreachable
-from lucos.hypervisors.libvirt.apparmor import let_guests_in
+from lucos.hypervisors.libvirt.apparmor import install_guest_rules
 
 AGENT = "luc-agent.service"
 _DROP_IN = "luc-guests.conf"
@@ -36,7 +36,7 @@ def _units() -> dict[str, str]:
 
 def install() -> None:
     """Write the units that no package installed, with this installation's paths, and the AppArmor rule."""
-    let_guests_in()
+    install_guest_rules()
     program = shutil.which("luc", path=str(Path(sys.executable).parent)) or shutil.which("luc") or sys.argv[0]
     for name, text in _units().items():
         if not any((folder / name).exists() for folder in _PACKAGED):

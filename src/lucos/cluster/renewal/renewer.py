@@ -19,7 +19,7 @@ from lucos.api.answers import KeyState
 from lucos.cluster import pki
 from lucos.cluster.authorities import parse_authorities
 from lucos.cluster.etcd import member
-from lucos.cluster.etcd.keeper import Keeper
+from lucos.cluster.etcd.keeper import RegistrySupervisor
 from lucos.cluster.join.removal_notice import make_notice
 from lucos.cluster.join.roster import Progress, named
 from lucos.cluster.join.token import fingerprint
@@ -62,7 +62,7 @@ class Renewer:
     def __init__(
         self,
         agent: AgentContext,
-        keeper: Keeper,
+        keeper: RegistrySupervisor,
         use: Callable[[Secrets, list[bytes]], None],
         disks_reload: Callable[[], bool],
         note: Callable[[EventKind, str], None],

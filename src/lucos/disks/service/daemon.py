@@ -13,7 +13,7 @@ from threading import Event
 
 import msgspec
 
-from lucos.actors.process import asked_to_end, begin_process
+from lucos.actors.process import set_up_process, termination_event
 from lucos.backups.jobs import BackupJobs
 from lucos.backups.store.restores import with_restores
 from lucos.disks.guest.cds import Cds
@@ -259,6 +259,6 @@ def _begin_log() -> None:
 
 def main() -> None:
     _begin_log()
-    begin_process()
-    ended = asked_to_end()
+    set_up_process()
+    ended = termination_event()
     serve(read_settings(sys.argv[1]), ended, int(os.environ.pop(PREDECESSOR, 0)))

@@ -32,7 +32,7 @@ class _Look(Reminder, frozen=True):
     pass
 
 
-class RulesKeeper(Actor):
+class RulesWatcher(Actor):
     def __init__(self, world: World, site: str) -> None:
         super().__init__(world)
         self._site = site

@@ -16,8 +16,8 @@ from lucos.environments.vefile.options import ReadOptions
 from lucos.model import CloudInit
 
 # Each VM's spec has a copy of the data, and one registry record holds the specs of all VMs of a VE.
-TOLD_BYTES_MAX = 16 * 1024
-TOLD_BYTES_SUM_MAX = 512 * 1024
+CLOUD_INIT_BYTES_MAX = 16 * 1024
+CLOUD_INIT_BYTES_SUM_MAX = 512 * 1024
 
 # Options before a key, as in sshd's authorized_keys: from="192.0.2.10",no-pty
 _OPTION = r'[\w-]++(?:="(?:[^"\\]|\\.)*+")?'
@@ -70,7 +70,10 @@ def read_cloud_init(
     # A script's #! must be on the very first line.
     data = re.sub(r"\A(?:[ \t]*\n)++", "", data)
     told = CloudInit(data, tuple(keys), table.user)
-    size_bytes, most_bytes = len(msgspec.json.encode(told)), min(TOLD_BYTES_MAX, TOLD_BYTES_SUM_MAX // vms)
+    size_bytes, most_bytes = (
+        len(msgspec.json.encode(told)),
+        min(CLOUD_INIT_BYTES_MAX, CLOUD_INIT_BYTES_SUM_MAX // vms),
+    )
     if size_bytes > most_bytes:
         why = f"{size_bytes} bytes are too many: with {counted(vms, 'VM')} the limit is {most_bytes}"
         raise wrong("user_data", why, "let the guest download the rest")

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from lucos.backups.environments.schedules import schedule_in
 from lucos.common.errors import Refused
-from lucos.environments.durability import may_go_back
+from lucos.environments.durability import may_roll_back
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import check_seen, check_sites, find_ve, instances_of
 from lucos.model import Constraint, Reliability, VirtualEnvironment, VmSpec
@@ -128,7 +128,7 @@ def _settings(
                 )
             elif field == "waits_for_host":
                 if now.durability != REPLICATED:  # a replica leaves nothing to choose
-                    then = "may restart with older data" if may_go_back(ve, now) else "waits for it"
+                    then = "may restart with older data" if may_roll_back(ve, now) else "waits for it"
                     changed.append(f"if its host is lost, {vm} {then}")
             elif when in (Changes.LIVE, Changes.GROWS):
                 changed.append(

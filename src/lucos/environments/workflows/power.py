@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from lucos.actors.ports import CutPower
 from lucos.common.errors import ErrorKind, InputError, LucError, Refused
 from lucos.environments.context import ACTION_TIMEOUT_S, LOST, Luc, outcome_of
-from lucos.environments.durability import may_go_back
+from lucos.environments.durability import may_roll_back
 from lucos.environments.machine_state import keep_uuids
 from lucos.environments.messages import ManageVms, MoveVm, StoreImages, Surveyed
 from lucos.environments.name_lookup import (
@@ -125,7 +125,7 @@ async def _store_stopped(
     # Hosts of earlier releases read the store without asking for the disks.
     everything = request.store or not all(snapshot.tracks for snapshot in survey.snapshots.values())
     # A VM that may restart from the store is promised what it had at its last start.
-    stored = [vm for vm in off if everything or (vm.durability == HOST and may_go_back(ve, vm))]
+    stored = [vm for vm in off if everything or (vm.durability == HOST and may_roll_back(ve, vm))]
     # Without the lock: the disks may take hours, and their VMs may start again meanwhile.
     unsafe = await unstored(luc, stored)
     notes = await disk_locations(luc, [vm for vm in off if vm not in stored])

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from lucos.actors.ports import LAST, LEFT
 from lucos.common.errors import LucError, Refused
 from lucos.environments.context import Luc, check_answers
-from lucos.environments.durability import holder, may_go_back, out_of_reach, volumes_of
+from lucos.environments.durability import holder, may_roll_back, out_of_reach, volumes_of
 from lucos.environments.machine_state import cold, for_drivers, on_any_driver, with_board, with_machine_of
 from lucos.environments.messages import Surveyed, SwitchVe
 from lucos.environments.name_lookup import without
@@ -37,7 +37,7 @@ from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.migration_cost import LARGE_MIB
 from lucos.model.vm.durability import HOST, REPLICATED
-from lucos.placement.live import copy_wish, with_lesser
+from lucos.placement.live import disk_locality_rule, with_weaker_rules
 from lucos.resources import ownership
 from lucos.resources.plan_execution import nodes_of
 from lucos.resources.repair_problem import why_not
@@ -173,7 +173,7 @@ class Restarter:
         started = self._request.event == "start"
         for vm in specs:
             why, gone = out_of_reach(vm, self._lineages, absent), vm.id in self._request.lost
-            if gone if started else (gone or why) and may_go_back(self._ve, vm):
+            if gone if started else (gone or why) and may_roll_back(self._ve, vm):
                 self.behind.add(vm.id)
             elif why:
                 unreached[vm.id] = why
@@ -289,8 +289,8 @@ class Restarter:
         if self._fenced:
             ve = replace(ve, constraints=(*ve.constraints, *fences))
         else:
-            wishes = [copy_wish(vm, (self._near[vm],), mib) for vm, mib in sizes_mib.items()]
-            ve = replace(ve, constraints=with_lesser(ve.constraints, wishes))
+            wishes = [disk_locality_rule(vm, (self._near[vm],), mib) for vm, mib in sizes_mib.items()]
+            ve = replace(ve, constraints=with_weaker_rules(ve.constraints, wishes))
         pose = partial(wake_problem, ve=ve, asleep=asleep, near=tuple(self._near) if self._fenced else ())
         # VMs rather go to other hosts than overload the ones that have their memory or small disks.
         sleeps = self._suspended and self._leaving is None

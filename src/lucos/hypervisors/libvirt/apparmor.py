@@ -19,7 +19,7 @@ def has_guest_rules(place: Path = _PLACE) -> bool:
     return included and (place / _OURS / "luc").exists()
 
 
-def let_guests_in(place: Path = _PLACE) -> None:
+def install_guest_rules(place: Path = _PLACE) -> None:
     """Include our rules in libvirt's AppArmor profile for guests, if that profile exists."""
     profile, added = place / _PROFILE, place / "local" / _PROFILE
     if not profile.exists():

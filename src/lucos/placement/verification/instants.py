@@ -67,6 +67,6 @@ def _one(names: tuple[str, ...]) -> tuple[str, ...]:
     return names
 
 
-def speaks_of(rule: Constraint, vm: str) -> bool:
+def applies_to_vm(rule: Constraint, vm: str) -> bool:
     """Whether `vm` is bound by `rule`; a rule that names no VM binds all."""
     return not rule.members or vm in rule.members

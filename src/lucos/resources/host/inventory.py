@@ -19,7 +19,7 @@ from lucos.model.rules.terms import Terms
 from lucos.model.vm.features import lacked_feature
 from lucos.placement.live import CPU, judged, moment_of, overbooked
 from lucos.placement.preparation.overload import forbids_overload
-from lucos.placement.verification.instants import broken, speaks_of
+from lucos.placement.verification.instants import applies_to_vm, broken
 from lucos.resources.host.drives import Drive
 from lucos.resources.host.unmanaged_load import Others
 from lucos.resources.load.anchors import is_tethered
@@ -400,7 +400,7 @@ class Inventory:
         for rule in rules:
             # Ignore a rule that is already broken and does not name the new VM.
             why = broken(rule, moment) if rule.continuous else ""
-            if why and (speaks_of(rule, spec.id) or not broken(rule, before)):
+            if why and (applies_to_vm(rule, spec.id) or not broken(rule, before)):
                 return f"{spec.id} on {node.name} would break {rule}"
         return ""
 

@@ -19,7 +19,7 @@ from lucos.common.plain import amount, lasted, listed
 from lucos.model import Constraint, Instance, Migrate, Node, Plan, Resources, Resume, Suspend, VmState
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import move_cost
-from lucos.placement.live import with_lesser
+from lucos.placement.live import with_weaker_rules
 from lucos.placement.problem import UNNAMED, Problem
 from lucos.policies.settings import GRACE_S, OwnPolicySettings
 from lucos.policies.verdict import Verdict
@@ -74,7 +74,7 @@ class Wishes:
             for rule in problem.constraints
             if not (rule.weight and rule.label == UNNAMED and rule.vms and rule.vms[0] in self.due)
         )
-        return replace(problem, constraints=with_lesser(rules, wishes))
+        return replace(problem, constraints=with_weaker_rules(rules, wishes))
 
 
 class Adviser:

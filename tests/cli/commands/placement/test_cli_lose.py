@@ -114,7 +114,7 @@ UNSIZED = [
         (3, [SHARED], [], "2", 4, "g0: with 1 of 3 nodes the cluster loses its quorum\n"),
         (3, [LOCAL, SHARED | {"content": "backup"}], [], "1", 4, "no shared storage"),
         (3, [LOCAL | {"plugintype": "zfspool"}], [], "1", 3, "whether ZFS replicates"),
-        (4, [SHARED], UNSIZED, "1", 3, "no room is kept for qemu/9"),
+        (4, [SHARED], UNSIZED, "1", 3, "no capacity is reserved for qemu/9"),
         (3, [LOCAL, SHARED], [], "1", 0, "not checked: whether each guest has all its disks on shared"),
         (3, [], [], "1", 0, "not checked: whether each guest has all its disks on shared"),
     ],

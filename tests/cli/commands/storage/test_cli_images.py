@@ -344,7 +344,7 @@ def test_a_fixed_version_is_served_to_read(luc: Luc, web: str) -> None:
 def test_what_disks_of_removed_hosts_needed_is_given_up_when_asked_for(
     luc: Luc, web: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert "belong to no LUC" in refused(luc("image", "gc", "--orphans"), 2)
+    assert "belong to no cluster" in refused(luc("image", "gc", "--orphans"), 2)
     with opened() as library:
         library.blobs.pin("old", library.catalogue.get(web).blob, 1)
         library.remove(web)

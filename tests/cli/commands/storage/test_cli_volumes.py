@@ -136,7 +136,7 @@ def test_a_disk_that_lost_is_set_aside_and_comes_back(shop):
     shop.hosts.cut([home])
     shop.agent.pass_time(40.0)
     assert not shop.has(writes)
-    assert "lacks all that was written since it began, about 1.0 MiB" in shop.events("volume.behind")[0]
+    assert "lacks all that was written since its creation, about 1.0 MiB" in shop.events("volume.behind")[0]
     assert "until its host is back" in shop.does("disk", "ls", "--set-aside").out
     shop.hosts.heal()
     shop.agent.pass_time(30.0)

@@ -136,7 +136,7 @@ def test_another_scheduler_has_no_queue(
             assert ran.code == 5
             assert "this cluster has no queue: its scheduler is dvms" in ran.err
             assert "luc lab up --scheduler queue" in ran.err
-        assert "no VM, VE, vjob or node is called crunch" in luc("info", "crunch").err
+        assert "no VM, VE, vjob or host is called crunch" in luc("info", "crunch").err
     finally:
         agent.close()
 

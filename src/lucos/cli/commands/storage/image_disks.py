@@ -67,10 +67,10 @@ def serve(
 
 
 def _serve_nbd(images: Library, name: str, mirror: Mirror, address: str) -> None:
-    from lucos.actors.process import asked_to_end
+    from lucos.actors.process import termination_event
     from lucos.disks.nbd.server import Export, NbdServer
 
-    ended = asked_to_end()
+    ended = termination_event()
     with (
         closing(NbdServer([Export("", mirror, read_only="@" in name)], address)) as server,
         images.answering(name, mirror, server.uri),

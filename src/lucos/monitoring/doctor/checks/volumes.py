@@ -12,7 +12,7 @@ from lucos.api.answers import Finding, Status
 from lucos.common.errors import LucError
 from lucos.common.plain import counted, listed
 from lucos.common.texts import parse_toml
-from lucos.environments.durability import REPLICATING_HOSTS, has_kept_disks, may_go_back
+from lucos.environments.durability import REPLICATING_HOSTS, has_kept_disks, may_roll_back
 from lucos.model import VirtualEnvironment
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import HOST
@@ -80,7 +80,9 @@ def judge_volumes(
 def judge_ves(node: str, ves: Iterable[VirtualEnvironment], hosts: int) -> Iterator[Finding]:
     """Warn about VEs from earlier releases that would fail over with stale data without having opted in."""
     for ve in ves:
-        vms = [vm.id for vm in ve.vms if has_kept_disks(vm) and vm.durability == HOST and may_go_back(ve, vm)]
+        vms = [
+            vm.id for vm in ve.vms if has_kept_disks(vm) and vm.durability == HOST and may_roll_back(ve, vm)
+        ]
         if vms := _unasked(ve, vms):
             text = f"{listed(vms, 3)}: after the loss of a host, would restart without what they wrote there"
             fix = f'write durability = "replicated" under [ve] in the file of {ve.name}, then luc apply FILE'
