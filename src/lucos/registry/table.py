@@ -1,0 +1,99 @@
+"""Typed tables of records. `lucos.cluster.tables` lists them all."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
+from enum import StrEnum
+from typing import Generic, TypeVar
+
+from lucos.actors import Calls, perform
+from lucos.actors.ports import Record
+from lucos.common.errors import LucError
+from lucos.registry import client
+from lucos.registry.client import Caller
+from lucos.registry.encoding import value_of
+from lucos.registry.lease import Lease
+
+T = TypeVar("T")
+
+
+class Scope(StrEnum):
+    """Whether a record concerns one site or all sites. Descriptive only: a cluster has one registry."""
+
+    SITE = "site"
+    CLUSTER = "cluster"
+
+
+@dataclass(frozen=True)
+class Table(Generic[T]):
+    """The records under one key prefix. A prefix without a final slash is the key of a single record.
+
+    The cluster backup includes the tables that are `backed_up`. A `secret` table holds credentials.
+    """
+
+    prefix: str
+    kind: type[T]
+    _: KW_ONLY
+    scope: Scope = Scope.SITE
+    backed_up: bool = False
+    secret: bool = False
+
+    def key(self, name: str = "") -> str:
+        return self.prefix + name
+
+    def name(self, key: str) -> str:
+        return key.removeprefix(self.prefix)
+
+    def owns(self, key: str) -> bool:
+        return key.startswith(self.prefix) if self.prefix.endswith("/") else key == self.prefix
+
+    def value(self, record: Record) -> T:
+        return value_of(record, self.kind)
+
+    def lease(self, holder: str, ttl_s: float, name: str = "") -> Lease:
+        return Lease(self.key(name), holder, ttl_s)
+
+    async def records(self, caller: Caller, name_prefix: str = "") -> tuple[Record, ...]:
+        return await client.records(caller, self.key(name_prefix))
+
+    async def values(self, caller: Caller, name_prefix: str = "") -> list[T]:
+        return [self.value(record) for record in await self.records(caller, name_prefix)]
+
+    async def record(self, caller: Caller, name: str = "") -> Record | None:
+        return await client.find_record(caller, self.key(name))
+
+    async def get(self, caller: Caller, name: str = "") -> T | None:
+        record = await self.record(caller, name)
+        return self.value(record) if record else None
+
+    async def put(self, caller: Caller, name: str, value: T | None, version: int = 0) -> bool:
+        """Write (None: delete) a record that is at `version` (0: absent). Returns False on a conflict."""
+        return await client.put(caller, self.key(name), value, version)
+
+    async def update(self, caller: Caller, name: str, change: Callable[[T | None], T | None]) -> T | None:
+        """Compare-and-swap: see `client.update`."""
+        return await client.update(caller, self.key(name), self.kind, change)
+
+    def update_then(
+        self,
+        calls: Calls,
+        name: str,
+        change: Callable[[T | None], T | None],
+        then: Callable[[LucError | None, T | None], None],
+    ) -> None:
+        """`update` with a callback: `then(None, value)` or `then(error, None)`."""
+
+        async def run() -> None:
+            try:
+                value = await self.update(calls, name, change)
+            except LucError as error:
+                then(error, None)
+            else:
+                then(None, value)
+
+        perform(run())
+
+    async def delete(self, caller: Caller, name: str = "") -> None:
+        """Delete a record, even one that cannot be decoded."""
+        await client.update(caller, self.key(name), bytes, lambda _: None)
