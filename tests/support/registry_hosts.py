@@ -21,7 +21,7 @@ from lucos.actors.real.etcd.registry import RECORD
 from lucos.agent.config import AgentConfig, Identity, RegistryConfig, Security
 from lucos.cluster import etcd
 from lucos.cluster.etcd.connection import open_registry
-from lucos.cluster.etcd.keeper import Keeper
+from lucos.cluster.etcd.keeper import RegistrySupervisor
 from lucos.cluster.etcd.member import client_url, keeps, service, tls
 from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.common.errors import LucError
@@ -99,7 +99,7 @@ class Host:
             on_fatal=lambda *_: None,
             log=logging.getLogger(self.name),
         )
-        self.keeper = Keeper(self, lambda _kind, text: self.news.append(text))
+        self.keeper = RegistrySupervisor(self, lambda _kind, text: self.news.append(text))
         self._registry = open_registry(
             self.config, self.keeper.endpoints, lambda to, reply: self.runtime.deliver(to, reply, REGISTRY)
         )
