@@ -28,10 +28,10 @@ INTERNAL = {
     "load": ("experiment run", "experiments/**/*.py"),
     "store": ("image", "images/**/*.py"),
     "screen": ("screen", "api/client.py"),
-    "depart": ("leave", "agent/**/*.py"),
+    "depart": ("leave", "cluster/**/*.py"),
     **dict.fromkeys(
         ("releases", "examinehost", "leadupgrade", "sendpackage", "installpackage", "reboothost"),
-        ("upgrade", "agent/upgrade/*.py"),
+        ("upgrade", "cluster/upgrade/*.py"),
     ),
 }
 # Forms of earlier releases. `luc` sends them only to agents of those.

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from lucos import __version__
 from lucos.cluster.upgrade.package import incompatibility, latest_package, read_package
 from lucos.common.errors import InputError
 
@@ -77,7 +78,7 @@ def test_the_version_grows_with_each_commit_and_needs_no_history(tmp_path: Path)
     version, commit = "bash scripts/package-version.sh", "git add -A; git commit -q --allow-empty -m x"
     sh("git init -q -b main")
     versions = ["0.1.0", *(sh(f"{commit}; {version}", second) for second in (1, 1, 1, 2))]
-    assert versions[-1].startswith("0.1.0+20270102.030402.0.g")
+    assert versions[-1].startswith(f"{__version__}+20270102.030402.0.g")
     assert sh(f'git clone -q --depth 1 "file://$PWD" ../shallow; cd ../shallow; {version}') == versions[-1]
     assert sh(f"git archive --prefix=a/ HEAD | tar -x -C ..; cd ../a; {version}") == versions[-1]
     versions += [sh(f"touch src/lucos/new.py; {version}"), sh(f"{commit}; {version}", 3)]
