@@ -61,7 +61,7 @@ WHOLE_WORK = 2.0
 JOINT_WORK = 2.0
 # The joint model's budget with zero-duration actions and a network. A unit then takes up to ten seconds.
 INSTANTS_WORK = 0.4
-# With a budget below this, the search for a minimal core stops after QUESTIONS_MAX feasibility checks.
+# With a budget below this, the search for a minimal core stops after FEASIBILITY_CHECKS_MAX checks.
 EXPLAINED_WORK = 1.0
 FEASIBILITY_CHECKS_MAX = 4
 # The work budget for one feasibility check of a subset of the rules.
