@@ -11,6 +11,7 @@ import pytest
 
 from lucos.access.owners import meter
 from lucos.access.quotas import hours
+from lucos.access.service import UsageMeter
 from lucos.agent.disks import open_images
 from lucos.api import requests as r
 from lucos.common.errors import AlreadyExists, LucError, Refused, Unreachable
@@ -116,12 +117,13 @@ def test_hours_outlast_moves_and_deletion_and_count_once(luc: OwnedLuc) -> None:
 
 def test_one_host_meters_and_another_takes_over(queue: OwnedLuc, monkeypatch: pytest.MonkeyPatch) -> None:
     async def story() -> None:
-        first = asyncio.create_task(meter.keep_metering(queue.agents["h2"]))
+        first, second = queue.agents["h2"], queue.agent
+        first.controllers.start(UsageMeter(first, lambda: True))
         await asyncio.sleep(125)
-        second = asyncio.create_task(meter.keep_metering(queue.agent))
-        first.cancel()
+        second.controllers.start(UsageMeter(second, lambda: True))
+        first.controllers.close()
         await asyncio.sleep(245)
-        second.cancel()
+        second.controllers.close()
 
     monkeypatch.setattr(time, "time", lambda: JANUARY_S + queue.luc.simulation.now_s)
     queue.root(r.Submit(files=(r.JobFile(ve_file("sums"), user="=1+1;@x"),)))

@@ -88,8 +88,9 @@ class Host:
 
         async def work(agent):
             backups = runner.BackupRunner(agent)
-            backups.start()
+            agent.controllers.start(backups)
             await asyncio.sleep(for_s)
+            agent.controllers.close()
             backups.close()
 
         self.run(work)

@@ -15,7 +15,7 @@ from lucos.common.errors import Unreachable
 from lucos.hypervisors.simulated import host
 from lucos.lab.processes import wait_until
 from lucos.model import Resources
-from lucos.monitoring.ganglia import check_ganglia, keep_reading, read_loads
+from lucos.monitoring.ganglia import GangliaReader, check_ganglia, read_loads
 from lucos.resources.messages import HOST
 from lucos.simulator import SimulatedLuc
 
@@ -55,12 +55,9 @@ def wait_for(source, *names):
 
 
 async def first_loads(source):
-    told = asyncio.Queue()
-    reading = asyncio.create_task(keep_reading(source, told.put_nowait))
-    try:
-        return await asyncio.wait_for(told.get(), PATIENCE_S)
-    finally:
-        reading.cancel()
+    told = []
+    await GangliaReader(source, told.append).step()
+    return told[0]
 
 
 def test_vms_move_for_the_load_that_gmond_reports(gmond, monkeypatch):

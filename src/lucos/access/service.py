@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-from collections.abc import Coroutine
+import time
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -20,6 +21,8 @@ from lucos.access.records import SETTINGS, read_records
 from lucos.access.urls import SPARES_MAX, host_url
 from lucos.actors import Message, address
 from lucos.agent.components import AgentComponents
+from lucos.agent.context import AgentContext
+from lucos.agent.controllers.controller import Controller
 from lucos.agent.operations.catalog import TABLE
 from lucos.api.requests import Audit
 from lucos.api.web import Offer, ServerTask, WebHost, WebSettings, has_web_ui
@@ -47,6 +50,27 @@ def offers() -> list[Offer]:
     ]
 
 
+class UsageMeter(Controller):
+    """Samples the running VMs for usage reports, on one of the hosts that serve HTTPS."""
+
+    name = "metering"
+    period_s = initial_delay_s = 60.0
+    lease = "usage-meter"
+
+    def __init__(self, agent: AgentContext, serves_web: Callable[[], bool]) -> None:
+        super().__init__()
+        self._agent, self._serves_web = agent, serves_web
+
+    @property
+    def enabled(self) -> bool:
+        return self._serves_web()
+
+    async def step(self) -> None:
+        from lucos.access.owners.meter import sample
+
+        await sample(self._agent, int(time.time()), int(self.period_s))
+
+
 class WebService:
     """Supervises the HTTPS server, and handles the messages to the actor port `web`."""
 
@@ -58,7 +82,6 @@ class WebService:
         self._logins: Logins | None = None
         self._server: asyncio.subprocess.Process | None = None
         self._settings: WebSettings | None = None
-        self._meter: asyncio.Task[None] | None = None
         self._trouble = ""
         self._is_spare = True
         self._changing = asyncio.Lock()
@@ -85,7 +108,7 @@ class WebService:
     async def _renew(self) -> None:
         """Needs no registry. The server reloads a changed file itself, and restarts only for other files."""
         async with self._changing:
-            if self._settings and not self._settings.certificate and self._serves():
+            if self._settings and not self._settings.certificate and self.serves():
                 await self._certificate.renew_if_due()
                 if self._certificate.pair() != self._pair:
                     await self._restart(self._settings)
@@ -127,7 +150,7 @@ class WebService:
         self._agent.runtime.deliver(sender, reply, WEB)
 
     def _state(self) -> WebHost:
-        if self._settings is None or not self._serves():
+        if self._settings is None or not self.serves():
             return WebHost(self._agent.node, trouble=self._trouble)
         url = host_url(self._settings, self._agent.node, self._agent.config.agent.listen)
         if self._settings.certificate:
@@ -136,7 +159,7 @@ class WebService:
             self._agent.node, url, self._certificate.trouble, self._certificate.names(), has_web_ui()
         )
 
-    def _serves(self) -> bool:
+    def serves(self) -> bool:
         return self._server is not None and self._server.returncode is None
 
     async def _supervise(self) -> None:
@@ -159,7 +182,7 @@ class WebService:
         """Apply the stored settings. Without the registry, raises `Unreachable` and changes nothing."""
         async with self._changing:
             settings = (await read_records(self._agent, SETTINGS)).settings
-            if settings == self._settings and (settings is None or self._serves()):
+            if settings == self._settings and (settings is None or self.serves()):
                 return
             if settings and not settings.certificate:
                 await self._certificate.renew_if_due()
@@ -173,10 +196,6 @@ class WebService:
             await self._stop()
             if self._trouble != before:
                 log.warning("no HTTPS: %s", self._trouble)
-        elif settings:
-            from lucos.access.owners.meter import keep_metering
-
-            self._meter = asyncio.create_task(keep_metering(self._agent))
 
     async def _start(self, settings: WebSettings) -> str:
         """Returns why the server does not serve; "" if it does."""
@@ -229,8 +248,6 @@ class WebService:
             self._ended.set()
 
     async def _stop(self) -> None:
-        if self._meter:
-            self._meter.cancel()
         server, gate, self._server, self._gate = self._server, self._gate, None, None
         if server:
             assert server.stdin is not None

@@ -7,7 +7,7 @@ import logging
 import os
 import resource
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -34,6 +34,10 @@ from lucos.actors.real.tunnel import Tunnel
 from lucos.agent.api_server import Api
 from lucos.agent.capacity import capacity, machine
 from lucos.agent.config import AgentConfig
+from lucos.agent.controllers.catalog import cluster_controllers
+from lucos.agent.controllers.controller import Controller
+from lucos.agent.controllers.member_sync import MemberSync
+from lucos.agent.controllers.supervisor import ControllerSupervisor
 from lucos.agent.disks import (
     LEAVES_TAG,
     STORAGE_TAG,
@@ -42,7 +46,7 @@ from lucos.agent.disks import (
     open_images,
     storage_address,
 )
-from lucos.agent.event_log import COPIED, EVENTS, FOLLOW_LEASE_S, EventLog
+from lucos.agent.event_log import COPIED, EVENTS, EventLog
 from lucos.agent.file_permissions import keep_private
 from lucos.agent.guests.batch_jobs import STEP_S, Jobs
 from lucos.agent.guests.commands import run_in_guest
@@ -52,9 +56,8 @@ from lucos.agent.guests.streams import pump
 from lucos.agent.guests.uplinks import UplinkSync
 from lucos.agent.operations.journal import JOURNAL, Journal
 from lucos.agent.queries.description import AGENT, Describe, Description
-from lucos.agent.queries.trackers import LOOKUP_S, all_hosts, member_of
-from lucos.agent.storage.replica_handover import stay_if_undrained
-from lucos.agent.storage.standby_images import keep_holding
+from lucos.agent.queries.trackers import LOOKUP_S, member_of
+from lucos.agent.storage.standby_images import StandbyImages
 from lucos.backups.control.messages import BACKUPS
 from lucos.backups.control.runner import BackupRunner
 from lucos.cluster.etcd.connection import open_registry
@@ -93,8 +96,8 @@ from lucos.monitoring.alerts.messages import ALERTER, COURIER
 from lucos.monitoring.data_at_risk import AskRisk, risk_of
 from lucos.monitoring.doctor.connectivity import Doctor
 from lucos.monitoring.doctor.messages import DOCTOR
-from lucos.monitoring.doctor.probes import keep_probing
-from lucos.monitoring.ganglia import keep_reading
+from lucos.monitoring.doctor.probes import HealthProbes
+from lucos.monitoring.ganglia import GangliaReader
 from lucos.monitoring.overview.service import OverviewService
 from lucos.networks.messages import NETWORKS, PORTS
 from lucos.networks.tracker import Networks
@@ -106,7 +109,7 @@ from lucos.resources.host.actor import Host
 from lucos.resources.host.boots import at_once_for
 from lucos.resources.host.settings import HostSettings
 from lucos.resources.host.symptoms import Probed
-from lucos.resources.messages import HOST, KEEPER, RULES, SCHEDULER, StepAside, SteppedAside, VolumesChanged
+from lucos.resources.messages import HOST, KEEPER, RULES, SCHEDULER, StepAside, SteppedAside
 from lucos.resources.records import TIMEOUT_S
 from lucos.resources.schedulers.strategies import make_scheduler
 from lucos.volumes.keeper import VOLUMES_TAG, VolumeManager
@@ -116,10 +119,6 @@ log = logging.getLogger("lucos.agent")
 LEAVE_TIMEOUT_S = 2.0
 FIND_TIMEOUT_S = 3.0
 ASIDE_TIMEOUT_S = 6.0
-# How often a host with a partial view reads the addresses of all hosts.
-MEET_S = 600.0
-# For this long after a membership change, `VolumeManager` checks often for degraded disks.
-RISK_S = 30.0
 
 
 def _host_ports(config: AgentConfig) -> set[int]:
@@ -145,11 +144,7 @@ class Agent:
         self.refusal: LucError | None = None
         self._membership: Membership | None = None
         self._networks: Networks | None = None
-        self._following: asyncio.Task[None] | None = None
-        self._holding: asyncio.Task[None] | None = None
-        self._probing: asyncio.Task[None] | None = None
-        self._uplinks: asyncio.Task[None] | None = None
-        self._ganglia: asyncio.Task[None] | None = None
+        self._controllers = ControllerSupervisor(self, self._note)
         state_dir = Path(config.agent.state_dir)
         keep_private(config)
         self.disk_service = DiskService(config)
@@ -234,7 +229,7 @@ class Agent:
             JobFiles(partial(open_images, config), Path(security.ca)),
             lambda to, message: self.runtime.deliver(to, message, JOBS),
         )
-        self.doctor = Doctor(self, self._encryption)
+        self.doctor = Doctor(self, self._encryption, self._controllers.findings)
         self.journal = Journal(self)
         self._installer = Installer(self)
         self._backups = BackupRunner(self)
@@ -275,7 +270,7 @@ class Agent:
         await self.exclusion.start()
         uplinks = UplinkSync(self, self._links)
         await uplinks.restore()
-        self._uplinks = asyncio.create_task(uplinks.run())
+        self._controllers.start(uplinks)
         runtime.spawn(MEMBERSHIP, self._make_membership)
         runtime.spawn(NETWORKS, self._make_networks)
         runtime.spawn(PORTS, lambda world: Publisher(world, self.config.lease))
@@ -287,53 +282,27 @@ class Agent:
         runtime.spawn(NEAR, NearTracker)
         runtime.spawn(RECONCILER, partial(Reconciler, in_turn=True, clock=time.time))
         runtime.spawn(ALERTER, partial(Alerter, clock=time.time))
-        self._following = asyncio.create_task(self._keep_following())
-        self._probing = asyncio.create_task(
-            keep_probing(
-                self.config,
-                lambda: self._datagrams.heard.ahead_s(time.monotonic()),
-                self.members,
-                self._probed,
-            )
-        )
-        if self.config.ganglia.address:
-            tell = partial(runtime.deliver, HOST, sender=AGENT)
-            self._ganglia = asyncio.create_task(keep_reading(self.config.ganglia, tell))
-        if any(url.startswith("luc://") for url in self.config.images.stores):
-            self._holding = asyncio.create_task(keep_holding(self, self.disk_service))
+        self._controllers.start(*self._host_controllers())
         await self._api.start()
         self._web.start()
-        self._backups.start()
         self._note(EventKind.AGENT_STARTED, f"luc {lucos.__version__}")
         self._policy.start(partial(self._note, EventKind.POLICY_FAILED))
         self.join_server.start()
         self.renewer.start()
-        self._installer.start()
+        self._controllers.start(*cluster_controllers(self, self._backups, self._web.serves))
+        if self._installer.enabled:
+            self._controllers.start(self._installer)
 
-    async def _keep_following(self) -> None:
-        """Renew event subscriptions, and pass changes of membership on to the agent's parts."""
-        met_s = changed_s = float("-inf")
-        present: list[str] = []
-        while True:
-            await asyncio.sleep(FOLLOW_LEASE_S / 3)
-            self.overview.record_while(lambda: self._web.enabled)
-            if not self.whole and self.runtime.loop.time() > met_s + MEET_S:
-                with suppress(Unreachable):
-                    self._links.know((await self.roster.addresses()).values())
-                    met_s = self.runtime.loop.time()
-            if self.events.followed:
-                self.events.ask_peers((await all_hosts(self))[0])
-            await asyncio.to_thread(self.disk_service.introduce, self.members())
-            if present != (present := self.present()):
-                changed_s = self.runtime.loop.time()
-            if self.runtime.loop.time() < changed_s + RISK_S:
-                self.runtime.deliver(KEEPER, VolumesChanged(), AGENT)
-            with suppress(Unreachable):
-                await stay_if_undrained(self)
-            await asyncio.to_thread(self.disk_service.reach_registry, [*self.keeper.endpoints])
-            if (voided := self.exclusion.voided()) is not None:
-                await asyncio.to_thread(self.disk_service.void, voided)
-                await self.keeper.revoke(self.exclusion.serials())
+    def _host_controllers(self) -> Iterator[Controller]:
+        config = self.config
+        yield MemberSync(self, self._links, lambda: self._web.enabled)
+        yield HealthProbes(
+            config, lambda: self._datagrams.heard.ahead_s(time.monotonic()), self.members, self._probed
+        )
+        if config.ganglia.address:
+            yield GangliaReader(config.ganglia, partial(self.runtime.deliver, HOST, sender=AGENT))
+        if any(url.startswith("luc://") for url in config.images.stores):
+            yield StandbyImages(self, self.disk_service)
 
     def _probed(self, probed: Probed) -> None:
         self.runtime.deliver(HOST, probed, AGENT)
@@ -378,19 +347,19 @@ class Agent:
 
     async def close(self) -> None:
         """Leave the membership and stop. The guests keep running."""
+        self._controllers.cancel(self._backups)
         self._backups.close()
         await self._web.close()
         await self._api.close()
         await self.overview.close()
         self.jobs.close()
+        self._controllers.cancel(self._installer)
         self._installer.close()
         self.join_server.close()
         self.exclusion.close()
+        await self._controllers.stop(self.renewer)
         await self.renewer.close()
-        for task in filter(
-            None, (self._following, self._probing, self._holding, self._uplinks, self._ganglia)
-        ):
-            task.cancel()
+        self._controllers.close()
         if self.failure is None:
             # A refused host does not own its VMs, so it takes no long lease.
             self._note(EventKind.AGENT_STOPPED, str(self.refusal or await self._step_aside()))

@@ -11,6 +11,7 @@ from math import isfinite
 from xml.parsers import expat
 
 from lucos.agent.config import Ganglia
+from lucos.agent.controllers.controller import Controller
 from lucos.api.answers import Finding
 from lucos.api.findings import ok, warning
 from lucos.common.errors import Unreachable
@@ -83,11 +84,16 @@ def read_loads(source: Ganglia) -> dict[str, float]:
     raise Unreachable(f"gmond at {at_port(source.address, source.port)}: {why}", hint=hint)
 
 
-async def keep_reading(source: Ganglia, tell: Callable[[GuestLoads], None]) -> None:
-    while True:
-        with suppress(Unreachable):  # luc doctor says why
-            tell(GuestLoads(await asyncio.to_thread(read_loads, source), 3 * PERIOD_S))
-        await asyncio.sleep(PERIOD_S)
+class GangliaReader(Controller):
+    name = "ganglia"
+    period_s = PERIOD_S
+
+    def __init__(self, source: Ganglia, tell: Callable[[GuestLoads], None]) -> None:
+        super().__init__()
+        self._source, self._tell = source, tell
+
+    async def step(self) -> None:
+        self._tell(GuestLoads(await asyncio.to_thread(read_loads, self._source), 3 * PERIOD_S))
 
 
 def check_ganglia(source: Ganglia) -> list[Finding]:

@@ -7,24 +7,34 @@ import selectors
 from collections.abc import Callable, Coroutine
 from functools import partial
 from itertools import count
-from types import SimpleNamespace
 from typing import Any, TypeVar
 
 from lucos.actors import Actor, Message, UnderWay, World
 from lucos.actors.ports import REGISTRY
 from lucos.actors.simulated import Simulation
 from lucos.agent.config import AgentConfig, Host, Identity, RegistryConfig
+from lucos.agent.controllers.catalog import cluster_controllers
+from lucos.agent.controllers.supervisor import ControllerSupervisor
 from lucos.agent.operations import catalog
 from lucos.agent.operations.context import Caller, Context
 from lucos.agent.operations.journal import Journal
-from lucos.api.answers import KeyState
 from lucos.api.requests import Request
+from lucos.backups.control.messages import BACKUPS
+from lucos.backups.control.runner import BackupRunner
 from lucos.cluster.join.roster import Roster
 from lucos.common.errors import Unreachable
 from lucos.model import Event
+from lucos.model.events import EventKind
 from lucos.monitoring.overview.service import OverviewService
 from lucos.overlay import Member
 from lucos.resources.records import TIMEOUT_S
+from lucos.simulator.adapters import (
+    SimulatedDiskService,
+    SimulatedEventLog,
+    SimulatedExclusion,
+    SimulatedRenewer,
+    SimulatedVoters,
+)
 from lucos.simulator.cluster import MEMBERSHIP_PORT, SimulatedLuc
 
 _SLICE_S = 10.0
@@ -63,12 +73,12 @@ class _Loop(asyncio.SelectorEventLoop):
 
 
 class _Receiver(Actor):
-    def __init__(self, world: World, received: Callable[[Message], None]) -> None:
+    def __init__(self, world: World, received: Callable[[Message, str], None]) -> None:
         super().__init__(world)
         self._received = received
 
-    def receive(self, message: Message, _sender: str) -> None:
-        self._received(message)
+    def receive(self, message: Message, sender: str) -> None:
+        self._received(message, sender)
 
 
 class SimulatedAgent:
@@ -83,19 +93,13 @@ class SimulatedAgent:
         me, registry = Identity(node, "192.0.2.1"), RegistryConfig(path="")
         self.config = AgentConfig(me, host=Host(cpus), registry=registry, scheduler=luc.scheduler)
         self.roster = Roster(partial(self.ask, REGISTRY, timeout_s=TIMEOUT_S))
-        # Simulated hosts keep no part of the registry or of the store, and have no certificates.
-        self.keeper = SimpleNamespace(leave=partial(asyncio.sleep, 0), remove=partial(asyncio.sleep, 0))
-        self.exclusion = SimpleNamespace(close=lambda: None)
-        state = partial(asyncio.sleep, 0, KeyState(0.0, 0.0))
-        self.renewer = SimpleNamespace(notice=lambda *_: b"", hurry=lambda: None, state=state)
-        self.disk_service = SimpleNamespace(forget_host=luc.fleet.store.forget_host)
+        self.keeper = SimulatedVoters()
+        self.exclusion = SimulatedExclusion()
+        self.renewer = SimulatedRenewer()
+        self.disk_service = SimulatedDiskService(luc.fleet.store.forget_host)
         self.recorded: list[Event] = []
-        self.events = SimpleNamespace(
-            follow=asyncio.Queue,
-            unfollow=lambda _: None,
-            ask_peers=lambda _: None,
-            record=self.recorded.append,
-        )
+        self.events = SimulatedEventLog(self.recorded.append)
+        self.controllers = ControllerSupervisor(self, self.note)  # type: ignore[arg-type]
         self.journal = Journal(self)  # type: ignore[arg-type]
         self.overview = OverviewService(self, simulated=True)  # type: ignore[arg-type]
         self._selector = _Selector(luc.simulation)
@@ -114,6 +118,31 @@ class SimulatedAgent:
         with asyncio.Runner(loop_factory=lambda: _Loop(self._selector)) as runner:
             return runner.run(work)
 
+    def share_loop(self, other: SimulatedAgent) -> None:
+        """Let this agent work inside `other.run`."""
+        self._selector = other._selector
+
+    async def run_controllers(self) -> None:
+        """Run the daemon's cluster controllers until cancelled. Scenarios do not call this."""
+        backups = BackupRunner(self)  # type: ignore[arg-type]
+        self.register_port(BACKUPS, backups.receive)
+        self.controllers.start(*cluster_controllers(self, backups, lambda: True))  # type: ignore[arg-type]
+        try:
+            await asyncio.Event().wait()
+        finally:
+            self.controllers.close()
+            backups.close()
+
+    def register_port(self, name: str, handler: Callable[[Message, str], None]) -> None:
+        def received(message: Message, sender: str) -> None:
+            handler(message, sender)
+            self._selector.answered = True
+
+        self.luc.simulation.nodes[self.node].spawn(name, lambda world: _Receiver(world, received))
+
+    def note(self, kind: EventKind, text: str, subject: str = "") -> None:
+        self.events.record(Event(self.luc.simulation.now_s, self.node, kind, subject or self.node, text))
+
     async def call(self, request: Request[T], on_event: Callable[[Event], None] | None = None) -> T:
         """As `Client.call`, by root."""
 
@@ -123,7 +152,7 @@ class SimulatedAgent:
 
         return await catalog.answer(Context(self, Caller.local(0), emit), request)  # type: ignore[arg-type]
 
-    def _received(self, message: Message) -> None:
+    def _received(self, message: Message, _sender: str = "") -> None:
         call = getattr(message, "call_id", 0)
         if (answer := self._waiting.get(call)) is None or answer.done():
             return

@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from lucos.actors.ports import REGISTRY
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster
+from lucos.agent.controllers.supervisor import ControllerSupervisor
 from lucos.agent.disks import certificates
 from lucos.api.web import authority_mark
 from lucos.cluster import pki
@@ -41,6 +42,9 @@ async def renewing(host: Any, stack: AsyncExitStack, events: list[str]) -> Renew
     part = Renewer(host, host.keeper, lambda *_: None, lambda: True, lambda kind, _: events.append(kind))
     stack.push_async_callback(part.close)
     part.start()
+    controllers = ControllerSupervisor(host, lambda kind, *_: events.append(kind))
+    controllers.start(part)
+    stack.push_async_callback(controllers.stop, part)
     return part
 
 

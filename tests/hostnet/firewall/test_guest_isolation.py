@@ -72,7 +72,7 @@ async def uplinks(stack: ExitStack, folder: Path) -> None:
     outside = machine(stack, "eth0", f"{PEER}/24", f"address add {SECOND}/24 dev eth0")
     ip("link set eth0 address 02:00:00:00:00:09\n", outside)
     with within(outside):
-        await h2.sync.step()
+        await h2.sync.update()
     # From here on the namespace also plays the machines that are no hosts.
     ip("".join(f"address add {each} dev eth0\n" for each in (OPEN, NAS, RESOLVER, LINK_LOCAL)), outside)
     ip(f"link set lo up\naddress add {HERE}/24 dev eth0\nroute add default via {PEER}\n")
@@ -97,7 +97,7 @@ async def uplinks(stack: ExitStack, folder: Path) -> None:
         assert (address, port >= 1024) == (HERE, True)
 
     assert reached(PEER, SECOND, NAS, LINK_LOCAL) == {SECOND, NAS}
-    await h1.sync.step()
+    await h1.sync.update()
     assert reached(PEER, SECOND, NAS, LINK_LOCAL) == {NAS}
     reported = await read_hosts(h1)
     assert reported["h1"].addresses == (HERE,)
@@ -113,7 +113,7 @@ async def uplinks(stack: ExitStack, folder: Path) -> None:
     settings = NetworkSettings().with_rule("10.20.0.0/16", deny=True).with_rule(OPEN, deny=False)
     settings = settings.with_rule(LINK_LOCAL, deny=False)
     await registry.add(h1, SETTINGS, settings)
-    await h1.sync.step()
+    await h1.sync.update()
     assert reached(NAS, RESOLVER, "10.1.0.1", LINK_LOCAL) == {"10.1.0.1", LINK_LOCAL}, "DNS still works"
     assert [name for name, host in (await read_hosts(h1)).items() if host.loaded == settings.digest] == ["h1"]
 

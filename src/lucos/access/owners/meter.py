@@ -2,38 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
 import time
 
 from lucos.access.quotas.hours import MONTHS_KEPT, USAGE, Hours, with_sample
 from lucos.agent.context import AgentContext
 from lucos.agent.queries.trackers import documents_of, survey_of
 from lucos.backups.control import registry
-from lucos.common.errors import LucError
 from lucos.environments.name_lookup import instances_of
 from lucos.model import VmState
 from lucos.resources.schedulers.queue.records import VJOBS
 from lucos.resources.schedulers.queue.vjob import VjobRecord
 
-SAMPLE_S = 60
-METER = "usage-meter"
 
-log = logging.getLogger("lucos.usage")
-
-
-async def keep_metering(agent: AgentContext) -> None:
-    while True:
-        await asyncio.sleep(SAMPLE_S)
-        try:
-            reply = await registry.lease(agent, METER, agent.node, 2.5 * SAMPLE_S)
-            if reply.ok or (not reply.records and await registry.add(agent, METER, "")):
-                await sample(agent, int(time.time()))
-        except LucError as error:
-            log.info("no sample of the hours used: %s", error.message)
-
-
-async def sample(agent: AgentContext, now_s: int) -> None:
+async def sample(agent: AgentContext, now_s: int, period_s: int = 60) -> None:
     survey = await survey_of(agent)
     jobs = (record.vjob for record in await documents_of(agent, VJOBS, VjobRecord))
     payers = {job.name: (job.user, job.array or job.name) for job in jobs}
@@ -43,7 +24,7 @@ async def sample(agent: AgentContext, now_s: int) -> None:
         for vm in instances_of(survey).values()
         if vm.state in (VmState.RUNNING, VmState.PAUSED) and vm.spec.ve in payers
     ]
-    new = Hours(time.strftime("%Y-%m", time.gmtime(now_s)), now_s - SAMPLE_S)
+    new = Hours(time.strftime("%Y-%m", time.gmtime(now_s)), now_s - period_s)
     key = USAGE + new.month
     if not await registry.read(agent, key):
         for old in sorted(record.key for record in await registry.read(agent, USAGE))[: 1 - MONTHS_KEPT]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
@@ -12,15 +11,13 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.agent.context import AgentContext
+from lucos.agent.controllers.controller import Controller
 from lucos.backups.control import registry
 from lucos.common.atomic_files import write_durably
-from lucos.common.errors import LucError, Unreachable
 from lucos.hostnet.firewall.host_rules import UplinkFilter
 from lucos.hostnet.links import LinuxLinks, host_networks
 from lucos.networks.settings import HOST_NETWORKS, SETTINGS, HostNetworks, NetworkSettings
 from lucos.resources.records import value_of
-
-log = logging.getLogger("lucos.links")
 
 PERIOD_S = 10.0
 # Periods between reads of all hosts' records, with a full and with a partial membership view.
@@ -37,10 +34,15 @@ async def read_hosts(agent: AgentContext) -> dict[str, HostNetworks]:
     return {record.key.removeprefix(HOST_NETWORKS): value_of(record, HostNetworks) for record in found}
 
 
-class UplinkSync:
+class UplinkSync(Controller):
     """Syncs the uplink filter. Caches it on disk, in case the registry is unreachable at the next start."""
 
+    name = "uplinks"
+    period_s = PERIOD_S
+
     def __init__(self, agent: AgentContext, links: LinuxLinks) -> None:
+        super().__init__()
+        self._periods = count()
         self._agent = agent
         self._links = links
         self._file = Path(agent.config.agent.state_dir, "uplinks.json")
@@ -52,17 +54,11 @@ class UplinkSync:
             self._saved = msgspec.json.decode(self._file.read_bytes(), type=UplinkFilter)
         await self._links.restrict(self._saved)
 
-    async def run(self) -> None:
-        for period in count():
-            every = HOSTS_PERIODS if self._agent.whole else MANY_HOSTS_PERIODS
-            try:
-                with suppress(Unreachable):
-                    await self.step(all_hosts=period % every == 0)
-            except (LucError, OSError, ValueError) as error:
-                log.warning("cannot update the rules for uplinks: %s", error)
-            await asyncio.sleep(PERIOD_S)
+    async def step(self) -> None:
+        every = HOSTS_PERIODS if self._agent.whole else MANY_HOSTS_PERIODS
+        await self.update(all_hosts=next(self._periods) % every == 0)
 
-    async def step(self, *, all_hosts: bool = True) -> None:
+    async def update(self, *, all_hosts: bool = True) -> None:
         agent = self._agent
         settings = await read_settings(agent)
         if all_hosts or not self._hosts:

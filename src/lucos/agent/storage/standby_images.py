@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from lucos.agent.context import AgentContext
+from lucos.agent.controllers.controller import Controller
 from lucos.agent.disks import DiskService
 from lucos.agent.queries.trackers import all_hosts, documents_of
 from lucos.common.errors import Unreachable
@@ -33,12 +34,21 @@ def images_to_hold(ves: Iterable[VirtualEnvironment], found: Sequence[VeCheckpoi
     return [image for image in images if image]
 
 
-async def keep_holding(agent: AgentContext, disks: DiskService) -> None:
-    """Periodically send the disk service the images to keep, until cancelled."""
-    while True:
+class StandbyImages(Controller):
+    """Sends the disk service the images to keep."""
+
+    name = "standby-images"
+    period_s = POLL_S
+
+    def __init__(self, agent: AgentContext, disks: DiskService) -> None:
+        super().__init__()
+        self._agent, self._disks = agent, disks
+
+    async def step(self) -> None:
+        agent = self._agent
         with suppress(Unreachable):
             ves = await documents_of(agent, VES, VirtualEnvironment)
             found = await documents_of(agent, checkpoints.PREFIX, VeCheckpoint)
-            await asyncio.to_thread(disks.hold, images_to_hold(ves, found))
+            await asyncio.to_thread(self._disks.hold, images_to_hold(ves, found))
         hosts, _ = await all_hosts(agent)
-        await asyncio.sleep(POLL_S * (1 + len(hosts) / MANY_HOSTS))
+        self.period_s = POLL_S * (1 + len(hosts) / MANY_HOSTS)

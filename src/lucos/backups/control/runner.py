@@ -10,7 +10,6 @@ import asyncio
 import logging
 import time
 from collections.abc import Coroutine
-from contextlib import suppress
 from dataclasses import replace
 from math import inf
 from typing import Any
@@ -19,6 +18,7 @@ import msgspec
 
 from lucos.actors import Message, UnderWay
 from lucos.agent.components import AgentComponents
+from lucos.agent.controllers.controller import Controller, now_s
 from lucos.agent.operations import catalog
 from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.agent.operations.journal import Run
@@ -55,17 +55,18 @@ async def _ignore_event(_event: Event) -> None:
     pass
 
 
-class BackupRunner:
+class BackupRunner(Controller):
+    name = "backup-schedules"
+    period_s = initial_delay_s = POLL_S
+
     def __init__(self, agent: AgentComponents) -> None:
+        super().__init__()
         self._agent = agent
         self._context = Context(agent, _SCHEDULE, _ignore_event)
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  # by target and VE, or by kind and id
         self._had_targets = False
-        self._room = asyncio.Event()
+        self._defect: Exception | None = None
         self._tidied_s: dict[str, float] = {}
-
-    def start(self) -> None:
-        self._begin(("+runner", ""), self._poll_targets())
 
     def close(self) -> None:
         for task in [*self._tasks.values()]:
@@ -88,29 +89,35 @@ class BackupRunner:
         if key in self._tasks:
             work.close()
             return
-        self._tasks[key] = asyncio.create_task(_logged(work))
+        self._tasks[key] = asyncio.create_task(self._guard(work))
         self._tasks[key].add_done_callback(lambda _: self._tasks.pop(key))
+
+    async def _guard(self, work: Coroutine[Any, Any, None]) -> None:
+        try:
+            await work
+        except LucError as error:  # already recorded, or retried in the next round
+            log.debug("backups: %s", error.message)
+        except Exception as error:
+            log.exception("backups")
+            self._defect = error  # the next step raises it to the supervisor
 
     # --- schedules --------------------------------------------------------------------------------------
 
-    async def _poll_targets(self) -> None:
-        while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(POLL_S):
-                    await self._room.wait()
-            self._room.clear()
-            with suppress(LucError):
-                targets = await registry.targets(self._agent)
-                if targets or self._had_targets:
-                    self._begin(("+keys", ""), self._hand_over(targets))
-                for known in targets:
-                    # One task per target: a hung share must not block the others.
-                    self._begin(("+look", known.record.name), self._look(known))
-                    self._begin(("+sessions", known.record.name), self._end_dead_sessions(known.record))
+    async def step(self) -> None:
+        targets = await registry.targets(self._agent)
+        if targets or self._had_targets:
+            self._begin(("+keys", ""), self._hand_over(targets))
+        for known in targets:
+            # One task per target: a hung share must not block the others.
+            self._begin(("+look", known.record.name), self._look(known))
+            self._begin(("+sessions", known.record.name), self._end_dead_sessions(known.record))
+        error, self._defect = self._defect, None
+        if error:
+            raise error
 
     async def _end_dead_sessions(self, target: TargetRecord) -> None:
-        if (now_s := asyncio.get_running_loop().time()) > self._tidied_s.get(target.name, -inf) + SESSIONS_S:
-            self._tidied_s[target.name] = now_s
+        if now_s() > self._tidied_s.get(target.name, -inf) + SESSIONS_S:
+            self._tidied_s[target.name] = now_s()
             await in_repository(target.access, lambda it: it.sessions.open())
 
     async def _hand_over(self, targets: list[registry.Known]) -> None:
@@ -171,7 +178,7 @@ class BackupRunner:
         assert isinstance(run, Run)  # it has no key
         await run.result()
         if name not in _BESIDE:
-            self._room.set()
+            self.wake()
 
     async def _tidy(self, target: str, gone: list[State]) -> None:
         """Delete the states of deleted VEs, and the test VEs left by an interrupted `verify --boot`."""
@@ -215,12 +222,3 @@ class BackupRunner:
         finally:
             task.cancel()
         deliver(asker, told, BACKUPS)
-
-
-async def _logged(work: Coroutine[Any, Any, None]) -> None:
-    try:
-        await work
-    except LucError as error:  # already recorded, or retried in the next round
-        log.debug("backups: %s", error.message)
-    except Exception:
-        log.exception("backups")

@@ -15,6 +15,7 @@ from lucos.actors import Message, address
 from lucos.actors.real import Secrets
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.agent.context import AgentContext
+from lucos.agent.controllers.controller import Controller, now_s
 from lucos.api.answers import KeyState
 from lucos.cluster import pki
 from lucos.cluster.authorities import parse_authorities
@@ -52,12 +53,15 @@ OLD_DISKS = "its disk service runs an earlier release (systemctl restart luc-dis
 log = logging.getLogger("lucos.keys")
 
 
-class Renewer:
+class Renewer(Controller):
     """Renews the host certificate, and takes part in key rotations.
 
     `use(secrets, keyring)` is called whenever the key files change. `disks_reload()` blocks, and says whether
     the disk service reloads changed files by itself.
     """
+
+    name = "key-renewal"
+    period_s = POLL_S
 
     def __init__(
         self,
@@ -67,6 +71,7 @@ class Renewer:
         disks_reload: Callable[[], bool],
         note: Callable[[EventKind, str], None],
     ) -> None:
+        super().__init__()
         self._agent, self._keeper, self._config = agent, keeper, agent.config
         self._use, self._disks_reload, self._note = use, disks_reload, note
         self._files = KeyFiles(agent.config.security)
@@ -74,19 +79,15 @@ class Renewer:
         self._in_use: tuple[Secrets, list[bytes]] | None = None
         self._reported: tuple[int, Progress] | None = None
         self._number = -1
-        self._hurried_s = time.monotonic() + HURRIED_S
+        self._hurried_s = now_s() + HURRIED_S
         self._failing_s: float | None = None
         self._retry_s, self._tried_s = 0.0, 0.0
-        self._wake = asyncio.Event()
-        self._closing = False
         self._tasks: set[asyncio.Task[None]] = set()
 
     def start(self) -> None:
         self._agent.runtime.register_port(RENEWER, self._receive)
-        self._keep(asyncio.create_task(self._run()))
 
     async def close(self) -> None:
-        self._closing = True
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -118,8 +119,8 @@ class Renewer:
 
     def _receive(self, message: Message, sender: str) -> None:
         if isinstance(message, KeysStepped):
-            self._hurried_s = time.monotonic() + HURRIED_S
-            self._wake.set()
+            self._hurried_s = now_s() + HURRIED_S
+            self.wake()
         elif isinstance(message, FetchSecret | RenewCertificate | SignWebCa):
             self._keep(asyncio.create_task(self._exchange.answer(message, sender)))
 
@@ -129,16 +130,11 @@ class Renewer:
 
     # --- rounds -------------------------------------------------------------------------------------------
 
-    async def _run(self) -> None:
-        while not self._closing:
-            self._wake.clear()
-            # Certificate first: with an expired one, the host cannot reach the registry.
-            calm = await self._attempt(self._keep_certificate())
-            calm &= await self._attempt(self._round())
-            hurried = not calm and time.monotonic() < self._hurried_s
-            with suppress(TimeoutError):
-                async with asyncio.timeout(HURRY_S if hurried else POLL_S):
-                    await self._wake.wait()
+    async def step(self) -> None:
+        # Certificate first: with an expired one, the host cannot reach the registry.
+        calm = await self._attempt(self._keep_certificate())
+        calm &= await self._attempt(self._round())
+        self.period_s = HURRY_S if not calm and now_s() < self._hurried_s else POLL_S
 
     async def _attempt(self, work: Awaitable[bool]) -> bool:
         try:
@@ -160,11 +156,11 @@ class Renewer:
         if left_s > plan.CERTIFICATE_LEFT_S:
             self._retry_s = 0.0
             return True
-        if time.monotonic() < self._tried_s + self._retry_s:
+        if now_s() < self._tried_s + self._retry_s:
             return False
         if holders(self._agent) or self._files.signers():
             self._retry_s = min(2 * self._retry_s + 1.0, max(left_s / 20, 1.0), RETRY_MAX_S)
-            self._tried_s = time.monotonic()
+            self._tried_s = now_s()
             await self._certify(self._files.authorities().used)
         return False
 
@@ -179,7 +175,7 @@ class Renewer:
         renewal = read.renewal
         if renewal.number != self._number:
             self._number, self._failing_s = renewal.number, None
-            self._hurried_s = time.monotonic() + HURRIED_S
+            self._hurried_s = now_s() + HURRIED_S
         leads = self._leads()
         if leads and await self._lead(read):
             return False
@@ -229,8 +225,8 @@ class Renewer:
                     break
         except (LucError, EtcdFailed, OSError, ValueError) as error:
             log.info("keys: %s", error)
-            self._failing_s = self._failing_s or time.monotonic()
-            if time.monotonic() > self._failing_s + TROUBLE_S:
+            self._failing_s = self._failing_s or now_s()
+            if now_s() > self._failing_s + TROUBLE_S:
                 return Progress(trouble=str(error))
         return Progress()
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 from collections.abc import Coroutine
 from contextlib import suppress
@@ -17,6 +16,7 @@ import lucos
 from lucos.actors import Message
 from lucos.actors.boot import boot_id
 from lucos.agent.context import AgentContext
+from lucos.agent.controllers.controller import Controller
 from lucos.agent.disks import UNIT_VARIABLE, disks_dir, shares_images
 from lucos.api.answers import Status
 from lucos.api.releases import HostRelease
@@ -50,8 +50,6 @@ from lucos.monitoring.doctor.connectivity import EXAMINE_S
 from lucos.monitoring.doctor.messages import DOCTOR, Examine, Examined
 from lucos.resources.messages import HOST, SetDraining, Snapshot, TakeSnapshot
 
-log = logging.getLogger("lucos.agent")
-
 PACKAGE_BYTES_MAX = 1 << 30
 ASK_S = 5.0
 RETRY_S, RETRY_MAX_S = 3.0, 120.0
@@ -77,20 +75,48 @@ def is_packaged() -> bool:
     return Path(lucos.__file__).is_relative_to(_PACKAGED) and UNIT_VARIABLE in os.environ
 
 
-class Installer:
-    """Serves the port `INSTALLER`, from `start` until `close`."""
+class UpgradeTracker(Controller):
+    """Marks this host as upgraded, and blocks garbage collection while any host runs an earlier release.
+
+    Polling is fast enough: collection starts minutes after a disk service starts or a disk is freed.
+    """
+
+    name = "upgrades"
+    period_s = initial_delay_s = RETRY_S
 
     def __init__(self, agent: AgentContext) -> None:
+        super().__init__()
+        self._agent = agent
+        self._noted, self._has_older = False, True
+        self._present: list[str] = []
+
+    async def step(self) -> None:
+        if not self._noted:
+            await note_upgraded(self._agent)
+            self._noted, self.period_s = True, OLDER_HOSTS_S
+        if (present := self._agent.present()) != self._present or self._has_older:
+            self._has_older, self._present = bool(await hold_collections(self._agent)), present
+
+
+class Installer(Controller):
+    """Serves the port `INSTALLER`. As a controller, completes an upgrade reboot."""
+
+    name = "upgrade-reboot"
+    period_s = initial_delay_s = RETRY_S
+
+    def __init__(self, agent: AgentContext) -> None:
+        super().__init__()
         self._agent = agent
         self._folder = Path(agent.config.agent.state_dir) / FOLDER.name
         self._record = self._folder / "reboot.json"
         self._unhealthy = ""
         self._turn = asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
+        self._last_reboot = self._read_reboot()
 
-    def start(self) -> None:
-        self._begin(self._follow_older_hosts())
-        self._begin(self.finish_reboot())
+    @property
+    def enabled(self) -> bool:
+        return not self._last_reboot.done and self._last_reboot.boot not in ("", boot_id())
 
     def close(self) -> None:
         for task in self._tasks:
@@ -205,29 +231,26 @@ class Installer:
             self._write_reboot(planned)
             raise OperationFailed(f"{node} does not reboot: {last_lines(asked.stderr)}")
 
-    async def finish_reboot(self) -> None:
-        """After an upgrade reboot, wait until this host is healthy, then undo the upgrade's drain.
+    async def step(self) -> None:
+        """After an upgrade reboot, undo the upgrade's drain once this host is healthy.
 
         The host does this itself, because `luc upgrade` exits when its own host reboots.
         """
-        reboot, wait_s = self._read_reboot(), RETRY_S
-        while reboot.boot not in ("", boot_id()) and not reboot.done:
-            await asyncio.sleep(wait_s)
-            wait_s = min(1.5 * wait_s, RETRY_MAX_S)
-            try:
-                examined = await self._agent.runtime.ask(DOCTOR, partial(Examine, others=()), EXAMINE_S)
-                assert isinstance(examined, Examined)
-                errors = (f for f in examined.findings if f.status is Status.ERROR)
-                self._unhealthy = next(
-                    (f"{f.check}: {f.text}" for f in errors if f.check not in reboot.ignore), ""
-                )
-                if not self._unhealthy:
-                    if reboot.undrain:
-                        await self._agent.runtime.ask(HOST, partial(SetDraining, draining=False), ASK_S)
-                    self._write_reboot(replace(reboot, done=True))
-                    return
-            except (LucError, OSError) as error:
-                self._unhealthy = str(error)
+        reboot, self.period_s = self._last_reboot, min(1.5 * self.period_s, RETRY_MAX_S)
+        try:
+            examined = await self._agent.runtime.ask(DOCTOR, partial(Examine, others=()), EXAMINE_S)
+            assert isinstance(examined, Examined)
+            errors = (f for f in examined.findings if f.status is Status.ERROR)
+            self._unhealthy = next(
+                (f"{f.check}: {f.text}" for f in errors if f.check not in reboot.ignore), ""
+            )
+            if not self._unhealthy:
+                if reboot.undrain:
+                    await self._agent.runtime.ask(HOST, partial(SetDraining, draining=False), ASK_S)
+                self._write_reboot(replace(reboot, done=True))
+                self._last_reboot = replace(reboot, done=True)
+        except (LucError, OSError) as error:
+            self._unhealthy = str(error)
 
     def _read_reboot(self) -> _Reboot:
         with suppress(OSError, msgspec.MsgspecError):
@@ -237,25 +260,6 @@ class Installer:
     def _write_reboot(self, reboot: _Reboot) -> None:
         self._folder.mkdir(mode=0o700, exist_ok=True)
         write_durably(self._record, msgspec.json.encode(reboot))
-
-    # --- Older hosts ------------------------------------------------------------------------------------
-
-    async def _follow_older_hosts(self) -> None:
-        """Block garbage collection while any host runs an earlier release.
-
-        Polling is fast enough: collection starts minutes after a disk service starts or a disk is freed.
-        """
-        noted, older, seen = False, True, list[str]()
-        while True:
-            await asyncio.sleep(OLDER_HOSTS_S if noted else RETRY_S)
-            try:
-                if not noted:
-                    await note_upgraded(self._agent)
-                    noted = True
-                if (present := self._agent.present()) != seen or older:
-                    older, seen = bool(await hold_collections(self._agent)), present
-            except (LucError, OSError) as error:
-                log.info("it is unknown which hosts are upgraded: %s", error)
 
     def _begin(self, work: Coroutine[object, object, None]) -> None:
         task = asyncio.create_task(work)

@@ -16,6 +16,7 @@ from lucos.agent.config import REGISTRY_PEER_PORT, REGISTRY_PORT
 from lucos.agent.context import AgentContext
 from lucos.agent.queries.trackers import all_hosts, member_of
 from lucos.api.answers import Finding, Status
+from lucos.api.findings import Check
 from lucos.backups.control.health import examine_backups
 from lucos.cluster.etcd import known
 from lucos.cluster.etcd.releases import releases_of
@@ -59,8 +60,11 @@ LENGTHS = (576, 1280, 1400)
 class Doctor:
     """Runs the checks. `examine` serves `luc doctor`, and `receive` answers other hosts' tests."""
 
-    def __init__(self, agent: AgentContext, encryption: KeyExchange | None = None) -> None:
+    def __init__(
+        self, agent: AgentContext, encryption: KeyExchange | None = None, controllers: Check = list
+    ) -> None:
         self._agent = agent
+        self._check_controllers = controllers
         self._encryption = encryption
         self._knocked: dict[str, float] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -134,6 +138,7 @@ class Doctor:
             members, configured = self._agent.members(), config.network.encrypt is not None
             here += judge_encryption(encryption.keys, members, encryption.trouble, configured=configured)
         here = [finding for finding in here if all(finding.check != each.check for each in vms)]
+        here += self._check_controllers()
         me = CheckedHost(config.agent.node, config.agent.listen)
         wrong_clock = any(each.check == ConditionKind.CLOCK for each in vms)
         return here + vms + judge_visits(me, about, visits, wrong_clock=wrong_clock)

@@ -17,6 +17,7 @@ from threading import Thread
 from typing import Generic, TypeVar
 
 from lucos.agent.config import AgentConfig
+from lucos.agent.controllers.controller import Controller
 from lucos.agent.disks import disks_dir
 from lucos.cluster.etcd.member import keeps, service
 from lucos.hostnet.links import links_with
@@ -142,31 +143,45 @@ class Probe(Generic[T]):
         self._began_s = None
 
 
-async def keep_probing(
-    config: AgentConfig,
-    ahead_s: Callable[[], dict[str, float]],
-    members: Callable[[], list[Member]],
-    tell: Callable[[Probed], None],
-) -> None:
-    """Run the probes every `PROBE_S`, and pass their latest results to `tell`."""
-    own = [link["ifname"] for link in await asyncio.to_thread(links_with, config.agent.listen)]
-    drives = Probe[tuple[Space, ...]](partial(measure_drives, config), ())
-    writes = Probe[tuple[Unwritable, ...]](partial(find_unwritable, config), ())
-    memory = Probe[Memory | None](measure_memory, None)
-    flush = Probe[Flush | None](partial(time_flush, config), None)
-    links = Probe[dict[str, int]](partial(count_link_losses, own), {})
-    copies = RedundancyProbe(config)
-    redundancy = Probe(copies.measure, Redundancy())
-    while True:
-        copies.members = [member for member in members() if member.status is not Status.LEFT]
-        for probe in (drives, writes, memory, flush, links, redundancy):
+class HealthProbes(Controller):
+    """Passes the probes' latest results to `tell`, and starts the next measurements."""
+
+    name = "health-probes"
+    period_s = PROBE_S
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        ahead_s: Callable[[], dict[str, float]],
+        members: Callable[[], list[Member]],
+        tell: Callable[[Probed], None],
+    ) -> None:
+        super().__init__()
+        self._config, self._ahead_s, self._members, self._tell = config, ahead_s, members, tell
+        self._nics: list[str] | None = None
+        self._drives = Probe[tuple[Space, ...]](partial(measure_drives, config), ())
+        self._writes = Probe[tuple[Unwritable, ...]](partial(find_unwritable, config), ())
+        self._memory = Probe[Memory | None](measure_memory, None)
+        self._flush = Probe[Flush | None](partial(time_flush, config), None)
+        self._links = Probe[dict[str, int]](lambda: count_link_losses(self._nics or []), {})
+        self._copies = RedundancyProbe(config)
+        self._redundancy = Probe(self._copies.measure, Redundancy())
+
+    async def step(self) -> None:
+        if self._nics is None:
+            links = await asyncio.to_thread(links_with, self._config.agent.listen)
+            self._nics = [link["ifname"] for link in links]
+        else:
+            self._tell(self._results())
+        self._copies.members = [member for member in self._members() if member.status is not Status.LEFT]
+        for probe in (self._drives, self._writes, self._memory, self._flush, self._links, self._redundancy):
             probe.start()
-        await asyncio.sleep(PROBE_S)
-        unwritable, flushed = writes.value, flush.value
-        if (waited_s := writes.waited_s) > HUNG_S:
+
+    def _results(self) -> Probed:
+        config, unwritable, flushed = self._config, self._writes.value, self._flush.value
+        if (waited_s := self._writes.waited_s) > HUNG_S:
             unwritable += (Unwritable(config.agent.state_dir, f"no answer for {waited_s:.0f} s", False),)
-        if (waited_s := flush.waited_s) >= PROBE_S and config.registry.managed:
+        if (waited_s := self._flush.waited_s) >= PROBE_S and config.registry.managed:
             flushed = Flush(str(service(config).data), waited_s)
-        tell(
-            Probed(drives.value, unwritable, memory.value, flushed, ahead_s(), links.value, redundancy.value)
-        )
+        drives, memory, links = self._drives.value, self._memory.value, self._links.value
+        return Probed(drives, unwritable, memory, flushed, self._ahead_s(), links, self._redundancy.value)

@@ -14,6 +14,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from lucos.access.records import SETTINGS
+from lucos.access.service import UsageMeter
 from lucos.actors.ports import Record
 from lucos.api import requests
 from lucos.api.overview import login_link
@@ -71,6 +72,7 @@ async def _serve(run: LucRun, folder: Path, speed: float, port: int, tell: Calla
         if not host.url:
             raise Refused(f"the web UI cannot be served: {host.trouble}")
         agent.web.start()
+        agent.controllers.start(UsageMeter(agent, agent.web.serves))  # type: ignore[arg-type]
         tell(login_link(host.url, token.secret))
         await agent.record_loads()
 
@@ -81,6 +83,7 @@ async def _serve(run: LucRun, folder: Path, speed: float, port: int, tell: Calla
     async with AsyncExitStack() as stack:
         stack.push_async_callback(agent.overview.close)
         stack.push_async_callback(agent.web.close)
+        stack.callback(agent.controllers.close)
         for task in (await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))[0]:
             task.result()
 

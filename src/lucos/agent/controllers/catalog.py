@@ -1,0 +1,18 @@
+"""The controllers that the daemon and the simulator share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from lucos.access.service import UsageMeter
+from lucos.agent.components import AgentComponents
+from lucos.agent.controllers.controller import Controller
+from lucos.backups.control.runner import BackupRunner
+from lucos.cluster.upgrade.installer import UpgradeTracker
+
+
+def cluster_controllers(
+    agent: AgentComponents, backups: BackupRunner, serves_web: Callable[[], bool]
+) -> list[Controller]:
+    """In start order. The daemon adds the controllers that need a real host's devices and services."""
+    return [UsageMeter(agent, serves_web), backups, agent.renewer, UpgradeTracker(agent)]

@@ -1,0 +1,55 @@
+"""Renews event subscriptions, and passes changes of membership on to the agent's components."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from math import inf
+
+from lucos.agent.components import AgentComponents
+from lucos.agent.controllers.controller import Controller, now_s
+from lucos.agent.event_log import FOLLOW_LEASE_S
+from lucos.agent.queries.description import AGENT
+from lucos.agent.queries.trackers import all_hosts
+from lucos.agent.storage.replica_handover import stay_if_undrained
+from lucos.common.errors import Unreachable
+from lucos.hostnet.links import LinuxLinks
+from lucos.resources.messages import KEEPER, VolumesChanged
+
+# How often a host with a partial view reads the addresses of all hosts.
+MEET_S = 600.0
+# For this long after a membership change, `VolumeManager` checks often for degraded disks.
+RISK_S = 30.0
+
+
+class MemberSync(Controller):
+    name = "member-sync"
+    period_s = initial_delay_s = FOLLOW_LEASE_S / 3
+
+    def __init__(self, agent: AgentComponents, links: LinuxLinks, web_enabled: Callable[[], bool]) -> None:
+        super().__init__()
+        self._agent, self._links, self._web_enabled = agent, links, web_enabled
+        self._met_s = self._changed_s = -inf
+        self._present: list[str] = []
+
+    async def step(self) -> None:
+        agent = self._agent
+        agent.overview.record_while(self._web_enabled)
+        if not agent.whole and now_s() > self._met_s + MEET_S:
+            with suppress(Unreachable):
+                self._links.know((await agent.roster.addresses()).values())
+                self._met_s = now_s()
+        if agent.events.followed:
+            agent.events.ask_peers((await all_hosts(agent))[0])
+        await asyncio.to_thread(agent.disk_service.introduce, agent.members())
+        if (present := agent.present()) != self._present:
+            self._present, self._changed_s = present, now_s()
+        if now_s() < self._changed_s + RISK_S:
+            agent.runtime.deliver(KEEPER, VolumesChanged(), AGENT)
+        with suppress(Unreachable):
+            await stay_if_undrained(agent)
+        await asyncio.to_thread(agent.disk_service.reach_registry, [*agent.keeper.endpoints])
+        if (voided := agent.exclusion.voided()) is not None:
+            await asyncio.to_thread(agent.disk_service.void, voided)
+            await agent.keeper.revoke(agent.exclusion.serials())

@@ -1,0 +1,108 @@
+"""Runs controllers, restarts those that fail, and reports overdue ones to `luc doctor`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from math import inf
+
+from lucos.agent.context import AgentContext
+from lucos.agent.controllers.controller import Controller, now_s
+from lucos.api.answers import Finding, Status
+from lucos.backups.control import registry
+from lucos.common.errors import LucError, RegistryFailed, Unreachable
+from lucos.common.plain import lasted
+from lucos.model.events import EventKind
+
+LEASE_PERIODS = 2.5
+BACKOFF_MAX_S = 30.0
+"""Shorter than the lease of a backup target, so that one failing target does not cost the other leases."""
+REPORT_S = 600.0
+"""The minimum interval between restart events of one controller."""
+OVERDUE_S = 600.0
+"""How long after its period a controller without a success is overdue."""
+
+log = logging.getLogger("lucos.agent")
+
+
+@dataclass
+class _Health:
+    healthy_s: float
+    backoff_s: float = 0.0
+    error: str = ""
+    reported_s: float = -inf
+
+
+class ControllerSupervisor:
+    """The controllers of one host. `note(kind, text, subject)` records an event."""
+
+    def __init__(self, agent: AgentContext, note: Callable[[EventKind, str, str], None]) -> None:
+        self._agent, self._note = agent, note
+        self._health: dict[Controller, _Health] = {}
+        self._tasks: dict[Controller, asyncio.Task[None]] = {}
+
+    def start(self, *controllers: Controller) -> None:
+        for controller in controllers:
+            health = self._health[controller] = _Health(now_s())
+            self._tasks[controller] = asyncio.create_task(self._run(controller, health), name=controller.name)
+
+    def cancel(self, controller: Controller) -> None:
+        if self._health.pop(controller, None):
+            self._tasks[controller].cancel()
+
+    async def stop(self, controller: Controller) -> None:
+        """Cancel a controller, and wait for its step to end."""
+        self.cancel(controller)
+        if task := self._tasks.get(controller):
+            await asyncio.wait([task])
+
+    def close(self) -> None:
+        for controller in self._tasks:
+            self.cancel(controller)
+
+    def findings(self) -> list[Finding]:
+        """A warning for each controller that keeps failing or hangs."""
+        node, found = self._agent.node, []
+        for controller, health in self._health.items():
+            if (age_s := now_s() - health.healthy_s) > controller.period_s + OVERDUE_S:
+                why = health.error or "a step hangs"
+                text = f"the controller {controller.name} has not succeeded for {lasted(age_s)}: {why}"
+                fix = f"journalctl -u luc-agent on {node} has details; systemctl restart luc-agent"
+                found.append(Finding(node, "controllers", Status.WARNING, text, fix))
+        return found
+
+    async def _run(self, controller: Controller, health: _Health) -> None:
+        if controller.initial_delay_s:
+            await controller.pause(controller.initial_delay_s)
+        while True:
+            await self._attempt(controller, health)
+            if self._health.get(controller) is not health:  # the step has swallowed a cancellation
+                return
+            await (asyncio.sleep(health.backoff_s) if health.error else controller.pause(controller.period_s))
+
+    async def _attempt(self, controller: Controller, health: _Health) -> None:
+        try:
+            if controller.enabled and (not controller.lease or await self._acquire(controller)):
+                await controller.step()
+        except (Unreachable, RegistryFailed) as error:  # doctor has its own checks for outages
+            log.debug("controller %s waits: %s", controller.name, error)
+        except Exception as error:
+            self._failed(controller, health, error)
+            return
+        health.healthy_s, health.backoff_s, health.error = now_s(), 0.0, ""
+
+    async def _acquire(self, controller: Controller) -> bool:
+        agent, key = self._agent, controller.lease
+        reply = await registry.lease(agent, key, agent.node, LEASE_PERIODS * controller.period_s)
+        return reply.ok or (not reply.records and await registry.add(agent, key, ""))
+
+    def _failed(self, controller: Controller, health: _Health, error: Exception) -> None:
+        health.error = f"{type(error).__name__}: {error}"
+        health.backoff_s = max(min(2 * health.backoff_s, BACKOFF_MAX_S), controller.period_s)
+        is_defect = not isinstance(error, LucError | OSError)
+        log.warning("controller %s failed: %s", controller.name, health.error, exc_info=is_defect)
+        if now_s() >= health.reported_s + REPORT_S:
+            health.reported_s = now_s()
+            self._note(EventKind.ACTOR_RESTART, health.error, controller.name)
