@@ -144,7 +144,6 @@ class Agent:
         self.refusal: LucError | None = None
         self._membership: Membership | None = None
         self._networks: Networks | None = None
-        self._controllers = ControllerSupervisor(self, self._note)
         state_dir = Path(config.agent.state_dir)
         keep_private(config)
         self.disk_service = DiskService(config)
@@ -229,6 +228,7 @@ class Agent:
             JobFiles(partial(open_images, config), Path(security.ca)),
             lambda to, message: self.runtime.deliver(to, message, JOBS),
         )
+        self._controllers = ControllerSupervisor(self, self._note)
         self.doctor = Doctor(self, self._encryption, self._controllers.findings)
         self.journal = Journal(self)
         self._installer = Installer(self)

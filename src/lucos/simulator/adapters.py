@@ -14,8 +14,8 @@ from lucos.model import Event
 class SimulatedVoters:
     """As `RegistrySupervisor` with an external registry: no host is a voter."""
 
-    async def keepers(self) -> list[str]:
-        return []
+    async def keepers(self) -> set[str]:
+        return set()
 
     async def leave(self) -> None:
         pass

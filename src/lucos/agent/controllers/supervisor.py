@@ -11,10 +11,10 @@ from math import inf
 from lucos.agent.context import AgentContext
 from lucos.agent.controllers.controller import Controller, now_s
 from lucos.api.answers import Finding, Status
-from lucos.backups.control import registry
-from lucos.common.errors import LucError, RegistryFailed, Unreachable
+from lucos.common.errors import LucError, Unreachable
 from lucos.common.plain import lasted
 from lucos.model.events import EventKind
+from lucos.registry import Lease
 
 LEASE_PERIODS = 2.5
 BACKOFF_MAX_S = 30.0
@@ -86,7 +86,7 @@ class ControllerSupervisor:
         try:
             if controller.enabled and (not controller.lease or await self._acquire(controller)):
                 await controller.step()
-        except (Unreachable, RegistryFailed) as error:  # doctor has its own checks for outages
+        except Unreachable as error:  # doctor has its own checks for outages
             log.debug("controller %s waits: %s", controller.name, error)
         except Exception as error:
             self._failed(controller, health, error)
@@ -94,9 +94,8 @@ class ControllerSupervisor:
         health.healthy_s, health.backoff_s, health.error = now_s(), 0.0, ""
 
     async def _acquire(self, controller: Controller) -> bool:
-        agent, key = self._agent, controller.lease
-        reply = await registry.lease(agent, key, agent.node, LEASE_PERIODS * controller.period_s)
-        return reply.ok or (not reply.records and await registry.add(agent, key, ""))
+        lease = Lease(controller.lease, self._agent.node, LEASE_PERIODS * controller.period_s)
+        return (await lease.acquire(self._agent, create="")).ok
 
     def _failed(self, controller: Controller, health: _Health, error: Exception) -> None:
         health.error = f"{type(error).__name__}: {error}"

@@ -38,6 +38,7 @@ from lucos.common.errors import LucError, Refused
 from lucos.common.jsonlines import Failure, defect
 from lucos.model import Event
 from lucos.model.events import EventKind
+from lucos.registry import Lease
 
 POLL_S = 10.0
 LEASE_S = 45.0
@@ -138,7 +139,7 @@ class BackupRunner(Controller):
                 await probe(known.record.access)
             except LucError as error:
                 note(agent, EventKind.BACKUP_FAILED, name, f"{error.message}; another host may take over")
-                await registry.lease(agent, known.record.key, agent.node, 0.0)
+                await Lease(known.record.key, agent.node, LEASE_S).release(agent)
                 return
         of_ves = [duty for duty in waiting if duty.state.name not in _BESIDE]
         for duty in (*(duty for duty in waiting if duty.state.name in _BESIDE), *of_ves[:room]):
@@ -151,7 +152,7 @@ class BackupRunner(Controller):
             return False
         if not known.runner:
             await probe(known.record.access)
-        return (await registry.lease(agent, known.record.key, agent.node, LEASE_S)).ok
+        return (await Lease(known.record.key, agent.node, LEASE_S).acquire(agent)).ok
 
     async def _do(self, duty: Duty) -> None:
         """Run a due task as a journaled operation, which users can see and cancel."""

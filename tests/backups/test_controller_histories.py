@@ -1,0 +1,120 @@
+"""The daemon's controllers on three simulated hosts, through seeded crashes, partitions and defects."""
+
+import asyncio
+import random
+import shutil
+import time
+from functools import partial
+from itertools import permutations
+
+import pytest
+from msgspec.structs import replace
+from test_backup_operations import FILE, at_once, disk_service
+
+from lucos.agent.config import Security
+from lucos.api import requests
+from lucos.api.backups import OF_LUC
+from lucos.backups.control import service
+from lucos.cluster import pki
+from lucos.cluster.join.roster import named
+from lucos.cluster.renewal.key_files import KeyFiles
+from lucos.cluster.renewal.record import read_renewal
+from lucos.cluster.renewal.renewer import Renewer
+from lucos.model.ve.backup import Schedule
+from lucos.simulator import SimulatedLuc
+from lucos.simulator.agent import SimulatedAgent
+from lucos.simulator.laws.cluster import Laws
+
+FAULTS = ("crash", "partition", "no quorum")
+
+
+class History:
+    def __init__(self, seed, folder):
+        self.random, self.folder = random.Random(seed), folder
+        self.luc = SimulatedLuc.small(seed, 3, disks_stay=True)
+        self.luc.settle()
+        self.laws = Laws(self.luc)
+        self.agents = {name: SimulatedAgent(self.luc, name) for name in self.luc.names}
+        self.first = self.agents["h1"]
+        self.tasks, self.keyrings, self.events, self.security = {}, {}, [], {}
+        ca, keyring = pki.create_authority(folder)[0], pki.create_keyring(folder / "keyring")
+        for name in self.luc.names:
+            pair = pki.issue_certificate(folder, name, ["192.0.2.1"])
+            own = shutil.copy(keyring, folder / f"{name}.keyring")
+            self.security[name] = Security(*map(str, (ca, *pair, own)))
+
+    def start(self, agent):
+        name = agent.node
+        agent.share_loop(self.first)
+        identity = replace(agent.config.agent, state_dir=str(self.folder / name))
+        agent.config = replace(agent.config, agent=identity, security=self.security[name])
+        agent.events.record = self.events.append
+        agent.renewer = Renewer(agent, agent.keeper, partial(self.use_keys, name), lambda: True, agent.note)
+        agent.renewer.start()
+        self.agents[name], self.tasks[name] = agent, asyncio.create_task(agent.run_controllers())
+
+    def use_keys(self, name, _secrets, keyring):
+        """Invariant: each host accepts the gossip key of every other. A violation is a restart event."""
+        self.keyrings[name] = keyring
+        assert all(sender[0] in receiver for sender, receiver in permutations(self.keyrings.values(), 2))
+
+    async def inject(self, fault):
+        luc, name = self.luc, self.random.choice(self.luc.names)
+        if fault == "crash":
+            self.tasks[name].cancel()
+            luc.simulation.nodes[name].crash()
+            await self.agents[name].journal.close()
+        elif fault == "partition":
+            luc.cut([name])
+        else:
+            luc.registry.unavailable = True
+        await asyncio.sleep(self.random.uniform(5, 70))
+        luc.heal()
+        luc.registry.unavailable = False
+        if fault == "crash":
+            luc.start_agent(name)
+            self.start(SimulatedAgent(luc, name))
+        await asyncio.sleep(self.random.uniform(0, 10))
+
+    async def play(self):
+        for name, agent in self.agents.items():
+            self.start(agent)
+            certificate = KeyFiles(self.security[name]).certificate()
+            await agent.roster.hold(name, named(certificate.public_key(), "192.0.2.1", certificate))
+        agent, started_s = self.first, time.time()
+        await agent.call(requests.Run(file=FILE))
+        await agent.call(requests.AddTarget("nas", str(self.folder / "nas")))
+        await agent.call(requests.AddSchedule("prod", Schedule(keep_last=9)))
+        (old_key,) = self.keyrings["h1"]
+        agent.renewer.step = partial(raise_once, agent.renewer)
+        await agent.renewer.ask(authority=False)
+        await asyncio.sleep(self.random.uniform(0.1, 12))
+        for fault in self.random.sample(FAULTS, len(FAULTS)):
+            await self.inject(fault)
+        await asyncio.sleep(250)
+
+        agent = self.agents["h1"]
+        assert not self.luc.simulation.failures
+        restarts = [(event.subject, event.text) for event in self.events if event.kind == "actor.restart"]
+        assert restarts == [("key-renewal", "RuntimeError: injected")]
+        assert sorted(row.name for row in await agent.call(requests.Backups())) == [OF_LUC, "shop"]
+        assert (await read_renewal(agent)).renewal.change is None
+        (new_key,) = {key for keyring in self.keyrings.values() for key in keyring}
+        assert new_key != old_key
+        metered_s = sum(row.vm_hours for row in await agent.call(requests.Usage())) * 3600
+        assert 100 < metered_s <= time.time() - started_s + 5
+        assert {f"upgraded/{name}" for name in self.agents} <= self.luc.registry.records.keys()
+
+
+async def raise_once(controller):
+    del controller.step
+    raise RuntimeError("injected")
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=pytest.mark.slow) for n in range(2, 12))])
+def test_controllers_finish_their_work_once_despite_faults(seed, tmp_path, monkeypatch):
+    history, noon_s = History(seed, tmp_path), (time.time() // 86400 + 1.5) * 86400
+    monkeypatch.setattr(time, "time", lambda: noon_s + history.luc.simulation.now_s)
+    monkeypatch.setattr(service, "in_thread", at_once)
+    monkeypatch.setattr(service, "ask_service", partial(disk_service, []))
+    history.first.run(history.play())
