@@ -9,8 +9,8 @@ from pathlib import Path
 
 _BEGIN = """
 import resource, sys
-from lucos.actors.process import begin_process
-begin_process()
+from lucos.actors.process import set_up_process
+set_up_process()
 files = [open("/dev/null") for _ in range(200)]
 open(sys.argv[1], "w").close()
 """
