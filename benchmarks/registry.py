@@ -72,7 +72,7 @@ def simulate(hosts: int, seconds: float) -> tuple[list[Record], list[Asked]]:
     run.to(SETTLED_S + seconds)
     # What the parts of an agent ask that the simulator does not have.
     looks = [
-        Asked(begin_s + LOOK_S * (turn + number / hosts), node, RegistryGet(0, REMOVED))
+        Asked(begin_s + LOOK_S * (turn + number / hosts), node, RegistryGet(0, REMOVED.prefix))
         for number, node in enumerate(run.luc.names)
         for turn in range(int(seconds / LOOK_S))
     ]

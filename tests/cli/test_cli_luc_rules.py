@@ -12,7 +12,7 @@ from house import documents
 from lucos.common.errors import Refused
 from lucos.environments.luc_rules import followers
 from lucos.environments.luc_rules.messages import ApplyRules
-from lucos.environments.luc_rules.record import KEY
+from lucos.environments.luc_rules.record import CLUSTER_RULES
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.model import Plan, Resources
 from lucos.model.rules.script import LucRules, RulesChange
@@ -150,7 +150,7 @@ def test_sites_have_their_names_without_a_script(office: Office) -> None:
     luc = office.open(["h1", "h2", "h3", "h4"], later="h4")
     assert "did you mean $site.lyon" in office.run("typo", 1, "fence($me, $site.lion);", code=2)
     office.says("plan", office.file("shop", 1, "fence($me, $site.lyon);"))
-    assert KEY not in luc.registry.records
+    assert CLUSTER_RULES.prefix not in luc.registry.records
     office.says("run", "shop.luc")
     assert office.hosts_of("shop") == {"h3"}
     luc.repair_host("h4")
@@ -164,9 +164,9 @@ def test_a_change_for_a_ve_on_a_host_that_is_shut_down_changes_nothing(office: O
     office.run("shop", 1, "fence($me, $fast);")
     luc.stop_agent("h2")
     office.wait(10.0)
-    before = luc.registry.records[KEY]
+    before = luc.registry.records[CLUSTER_RULES.prefix]
     assert "shop.vm1, but LUC OS is stopped on h2" in office.apply("$fast = {h3};", code=4)
-    assert luc.registry.records[KEY] == before
+    assert luc.registry.records[CLUSTER_RULES.prefix] == before
     office.apply("$fast = {h2}; $slow = {h1};")
     luc.start_agent("h2")
     office.wait(10.0)
@@ -270,7 +270,7 @@ def test_another_host_finishes_a_change_whose_host_has_failed(office: Office) ->
     luc.registry.on_write.append(
         lambda key: (
             luc.simulation.schedule(0.0, luc.crash_host, None, ("h1",))
-            if key == KEY and luc.fleet.host("h1").up
+            if key == CLUSTER_RULES.prefix and luc.fleet.host("h1").up
             else None
         )
     )

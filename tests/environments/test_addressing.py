@@ -16,10 +16,10 @@ from lucos.environments.addresses.subnet_pool import SubnetPool
 from lucos.environments.addresses.ve_networks import NoAddress, number_vms
 from lucos.environments.messages import ENVIRONMENTS, ApplyVe, PlanVe
 from lucos.model import CloudInit, Interface, Network, Row, VirtualEnvironment
-from lucos.networks.settings import HOST_NETWORKS, SETTINGS, HostNetworks, NetworkSettings
+from lucos.networks.settings import HOST_NETWORKS, NETWORK_SETTINGS, HostNetworks, NetworkSettings
 from lucos.networks.underlay import MTU_TAG, guest_mtu
 from lucos.overlay.members import Member
-from lucos.resources.records import write
+from lucos.registry.encoding import write
 
 RANGE = Network("10.1.0.0/24", "fd01::/64")
 
@@ -169,10 +169,15 @@ def test_new_subnets_avoid_the_routes_of_hosts_and_come_from_the_pool(story: Sto
         return story.records[f"ve/{name}"].network.subnet
 
     assert (
-        subnet_of_new("one", f"{HOST_NETWORKS}h2", HostNetworks(routes=("10.64.0.0/12",))) == "10.80.1.0/24"
+        subnet_of_new("one", HOST_NETWORKS.key("h2"), HostNetworks(routes=("10.64.0.0/12",)))
+        == "10.80.1.0/24"
     )
-    assert subnet_of_new("two", f"{HOST_NETWORKS}h3", HostNetworks(routes=("10.0.0.0/8",))) == "198.18.2.0/24"
-    assert subnet_of_new("three", SETTINGS, NetworkSettings("10.200.0.0/16")) == "10.200.3.0/24"
+    assert (
+        subnet_of_new("two", HOST_NETWORKS.key("h3"), HostNetworks(routes=("10.0.0.0/8",))) == "198.18.2.0/24"
+    )
+    assert (
+        subnet_of_new("three", NETWORK_SETTINGS.prefix, NetworkSettings("10.200.0.0/16")) == "10.200.3.0/24"
+    )
     assert not change(story, networked("one", "a", "b", network=Network(uplink=True)))
     assert links(story, "one")["one.b"].addresses == ("10.80.1.3/24",)
 

@@ -49,7 +49,7 @@ def apply(story: Story, ve: VirtualEnvironment) -> tuple[str, ...]:
 
 def owner(story: Story, disk: str = "data") -> str:
     """The VM on record for a disk, which is the one that really has it, if any runs with it."""
-    record = msgspec.json.decode(story.luc.registry.records[DISKS + disk].value, type=DiskRecord)
+    record = msgspec.json.decode(story.luc.registry.records[DISKS.key(disk)].value, type=DiskRecord)
     assert story.luc.fleet.data_disks().get(disk, {record.vm}) == {record.vm}
     return record.vm
 
@@ -95,7 +95,7 @@ def test_a_disk_is_attached_and_detached_while_vms_run(story: Story) -> None:
     assert not story.manage("kill", "shop.b").error
     assert not do(story, "detach").error  # from one that is off
     assert not do(story, "rm").error
-    assert DISKS + "data" not in story.luc.registry.records
+    assert DISKS.key("data") not in story.luc.registry.records
     story.check()
 
 

@@ -20,7 +20,7 @@ LEASE = LeaseSettings()
 
 
 def claim(story: Story, vm: str) -> Claim | None:
-    record = story.luc.registry.records.get(VMS + vm)
+    record = story.luc.registry.records.get(VMS.key(vm))
     return msgspec.json.decode(record.value, type=Claim) if record else None
 
 

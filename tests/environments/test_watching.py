@@ -8,7 +8,7 @@ from lucos.actors.ports import RegistryGet
 from lucos.environments.messages import SwitchVe
 from lucos.model import Restart, VeState
 from lucos.overlay import successor_order
-from lucos.resources.records import write
+from lucos.registry.encoding import write
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from lucos.environments.messages import (
     Surveyed,
     SwitchVe,
 )
-from lucos.environments.records.ves import PREFIX
+from lucos.environments.records.ves import VES
 from lucos.hypervisors.simulated.host import Disk
 from lucos.model import (
     Constraint,
@@ -31,7 +31,7 @@ from lucos.model import (
 )
 from lucos.overlay import MembershipSettings
 from lucos.overlay.messages import MEMBERSHIP, Remove
-from lucos.resources.records import value_of
+from lucos.registry.encoding import value_of
 from lucos.simulator import SimulatedLuc
 from lucos.volumes.lineage import Lineage, Volume
 from lucos.volumes.records import key_of
@@ -115,7 +115,9 @@ class Story:
     def records(self) -> dict[str, VirtualEnvironment]:
         """The VEs on record, straight from the registry."""
         records = self.luc.registry.records.values()
-        return {r.key: from_json(r.value, VirtualEnvironment) for r in records if r.key.startswith(PREFIX)}
+        return {
+            r.key: from_json(r.value, VirtualEnvironment) for r in records if r.key.startswith(VES.prefix)
+        }
 
     def where(self, vm: str) -> str:
         """The one host where the VM really runs, "" when it runs nowhere."""

@@ -49,7 +49,7 @@ def luc(tmp_path):
             made.root.call(requests.Migrate("shop.db", "h1"))
         target, state = TargetRecord("nas", TargetAccess("/mnt/nas", "key")), State("nas", "shop", 60.0)
         for key, value in {
-            NAMES + "h2": Named("", "127.0.0.2"),
+            NAMES.key("h2"): Named("", "127.0.0.2"),
             target.key: target,
             state.key: state,
         }.items():

@@ -296,7 +296,7 @@ def test_a_restart_goes_on_when_the_host_that_began_it_dies(step: str) -> None:
 
     def end_opener() -> None:
         if not died:
-            died.append(story.records(VMS, Claim)[VM].nodes[-1])
+            died.append(story.records(VMS.prefix, Claim)[VM].nodes[-1])
             story.simulation.schedule(0.0, partial(story.luc.crash_host, died[0]))
 
     def written(_key: str) -> None:

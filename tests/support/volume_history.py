@@ -21,15 +21,15 @@ from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.records import checkpoints
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.undo_log import UNDO, Undo
-from lucos.environments.records.ves import PREFIX as VES
+from lucos.environments.records.ves import VES
 from lucos.environments.vefile.reader import parse_ve
 from lucos.environments.workflows.disks import expiry
 from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model import Event, Outcome, Resources, VeCheckpoint, VeState, VirtualEnvironment
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.registry.encoding import value_of
 from lucos.resources.host.settings import HostSettings
-from lucos.resources.records import value_of
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.cluster import SimulatedLuc
 from lucos.simulator.laws.cluster import LawBroken
@@ -292,7 +292,7 @@ class History(Hosts):
         self._journal.append((key, self._values.pop(key, None)))
         if record := self.luc.registry.records.get(key):
             self._values[key] = record.value
-        if self._purging and key.startswith(VOLUMES):
+        if self._purging and key.startswith(VOLUMES.prefix):
             self.laws.delete(volume.id for _, volume in self.aside())
 
     def live(self, commands: int = COMMANDS) -> None:
@@ -320,7 +320,7 @@ class History(Hosts):
             self.start: (10 if off else 1.5) * bool(ves),
             self.export: 1.5 * off,
             self.remove: 3 * bool(ves),
-            self.undo: 2 * bool(self.records(UNDO, Undo)),
+            self.undo: 2 * bool(self.records(UNDO.prefix, Undo)),
             self.checkpoint: 5 * runs,
             self.forget: 1.5 * kept,
             self.restore: 5 * kept,
@@ -347,13 +347,17 @@ class History(Hosts):
     # --- What is on record ----------------------------------------------------------------------------
 
     def ves(self) -> dict[str, VirtualEnvironment]:
-        return self.records(VES, VirtualEnvironment)
+        return self.records(VES.prefix, VirtualEnvironment)
 
     def disks(self) -> dict[str, DiskRecord]:
-        return self.records(DISKS, DiskRecord)
+        return self.records(DISKS.prefix, DiskRecord)
 
     def checkpoints(self) -> list[VeCheckpoint]:
-        return [each for each in self.records(checkpoints.PREFIX, VeCheckpoint).values() if not each.void]
+        return [
+            each
+            for each in self.records(checkpoints.CHECKPOINTS.prefix, VeCheckpoint).values()
+            if not each.void
+        ]
 
     def aside(self) -> list[tuple[str, Volume]]:
         lineages = sorted(self.laws.lineages.items())
@@ -506,19 +510,21 @@ class History(Hosts):
             self._regret(self._undoable(f"rm {target}", requests.Delete(target), vms))
 
     def _undoable(self, line: str, request: requests.Request[Any], back: Collection[str]) -> Answer:
-        before, had = self.records(UNDO, Undo), self._settled(back)
+        before, had = self.records(UNDO.prefix, Undo), self._settled(back)
         data = {name: self.laws.latest[name] for name in had}
         answer = self.type(line, request, back)
-        for key in self.records(UNDO, Undo).keys() - before.keys() if answer.ok and answer.calm else ():
+        for key in (
+            self.records(UNDO.prefix, Undo).keys() - before.keys() if answer.ok and answer.calm else ()
+        ):
             self._undone[key] = {name: each.writes for name, each in data.items()}
         return answer
 
     def _regret(self, answer: Answer) -> None:
-        if answer.ok and self._undone and self.records(UNDO, Undo) and self.random.random() < 0.25:
+        if answer.ok and self._undone and self.records(UNDO.prefix, Undo) and self.random.random() < 0.25:
             self.undo()
 
     def undo(self) -> None:
-        undos = self.records(UNDO, Undo)
+        undos = self.records(UNDO.prefix, Undo)
         name = self.random.choice([*undos.values()]).ve.name
         mine = {key: undo for key, undo in undos.items() if undo.ve.name == name}
         now = self.ves().get(name)
@@ -532,7 +538,7 @@ class History(Hosts):
             answer.ok
             and answer.calm
             and not lost
-            and mine.keys() - self.records(UNDO, Undo).keys() == {max(mine)}
+            and mine.keys() - self.records(UNDO.prefix, Undo).keys() == {max(mine)}
         ):
             had = self._undone.get(max(mine), {})
             self._expect({n: had[n] for n in mine[max(mine)].volumes if n in had}, "undo")
@@ -793,7 +799,9 @@ class History(Hosts):
         left += [f"{d.volume} on {h.name}" for h in hosts for d in self.fleet.disks.on.get(h, {}).values()]
         records = self.luc.registry.records.items()
         left += [
-            f"{k} = {r.value.decode()}" for k, r in records if k.startswith((VOLUMES, "undo", VES, DISKS))
+            f"{k} = {r.value.decode()}"
+            for k, r in records
+            if k.startswith((VOLUMES.prefix, "undo", VES.prefix, DISKS.prefix))
         ]
         if not self.laws.records_lost:  # else nothing names some images
             left += [f"the image {name}" for name in store.images if name not in store.published]
@@ -834,7 +842,7 @@ class AgingHistory(History):
 
     def _expiring(self) -> list[str]:
         ids = [v.id for _, v in self.aside() if v.state is VolumeState.ASIDE and v.why is not Why.ORPHAN]
-        return [*ids, *(key for key in self.luc.registry.records if key.startswith(UNDO))]
+        return [*ids, *(key for key in self.luc.registry.records if key.startswith(UNDO.prefix))]
 
     def _choices(self) -> dict[Callable[[], None], float]:
         return super()._choices() | {self.wait: 8 * bool(self._expiring())}

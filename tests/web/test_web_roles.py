@@ -238,5 +238,5 @@ def test_users_and_tokens_are_in_the_backup_of_the_luc(luc: WebLuc, look: str) -
         found.append(msgspec.json.decode(await cluster_backup.collect(luc), type=cluster_backup.Saved))
 
     luc._in_loop(collect())
-    assert [key for key in found[0].records if key.startswith("web/")] == [ACCESS]
-    assert b"looker" in found[0].records[ACCESS]
+    assert [key for key in found[0].records if key.startswith("web/")] == [ACCESS.prefix]
+    assert b"looker" in found[0].records[ACCESS.prefix]

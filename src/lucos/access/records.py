@@ -19,15 +19,14 @@ from lucos.actors import address
 from lucos.agent.context import AgentContext
 from lucos.api.auth.sessions import OidcClient
 from lucos.api.web import TOKEN_PREFIX, Role, TokenRow, WebSettings, authority_mark
-from lucos.backups.control import registry
 from lucos.cluster.authorities import read_authorities
 from lucos.common.errors import EnvironmentMissing, Refused
-from lucos.resources.records import value_of
+from lucos.registry.client import records
+from lucos.registry.encoding import value_of
+from lucos.registry.table import Scope, Table
 
 PREFIX = "web/"
-SETTINGS = f"{PREFIX}settings"
-ACCESS = f"{PREFIX}access"
-SESSIONS = f"{PREFIX}sessions"
+SETTINGS = Table(f"{PREFIX}settings", WebSettings, scope=Scope.CLUSTER)
 USERS_MAX = 1000
 TOKENS_MAX = 1000
 NO_ROLE = "none"
@@ -58,6 +57,9 @@ class _SessionTable(msgspec.Struct, frozen=True):
     sessions: Sessions = {}
 
 
+SESSIONS = Table(f"{PREFIX}sessions", _SessionTable, secret=True)
+
+
 class Access(msgspec.Struct, frozen=True):
     """`users` go by name, and `tokens` by the `digest` of their secrets."""
 
@@ -83,6 +85,9 @@ class Access(msgspec.Struct, frozen=True):
         if role in (Role.GOVERN, token.role):
             return token
         return msgspec.structs.replace(token, role=role if token.role == Role.GOVERN else NO_ROLE)
+
+
+ACCESS = Table(f"{PREFIX}access", Access, scope=Scope.CLUSTER, backed_up=True, secret=True)
 
 
 class Records(NamedTuple):
@@ -112,31 +117,31 @@ def digest(secret: str) -> str:
 
 async def read_records(agent: AgentContext, prefix: str = PREFIX) -> Records:
     """Raises `Unreachable`."""
-    found = {record.key: record for record in await registry.read(agent, prefix)}
+    found = {record.key: record for record in await records(agent, prefix)}
     return Records(
-        value_of(found[SETTINGS], WebSettings) if SETTINGS in found else None,
-        value_of(found[ACCESS], Access) if ACCESS in found else Access(),
-        value_of(found[SESSIONS], _SessionTable).sessions if SESSIONS in found else {},
+        SETTINGS.value(found[SETTINGS.prefix]) if SETTINGS.prefix in found else None,
+        ACCESS.value(found[ACCESS.prefix]) if ACCESS.prefix in found else Access(),
+        value_of(found[SESSIONS.prefix], _SessionTable).sessions if SESSIONS.prefix in found else {},
     )
 
 
 async def amend_access(agent: AgentContext, change: Callable[[Access], Access]) -> Access:
-    return await _amend(agent, ACCESS, Access, change)
+    return await _amend(agent, ACCESS, change)
 
 
 async def amend_sessions(agent: AgentContext, change: Callable[[Sessions], Sessions]) -> None:
-    await _amend(agent, SESSIONS, _SessionTable, lambda table: _SessionTable(change(table.sessions)))
+    await _amend(agent, SESSIONS, lambda table: _SessionTable(change(table.sessions)))
 
 
-async def _amend(agent: AgentContext, key: str, kind: type[T], change: Callable[[T], T]) -> T:
-    before = after = kind()
+async def _amend(agent: AgentContext, table: Table[T], change: Callable[[T], T]) -> T:
+    before = after = table.kind()
 
     def changed(found: T | None) -> T:
         nonlocal before, after
-        after = change(before := found or kind())
+        after = change(before := found or table.kind())
         return after
 
-    await registry.amend(agent, key, kind, changed)
+    await table.update(agent, "", changed)
     if after != before:
         agent.runtime.deliver(address(agent.node, WEB), AccessChanged(spreads=True), WEB)
     return after

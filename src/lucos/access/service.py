@@ -17,6 +17,7 @@ from lucos.access import audit
 from lucos.access.certificate import WebCertificate
 from lucos.access.gate import Gate
 from lucos.access.messages import WEB, AccessChanged, AskAudit, AskWeb, WebTold
+from lucos.access.quotas.hours import METER
 from lucos.access.records import SETTINGS, read_records
 from lucos.access.urls import SPARES_MAX, host_url
 from lucos.actors import Message, address
@@ -55,7 +56,7 @@ class UsageMeter(Controller):
 
     name = "metering"
     period_s = initial_delay_s = 60.0
-    lease = "usage-meter"
+    lease = METER.key()
 
     def __init__(self, agent: AgentContext, serves_web: Callable[[], bool]) -> None:
         super().__init__()
@@ -181,7 +182,7 @@ class WebService:
     async def _follow(self) -> None:
         """Apply the stored settings. Without the registry, raises `Unreachable` and changes nothing."""
         async with self._changing:
-            settings = (await read_records(self._agent, SETTINGS)).settings
+            settings = (await read_records(self._agent, SETTINGS.prefix)).settings
             if settings == self._settings and (settings is None or self.serves()):
                 return
             if settings and not settings.certificate:

@@ -105,12 +105,12 @@ from lucos.networks.traffic import NEAR
 from lucos.networks.underlay import MTU_TAG, MTU_USUAL
 from lucos.overlay import MEMBERSHIP, Leave, Lookup, Member, Membership, MembershipSettings
 from lucos.overlay.messages import SetTags
+from lucos.registry.client import TIMEOUT_S
 from lucos.resources.host.actor import Host
 from lucos.resources.host.boots import at_once_for
 from lucos.resources.host.settings import HostSettings
 from lucos.resources.host.symptoms import Probed
 from lucos.resources.messages import HOST, KEEPER, RULES, SCHEDULER, StepAside, SteppedAside
-from lucos.resources.records import TIMEOUT_S
 from lucos.resources.schedulers.strategies import make_scheduler
 from lucos.volumes.keeper import VOLUMES_TAG, VolumeManager
 

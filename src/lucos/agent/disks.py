@@ -110,8 +110,8 @@ def member_names(config: AgentConfig) -> set[str]:
     if not any(_registry(config)):
         raise Unreachable("no registry lists the cluster's hosts: registry.path is empty")
     with closing(service_settings(config).connect(_registry(config))) as connection:
-        reply = connection.answer(RegistryGet(0, NAMES), time.monotonic() + ANSWER_S)
-    names = {record.key.removeprefix(NAMES) for record in reply.records}
+        reply = connection.answer(RegistryGet(0, NAMES.prefix), time.monotonic() + ANSWER_S)
+    names = {NAMES.name(record.key) for record in reply.records}
     if reply.error or config.agent.node not in names:
         why = reply.error or f"it does not know {config.agent.node}"
         raise Unreachable(f"the registry cannot list the cluster's hosts: {why}", hint="luc doctor says why")

@@ -68,7 +68,7 @@ def fill(config: AgentConfig, values: Mapping[str, bytes]) -> None:
 
 def _values(registry: Connection) -> dict[str, bytes]:
     records = _check(registry.answer(RegistryGet(1, ""), time.monotonic() + ANSWER_TIMEOUT_S)).records
-    return {record.key: record.value for record in records if record.key != identity.KEY}
+    return {record.key: record.value for record in records if record.key != identity.IDENTITY.prefix}
 
 
 def _check(reply: RegistryReply) -> RegistryReply:

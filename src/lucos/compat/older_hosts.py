@@ -5,23 +5,20 @@ Such a host drops unknown fields from each record that it writes.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
-from lucos.actors import Message
-from lucos.actors.ports import REGISTRY, Record, RegistryGet, RegistryReply
+from lucos.actors.ports import Record
 from lucos.agent.context import AgentContext
 from lucos.common.errors import Refused, Unreachable
 from lucos.common.plain import listed
 from lucos.images.blobs.maintenance.hold import hold
 from lucos.model import VirtualEnvironment
 from lucos.model.ve.network import UDP, port_name
-from lucos.resources.records import TIMEOUT_S, failure, write
+from lucos.registry.table import Scope, Table
 from lucos.volumes.keeper import VOLUMES_TAG
 
-UPGRADED = "upgraded/"
+UPGRADED = Table("upgraded/", bytes, scope=Scope.CLUSTER)
 """Key prefix that marks upgraded hosts, so their status is known while they are off or outside the view."""
 
 
@@ -84,20 +81,11 @@ async def note_upgraded(agent: AgentContext) -> None:
     """Write this host's record, and delete those of hosts that were removed. Raises `Unreachable`."""
     records = await _records(agent)
     if agent.node not in records:
-        await _ask(agent, write(UPGRADED + agent.node, b"1", 0))
+        await UPGRADED.put(agent, agent.node, b"1", 0)
     for node in records.keys() - (await agent.roster.addresses()).keys() - {agent.node}:
         with suppress(Unreachable):
-            await _ask(agent, write(UPGRADED + node, None, records[node].version))
+            await UPGRADED.put(agent, node, None, records[node].version)
 
 
 async def _records(agent: AgentContext) -> dict[str, Record]:
-    reply = await _ask(agent, partial(RegistryGet, prefix=UPGRADED))
-    return {record.key.removeprefix(UPGRADED): record for record in reply.records}
-
-
-async def _ask(agent: AgentContext, question: Callable[[int], Message]) -> RegistryReply:
-    reply = await agent.runtime.ask(REGISTRY, question, TIMEOUT_S)
-    assert isinstance(reply, RegistryReply)
-    if why := failure(reply):
-        raise Unreachable(why, hint="luc doctor says what is wrong with it")
-    return reply
+    return {UPGRADED.name(record.key): record for record in await UPGRADED.records(agent)}

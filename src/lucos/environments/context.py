@@ -17,17 +17,18 @@ from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import left_behind, locations, once_each
 from lucos.environments.placement import Placer, hosts_named
 from lucos.environments.records.locks import Lock, Locks
-from lucos.environments.records.ves import PREFIX, decode
+from lucos.environments.records.ves import VES, decode
 from lucos.environments.surveyor import Surveyor
 from lucos.model import AnyAction, Outcome, Plan, VirtualEnvironment, VmSpec
 from lucos.model.vm.near import site_in
 from lucos.overlay.members import Member, Status
 from lucos.overlay.messages import MEMBERSHIP, Attend, MembersChanged
+from lucos.registry.client import read_each
+from lucos.registry.encoding import decode as records_of
+from lucos.registry.encoding import record_of
 from lucos.resources.messages import HOST, Execute, Executed
 from lucos.resources.ownership import HOSTS, VMS, Claim
 from lucos.resources.plan_execution import RESEND_S, Execution
-from lucos.resources.records import decode as records_of
-from lucos.resources.records import read_each, record_of
 
 # Leaves part of membership's `attended_max` to this host's scheduler.
 ATTENDED_MAX = 32
@@ -136,20 +137,20 @@ class Luc:
             return part
         # Read records first: a returning host deletes its note, and then reports its VMs itself.
         stopped = any(m.status is Status.LEFT for m in self.surveyor.members.values())
-        wanted = (PREFIX, HOSTS) if stopped or not self.surveyor.whole else (PREFIX,)
+        wanted = (VES.prefix, HOSTS.prefix) if stopped or not self.surveyor.whole else (VES.prefix,)
         replies = await read_each(self.calls, wanted)
         found = await self.surveyor.all_hosts(quick=quick)
         silent = (*sorted(found.silent), *(f"the hosts after {host}" for host in sorted(found.gaps)))
         departed = [found.members[host] for host in found.departed if host not in found.snapshots]
         left = {member.node for member in departed if member.status is Status.LEFT}
-        ves, error = decode(replies[PREFIX])
+        ves, error = decode(replies[VES.prefix])
         survey = Surveyed(
             0,
             found.snapshots,
             silent,
             ves,
             error,
-            away=left_behind(replies.get(HOSTS), left),
+            away=left_behind(replies.get(HOSTS.prefix), left),
             lost=tuple(member.node for member in departed if member.status is Status.DEAD),
             members=tuple(found.members.values()),
         )
@@ -175,14 +176,14 @@ class Luc:
 
     async def _look_at(self, name: str, nodes: Iterable[str], *, room: bool, new: bool) -> Surveyed | None:
         """Ask the hosts in the VE's ownership records. None if other hosts may have VMs of it."""
-        keys = (PREFIX + name, f"{VMS}{name}.")
+        keys = (VES.key(name), VMS.key(f"{name}."))
         replies = await read_each(self.calls, keys)
         ves, error = decode(replies[keys[0]])
         claims, wrong = records_of(replies[keys[1]], Claim)
         ve = next((ve for ve in ves if ve.name == name), None)
         if ve is None and new:
             # A new VE's name and network must be unique, so read all VEs.
-            ves, error = decode((await read_each(self.calls, [PREFIX]))[PREFIX])
+            ves, error = decode((await read_each(self.calls, [VES.prefix]))[VES.prefix])
         if error or wrong or not (ve or new):
             return None
         claimed = {node for claim in claims for node in claim.nodes}
@@ -200,10 +201,10 @@ class Luc:
 
     async def _with_missing(self, survey: Surveyed, missing: list[str], lost: set[str]) -> Surveyed | None:
         """Classify the `missing` hosts as stopped, silent or lost, from their registry records."""
-        replies = await read_each(self.calls, [HOSTS + node for node in missing])
+        replies = await read_each(self.calls, [HOSTS.key(node) for node in missing])
         silent, away = [], dict[str, tuple[str, str]]()
         for node, reply in zip(missing, replies.values(), strict=True):
-            if (record := record_of(reply, HOSTS + node)) is None:
+            if (record := record_of(reply, HOSTS.key(node))) is None:
                 return None
             if record.value:
                 away |= left_behind(reply, {node})

@@ -12,9 +12,8 @@ from lucos.actors import Calls
 from lucos.common.errors import RegistryFailed
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, instances_of, locations
-from lucos.environments.records.ves import PREFIX, Gone, amend
+from lucos.environments.records.ves import VES, Gone, amend
 from lucos.model import Boot, Resume, VirtualEnvironment, VmSpec
-from lucos.resources.records import find_record, value_of
 
 _WAITS_S = (1.0, 4.0, 15.0, 60.0, 240.0, 0.0)
 
@@ -127,8 +126,8 @@ async def _record(calls: Calls, name: str, boards: dict[str, str]) -> None:
     def filled(ve: VirtualEnvironment) -> VirtualEnvironment:
         return replace(ve, vms=tuple(replace(vm, uuid=vm.uuid or boards.get(vm.id, "")) for vm in ve.vms))
 
-    record = await find_record(calls, PREFIX + name)
-    if record and filled(ve := value_of(record, VirtualEnvironment)) != ve:
+    record = await VES.record(calls, name)
+    if record and filled(ve := VES.value(record)) != ve:
         with suppress(Gone):
             await amend(calls, name, filled)
 

@@ -45,7 +45,7 @@ def locations(survey: Surveyed) -> dict[str, str]:
 
 def left_behind(reply: RegistryReply | None, stopped: Container[str]) -> dict[str, tuple[str, str]]:
     """The VMs on hosts whose agents were stopped, with host and state, by the records of all hosts."""
-    records = {record.key.removeprefix(HOSTS): record for record in reply.records} if reply else {}
+    records = {HOSTS.name(record.key): record for record in reply.records} if reply else {}
     notes = {node: read_note(record.value) for node, record in records.items() if node in stopped}
     return {vm: (node, state) for node, note in notes.items() for vm, state in note.items()}
 

@@ -17,7 +17,6 @@ from lucos.environments.records.ves import amend
 from lucos.model import Outcome, VirtualEnvironment
 from lucos.model.events import EventKind
 from lucos.model.tags import changed_tags, checked_tags, has_tags
-from lucos.resources.records import amended
 
 
 def check_own(luc: Luc, ve: VirtualEnvironment | None, name: str) -> None:
@@ -31,7 +30,7 @@ async def give_away(luc: Luc, request: GiveAway) -> tuple[Outcome, ...]:
         async with luc.lock(request.ve):
             await amend(luc.calls, request.ve, lambda ve: replace(ve, owner=request.owner), f"{request.ve}: ")
     for name in request.disks:
-        await amended(luc.calls, DISKS + name, DiskRecord, lambda it: it and replace(it, owner=request.owner))
+        await DISKS.update(luc.calls, name, lambda it: it and replace(it, owner=request.owner))
     return ()
 
 
@@ -89,7 +88,7 @@ async def tag_disk(luc: Luc, request: TagDisk) -> tuple[Outcome, ...]:
     def tagged(disk: DiskRecord | None) -> DiskRecord | None:
         return disk and replace(disk, tags=changed_tags(disk.tags, request.add, request.remove))
 
-    record = await amended(luc.calls, DISKS + name, DiskRecord, tagged)
+    record = await DISKS.update(luc.calls, name, tagged)
     if record is None:
         raise unknown("disk", name, await read_disks(luc))
     luc.world.emit(EventKind.VOLUME_TAGGED, name, _format(record.tags))

@@ -45,7 +45,7 @@ from lucos.environments.messages import (
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.near.messages import FollowVes
 from lucos.environments.records import checkpoints
-from lucos.environments.records.ves import PREFIX, decode
+from lucos.environments.records.ves import VES, decode
 from lucos.environments.workflows.disks.expiry import TEND_S
 from lucos.environments.workflows.host_return import resume_own_vms
 from lucos.environments.workflows.restart import WAITING
@@ -56,8 +56,9 @@ from lucos.networks.traffic import NEAR
 from lucos.overlay.members import Status
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup, MembersChanged, Watch
 from lucos.overlay.ring import POSITIONS, Ring, ring_distance, ring_position
+from lucos.registry.client import TIMEOUT_S, read_each, read_keys
+from lucos.registry.encoding import failure
 from lucos.resources.ownership import HOSTS, VMS, Claim, naming
-from lucos.resources.records import TIMEOUT_S, failure, read_each, read_keys, value_of
 from lucos.volumes.messages import TendVolumes
 from lucos.volumes.records import VOLUMES
 
@@ -191,12 +192,12 @@ class Reconciler(Actor):
 
         They may not have it in their view. If it left cleanly, its VMs still run.
         """
-        listed = _records(await read_keys(self._calls, PREFIX))
+        listed = _records(await read_keys(self._calls, VES.prefix))
         concerned: dict[str, Message] = {
-            record.key.removeprefix(PREFIX): VmEnded() for record in listed if record.holder == node
+            VES.name(record.key): VmEnded() for record in listed if record.holder == node
         }
         if died:
-            claims = _records((await read_each(self._calls, [VMS]))[VMS])
+            claims = _records((await read_each(self._calls, [VMS.prefix]))[VMS.prefix])
             concerned |= {
                 ve_of(vm): HostLost(node) for vm, c in naming(node, claims).items() if node in c.nodes
             }
@@ -218,7 +219,7 @@ class Reconciler(Actor):
         """Read the records of this host's VEs, and reconcile each."""
         if self.world.now_s() >= self._tend_due_s:
             self._tend_due_s = self.world.now_s() + TEND_S
-            if self._reconciler_of(VOLUMES) == self.world.node:
+            if self._reconciler_of(VOLUMES.prefix) == self.world.node:
                 self.world.send(ENVIRONMENTS, TendVolumes())
         if (self._whole or self.world.now_s() >= self._list_due_s) and not await self._list():
             self._poll_in(POLL_S)
@@ -236,11 +237,9 @@ class Reconciler(Actor):
         now_s = self.world.now_s()
         self._read_due_s = self._leases_due_s if self._leases_due_s > now_s + SOON_S else now_s + LEASES_S
         replies = await read_each(self._calls, _prefixes(mine))
-        ves = [ve for name in mine for ve in decode(replies[PREFIX + name])[0] if ve.name == name]
-        holders = {
-            r.key.removeprefix(PREFIX): r.holder for name in mine for r in _records(replies[PREFIX + name])
-        }
-        known = {vm: claim for name in mine for vm, claim in _claims(replies[f"{VMS}{name}."]).items()}
+        ves = [ve for name in mine for ve in decode(replies[VES.key(name)])[0] if ve.name == name]
+        holders = {VES.name(r.key): r.holder for name in mine for r in _records(replies[VES.key(name)])}
+        known = {vm: claim for name in mine for vm, claim in _claims(replies[VMS.key(f"{name}.")]).items()}
         self._claimants = {node for claim in known.values() for node in claim.nodes}
         leases = self._holders = await self._leases(self._claimants)
         if leases is None or any(failure(reply) for reply in replies.values()):
@@ -263,12 +262,12 @@ class Reconciler(Actor):
 
     async def _list(self) -> bool:
         """List the VEs that this host reconciles. Returns False if the registry read fails."""
-        listed = await read_keys(self._calls, PREFIX)
+        listed = await read_keys(self._calls, VES.prefix)
         if failure(listed) or listed is None:
             return False
         end = ring_position(self.world.node)
         start = ring_position(self._ring.before(end, 1)[0])
-        names = [record.key.removeprefix(PREFIX) for record in listed.records]
+        names = [VES.name(record.key) for record in listed.records]
         # Every host lists all VEs, so the interval grows with their number.
         self._list_due_s = self.world.now_s() + LIST_S * max(1.0, len(names) / MANY_VES)
         reach = ring_distance(start, end) or POSITIONS
@@ -276,7 +275,7 @@ class Reconciler(Actor):
         self._reported = {
             task: why for task, why in self._reported.items() if task.partition("/")[0] in self._mine
         }
-        watched = _prefixes(self._mine) if len(self._mine) <= WATCHED_VES_MAX else (PREFIX, VMS)
+        watched = _prefixes(self._mine) if len(self._mine) <= WATCHED_VES_MAX else (VES.prefix, VMS.prefix)
         watched = watched if len(names) >= WATCH_FROM_VES else ()
         if watched != self._watched:
             self._watched, self._watching = watched, False
@@ -292,17 +291,17 @@ class Reconciler(Actor):
         now_s = self.world.now_s()
         self._lost = {node: lost for node, lost in self._lost.items() if lost[1] > now_s}
         if self._whole:
-            keys = [HOSTS]
+            keys = [HOSTS.prefix]
         elif now_s + SOON_S >= self._leases_due_s:
             self._leases_due_s = now_s + LEASES_S
-            keys = [HOSTS + node for node in sorted(claimants)]
+            keys = [HOSTS.key(node) for node in sorted(claimants)]
         else:
-            keys = [HOSTS + node for node in sorted(claimants & self._lost.keys())]
+            keys = [HOSTS.key(node) for node in sorted(claimants & self._lost.keys())]
         replies = await read_each(self._calls, keys)
         if any(failure(reply) for reply in replies.values()):
             return None
-        records = {r.key.removeprefix(HOSTS): r for reply in replies.values() if reply for r in reply.records}
-        unread = set() if self._whole else {node for node in claimants if HOSTS + node not in keys}
+        records = {HOSTS.name(r.key): r for reply in replies.values() if reply for r in reply.records}
+        unread = set() if self._whole else {node for node in claimants if HOSTS.key(node) not in keys}
         holding = unread | {node for node in claimants & records.keys() if records[node].holder}
         for node in sorted(holding & records.keys()):
             gone = node not in self._ring if self._whole else node in self._lost
@@ -459,7 +458,7 @@ class Reconciler(Actor):
 
 def _prefixes(ves: list[str]) -> tuple[str, ...]:
     """The key prefixes of these VEs' records and of their VMs' ownership records."""
-    return tuple(prefix for ve in ves for prefix in (PREFIX + ve, f"{VMS}{ve}."))
+    return tuple(prefix for ve in ves for prefix in (VES.key(ve), VMS.key(f"{ve}.")))
 
 
 def _records(reply: RegistryReply | None) -> tuple[Record, ...]:
@@ -468,7 +467,7 @@ def _records(reply: RegistryReply | None) -> tuple[Record, ...]:
 
 def _claims(reply: RegistryReply | None) -> dict[str, Claim]:
     """The non-empty ownership records in a reply, by VM."""
-    found = {record.key.removeprefix(VMS): value_of(record, Claim) for record in _records(reply)}
+    found = {VMS.name(record.key): VMS.value(record) for record in _records(reply)}
     return {vm: claim for vm, claim in found.items() if claim.nodes or claim.ended}
 
 

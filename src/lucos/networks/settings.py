@@ -10,9 +10,8 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.common.errors import InputError, Refused
+from lucos.registry.table import Scope, Table
 
-SETTINGS = "network/settings"
-HOST_NETWORKS = "network/host/"
 RULES_MAX = 256
 LINK_LOCAL = "169.254.0.0/16"
 # The second range is reserved for benchmarks (RFC 2544). It serves hosts that route all of 10.0.0.0/8.
@@ -68,12 +67,18 @@ class NetworkSettings(msgspec.Struct, frozen=True):
         return replace(self, pool=str(pool))
 
 
+NETWORK_SETTINGS = Table("network/settings", NetworkSettings, scope=Scope.CLUSTER, backed_up=True)
+
+
 class HostNetworks(msgspec.Struct, frozen=True):
     """A host's IPv4 `addresses` and `routes` outside VEs, and the digest of the rules that it `loaded`."""
 
     addresses: tuple[str, ...] = ()
     routes: tuple[str, ...] = ()
     loaded: str = ""
+
+
+HOST_NETWORKS = Table("network/host/", HostNetworks)
 
 
 def _without(networks: Iterable[IPv4Network], hole: IPv4Network) -> list[IPv4Network]:

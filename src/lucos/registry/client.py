@@ -5,7 +5,7 @@ A failure raises `Unreachable`. A failed write may still take effect, even later
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Protocol, TypeVar
 
@@ -29,18 +29,17 @@ class Agent(Protocol):
     def runtime(self) -> Runtime: ...
 
 
-Caller = Calls | Agent
+Ask = Callable[[Callable[[int], Message]], Awaitable[Message]]
+Caller = Calls | Agent | Ask
 
 
-async def ask(
-    caller: Caller, request: Callable[[int], Message], timeout_s: float = TIMEOUT_S
-) -> RegistryReply:
+async def ask(caller: Caller, request: Callable[[int], Message]) -> RegistryReply:
     if isinstance(caller, Calls):
-        answer: RegistryReply = await caller.reply(REGISTRY, request, timeout_s)
+        answer: RegistryReply = await caller.reply(REGISTRY, request, TIMEOUT_S)
         if why := failure(answer):
             raise RegistryFailed(why)
         return answer
-    reply = await caller.runtime.ask(REGISTRY, request, timeout_s)
+    reply = await (caller(request) if callable(caller) else caller.runtime.ask(REGISTRY, request, TIMEOUT_S))
     assert isinstance(reply, RegistryReply)
     if why := failure(reply):
         raise Unreachable(why, hint="luc doctor says what to do")
@@ -77,6 +76,11 @@ async def update(caller: Caller, key: str, kind: type[T], change: Callable[[T | 
     if is_actor:
         raise RegistryFailed(f"registry: others kept changing {key}")
     raise Refused(f"others keep changing the record {key}", hint="try again")
+
+
+async def delete(caller: Caller, key: str) -> None:
+    """Delete a record, even one that cannot be decoded."""
+    await update(caller, key, bytes, lambda _: None)
 
 
 def read(

@@ -95,5 +95,4 @@ class Table(Generic[T]):
         perform(run())
 
     async def delete(self, caller: Caller, name: str = "") -> None:
-        """Delete a record, even one that cannot be decoded."""
-        await client.update(caller, self.key(name), bytes, lambda _: None)
+        await client.delete(caller, self.key(name))

@@ -13,9 +13,11 @@ from lucos.actors import Calls
 from lucos.actors.ports import RegistryReply
 from lucos.common.errors import LucError
 from lucos.model import Node, Platform, Resources, VmSpec, shared
-from lucos.resources.records import amend, decode, failure, read
+from lucos.registry.client import read
+from lucos.registry.encoding import decode, failure
+from lucos.registry.table import Table
 
-PREFIX = "platform/"
+PLATFORMS = Table("platform/", Node)
 TIMEOUT_S = 2.0
 
 
@@ -26,7 +28,6 @@ class Platforms:
         self._calls = calls
         self._here = node.platform
         self._mine = Node(node.name, Resources(), platform=node.platform)
-        self._key = PREFIX + node.name
         self._reported = not node.platform.machine
         self._others: tuple[Platform, ...] = ()
 
@@ -39,7 +40,7 @@ class Platforms:
             self._reported = error is None
 
         self._reported = True
-        amend(self._calls, self._key, Node, lambda _: self._mine, told)
+        PLATFORMS.update_then(self._calls, self._mine.name, lambda _: self._mine, told)
 
     def trace(self, spec: VmSpec, source: str, then: Callable[[VmSpec], None]) -> None:
         """Fill in the vendor of a VM that wants to move here. A `source` of an earlier release names none."""
@@ -51,7 +52,7 @@ class Platforms:
             vendors = (host.platform.vendor for host in decode(reply, Node)[0] if host.name == source)
             then(msgspec.structs.replace(spec, vendor=next(vendors, "")))
 
-        read(self._calls, PREFIX + source, answered, TIMEOUT_S)
+        read(self._calls, PLATFORMS.key(source), answered, TIMEOUT_S)
 
     def settle(self, spec: VmSpec, then: Callable[[VmSpec], None]) -> None:
         """Fill in the CPU model and machine type of a VM that starts here, if its spec has none."""
@@ -69,4 +70,4 @@ class Platforms:
                 )
             )
 
-        read(self._calls, PREFIX, answered, TIMEOUT_S)
+        read(self._calls, PLATFORMS.prefix, answered, TIMEOUT_S)

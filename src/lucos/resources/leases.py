@@ -22,15 +22,15 @@ from lucos.actors.ports import (
     Guard,
     Perform,
     Performed,
-    RegistryLease,
     RegistryReply,
 )
 from lucos.common.errors import ErrorKind, LucError, Refused, RegistryFailed
 from lucos.model import Kill
 from lucos.model.events import EventKind
+from lucos.registry.client import TIMEOUT_S, read
+from lucos.registry.encoding import failure, record_of, write
 from lucos.resources.host.inventory import Inventory
 from lucos.resources.ownership import HOSTS, VMS, Claim, leave_note, naming, without
-from lucos.resources.records import TIMEOUT_S, amend, failure, read, record_of, write
 
 KILL_TIMEOUT_S = 60.0
 
@@ -237,7 +237,7 @@ class Leases:
                 self._renewed(asked_s + self._settings.safe_part_s(ttl_s))
                 then(None)
             else:
-                self._calls.ask(REGISTRY, write(HOSTS + here, b"", 0), TIMEOUT_S, made)
+                self._calls.ask(REGISTRY, write(HOSTS.key(here), b"", 0), TIMEOUT_S, made)
 
         def made(reply: RegistryReply | None) -> None:
             if why := failure(reply):
@@ -245,8 +245,8 @@ class Leases:
             else:
                 self._renew(then)
 
-        lease = partial(RegistryLease, key=HOSTS + here, holder=here, ttl_s=ttl_s)
-        self._calls.ask(REGISTRY, lease, self._settings.ttl_s / 4, leased)
+        lease = HOSTS.lease(here, ttl_s, here)
+        self._calls.ask(REGISTRY, lease.request, self._settings.ttl_s / 4, leased)
 
     def _curb(self, then: _Done) -> None:
         """Before the first renewal, which shortens any long lease that the previous agent left.
@@ -257,7 +257,7 @@ class Leases:
         here = self._world.node
 
         def found(reply: RegistryReply | None) -> None:
-            record = record_of(reply, HOSTS + here)
+            record = record_of(reply, HOSTS.key(here))
             if why := failure(reply):
                 then(RegistryFailed(why))
             elif record is None or record.holder != here:
@@ -276,7 +276,7 @@ class Leases:
             self._curbed = True
             leave_note(self._calls, here, {}, lambda: self._renew(then))
 
-        read(self._calls, HOSTS + here, found)
+        read(self._calls, HOSTS.key(here), found)
 
     def _renewed(self, until_s: float) -> None:
         if not self.lasts:
@@ -327,7 +327,7 @@ class Leases:
             then(error)
 
         self._leaving.pop(vm, None)
-        amend(self._calls, VMS + vm, Claim, change, written)
+        VMS.update_then(self._calls, vm, change, written)
 
     def _reconcile(self) -> None:
         """Take ownership of local VMs that lack it. Release VMs that were missing at two beats in a row."""
@@ -355,7 +355,7 @@ class Leases:
             self.ended(vm, "lost")
         self._missed = missing
         if self._unread:
-            read(self._calls, VMS, self._read)
+            read(self._calls, VMS.prefix, self._read)
         self._guard()
 
     def _keep(self, vm: str, alone: bool) -> None:
@@ -384,7 +384,7 @@ class Leases:
             self._guard()
 
         self._keeping.add(vm)
-        amend(self._calls, VMS + vm, Claim, keep, kept)
+        VMS.update_then(self._calls, vm, keep, kept)
 
     def _give_up(self, vm: str, how: str) -> None:
         here = self._world.node
@@ -400,7 +400,7 @@ class Leases:
 
         self._shared.discard(vm)
         self._leaving[vm] = how
-        amend(self._calls, VMS + vm, Claim, left, written)
+        VMS.update_then(self._calls, vm, left, written)
 
     def _unfence(self, vm: str) -> None:
         here = self._world.node
@@ -412,7 +412,7 @@ class Leases:
             if error is None:
                 self._fenced.discard(vm)
 
-        amend(self._calls, VMS + vm, Claim, ended, written)
+        VMS.update_then(self._calls, vm, ended, written)
 
     def _read(self, reply: RegistryReply | None) -> None:
         """Find records that name this host for absent VMs. The next beats release them."""

@@ -14,13 +14,13 @@ import msgspec
 from lucos.actors import Calls, World, address
 from lucos.actors.ports import Record
 from lucos.common.errors import Refused
+from lucos.registry.client import put
+from lucos.registry.table import Table
 from lucos.resources.messages import HOST, CheckClaim
-from lucos.resources.records import amend, amended, find_record, put, records, value_of
 
 # The longest time that a dead host's lease may still last.
 FREE_S = 10.0
-VMS = "vm/"
-HOSTS = "host/"
+HOSTS = Table("host/", bytes)
 
 
 class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -41,6 +41,9 @@ class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
         return Claim(_union(self.nodes, (node,)), self.epoch, "", _other(self.fenced, node))
 
 
+VMS = Table("vm/", Claim)
+
+
 def _union(some: tuple[str, ...], more: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(dict.fromkeys((*some, *more)))
 
@@ -52,7 +55,7 @@ def _other(nodes: tuple[str, ...], node: str) -> tuple[str, ...]:
 def naming(node: str, found: Iterable[Record]) -> dict[str, Claim]:
     """The ownership records that name `node`, by VM."""
     name = msgspec.json.encode(node)
-    return {r.key.removeprefix(VMS): value_of(r, Claim) for r in found if name in r.value}
+    return {VMS.name(r.key): VMS.value(r) for r in found if name in r.value}
 
 
 def leave_note(calls: Calls, node: str, vms: Mapping[str, str], then: Callable[[], None]) -> None:
@@ -61,7 +64,7 @@ def leave_note(calls: Calls, node: str, vms: Mapping[str, str], then: Callable[[
     def noted(before: bytes | None) -> bytes | None:
         return None if before is None and not vms else msgspec.json.encode(vms) if vms else b""
 
-    amend(calls, HOSTS + node, bytes, noted, lambda _error, _note: then())
+    HOSTS.update_then(calls, node, noted, lambda _error, _note: then())
 
 
 def read_note(value: bytes) -> dict[str, str]:
@@ -84,7 +87,7 @@ async def give_up(calls: Calls, vm: str, node: str) -> None:
     def gone(before: Claim | None) -> Claim | None:
         return without(before, node) if before and node in before.nodes else before
 
-    await amended(calls, VMS + vm, Claim, gone)
+    await VMS.update(calls, vm, gone)
 
 
 async def fence(world: World, calls: Calls, vms: Iterable[str]) -> None:
@@ -94,7 +97,7 @@ async def fence(world: World, calls: Calls, vms: Iterable[str]) -> None:
         return claim and msgspec.structs.replace(claim, fenced=_union(claim.fenced, claim.nodes))
 
     for vm in vms:
-        claim = await amended(calls, VMS + vm, Claim, fenced)
+        claim = await VMS.update(calls, vm, fenced)
         for node in claim.nodes if claim else ():
             # The host may have just returned, so make it read the record again.
             world.send(address(node, HOST), CheckClaim(vm))
@@ -110,12 +113,12 @@ class StillOwned(Refused):
 
 async def free(calls: Calls, vm: str, ended: str = "lost") -> None:
     """Remove hosts without a lease from the VM's record. Raises `Refused` if one still has its lease."""
-    record = await find_record(calls, VMS + vm)
+    record = await VMS.record(calls, vm)
     if record is None:
         return
-    claim = value_of(record, Claim)
+    claim = VMS.value(record)
     # Read leases after the record: a host that regains its lease later rewrites the record, failing our put.
-    holders = {host.holder for node in claim.nodes for host in await records(calls, HOSTS + node)}
+    holders = {host.holder for node in claim.nodes for host in await HOSTS.records(calls, node)}
     if alive := [node for node in claim.nodes if node in holders]:
         hint = f"try again in {FREE_S:g} s, when hosts that are gone have lost their leases"
         raise StillOwned(vm, alive, hint)
@@ -130,5 +133,5 @@ async def forget_host(calls: Calls, node: str) -> None:
     def unfenced(claim: Claim | None) -> Claim | None:
         return without(claim, node, claim.ended) if claim and node in claim.fenced else claim
 
-    for vm in naming(node, await records(calls, VMS)):
-        await amended(calls, VMS + vm, Claim, unfenced)
+    for vm in naming(node, await VMS.records(calls)):
+        await VMS.update(calls, vm, unfenced)

@@ -27,7 +27,7 @@ from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.monitoring.overview.service import OverviewService
 from lucos.overlay import Member
-from lucos.resources.records import TIMEOUT_S
+from lucos.registry.client import TIMEOUT_S
 from lucos.simulator.adapters import (
     SimulatedDiskService,
     SimulatedEventLog,

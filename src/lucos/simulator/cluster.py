@@ -13,7 +13,7 @@ from lucos.actors.simulated.policy import SimulatedPolicies, SimulatedPolicy
 from lucos.actors.simulated.registry import SimulatedRegistry, SimulatedRegistryStore
 from lucos.actors.simulated.solver import SimulatedSolver, SolverCost
 from lucos.environments.luc_rules.keeper import RulesWatcher
-from lucos.environments.luc_rules.record import KEY
+from lucos.environments.luc_rules.record import CLUSTER_RULES
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.near.tracker import NearTracker
 from lucos.environments.publishing.publisher import Publisher
@@ -89,7 +89,9 @@ class SimulatedLuc:
         self.fleet = SimulatedFleet(self.simulation, fleet)
         self.registry = SimulatedRegistryStore()
         if platform.rules and platform.rules.revision:
-            self.registry.records[KEY] = Record(KEY, msgspec.json.encode(platform.rules), 1)
+            self.registry.records[CLUSTER_RULES.prefix] = Record(
+                CLUSTER_RULES.prefix, msgspec.json.encode(platform.rules), 1
+            )
         self.fleet.store.cut_off = self.registry.cut_off
         self.names = [plan.name for plan in platform.hosts]
         self.scheduler = scheduler or SchedulerSettings()

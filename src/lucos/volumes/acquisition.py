@@ -20,7 +20,6 @@ from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.durability import REPLICATED
 from lucos.resources.ownership import HOSTS
-from lucos.resources.records import find_record
 from lucos.volumes.lineage import Lineage, Volume, Why, said
 from lucos.volumes.records import STORE_S, change, change_image, finish_tasks, look_up
 from lucos.volumes.transfers import Tell, check, store_images, wait_stored
@@ -301,7 +300,7 @@ class Acquisition:
     async def _leases(self, hosts: list[str]) -> bool:
         """Whether one of these hosts may run leased VMs."""
         for host in hosts:
-            if (record := await find_record(self._calls, HOSTS + host)) and record.holder:
+            if (record := await HOSTS.record(self._calls, host)) and record.holder:
                 return True
         return False
 

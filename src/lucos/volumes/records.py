@@ -16,22 +16,23 @@ from lucos.actors.keeping import ChangeImage, ImagesFound, ImageTask, LookUpImag
 from lucos.actors.ports import HYPERVISOR, Performed
 from lucos.common.errors import RegistryFailed, UnknownObject, Unreachable, from_wire
 from lucos.model.lifecycle import VolumeState
-from lucos.resources.records import TRIES_MAX, put, records, value_of
+from lucos.registry.client import TRIES_MAX, put, records
+from lucos.registry.table import Table
 from lucos.volumes.lineage import Lineage
 
-VOLUMES = "volume/"
+VOLUMES = Table("volume/", Lineage)
 STORE_S = 60.0
 """Timeout for an answer or a progress report from the store."""
 AT_ONCE = 8
 
 
 def key_of(name: str) -> str:
-    return f"{VOLUMES}{name}/"
+    return VOLUMES.key(f"{name}/")
 
 
 async def read_lineages(calls: Calls, prefix: str = "") -> dict[str, Lineage]:
     """The records whose names begin with `prefix`."""
-    found = (value_of(record, Lineage) for record in await records(calls, VOLUMES + prefix))
+    found = (VOLUMES.value(record) for record in await VOLUMES.records(calls, prefix))
     return {lineage.name: lineage for lineage in found}
 
 
@@ -51,7 +52,7 @@ async def change(calls: Calls, name: str, step: Callable[[Lineage], Lineage]) ->
     key = key_of(name)
     for _ in range(TRIES_MAX):
         record = next(iter(await records(calls, key)), None)
-        before = value_of(record, Lineage) if record else Lineage(name, _seed(name, calls.number()))
+        before = VOLUMES.value(record) if record else Lineage(name, _seed(name, calls.number()))
         after = step(before).tidy()
         if after == before:
             return after

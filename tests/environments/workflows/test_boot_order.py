@@ -13,7 +13,7 @@ from ve_stories import Story, environment
 from lucos.agent.queries.listings import vm_rows
 from lucos.api import requests
 from lucos.common.errors import InputError
-from lucos.environments.records.ves import PREFIX
+from lucos.environments.records.ves import VES
 from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model import Resources, Restart, to_json
 from lucos.model.vefile import VeFile
@@ -137,7 +137,7 @@ def test_nobody_waits_for_a_ve_that_is_stopped_or_gone_or_in_a_cycle() -> None:
     story.add("web", 1, "stopped", "gone", "ring")
     assert not story.manage("shutdown", "stopped").error
     assert not story.manage("remove", "gone").error
-    records, key = story.luc.registry.records, f"{PREFIX}ring"
+    records, key = story.luc.registry.records, VES.key("ring")
     records[key] = replace(records[key], value=to_json(replace(story.records[key], after=("web",))))
     story.cut_power()
     story.until(lambda: story.luc.fleet.running().keys() == {"web.vm0", "ring.vm0"})

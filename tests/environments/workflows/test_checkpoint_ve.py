@@ -12,7 +12,7 @@ from ve_stories import Story
 
 from lucos.actors import Actor, Calls, Message, World, perform
 from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, Evacuate, Managed
-from lucos.environments.records.checkpoints import PREFIX, newest
+from lucos.environments.records.checkpoints import CHECKPOINTS, newest
 from lucos.environments.workflows.checkpoint import READY_S, STILL_S
 from lucos.model import Constraint, VeCheckpoint, VirtualEnvironment, VmState, from_json
 from lucos.resources.host.orders import FLUSH_MAX_S, SILENCE_S
@@ -30,7 +30,11 @@ def checkpoint(story: Story, ve: str = "shop", note: str = "", at: str = "h1") -
 
 def on_record(story: Story, ve: str = "shop") -> list[VeCheckpoint]:
     records = story.luc.registry.records
-    found = [from_json(records[key].value, VeCheckpoint) for key in sorted(records) if key.startswith(PREFIX)]
+    found = [
+        from_json(records[key].value, VeCheckpoint)
+        for key in sorted(records)
+        if key.startswith(CHECKPOINTS.prefix)
+    ]
     return [each for each in found if each.ve.name == ve and not each.void]
 
 

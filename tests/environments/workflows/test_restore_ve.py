@@ -11,7 +11,7 @@ from ve_stories import Story
 
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, Managed, RemoveCheckpoint, RestoreVe
-from lucos.environments.records.checkpoints import PREFIX
+from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.model import Constraint, Restart, RestartFrom, VeCheckpoint, VeState, from_json
 
 VMS = ("web", "db", "cart")
@@ -208,7 +208,11 @@ def remove(story: Story, number: int) -> Managed:
 def numbers(story: Story) -> list[int]:
     """Of the checkpoints on record that count."""
     records = story.luc.registry.records
-    found = [from_json(records[key].value, VeCheckpoint) for key in sorted(records) if key.startswith(PREFIX)]
+    found = [
+        from_json(records[key].value, VeCheckpoint)
+        for key in sorted(records)
+        if key.startswith(CHECKPOINTS.prefix)
+    ]
     return [each.number for each in found if not each.void]
 
 
@@ -225,7 +229,7 @@ def test_one_is_removed_and_its_number_is_not_used_again(shop: Story) -> None:
 def test_nothing_is_left_of_a_ve_that_is_gone_with_its_checkpoints(shop: Story) -> None:
     assert remove(shop, 2).error == ""
     assert not shop.manage("remove", "shop").error
-    assert not [key for key in shop.luc.registry.records if key.startswith(PREFIX)]
+    assert not [key for key in shop.luc.registry.records if key.startswith(CHECKPOINTS.prefix)]
 
 
 def test_what_a_ve_is_being_restored_to_stays(shop: Story) -> None:

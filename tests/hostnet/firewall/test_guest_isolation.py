@@ -20,13 +20,12 @@ from lucos.actors.ports import RegistryReply
 from lucos.actors.real.sqlite_registry import SqliteRecords
 from lucos.agent.config import AgentConfig, Identity
 from lucos.agent.guests.uplinks import UplinkSync, read_hosts
-from lucos.backups.control import registry
 from lucos.common.errors import Unreachable
 from lucos.hostnet import links as linux
 from lucos.hostnet.taps import lan_tap, ve_tap
 from lucos.lab.processes import PATIENCE_S
 from lucos.model import lan_mac, mac_of
-from lucos.networks.settings import SETTINGS, NetworkSettings
+from lucos.networks.settings import NETWORK_SETTINGS, NetworkSettings
 
 HERE, PEER, SECOND = "10.0.0.1", "10.0.0.2", "10.70.0.2"
 OPEN, NAS, RESOLVER, LINK_LOCAL = "10.20.0.9", "10.20.1.5", "10.20.1.53", "169.254.77.1"
@@ -112,7 +111,7 @@ async def uplinks(stack: ExitStack, folder: Path) -> None:
 
     settings = NetworkSettings().with_rule("10.20.0.0/16", deny=True).with_rule(OPEN, deny=False)
     settings = settings.with_rule(LINK_LOCAL, deny=False)
-    await registry.add(h1, SETTINGS, settings)
+    await NETWORK_SETTINGS.put(h1, "", settings)
     await h1.sync.update()
     assert reached(NAS, RESOLVER, "10.1.0.1", LINK_LOCAL) == {"10.1.0.1", LINK_LOCAL}, "DNS still works"
     assert [name for name, host in (await read_hosts(h1)).items() if host.loaded == settings.digest] == ["h1"]

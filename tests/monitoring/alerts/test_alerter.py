@@ -60,7 +60,7 @@ class Luc(SimulatedLuc):
         luc = cls.small(1, hosts, membership=membership, disks_stay=True)
         luc.got, luc.offline, luc.line = [], set(), Ring(luc.names).names
         for name in luc.names:
-            luc.put(NAMES + name, {})
+            luc.put(NAMES.key(name), {})
         luc.settle(120.0)
         if receiver:
             luc.add("ops")
@@ -147,7 +147,7 @@ def test_a_reboot_is_no_alert_but_an_agent_that_stays_stopped_is_until_its_host_
     luc.stop_agent(host := luc.line[0])
     assert luc.news(800) == []
     assert luc.news(200) == [f"firing host-lost {host}"]
-    del luc.registry.records[NAMES + host]
+    del luc.registry.records[NAMES.key(host)]
     assert luc.news(100) == [f"over host-lost {host}"]
 
 

@@ -23,7 +23,6 @@ from lucos.agent.queries.trackers import all_hosts, warn_of_silent
 from lucos.api import requests
 from lucos.api.tls import server_context
 from lucos.api.web import DOMAIN_PATTERN, AuditRow, WebHost, WebSettings, WebState
-from lucos.backups.control import registry
 from lucos.cluster.renewal.exchange import request_web_ca
 from lucos.common.errors import InputError, Refused, Unreachable
 from lucos.common.plain import listed
@@ -62,12 +61,12 @@ async def disable_web(context: Context, request: requests.DisableWeb) -> WebStat
 
 @operation(requests.WebStatus, needs=Permission.GOVERN, reads=True)
 async def web_status(context: Context, _: requests.WebStatus) -> WebState:
-    return await _state(context, (await read_records(context.agent, SETTINGS)).settings)
+    return await _state(context, (await read_records(context.agent, SETTINGS.prefix)).settings)
 
 
 @operation(requests.WebCa, needs=Permission.GOVERN, reads=True)
 async def web_ca(context: Context, _: requests.WebCa) -> str:
-    settings = (await read_records(context.agent, SETTINGS)).settings
+    settings = (await read_records(context.agent, SETTINGS.prefix)).settings
     if settings is None:
         raise Refused("the web UI is disabled", hint="luc web enable")
     if settings.certificate:
@@ -85,7 +84,7 @@ async def web_ca(context: Context, _: requests.WebCa) -> str:
 
 @operation(requests.WebHosts, needs=Permission.LOOK)
 async def web_hosts(context: Context, _: requests.WebHosts) -> list[WebHost]:
-    settings = (await read_records(context.agent, SETTINGS)).settings
+    settings = (await read_records(context.agent, SETTINGS.prefix)).settings
     return urls.hosts_of(settings, await urls.read_addresses(context.agent)) if settings else []
 
 
@@ -124,7 +123,7 @@ async def _with_names(context: Context, settings: WebSettings) -> WebSettings:
 async def _set(context: Context, request: requests.Request[object], settings: WebSettings | None) -> WebState:
     async with also_from_socket(context, request):
         context.begin_step()
-        await registry.amend(context.agent, SETTINGS, WebSettings, lambda _: settings)
+        await SETTINGS.update(context.agent, "", lambda _: settings)
     return await _state(context, settings)
 
 

@@ -22,12 +22,11 @@ from lucos.access.owners.stock import amounts_of, read_stock
 from lucos.access.quotas.accounts import NAMES_MAX
 from lucos.access.quotas.amounts import Amount, Amounts, check_quota, merged
 from lucos.agent.components import AgentComponents
-from lucos.backups.control import registry
 from lucos.common.errors import AlreadyExists, Busy, Forbidden, LucError, Refused, Unreachable
 from lucos.compat.older_hosts import check_upgraded
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.registry.table import Table
 
-HOLDS = "owner-holds"
 HOLD_S = 600.0
 """How long a hold outlives a request whose outcome is unknown."""
 HOLDS_MAX = 32
@@ -46,6 +45,9 @@ class Hold(msgspec.Struct, frozen=True):
 
 class Holds(msgspec.Struct, frozen=True):
     holds: list[Hold] = []
+
+
+HOLDS = Table("owner-holds", Holds)
 
 
 def no_quota(owner: str) -> Forbidden:
@@ -147,7 +149,8 @@ async def _amend(agent: AgentComponents, change: Callable[[list[Hold]], list[Hol
 
     for _ in range(ROUNDS_MAX):
         try:
-            return await registry.amend(agent, HOLDS, Holds, changed)
+            await HOLDS.update(agent, "", changed)
+            return
         except Busy:
             raise
         except Refused:  # others wrote first

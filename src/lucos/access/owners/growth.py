@@ -29,7 +29,7 @@ from lucos.backups.control import registry
 from lucos.common.errors import Forbidden, InputError, Refused, UnknownObject
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.records.checkpoints import choose
-from lucos.environments.records.undo_log import UNDO, Undo
+from lucos.environments.records.undo_log import UNDO
 from lucos.model import Boot, DataDisk, Migrate, Plan, Shutdown, VirtualEnvironment, VjobRow, VmSpec
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import published_names
@@ -176,8 +176,8 @@ async def undo(scope: Scope, request: requests.Undo) -> Any:
     }
     # Without the lease, a concurrent undo would be checked against this record but undo the previous one.
     agent, owner = scope.context.whole_agent, scope.view.account.owner
-    async with registry.leased(agent, ACCOUNTS + owner, f"another luc undo of {owner}"):
-        if [*await documents_of(agent, f"{UNDO}{ve.name}/", Undo)][-1:] != [last]:
+    async with registry.leased(agent, ACCOUNTS.key(owner), f"another luc undo of {owner}"):
+        if [*await documents_of(agent, UNDO, f"{ve.name}/")][-1:] != [last]:
             raise Refused(f"{ve.name} has changed meanwhile", hint="repeat the command")
         return await scope.make(request, _new_names(ve, known), amounts)
 

@@ -10,18 +10,17 @@ from msgspec.structs import replace
 from lucos.access.quotas.accounts import ACCOUNTS, Account
 from lucos.agent.context import AgentContext
 from lucos.agent.queries.trackers import documents_of
-from lucos.backups.control import registry
 from lucos.model import VirtualEnvironment
 
 
 async def accounts_of(agent: AgentContext, owner: str = "") -> dict[str, Account]:
     """All accounts, or that of one owner."""
-    found = await documents_of(agent, ACCOUNTS + owner, Account)
+    found = await documents_of(agent, ACCOUNTS, owner)
     return {account.owner: account for account in found if owner in ("", account.owner)}
 
 
 async def close_account(agent: AgentContext, owner: str) -> None:
-    await registry.amend(agent, ACCOUNTS + owner, Account, lambda _: None)
+    await ACCOUNTS.update(agent, owner, lambda _: None)
 
 
 async def change_names(
@@ -33,7 +32,7 @@ async def change_names(
         kept = {name: since_s for name, since_s in account.names.items() if name not in drop}
         return replace(account, names=dict.fromkeys(add, time.time()) | kept)
 
-    await registry.amend(agent, ACCOUNTS + owner, Account, changed)
+    await ACCOUNTS.update(agent, owner, changed)
 
 
 async def take_names(agent: AgentContext, names: Collection[str], *, but_from: str = "") -> None:

@@ -7,16 +7,15 @@ import time
 from lucos.access.quotas.hours import MONTHS_KEPT, USAGE, Hours, with_sample
 from lucos.agent.context import AgentContext
 from lucos.agent.queries.trackers import documents_of, survey_of
-from lucos.backups.control import registry
 from lucos.environments.name_lookup import instances_of
 from lucos.model import VmState
+from lucos.registry.client import delete
 from lucos.resources.schedulers.queue.records import VJOBS
-from lucos.resources.schedulers.queue.vjob import VjobRecord
 
 
 async def sample(agent: AgentContext, now_s: int, period_s: int = 60) -> None:
     survey = await survey_of(agent)
-    jobs = (record.vjob for record in await documents_of(agent, VJOBS, VjobRecord))
+    jobs = (record.vjob for record in await documents_of(agent, VJOBS))
     payers = {job.name: (job.user, job.array or job.name) for job in jobs}
     payers |= {ve.name: (ve.owner, ve.name) for ve in survey.ves}
     running = [
@@ -25,8 +24,7 @@ async def sample(agent: AgentContext, now_s: int, period_s: int = 60) -> None:
         if vm.state in (VmState.RUNNING, VmState.PAUSED) and vm.spec.ve in payers
     ]
     new = Hours(time.strftime("%Y-%m", time.gmtime(now_s)), now_s - period_s)
-    key = USAGE + new.month
-    if not await registry.read(agent, key):
-        for old in sorted(record.key for record in await registry.read(agent, USAGE))[: 1 - MONTHS_KEPT]:
-            await registry.amend(agent, old, Hours, lambda _: None)
-    await registry.amend(agent, key, Hours, lambda hours: with_sample(hours or new, now_s, running))
+    if not await USAGE.records(agent, new.month):
+        for old in sorted(record.key for record in await USAGE.records(agent))[: 1 - MONTHS_KEPT]:
+            await delete(agent, old)
+    await USAGE.update(agent, new.month, lambda hours: with_sample(hours or new, now_s, running))

@@ -24,7 +24,6 @@ from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import managed
 from lucos.api import requests
-from lucos.backups.control import registry
 from lucos.common.errors import Refused
 from lucos.common.plain import listed
 from lucos.compat.older_hosts import check_upgraded
@@ -64,7 +63,7 @@ async def set_quota(context: Context, request: requests.SetQuota) -> None:
 
     async with also_from_socket(context, request):
         context.begin_step()
-        await registry.amend(context.agent, ACCOUNTS + owner, Account, changed)
+        await ACCOUNTS.update(context.agent, owner, changed)
 
 
 def _check_ports(ports: Iterable[str], others: Collection[Account]) -> None:

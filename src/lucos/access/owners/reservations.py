@@ -17,7 +17,6 @@ from lucos.access.owners.stock import read_live
 from lucos.access.quotas.accounts import ACCOUNTS, RESERVATIONS, Account, Reservation
 from lucos.agent.components import AgentComponents
 from lucos.agent.queries.trackers import documents_of
-from lucos.backups.control import registry
 from lucos.common.errors import LucError
 from lucos.model.vm.data_disk import OF_DISK
 
@@ -25,26 +24,26 @@ from lucos.model.vm.data_disk import OF_DISK
 def with_reservations(records: Mapping[str, bytes], names: Iterable[str]) -> dict[str, bytes]:
     """The records of a backup, in which reservations replace the accounts' names. Reservations come first."""
     reserved, restored = {name: Reservation(name) for name in names}, dict(records)
-    for key in (key for key in records if key.startswith(ACCOUNTS)):
+    for key in (key for key in records if key.startswith(ACCOUNTS.prefix)):
         account = msgspec.json.decode(records[key], type=Account)
         restored[key] = msgspec.json.encode(replace(account, names={}))
         for name in (name for name in account.names if name in reserved or name.endswith(OF_DISK)):
             reserved[name] = Reservation(name, account.owner, account.since_s)
-    return {RESERVATIONS + name: msgspec.json.encode(each) for name, each in reserved.items()} | restored
+    return {RESERVATIONS.key(name): msgspec.json.encode(each) for name, each in reserved.items()} | restored
 
 
 async def reserved_for_others(agent: AgentComponents, account: Account) -> set[str]:
-    return {it.name for it in await documents_of(agent, RESERVATIONS, Reservation) if not it.is_for(account)}
+    return {it.name for it in await documents_of(agent, RESERVATIONS) if not it.is_for(account)}
 
 
 async def end_reservations(agent: AgentComponents, names: Collection[str]) -> None:
     """Release the reservations of `names` that exist again. If the registry fails, `luc give` is needed."""
     with suppress(LucError):
-        found = await documents_of(agent, RESERVATIONS, Reservation) if names else ()
+        found = await documents_of(agent, RESERVATIONS) if names else ()
         if not (reserved := [each for each in found if each.name in names]):
             return
         owners, accounts = (await read_live(agent)).owners, await accounts_of(agent)
         for each in (each for each in reserved if each.name in owners):
             if (account := accounts.get(owners[each.name])) and each.is_for(account):
                 await change_names(agent, account.owner, add=[each.name])
-            await registry.delete(agent, RESERVATIONS + each.name)
+            await RESERVATIONS.delete(agent, each.name)

@@ -16,7 +16,6 @@ from lucos.actors import Message
 from lucos.agent.components import AgentComponents
 from lucos.agent.operations.context import Context
 from lucos.agent.queries.trackers import lineages_of
-from lucos.backups.control import registry
 from lucos.backups.environments.restore import CreateVe
 from lucos.common.errors import InputError, LucError, OperationFailed, Refused
 from lucos.environments.messages import (
@@ -73,7 +72,7 @@ async def _taking_names(context: Context, order: Message) -> AsyncIterator[None]
             if await _kept_under(agent, names) == kept:
                 for owner, account in accounts.items():
                     if back := free & live.names_of(account):
-                        await registry.amend(agent, ACCOUNTS + owner, Account, partial(_with, back, account))
+                        await ACCOUNTS.update(agent, owner, partial(_with, back, account))
         raise
 
 

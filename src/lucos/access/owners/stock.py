@@ -27,7 +27,6 @@ from lucos.model.ve.allow_rules import rule_of
 from lucos.model.ve.owners import SHARED
 from lucos.model.ve.vjob import INPUT_BYTES_MAX
 from lucos.resources.schedulers.queue.records import VJOBS
-from lucos.resources.schedulers.queue.vjob import VjobRecord
 from lucos.volumes.lineage import Lineage, Volume
 
 
@@ -128,9 +127,9 @@ def images_in(vms: Iterable[VmSpec]) -> set[str]:
 
 async def read_live(agent: AgentComponents) -> Live:
     return Live(
-        {ve.name: ve for ve in await documents_of(agent, ves.PREFIX, VirtualEnvironment)},
-        {each.disk.kept: each for each in await documents_of(agent, DISKS, DiskRecord)},
-        {each.vjob.name: each.vjob for each in await documents_of(agent, VJOBS, VjobRecord)},
+        {ve.name: ve for ve in await documents_of(agent, ves.VES)},
+        {each.disk.kept: each for each in await documents_of(agent, DISKS)},
+        {each.vjob.name: each.vjob for each in await documents_of(agent, VJOBS)},
     )
 
 
@@ -139,8 +138,8 @@ async def read_stock(agent: AgentComponents) -> Stock:
     return Stock(
         await read_live(agent),
         await lineages_of(agent),
-        await documents_of(agent, UNDO, Undo),
-        await documents_of(agent, checkpoints.PREFIX, VeCheckpoint),
+        await documents_of(agent, UNDO),
+        await documents_of(agent, checkpoints.CHECKPOINTS),
         *await asyncio.to_thread(_catalogue, agent.config),
     )
 

@@ -8,7 +8,7 @@ import io
 from msgspec.structs import astuple
 
 from lucos.access.owners.ledger import accounts_of
-from lucos.access.quotas.hours import USAGE, Hours
+from lucos.access.quotas.hours import USAGE
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.queries.trackers import documents_of
@@ -19,7 +19,7 @@ from lucos.model.ve.owners import UsageRow
 
 @operation(requests.Usage, needs=Permission.LOOK, open_to_owners=True)
 async def usage(context: Context, request: requests.Usage) -> list[UsageRow]:
-    months = await documents_of(context.agent, USAGE + request.month, Hours)
+    months = await documents_of(context.agent, USAGE, request.month)
     lines = sorted((each.month, line) for each in months for line in each.lines)
     if owner := context.caller.confined_to:
         account = (await accounts_of(context.agent, owner)).get(owner)

@@ -115,9 +115,9 @@ class View:
 
     def _has_record(self, key: str) -> bool:
         kind, _, rest = key.partition("/")
-        if f"{kind}/" == DISKS:
+        if f"{kind}/" == DISKS.prefix:
             return rest + OF_DISK in self.names
-        if f"{kind}/" in (ves.PREFIX, checkpoints.PREFIX, UNDO, VOLUMES):
+        if f"{kind}/" in (ves.VES.prefix, checkpoints.CHECKPOINTS.prefix, UNDO.prefix, VOLUMES.prefix):
             return stem_of(rest.partition("/")[0]) in self.names
         return True
 

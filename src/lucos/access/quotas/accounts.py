@@ -8,9 +8,8 @@ import msgspec
 
 from lucos.common.errors import InputError
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.registry.table import Scope, Table
 
-ACCOUNTS = "owner/"
-RESERVATIONS = "reserved-name/"
 ACCOUNTS_MAX = 2000
 NAMES_MAX = 2000
 """Maximum number of names per owner."""
@@ -48,6 +47,9 @@ class Account(msgspec.Struct, frozen=True):
         return by == self.owner and time_s >= self.since_s
 
 
+ACCOUNTS = Table("owner/", Account, scope=Scope.CLUSTER, backed_up=True)
+
+
 class Reservation(msgspec.Struct, frozen=True):
     """A name that a restored cluster had, and the account that held it, if any."""
 
@@ -57,6 +59,9 @@ class Reservation(msgspec.Struct, frozen=True):
 
     def is_for(self, account: Account) -> bool:
         return (self.owner, self.since_s) == (account.owner, account.since_s)
+
+
+RESERVATIONS = Table("reserved-name/", Reservation, scope=Scope.CLUSTER, backed_up=True)
 
 
 def stem_of(name: str) -> str:

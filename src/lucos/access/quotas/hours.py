@@ -8,8 +8,10 @@ from typing import NamedTuple
 import msgspec
 
 from lucos.model import VmSpec
+from lucos.registry.table import Table
 
-USAGE = "usage/"
+METER = Table("usage-meter", str)
+"""The holder of this record's lease samples the usage."""
 MONTHS_KEPT = 24
 LINES_MAX = 2000
 """Further VEs of the month are summed up for each owner."""
@@ -35,6 +37,9 @@ class Hours(msgspec.Struct, frozen=True):
     month: str
     until_s: int
     lines: tuple[Line, ...] = ()
+
+
+USAGE = Table("usage/", Hours, backed_up=True)
 
 
 def with_sample(hours: Hours, now_s: int, running: Iterable[tuple[str, str, VmSpec]]) -> Hours:

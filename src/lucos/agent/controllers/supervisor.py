@@ -14,7 +14,7 @@ from lucos.api.answers import Finding, Status
 from lucos.common.errors import LucError, Unreachable
 from lucos.common.plain import lasted
 from lucos.model.events import EventKind
-from lucos.registry import Lease
+from lucos.registry.lease import Lease
 
 LEASE_PERIODS = 2.5
 BACKOFF_MAX_S = 30.0

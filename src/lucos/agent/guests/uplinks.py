@@ -12,12 +12,10 @@ from msgspec.structs import replace
 
 from lucos.agent.context import AgentContext
 from lucos.agent.controllers.controller import Controller
-from lucos.backups.control import registry
 from lucos.common.atomic_files import write_durably
 from lucos.hostnet.firewall.host_rules import UplinkFilter
 from lucos.hostnet.links import LinuxLinks, host_networks
-from lucos.networks.settings import HOST_NETWORKS, SETTINGS, HostNetworks, NetworkSettings
-from lucos.resources.records import value_of
+from lucos.networks.settings import HOST_NETWORKS, NETWORK_SETTINGS, HostNetworks, NetworkSettings
 
 PERIOD_S = 10.0
 # Periods between reads of all hosts' records, with a full and with a partial membership view.
@@ -25,13 +23,13 @@ HOSTS_PERIODS, MANY_HOSTS_PERIODS = 3, 60
 
 
 async def read_settings(agent: AgentContext) -> NetworkSettings:
-    found = await registry.read(agent, SETTINGS)
-    return value_of(found[0], NetworkSettings) if found else NetworkSettings()
+    found = await NETWORK_SETTINGS.records(agent)
+    return NETWORK_SETTINGS.value(found[0]) if found else NetworkSettings()
 
 
 async def read_hosts(agent: AgentContext) -> dict[str, HostNetworks]:
-    found = await registry.read(agent, HOST_NETWORKS)
-    return {record.key.removeprefix(HOST_NETWORKS): value_of(record, HostNetworks) for record in found}
+    found = await HOST_NETWORKS.records(agent)
+    return {HOST_NETWORKS.name(record.key): HOST_NETWORKS.value(record) for record in found}
 
 
 class UplinkSync(Controller):
@@ -72,5 +70,5 @@ class UplinkSync(Controller):
             await asyncio.to_thread(write_durably, self._file, msgspec.json.encode(wanted))
             self._saved = wanted
         if hosts != self._hosts:
-            await registry.amend(agent, HOST_NETWORKS + agent.node, HostNetworks, lambda _: own)
+            await HOST_NETWORKS.update(agent, agent.node, lambda _: own)
             self._hosts = hosts

@@ -16,7 +16,7 @@ from lucos.api.answers import CheckpointRow, Outcome
 from lucos.common.errors import Refused, UnknownObject
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, RestoreVe
 from lucos.environments.name_lookup import find_ve, locations, resolve_target, unknown, ve_of
-from lucos.environments.records.checkpoints import PREFIX, choose, locate
+from lucos.environments.records.checkpoints import CHECKPOINTS, choose, locate
 from lucos.model import VeCheckpoint
 from lucos.resources.host.orders import SILENCE_S
 
@@ -80,7 +80,7 @@ async def restore(context: Context, request: requests.Restore) -> list[Outcome]:
 
 async def _found(context: Context, ve: str) -> list[VeCheckpoint]:
     """The VE's checkpoints. Raises `UnknownObject` if it has none and does not exist."""
-    found = await documents_of(context.agent, PREFIX, VeCheckpoint)
+    found = await documents_of(context.agent, CHECKPOINTS)
     counted = [checkpoint for checkpoint in found if not checkpoint.void]
     mine = [checkpoint for checkpoint in counted if ve in ("", checkpoint.ve.name)]
     if ve and not mine:

@@ -26,7 +26,7 @@ from lucos.environments.name_lookup import (
     resolve_vm,
     unknown,
 )
-from lucos.environments.records.disk_claims import DISKS, DiskRecord
+from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import revision_of
 from lucos.environments.vefile.recorded import recorded_file
 from lucos.model import Detail
@@ -43,7 +43,7 @@ async def info(context: Context, request: requests.Info) -> Info:
         found = await _describe(context, request.name)
         return found if context.may(Permission.OPERATE) else _without_secrets(found)
     except UnknownObject:
-        known = [record.disk.name for record in await documents_of(context.agent, DISKS, DiskRecord)]
+        known = [record.disk.name for record in await documents_of(context.agent, DISKS)]
         if name not in known:
             if name == request.name:
                 raise
@@ -81,7 +81,7 @@ async def _describe(context: Context, name: str) -> Info:
     members = [*survey.members, *context.agent.members()]
     met = {member.node for member in members}
     if name.startswith("@") and name[1:] not in met and met.issuperset(survey.silent) and not survey.error:
-        record = await context.agent.roster.record(NAMES + name[1:])
+        record = await context.agent.roster.record(NAMES.key(name[1:]))
         members += forgotten([record] if record else [], met)
     nodes = {row.name: row for row in node_rows(survey, members)}
     nodes = {} if context.caller.confined_to else nodes

@@ -23,7 +23,6 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.actors import Message, address
-from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
 from lucos.agent.context import AgentContext
 from lucos.agent.queries.trackers import explained
 from lucos.api.answers import DrainReport, OperationRow, OperationState
@@ -39,10 +38,11 @@ from lucos.common.errors import (
 )
 from lucos.common.jsonlines import Failure, defect
 from lucos.model import Event, Outcome
-from lucos.resources.records import TIMEOUT_S, failure, record_of, value_of, write
+from lucos.registry.client import ask, put
+from lucos.registry.encoding import write
+from lucos.registry.table import Table
 
 JOURNAL = "journal"
-PREFIX = "operation/"
 KEPT_MAX = 500
 """Approximate number of records retained, separately for operations with and without an idempotency key."""
 PRUNE_EVERY = 32
@@ -77,6 +77,9 @@ class _Stored(msgspec.Struct, frozen=True):
 
     row: OperationRow
     digest: str = ""
+
+
+OPERATION_RECORDS = Table("operation/", _Stored)
 
 
 @dataclass
@@ -223,7 +226,9 @@ class Journal:
                 self._claimed = run.row  # other hosts may ask as soon as the record is there
                 try:
                     await self._free(name)
-                    reply = await self._ask(write(PREFIX + name, _Stored(run.row, run.digest), 0))
+                    reply = await ask(
+                        self._agent, write(OPERATION_RECORDS.key(name), _Stored(run.row, run.digest), 0)
+                    )
                 except Unreachable as error:
                     self._free_later(run.row)
                     hint = "a key needs the registry; send the request again later, with the same key"
@@ -233,7 +238,7 @@ class Journal:
                 if reply.ok:
                     run.version = reply.records[0].version
                     return True
-                digest = value_of(reply.records[0], _Stored).digest
+                digest = OPERATION_RECORDS.value(reply.records[0]).digest
         if digest != run.digest:
             raise InputError(
                 "this key was used for another request", hint=f"luc operation show {name} shows it"
@@ -258,9 +263,9 @@ class Journal:
         """Delete the record of an unconfirmed claim. Otherwise its key would report `unknown` forever."""
         if name not in self._void:
             return
-        record = record_of(await self._ask(partial(RegistryGet, prefix=PREFIX + name)), PREFIX + name)
-        if record and value_of(record, _Stored).row == self._void[name]:
-            await self._ask(write(record.key, None, record.version))
+        record = await OPERATION_RECORDS.record(self._agent, name)
+        if record and OPERATION_RECORDS.value(record).row == self._void[name]:
+            await put(self._agent, record.key, None, record.version)
         del self._void[name]
 
     async def _keep(self, run: Run) -> None:
@@ -280,7 +285,9 @@ class Journal:
             async with self._writing:
                 stored = _Stored(replace(run.row, progress=None), run.digest)
                 try:
-                    reply = await self._ask(write(PREFIX + run.row.id, stored, run.version))
+                    reply = await ask(
+                        self._agent, write(OPERATION_RECORDS.key(run.row.id), stored, run.version)
+                    )
                 except Unreachable:
                     await asyncio.sleep(RETRY_S)
                     continue
@@ -295,12 +302,14 @@ class Journal:
 
     async def _delete_oldest(self) -> None:
         """Delete the oldest records beyond `KEPT_MAX`, except those of running operations."""
-        records = (await self._ask(partial(RegistryGet, prefix=PREFIX))).records
-        found = sorted(((value_of(r, _Stored), r) for r in records), key=lambda pair: pair[0].row.started_s)
+        records = await OPERATION_RECORDS.records(self._agent)
+        found = sorted(
+            ((OPERATION_RECORDS.value(r), r) for r in records), key=lambda pair: pair[0].row.started_s
+        )
         for keyed in (False, True):
             for stored, record in [pair for pair in found if bool(pair[0].digest) is keyed][:-KEPT_MAX]:
                 if (await self._now(stored.row)).state is not OperationState.RUNNING:
-                    await self._ask(write(record.key, None, record.version))
+                    await put(self._agent, record.key, None, record.version)
 
     # --- queries ----------------------------------------------------------------------------------------
 
@@ -357,17 +366,10 @@ class Journal:
 
     async def _read(self, name: str) -> list[OperationRow]:
         try:
-            reply = await self._ask(partial(RegistryGet, prefix=PREFIX + name))
+            records = await OPERATION_RECORDS.records(self._agent, name)
         except Unreachable as error:
             raise await explained(self._agent, ErrorKind.REGISTRY_FAILED, error.message) from None
-        return [value_of(record, _Stored).row for record in reply.records]
-
-    async def _ask(self, question: Callable[[int], Message]) -> RegistryReply:
-        reply = await self._agent.runtime.ask(REGISTRY, question, TIMEOUT_S)
-        assert isinstance(reply, RegistryReply)
-        if why := failure(reply):
-            raise Unreachable(why)
-        return reply
+        return [OPERATION_RECORDS.value(record).row for record in records]
 
 
 def _digest(*values: object) -> str:

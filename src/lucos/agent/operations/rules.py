@@ -18,7 +18,6 @@ from lucos.agent.queries.trackers import documents_of, explained, survey_of
 from lucos.api import requests
 from lucos.api.answers import Outcome
 from lucos.api.networks import NetworkStatus
-from lucos.backups.control import registry
 from lucos.common.errors import InputError
 from lucos.common.texts import cleaned
 from lucos.environments.context import ACTION_TIMEOUT_S
@@ -26,16 +25,16 @@ from lucos.environments.luc_rules.change import not_there
 from lucos.environments.luc_rules.conflicts import Standing
 from lucos.environments.luc_rules.followers import names_of, rebound
 from lucos.environments.luc_rules.messages import ApplyRules, PlanRules, RulesPlanned
-from lucos.environments.luc_rules.record import KEY, compiled
+from lucos.environments.luc_rules.record import CLUSTER_RULES, compiled
 from lucos.environments.messages import ENVIRONMENTS, Surveyed
 from lucos.model.rules.script import LucRules, RulesChange, RulesProposal, RulesReport
 from lucos.model.rules.terms import EARLIER_RELEASE
-from lucos.networks.settings import SETTINGS, NetworkSettings
+from lucos.networks.settings import NETWORK_SETTINGS, NetworkSettings
 
 
 @operation(requests.ShowRules, needs=Permission.LOOK)
 async def show_rules(context: Context, _: requests.ShowRules) -> RulesReport:
-    found = await documents_of(context.agent, KEY, LucRules)
+    found = await documents_of(context.agent, CLUSTER_RULES)
     if not found:
         return RulesReport(0)
     return await asyncio.to_thread(_report, found[0], await survey_of(context.agent))
@@ -121,9 +120,7 @@ async def set_subnet_pool(context: Context, request: requests.SetSubnetPool) -> 
 async def _change_network(
     context: Context, change: Callable[[NetworkSettings], NetworkSettings]
 ) -> NetworkStatus:
-    await registry.amend(
-        context.agent, SETTINGS, NetworkSettings, lambda old: change(old or NetworkSettings())
-    )
+    await NETWORK_SETTINGS.update(context.agent, "", lambda old: change(old or NetworkSettings()))
     return await _network_status(context)
 
 

@@ -10,7 +10,6 @@ from functools import partial
 from msgspec.structs import replace
 
 from lucos.actors import Message, address
-from lucos.actors.ports import REGISTRY, RegistryLease, RegistryReply
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.queries.description import AGENT, Describe, Description
@@ -18,6 +17,7 @@ from lucos.agent.queries.trackers import member_of
 from lucos.api import requests
 from lucos.api.answers import Finding
 from lucos.api.releases import HostRelease
+from lucos.cluster.tables import UPGRADE_LEADER
 from lucos.cluster.upgrade.messages import (
     INSTALLER,
     AskInstaller,
@@ -30,10 +30,8 @@ from lucos.common.errors import InputError, Refused, Unreachable
 from lucos.environments.name_lookup import unknown
 from lucos.monitoring.doctor.connectivity import EXAMINE_S
 from lucos.monitoring.doctor.messages import DOCTOR, Examine, Examined
-from lucos.resources.records import TIMEOUT_S, failure, write
 from lucos.volumes.keeper import VOLUMES_TAG
 
-LEADER = "upgrade"
 """Registry key of the lease held by the host that coordinates the upgrade."""
 ASKED_MAX = 32
 DESCRIBE_S, STATE_S, ORDER_S = 3.0, 15.0, 100.0
@@ -89,12 +87,7 @@ async def examine_host(context: Context, request: requests.ExamineHost) -> list[
 async def lead_upgrade(context: Context, request: requests.LeadUpgrade) -> None:
     if not 0 <= request.for_s <= LEAD_MAX_S:
         raise InputError(f"for_s is {request.for_s:g}, and must be from 0 to {LEAD_MAX_S:g}")
-    await context.agent.runtime.ask(REGISTRY, write(LEADER, b"", 0), TIMEOUT_S)
-    lease = partial(RegistryLease, key=LEADER, holder=context.agent.node, ttl_s=request.for_s)
-    reply = await context.agent.runtime.ask(REGISTRY, lease, TIMEOUT_S)
-    assert isinstance(reply, RegistryReply)
-    if why := failure(reply):
-        raise Unreachable(why, hint="luc doctor says what is wrong with it")
+    reply = await UPGRADE_LEADER.lease(context.agent.node, request.for_s).acquire(context.agent, create=b"")
     if request.for_s and not reply.ok:
         leader = next((record.holder for record in reply.records), "another host")
         raise Refused(f"luc upgrade runs on {leader}", hint="if it has ended there, try again in a minute")

@@ -48,7 +48,7 @@ from lucos.environments.name_lookup import (
 )
 from lucos.environments.ownership import select
 from lucos.environments.placement import SOLVE_TIMEOUT_S
-from lucos.environments.records.ves import PREFIX
+from lucos.environments.records.ves import VES
 from lucos.environments.workflows.boot_order import checked_after
 from lucos.hypervisors.ssh_host_keys import with_host_seed
 from lucos.model import VirtualEnvironment
@@ -89,7 +89,7 @@ async def _run(context: Context, described: VirtualEnvironment, timeout_s: float
     nodes = tuple(sorted({o.node for o in outcomes}))
     row = VeRow(ve.name, "running", len(ve.vms), len(outcomes), nodes)
     with suppress(LucError):  # the operation itself has succeeded
-        for record in await documents_of(context.agent, PREFIX + ve.name, VirtualEnvironment):
+        for record in await documents_of(context.agent, VES, ve.name):
             if record.name == ve.name:  # a previously stopped VE keeps its owner
                 return replace(row, owner=record.owner, tags=record.tags or ())
     return row
@@ -189,9 +189,7 @@ async def checked(context: Context, ve: VirtualEnvironment, *, warn: bool = True
     if lost := lost_on_older_hosts(ve):
         await check_upgraded(context.agent, lost)
     if ve.after:
-        ve = replace(
-            ve, after=checked_after(ve, await documents_of(context.agent, PREFIX, VirtualEnvironment))
-        )
+        ve = replace(ve, after=checked_after(ve, await documents_of(context.agent, VES)))
     checking = check_images(context.agent, ve.vms)
     await (with_progress(context, checking, {vm.image for vm in ve.vms}) if warn else checking)
     await check_name(context, ve.name)

@@ -26,8 +26,7 @@ from lucos.environments.name_lookup import locations, ve_of
 from lucos.environments.ownership import none_tagged
 from lucos.environments.records import checkpoints
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
-from lucos.environments.records.undo_log import UNDO, Undo
-from lucos.model import VeCheckpoint
+from lucos.environments.records.undo_log import UNDO
 from lucos.model.lifecycle import VolumeState
 from lucos.model.names import spelled
 from lucos.model.tags import has_tags
@@ -86,7 +85,7 @@ async def disks(context: Context, request: requests.Disks) -> list[DiskRow]:
         if request.tags:
             raise InputError("disks in the trash have no tags", hint="leave --tag out")
         return await _volume_rows(context, aside=True)
-    every = await documents_of(context.agent, DISKS, DiskRecord)
+    every = await documents_of(context.agent, DISKS)
     found = [record for record in every if has_tags(record.tags, request.tags)]
     if request.tags and not found:
         raise none_tagged("disk", request.tags, (tag for record in every for tag in record.tags))
@@ -135,7 +134,7 @@ async def _volume_rows(context: Context, *, aside: bool) -> list[DiskRow]:
         kept = {vm.id for ve in survey.ves for vm in ve.vms if not (vm.fresh or vm.adopted)}
         earlier = await _unrecorded_rows(context, sorted(kept - {name for name, _ in volumes}))
         return [*(row if name in known else replace(row, vm="") for name, row in found), *earlier]
-    needed = checkpoints.naming(await documents_of(context.agent, checkpoints.PREFIX, VeCheckpoint))
+    needed = checkpoints.naming(await documents_of(context.agent, checkpoints.CHECKPOINTS))
     settings = context.agent.config.volumes
 
     def timed(row: DiskRow, volume: Volume) -> DiskRow:
@@ -182,7 +181,7 @@ async def discard(context: Context, request: requests.Discard) -> list[Outcome]:
 
 @operation(requests.Undo, needs=Permission.OPERATE)
 async def undo(context: Context, request: requests.Undo) -> list[Outcome]:
-    undos = await documents_of(context.agent, UNDO, Undo)
+    undos = await documents_of(context.agent, UNDO)
     name = ve_of(request.ve)
     name = spelled(name, (undo.ve.name for undo in undos)) or name
     await check_name(context, name)

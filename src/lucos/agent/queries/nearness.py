@@ -10,17 +10,16 @@ from lucos.agent.queries.trackers import documents_of
 from lucos.common.errors import Refused, Unreachable
 from lucos.environments.name_lookup import unknown, ve_of
 from lucos.environments.near.messages import ExplainNear, NearExplained
-from lucos.environments.records.ves import PREFIX
-from lucos.model import VirtualEnvironment
+from lucos.environments.records.ves import VES
 from lucos.model.ve.nearness import Nearness, NearVm
 from lucos.networks.traffic import NEAR
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
-from lucos.resources.records import TIMEOUT_S
+from lucos.registry.client import TIMEOUT_S
 
 
 async def nearness_of(agent: AgentContext, name: str) -> Nearness:
     """The status of a VE's `near` rule. `name` is the VE or one of its VMs."""
-    ves = {ve.name: ve for ve in await documents_of(agent, PREFIX, VirtualEnvironment)}
+    ves = {ve.name: ve for ve in await documents_of(agent, VES)}
     if (ve := ves.get(ve_of(name))) is None:
         raise unknown("VE", name, ves)
     if not (ruled := [vm for vm in ve.vms if vm.near_to]):

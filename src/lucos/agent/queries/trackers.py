@@ -21,9 +21,11 @@ from lucos.model.events import EventKind
 from lucos.model.overload import Overload, overload_of
 from lucos.overlay import Member
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
+from lucos.registry.client import TIMEOUT_S
+from lucos.registry.encoding import decode
+from lucos.registry.table import Table
 from lucos.resources.host.snapshots import AskRoom, Room
 from lucos.resources.messages import HOST, KEEPER
-from lucos.resources.records import TIMEOUT_S, decode
 from lucos.volumes.lineage import Lineage
 from lucos.volumes.messages import CheckVolumes, VolumesChecked
 from lucos.volumes.records import VOLUMES
@@ -115,11 +117,11 @@ async def member_of(agent: AgentContext, node: str) -> Member | None:
     return next((holder for holder in found.holders if holder.node == node), None)
 
 
-async def documents_of(agent: AgentContext, prefix: str, kind: type[T]) -> tuple[T, ...]:
-    """The registry's records with that prefix; raises `Unreachable`."""
-    reply = await agent.runtime.ask(REGISTRY, partial(RegistryGet, prefix=prefix), TIMEOUT_S)
+async def documents_of(agent: AgentContext, table: Table[T], name_prefix: str = "") -> tuple[T, ...]:
+    """A table's values, for users: a failure raises `Unreachable` with a diagnosis of the registry."""
+    reply = await agent.runtime.ask(REGISTRY, partial(RegistryGet, prefix=table.key(name_prefix)), TIMEOUT_S)
     assert isinstance(reply, RegistryReply)
-    found, error = decode(reply, kind)
+    found, error = decode(reply, table.kind)
     if error:
         raise await explained(agent, ErrorKind.REGISTRY_FAILED, error)
     return found
@@ -151,7 +153,7 @@ async def _describe_outage(agent: AgentContext, error: str) -> str:
 
 
 async def lineages_of(agent: AgentContext) -> dict[str, Lineage]:
-    return {lineage.name: lineage for lineage in await documents_of(agent, VOLUMES, Lineage)}
+    return {lineage.name: lineage for lineage in await documents_of(agent, VOLUMES)}
 
 
 async def reports_of(agent: AgentContext, hosts: Iterable[str]) -> dict[str, VolumesChecked]:

@@ -12,7 +12,7 @@ from lucos.agent.disks import DiskService
 from lucos.agent.queries.trackers import all_hosts, documents_of
 from lucos.common.errors import Unreachable
 from lucos.environments.records import checkpoints
-from lucos.environments.records.ves import PREFIX as VES
+from lucos.environments.records.ves import VES
 from lucos.model import Restart, RestartFrom, VeCheckpoint, VeState, VirtualEnvironment
 
 POLL_S = 10.0
@@ -47,8 +47,8 @@ class StandbyImages(Controller):
     async def step(self) -> None:
         agent = self._agent
         with suppress(Unreachable):
-            ves = await documents_of(agent, VES, VirtualEnvironment)
-            found = await documents_of(agent, checkpoints.PREFIX, VeCheckpoint)
+            ves = await documents_of(agent, VES)
+            found = await documents_of(agent, checkpoints.CHECKPOINTS)
             await asyncio.to_thread(self._disks.hold, images_to_hold(ves, found))
         hosts, _ = await all_hosts(agent)
         self.period_s = POLL_S * (1 + len(hosts) / MANY_HOSTS)

@@ -9,44 +9,21 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.access.quotas.accounts import ACCOUNTS, RESERVATIONS
-from lucos.access.quotas.hours import USAGE
-from lucos.access.records import ACCESS
 from lucos.agent.context import AgentContext
 from lucos.api.backups import OF_LUC, BackupRow, TargetAccess
-from lucos.backups.control import registry
-from lucos.backups.environments.records import SCHEDULES, TARGETS
 from lucos.backups.environments.retention import choose
 from lucos.backups.repository import Repository
 from lucos.backups.rows import rows_of, target_of
 from lucos.cluster import pki
 from lucos.cluster.authorities import Authorities, parse_authorities, read_authorities
 from lucos.cluster.join.config_files import CONFIG, OURS, unwritable
-from lucos.cluster.join.roster import REMOVED
 from lucos.cluster.join.token import fingerprint
+from lucos.cluster.tables import BACKED_UP
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import EnvironmentMissing, OperationFailed, Refused
-from lucos.environments.addresses.ve_networks import LAST_NUMBER
-from lucos.environments.luc_rules.record import KEY as RULES
-from lucos.environments.records.ves import PREFIX as VES
-from lucos.monitoring.alerts.receivers import RECEIVERS
-from lucos.networks.settings import SETTINGS
+from lucos.environments.records.ves import VES
 
 DOCUMENT = "luc"
-RECORDS = (
-    RULES,
-    REMOVED,
-    LAST_NUMBER,
-    SETTINGS,
-    RESERVATIONS,
-    ACCESS,
-    ACCOUNTS,
-    USAGE,
-    RECEIVERS,
-    SCHEDULES,
-    TARGETS,
-)
-"""Key prefixes in restore order. Targets come last, because scheduled backups start once one exists."""
 
 
 class Saved(msgspec.Struct, frozen=True):
@@ -62,8 +39,8 @@ async def collect(agent: AgentContext) -> bytes:
         authorities = Path(agent.config.security.ca).read_bytes()
     except OSError as error:
         raise EnvironmentMissing(f"cannot read {error.filename}: {error.strerror}") from None
-    records = {record.key: record.value for each in RECORDS for record in await registry.read(agent, each)}
-    ves = [record.key.removeprefix(VES) for record in await registry.read(agent, VES)]
+    records = {record.key: record.value for table in BACKED_UP for record in await table.records(agent)}
+    ves = [VES.name(record.key) for record in await VES.records(agent)]
     return msgspec.json.encode(Saved(authorities, records, ves))
 
 

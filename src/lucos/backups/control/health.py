@@ -19,7 +19,7 @@ from lucos.backups.environments.schedules import Duty, duties
 from lucos.backups.store.restores import Following
 from lucos.common.errors import LucError
 from lucos.common.plain import amount, counted
-from lucos.environments.records.ves import PREFIX
+from lucos.environments.records.ves import VES
 from lucos.model import VirtualEnvironment
 
 CHECK = "backups"
@@ -46,7 +46,7 @@ async def overview(agent: AgentContext, ves: Iterable[VirtualEnvironment] | None
     targets, tagged = await registry.targets(agent), await registry.tag_schedules(agent)
     states = await registry.states(agent) if targets else []
     if ves is None:  # read after the states, or a new VE's state would look orphaned
-        ves = await documents_of(agent, PREFIX, VirtualEnvironment)
+        ves = await documents_of(agent, VES)
     found = duties(ves, [each.record for each in targets], tagged, states)
     keys = {duty.state.key for duty in found}
     return Overview(targets, found, [state for state, runs in states if not runs and state.key not in keys])

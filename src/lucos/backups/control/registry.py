@@ -7,13 +7,10 @@ import secrets
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from lucos.actors import Message
-from lucos.actors.ports import REGISTRY, Record, RegistryGet, RegistryLease, RegistryReply
 from lucos.agent.context import AgentContext
 from lucos.backups.environments.records import (
     LUC_ID,
@@ -28,50 +25,13 @@ from lucos.backups.repository.sessions import new_id
 from lucos.common.errors import InputError, LucError, Refused, Unreachable
 from lucos.common.plain import listed
 from lucos.environments.name_lookup import unknown
-from lucos.resources.records import TIMEOUT_S, TRIES_MAX, failure, value_of, write
+from lucos.registry.client import put, update
+from lucos.registry.lease import Lease
 
 LEASE_S = 30.0
 ERROR_MAX = 500
 UNFINISHED_MAX = 256
 INTERRUPTED = "it was interrupted"
-
-T = TypeVar("T")
-
-
-async def _ask(agent: AgentContext, question: Callable[[int], Message]) -> RegistryReply:
-    reply = await agent.runtime.ask(REGISTRY, question, TIMEOUT_S)
-    assert isinstance(reply, RegistryReply)
-    if why := failure(reply):
-        raise Unreachable(why, hint="luc doctor says what to do")
-    return reply
-
-
-async def read(agent: AgentContext, prefix: str) -> tuple[Record, ...]:
-    return (await _ask(agent, partial(RegistryGet, prefix=prefix))).records
-
-
-async def add(agent: AgentContext, key: str, value: object) -> bool:
-    """Create a record. Returns False if the key exists."""
-    return (await _ask(agent, write(key, value, 0))).ok
-
-
-async def amend(agent: AgentContext, key: str, kind: type[T], change: Callable[[T | None], T | None]) -> None:
-    """Update a record by compare-and-swap. `change` receives or returns None for "no record"."""
-    for _ in range(TRIES_MAX):
-        record = next((each for each in await read(agent, key) if each.key == key), None)
-        before = value_of(record, kind) if record else None
-        after = change(before)
-        if after == before or (await _ask(agent, write(key, after, record.version if record else 0))).ok:
-            return
-    raise Refused(f"others keep changing the record {key}", hint="try again")
-
-
-async def delete(agent: AgentContext, key: str) -> None:
-    await amend(agent, key, bytes, lambda _: None)
-
-
-async def lease(agent: AgentContext, key: str, holder: str, ttl_s: float) -> RegistryReply:
-    return await _ask(agent, partial(RegistryLease, key=key, holder=holder, ttl_s=ttl_s))
 
 
 @asynccontextmanager
@@ -80,8 +40,8 @@ async def leased(agent: AgentContext, key: str, what: str) -> AsyncIterator[None
 
     Work continues if the lease is lost, since a target supports concurrent writers.
     """
-    holder = f"{agent.node} {secrets.token_hex(4)}"
-    if not (reply := await lease(agent, key, holder, LEASE_S)).ok:
+    lease = Lease(key, f"{agent.node} {secrets.token_hex(4)}", LEASE_S)
+    if not (reply := await lease.acquire(agent)).ok:
         where = "".join(f" on {record.holder.partition(' ')[0]}" for record in reply.records)
         raise Refused(f"{what} is under way{where}", hint="luc operation ls shows it")
 
@@ -89,7 +49,7 @@ async def leased(agent: AgentContext, key: str, what: str) -> AsyncIterator[None
         while True:
             await asyncio.sleep(LEASE_S / 3)
             with suppress(Unreachable):
-                await lease(agent, key, holder, LEASE_S)
+                await lease.acquire(agent)
 
     renewing = asyncio.create_task(renew())
     try:
@@ -97,7 +57,7 @@ async def leased(agent: AgentContext, key: str, what: str) -> AsyncIterator[None
     finally:
         renewing.cancel()
         with suppress(Unreachable):
-            await lease(agent, key, holder, 0.0)
+            await lease.release(agent)
 
 
 @asynccontextmanager
@@ -106,9 +66,9 @@ async def attempt(agent: AgentContext, target: str, name: str, what: str) -> Asy
     new, began_s, own = State(target, name), time.time(), new_id()
 
     async def note(change: Callable[[State], State]) -> None:
-        await amend(agent, new.key, State, lambda state: change(state or new))
+        await update(agent, new.key, State, lambda state: change(state or new))
 
-    await add(agent, new.key, new)
+    await put(agent, new.key, new)
     async with leased(agent, new.key, what):
         await note(
             lambda s: replace(
@@ -134,10 +94,10 @@ async def attempt(agent: AgentContext, target: str, name: str, what: str) -> Asy
 
 async def luc_id(agent: AgentContext) -> str:
     """The id that labels this cluster's backups. A restored cluster gets a new one: the old may still run."""
-    if not (found := await read(agent, LUC_ID)):
-        await add(agent, LUC_ID, secrets.token_hex(4))
-        found = await read(agent, LUC_ID)
-    return value_of(found[0], str)
+    if not (found := await LUC_ID.records(agent)):
+        await LUC_ID.put(agent, "", secrets.token_hex(4))
+        found = await LUC_ID.records(agent)
+    return LUC_ID.value(found[0])
 
 
 class Known(NamedTuple):
@@ -148,7 +108,7 @@ class Known(NamedTuple):
 
 
 async def targets(agent: AgentContext) -> list[Known]:
-    return [Known(value_of(record, TargetRecord), record.holder) for record in await read(agent, TARGETS)]
+    return [Known(TARGETS.value(record), record.holder) for record in await TARGETS.records(agent)]
 
 
 async def find_target(agent: AgentContext, name: str) -> Known:
@@ -166,9 +126,9 @@ async def find_target(agent: AgentContext, name: str) -> Known:
 
 
 async def tag_schedules(agent: AgentContext) -> list[TagSchedule]:
-    return [value_of(record, TagSchedule) for record in await read(agent, SCHEDULES)]
+    return await SCHEDULES.values(agent)
 
 
 async def states(agent: AgentContext) -> list[tuple[State, bool]]:
     """All backup states, each with whether an attempt is running."""
-    return [(value_of(record, State), bool(record.holder)) for record in await read(agent, STATES)]
+    return [(STATES.value(record), bool(record.holder)) for record in await STATES.records(agent)]

@@ -38,7 +38,8 @@ from lucos.common.errors import LucError, Refused
 from lucos.common.jsonlines import Failure, defect
 from lucos.model import Event
 from lucos.model.events import EventKind
-from lucos.registry import Lease
+from lucos.registry.client import delete
+from lucos.registry.lease import Lease
 
 POLL_S = 10.0
 LEASE_S = 45.0
@@ -185,10 +186,10 @@ class BackupRunner(Controller):
         """Delete the states of deleted VEs, and the test VEs left by an interrupted `verify --boot`."""
         for state in gone:
             if state.target == target:
-                await registry.delete(self._agent, state.key)
-        for record in await registry.read(self._agent, TESTS):
+                await delete(self._agent, state.key)
+        for record in await TESTS.records(self._agent):
             if not record.holder:
-                name = record.key.removeprefix(TESTS)
+                name = TESTS.name(record.key)
                 self._begin(("+test", name), discard_test(self._context, name))
 
     # --- for other hosts --------------------------------------------------------------------------------

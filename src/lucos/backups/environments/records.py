@@ -6,15 +6,11 @@ import msgspec
 
 from lucos.api.backups import TargetAccess
 from lucos.model.ve.backup import Schedule
+from lucos.registry.table import Scope, Table
 
-LUC_ID = "backup/luc"
-TARGETS = "backup/target/"
-"""The host that has the lease of a target's record makes the scheduled backups."""
+LUC_ID = Table("backup/luc", str, scope=Scope.CLUSTER)
 TARGETS_MAX = 16
-SCHEDULES = "backup/schedule/"
-STATES = "backup/state/"
-"""The host that runs an attempt holds the lease of its state record."""
-TESTS = "backup/test/"
+TESTS = Table("backup/test/", str)
 """The VEs of `luc backup verify --boot`. One whose record has no lease was left behind."""
 PRUNE, SCRUB, DAMAGE = UPKEEP = "+prune", "+scrub", "+damage"
 """Reserved `State` names: a target's daily prune and scrub, and the damage that verification found."""
@@ -29,7 +25,11 @@ class TargetRecord(msgspec.Struct, frozen=True):
 
     @property
     def key(self) -> str:
-        return TARGETS + self.name
+        return TARGETS.key(self.name)
+
+
+TARGETS = Table("backup/target/", TargetRecord, backed_up=True, secret=True)
+"""The host that has the lease of a target's record makes the scheduled backups."""
 
 
 class TagSchedule(msgspec.Struct, frozen=True):
@@ -38,7 +38,10 @@ class TagSchedule(msgspec.Struct, frozen=True):
 
     @property
     def key(self) -> str:
-        return f"{SCHEDULES}{self.schedule.target or ''}/{self.tag}"
+        return SCHEDULES.key(f"{self.schedule.target or ''}/{self.tag}")
+
+
+SCHEDULES = Table("backup/schedule/", TagSchedule, backed_up=True)
 
 
 class State(msgspec.Struct, frozen=True):
@@ -64,4 +67,8 @@ class State(msgspec.Struct, frozen=True):
 
     @property
     def key(self) -> str:
-        return f"{STATES}{self.target}/{self.name}/"
+        return STATES.key(f"{self.target}/{self.name}/")
+
+
+STATES = Table("backup/state/", State)
+"""The host that runs an attempt holds the lease of its state record."""

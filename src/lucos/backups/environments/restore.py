@@ -26,7 +26,7 @@ from lucos.environments.messages import ManageVms, Surveyed, SwitchVe
 from lucos.environments.name_lookup import check_placeable, find_ve
 from lucos.environments.placement import solution_of, with_rules
 from lucos.environments.records import disk_claims
-from lucos.environments.records.disk_claims import DISKS, DiskRecord, read_disks, undone
+from lucos.environments.records.disk_claims import DISKS, read_disks, undone
 from lucos.environments.records.ves import create, overwrite, read
 from lucos.environments.workflows.disks.set_aside import delete_volumes
 from lucos.environments.workflows.power import manage
@@ -36,7 +36,6 @@ from lucos.environments.workflows.suspend_resume import switch
 from lucos.model import DataDisk, Outcome, VeState, VirtualEnvironment, VmState
 from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.resources.records import amended
 from lucos.volumes.lineage import Lineage, Why, said
 from lucos.volumes.records import AT_ONCE, change, finish_tasks, look_up, read_named
 
@@ -158,7 +157,7 @@ async def _fill(luc: Luc, ve: VirtualEnvironment, request: CreateVe, made: list[
 
     await together([partial(one, *each) for each in request.sources.items()], AT_ONCE)
     for name in made:
-        await amended(luc.calls, DISKS + name, DiskRecord, undone)
+        await DISKS.update(luc.calls, name, undone)
     await reserve(luc, ve)
     await overwrite(luc.calls, ve)
 
@@ -167,7 +166,7 @@ async def _remove_disks(luc: Luc, names: Collection[str]) -> None:
     for name in names:
         await disk_claims.mark_busy(luc, name, "rm")
         await retire(luc, [name + OF_DISK], Why.RM)
-        await amended(luc.calls, DISKS + name, DiskRecord, lambda _: None)
+        await DISKS.update(luc.calls, name, lambda _: None)
 
 
 async def discard_ve(luc: Luc, request: DiscardVe) -> tuple[Outcome, ...]:

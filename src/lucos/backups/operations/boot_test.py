@@ -34,8 +34,8 @@ async def boot_test(
     """Test-boot a backup. Returns an outcome for each VM that was running, under its original name."""
     ve = contents.as_test(contents.without_network(await ve_in(target, row)))
     name = f"{ve.name[:40]}-verify-{secrets.token_hex(4)}"
-    await registry.add(context.agent, TESTS + name, row.id)
-    async with registry.leased(context.agent, TESTS + name, f"a test of {ve.name}"):
+    await TESTS.put(context.agent, name, row.id)
+    async with registry.leased(context.agent, TESTS.key(name), f"a test of {ve.name}"):
         try:
             started = await restore(context, target, row, ve, name)
             asked = (o for o in started if o.state == VmState.RUNNING or not o.ok)
@@ -65,4 +65,4 @@ async def _answered(context: Context, started: Outcome, timeout_s: float) -> Out
 
 async def discard_test(context: Context, name: str) -> None:
     await managed(quiet(context), partial(DiscardVe, ve=name), {name})
-    await registry.delete(context.agent, TESTS + name)
+    await TESTS.delete(context.agent, name)

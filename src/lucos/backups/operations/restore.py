@@ -36,8 +36,8 @@ from lucos.common.plain import amount, listed
 from lucos.compat.older_hosts import older_hosts
 from lucos.disks.service import protocol
 from lucos.environments.messages import ManageAside
-from lucos.environments.records.disk_claims import DISKS, DiskRecord
-from lucos.environments.records.ves import PREFIX as VES
+from lucos.environments.records.disk_claims import DISKS
+from lucos.environments.records.ves import VES
 from lucos.model import Outcome, VirtualEnvironment, from_json
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
@@ -45,7 +45,8 @@ from lucos.model.names import VE_NAME_RULE, is_ve_name
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import OF_ASIDE, may_be_volume
 from lucos.monitoring.alerts.messages import ALERTER, ReadReceivers
-from lucos.resources.records import value_of
+from lucos.registry.client import put
+from lucos.registry.lease import Lease
 
 TRIES, OUTAGE_S, ASK_S = 5, 3600.0, 10.0
 """Attempts for a restore that copies all data first. Each retry waits up to `OUTAGE_S` for the target."""
@@ -114,11 +115,11 @@ async def restore(
     volumes = {volume: volume for volume in contents.kept_volumes(ve) if volume in row.disks}
     ve, images = await _images_for(context, target, row, ve)
     if name != ve.name:
-        taken = [record.disk.name for record in await documents_of(agent, DISKS, DiskRecord)]
+        taken = [record.disk.name for record in await documents_of(agent, DISKS)]
         ve, names = contents.copy_of(ve, name, taken)
         volumes = {names[volume]: volume for volume in volumes}
     if ve.after:
-        there = {each.name for each in await documents_of(agent, VES, VirtualEnvironment)}
+        there = {each.name for each in await documents_of(agent, VES)}
         if absent := [each for each in ve.after if each not in there]:
             await context.warn(
                 name, f"{name} usually starts after {listed(absent)}, which this cluster lacks"
@@ -220,9 +221,9 @@ async def restore_luc(context: Context, request: requests.RestoreLuc) -> list[st
     access = request.access
     saved = await in_repository(access, partial(cluster_backup.saved_in, backup=request.backup))
     targets = [
-        value_of(Record(*each, 0), TargetRecord)
+        TARGETS.value(Record(*each, 0))
         for each in saved.records.items()
-        if each[0].startswith(TARGETS)
+        if each[0].startswith(TARGETS.prefix)
     ]
     # The target may be mounted elsewhere by now, or have other credentials. Several may have one key.
     opened = [each for each in targets if each.access.key == access.key]
@@ -232,8 +233,8 @@ async def restore_luc(context: Context, request: requests.RestoreLuc) -> list[st
     names = {*saved.ves, *(row.name for row in rows)} - {"", OF_LUC}
     names |= {disk for row in rows for disk in row.disks if disk.endswith(OF_DISK)}
     for key, value in with_reservations(saved.records, names).items():
-        await registry.add(context.agent, key, moved.get(key, value))
+        await put(context.agent, key, moved.get(key, value))
     for key in moved:  # else luc doctor would say that no host reaches it
-        await registry.lease(context.agent, key, context.agent.node, registry.LEASE_S)
+        await Lease(key, context.agent.node, registry.LEASE_S).acquire(context.agent)
     context.agent.runtime.deliver(ALERTER, ReadReceivers(), AGENT)
     return saved.ves

@@ -74,10 +74,10 @@ async def _back_up(context: Context, target: TargetRecord, name: str, remark: st
 
 
 async def _ve_called(context: Context, name: str) -> VirtualEnvironment:
-    for ve in await documents_of(context.agent, ves.PREFIX + name, VirtualEnvironment):
+    for ve in await documents_of(context.agent, ves.VES, name):
         if ve.name == name:
             return ve
-    known = [ve.name for ve in await documents_of(context.agent, ves.PREFIX, VirtualEnvironment)]
+    known = [ve.name for ve in await documents_of(context.agent, ves.VES)]
     if (whole := name.partition(".")[0]) in known:
         raise Refused(f"a backup has a whole VE, and {name} is a VM", hint=f"luc backup run {whole}")
     raise unknown("VE", name, known)
@@ -122,7 +122,7 @@ async def _checkpoint(context: Context, ve: VirtualEnvironment, mark: str) -> Ve
     """
 
     async def found() -> list[VeCheckpoint]:
-        read = await documents_of(context.agent, f"{checkpoints.PREFIX}{ve.name}/", VeCheckpoint)
+        read = await documents_of(context.agent, checkpoints.CHECKPOINTS, f"{ve.name}/")
         return [each for each in read if not each.void]
 
     # A suspended VE does not change, and another checkpoint would store its memory again.

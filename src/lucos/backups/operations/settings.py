@@ -25,6 +25,7 @@ from lucos.backups.environments.records import (
     SCRUB,
     SCRUB_DAYS,
     STATES,
+    TARGETS,
     TARGETS_MAX,
     TagSchedule,
     TargetRecord,
@@ -36,9 +37,10 @@ from lucos.common.plain import listed
 from lucos.environments.messages import RemoveCheckpoint
 from lucos.environments.records import checkpoints
 from lucos.images.stores.addresses import S3
-from lucos.model import VeCheckpoint
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
+from lucos.registry.client import delete, update
+from lucos.registry.lease import Lease
 
 SCHEDULES_MAX = 256
 # The units of the agent and of the disk service hide these.
@@ -75,7 +77,7 @@ async def add_target(context: Context, request: requests.AddTarget) -> str:
     await (_take(context, record) if exists else _create(context, record))
     _changed(context, name, f"is a target at {where}")
     with suppress(LucError):  # the operation itself has succeeded
-        await registry.lease(agent, record.key, agent.node, registry.LEASE_S)
+        await Lease(record.key, agent.node, registry.LEASE_S).acquire(agent)
         await _warn_of_place(context, record)
     return "" if key else record.access.key
 
@@ -98,17 +100,17 @@ def _checked_address(address: str) -> str:
 
 async def _take(context: Context, record: TargetRecord) -> None:
     await probe(record.access)
-    await registry.amend(context.agent, record.key, TargetRecord, lambda _: record)
+    await TARGETS.update(context.agent, record.name, lambda _: record)
 
 
 async def _create(context: Context, record: TargetRecord) -> None:
     """Create a repository. The record is written first, so the encryption key cannot be lost."""
-    if not await registry.add(context.agent, record.key, record):
+    if not await TARGETS.put(context.agent, record.name, record):
         raise AlreadyExists(f"there is a target {record.name} already", hint="luc backup target ls")
     try:
         await at_address(record.access.address, partial(Repository.create, target_of(record.access)))
     except LucError:
-        await registry.delete(context.agent, record.key)
+        await TARGETS.delete(context.agent, record.name)
         raise
 
 
@@ -154,10 +156,10 @@ async def remove_target(context: Context, request: requests.RemoveTarget) -> Non
     if ves := sorted({each.ve for each in following if each.address == record.access.address}):
         why = f"the data of {listed(ves)} is still coming from {record.name}"
         raise Refused(why, hint="luc ps shows how much is left")
-    await registry.delete(context.agent, record.key)
-    for state in await registry.read(context.agent, f"{STATES}{record.name}/"):
-        await registry.delete(context.agent, state.key)
-    for each in await documents_of(context.agent, checkpoints.PREFIX, VeCheckpoint):
+    await TARGETS.delete(context.agent, record.name)
+    for state in await STATES.records(context.agent, f"{record.name}/"):
+        await delete(context.agent, state.key)
+    for each in await documents_of(context.agent, checkpoints.CHECKPOINTS):
         if each.note == checkpoints.FOR_BACKUP + record.name and not each.void:
             remove = partial(RemoveCheckpoint, ve=each.ve.name, number=each.number)
             try:
@@ -177,7 +179,7 @@ async def add_schedule(context: Context, request: requests.AddSchedule) -> None:
         raise Refused(
             f"a cluster has at most {SCHEDULES_MAX} schedules by tag", hint="luc backup schedule rm"
         )
-    await registry.amend(context.agent, record.key, TagSchedule, lambda _: record)
+    await update(context.agent, record.key, TagSchedule, lambda _: record)
     _changed(context, request.tag, f"VEs with this tag get a backup {request.schedule}")
 
 
@@ -188,7 +190,7 @@ async def remove_schedule(context: Context, request: requests.RemoveSchedule) ->
         to = f" to {request.target}" if request.target else ""
         raise UnknownObject(f"the tag {request.tag} has no schedule{to}", hint="luc backup schedule ls")
     for each in going:
-        await registry.delete(context.agent, each.key)
+        await delete(context.agent, each.key)
         _changed(context, each.tag, f"this tag no longer asks for a backup {each.schedule}")
 
 

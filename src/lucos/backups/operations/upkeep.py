@@ -25,11 +25,11 @@ from lucos.backups.rows import pruned_of, target_of, verification_of
 from lucos.common.errors import LucError
 from lucos.common.plain import amount, counted, listed
 from lucos.disks.service import protocol
-from lucos.environments.records.ves import PREFIX as VES
-from lucos.model import VirtualEnvironment
+from lucos.environments.records.ves import VES
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
 from lucos.model.ve.backup import Keep
+from lucos.registry.client import update
 
 
 @operation(requests.Backups, needs=Permission.LOOK)
@@ -79,9 +79,7 @@ async def scrub_target(context: Context, state: State) -> BackupVerification:
     async def work() -> BackupVerification:
         async with registry.attempt(agent, target.name, SCRUB, f"a scrub of {target.name}"):
             done = await job(agent, target.name, asked)
-            await registry.amend(
-                agent, state.key, State, lambda now: now and replace(now, cursor=done.cursor)
-            )
+            await update(agent, state.key, State, lambda now: now and replace(now, cursor=done.cursor))
             if done.timed_out:
                 text = f"is too slow to be scrubbed in {counted(target.scrub_days, 'day')}"
                 note(agent, EventKind.WARNING, target.name, f"{text}: read {amount(done.size_bytes)} today")
@@ -105,7 +103,7 @@ async def _note_damage(context: Context, target: TargetRecord) -> None:
     with suppress(LucError):
         damaged = await in_repository(target.access, Repository.damaged)
         state = State(target.name, DAMAGE, error=listed(sorted(damaged)))
-        await registry.amend(context.agent, state.key, State, lambda _: state if damaged else None)
+        await update(context.agent, state.key, State, lambda _: state if damaged else None)
 
 
 @operation(requests.PlanPrune, needs=Permission.LOOK)
@@ -115,7 +113,7 @@ async def plan(context: Context, request: requests.PlanPrune) -> list[BackupRow]
 
 async def _plan(context: Context, target: TargetRecord, ve: str, keep: Keep | None) -> list[BackupRow]:
     """Plan a prune. Scheduled retention applies only to this cluster's backups of VEs that still exist."""
-    ves = {ve.name: ve for ve in await documents_of(context.agent, VES, VirtualEnvironment)}
+    ves = {ve.name: ve for ve in await documents_of(context.agent, VES)}
     duties = (await overview(context.agent, ves.values())).duties
     rules = {d.state.name: [each for _, each in d.schedules] for d in duties if d.state.target == target.name}
 
@@ -160,7 +158,7 @@ async def _prune(
         return state and replace(state, waiting_for=(*pruned.waiting_for,), stuck=stuck)
 
     with suppress(LucError):
-        await registry.amend(agent, State(target.name, PRUNE).key, State, with_waits)
+        await update(agent, State(target.name, PRUNE).key, State, with_waits)
     if remove or pruned.freed_bytes:
         text = f"{counted(len(remove), 'backup')} deleted, {amount(pruned.freed_bytes)} freed"
         note(

@@ -9,8 +9,7 @@ from collections.abc import Mapping
 import msgspec
 
 from lucos.model.ready import ready
-
-KEY = "registry"
+from lucos.registry.table import Table
 
 
 @ready
@@ -27,6 +26,9 @@ class Identity(msgspec.Struct, frozen=True):
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)
+
+
+IDENTITY = Table("registry", Identity)
 
 
 def new_identity(now_s: float) -> Identity:

@@ -17,10 +17,9 @@ from typing import TypeVar
 import msgspec
 
 from lucos.actors import Message, address
-from lucos.actors.ports import REGISTRY, Record, RegistryGet, RegistryLease, RegistryPut, RegistryReply
+from lucos.actors.ports import Record
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster, EtcdMember
-from lucos.actors.records import Request
 from lucos.agent.context import AgentContext
 from lucos.cluster.etcd import identity, member
 from lucos.cluster.etcd.connection import place_of
@@ -31,7 +30,6 @@ from lucos.cluster.etcd.messages import KEEPER, Keeping, KeepRegistry, ThisRegis
 from lucos.cluster.etcd.state_file import KnownRegistry, endpoints_of, known, nearest_first, remember
 from lucos.cluster.etcd.survey import survey
 from lucos.common.errors import LucError, Refused, Unreachable
-from lucos.resources.records import record_of
 
 T = TypeVar("T")
 
@@ -171,8 +169,7 @@ class RegistrySupervisor:
             if (node in old.gone) == gone:
                 return
             new = msgspec.structs.replace(old, gone=tuple(sorted({*old.gone} ^ {node})))
-            put = RegistryPut(0, identity.KEY, new.encode(), record.version)
-            if (await self._ask_registry(put)).ok:
+            if await identity.IDENTITY.put(self._agent, "", new, record.version):
                 return
 
     # --- rounds -------------------------------------------------------------------------------------------
@@ -190,7 +187,7 @@ class RegistrySupervisor:
         try:
             return await work
         except (LucError, EtcdFailed) as error:
-            log.info("registry: %s", error)
+            log.info("registry: %s", str(error).removeprefix("registry: "))
         except OSError as error:
             log.warning("registry: %s", error)
         return None
@@ -259,7 +256,7 @@ class RegistrySupervisor:
         record = await self._record()
         if record.holder not in ("", self._node):
             return False
-        if not (await self._ask_registry(RegistryLease(0, identity.KEY, self._node, LOCK_S))).ok:
+        if not (await identity.IDENTITY.lease(self._node, LOCK_S).acquire(self._agent)).ok:
             return False
         gone = identity.decode(record.value).gone
         hosts = {other.node: other.address for other in self._agent.members() if other.present}
@@ -311,11 +308,11 @@ class RegistrySupervisor:
                 self._id = identity.decode(record.value).id
             else:
                 new = identity.new_identity(time.time())
-                await self._ask_registry(RegistryPut(0, identity.KEY, new.encode(), 0))
+                await identity.IDENTITY.put(self._agent, "", new)
         return self._id
 
     async def _read_identity(self) -> Record | None:
-        return record_of(await self._ask_registry(RegistryGet(0, identity.KEY)), identity.KEY)
+        return await identity.IDENTITY.record(self._agent)
 
     async def _record(self) -> Record:
         await self._identify()
@@ -328,16 +325,6 @@ class RegistrySupervisor:
             self._id = now.id
             remember(self._config, KnownRegistry(now.id, known(self._config).members))
         return record
-
-    async def _ask_registry(self, request: Request) -> RegistryReply:
-        def question(call_id: int) -> Request:
-            return msgspec.structs.replace(request, call_id=call_id)
-
-        reply = await self._agent.runtime.ask(REGISTRY, question, ASK_TIMEOUT_S)
-        assert isinstance(reply, RegistryReply)
-        if reply.error:
-            raise Unreachable(reply.error, hint="luc doctor says why")
-        return reply
 
     # --- requests from other hosts ------------------------------------------------------------------------
 

@@ -207,7 +207,7 @@ def wait(config: AgentConfig, expected: str) -> None:
     with closing(records(config)) as own:
         while True:
             until_s = min(time.monotonic() + 5.0, deadline_s)
-            put = RegistryPut(1, identity.KEY, identity.Identity(expected).encode(), 0)
+            put = RegistryPut(1, identity.IDENTITY.prefix, identity.Identity(expected).encode(), 0)
             reply = own.answer(put, until_s)
             if reply.records:
                 return

@@ -37,7 +37,7 @@ def recover(config: AgentConfig) -> None:
         write_durably(saved, msgspec.msgpack.encode(_copy(config)), 0o600)
     # The file now has the records, so a repeated command continues from it.
     values = msgspec.msgpack.decode(saved.read_bytes(), type=dict[str, bytes])
-    old = identity.decode(values.pop(identity.KEY))
+    old = identity.decode(values.pop(identity.IDENTITY.prefix))
     member.discard(config)
     member.begin(config)
     fill(config, {key: unpacked(value) for key, value in values.items()})
@@ -77,7 +77,7 @@ def _name(config: AgentConfig, old: identity.Identity) -> None:
     """Record in the new registry's identity which registries it replaces."""
     new = identity.Identity(known(config).id, before=(*old.before, old.id))
     with closing(member.records(config)) as records:
-        put = RegistryPut(1, identity.KEY, new.encode(), 1)
+        put = RegistryPut(1, identity.IDENTITY.prefix, new.encode(), 1)
         reply = records.answer(put, time.monotonic() + ANSWER_TIMEOUT_S)
     if not reply.ok:
         raise OperationFailed(f"the registry refuses writes: {reply.error}", hint="repeat luc recover")

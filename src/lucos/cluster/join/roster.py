@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Awaitable, Callable, Container, Iterable
+from collections.abc import Container, Iterable
 from hashlib import sha256
 
 import msgspec
@@ -11,27 +11,22 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from lucos.actors import Message
-from lucos.actors.ports import Record, RegistryGet, RegistryReply
-from lucos.common.errors import AlreadyExists, Refused, Unreachable
+from lucos.actors.ports import Record
+from lucos.common.errors import AlreadyExists, Refused
 from lucos.environments.publishing.ports import NUMBERS, Numbers
 from lucos.model.ready import ready
 from lucos.networks.settings import HOST_NETWORKS
 from lucos.overlay.members import Member, Status
-from lucos.resources.cpu_models import PREFIX as PLATFORMS
+from lucos.registry.client import Ask, find_record, put
+from lucos.registry.table import Scope, Table
+from lucos.resources.cpu_models import PLATFORMS
 from lucos.resources.ownership import HOSTS
-from lucos.resources.records import failure, record_of, value_of, write
 
-INVITATIONS = "invitation/"
-NAMES = "member/"
-REMOVED = "removed/"
 KEPT_S = 24 * 3600.0
 """How long an expired invitation is kept, so that the error can say that it expired."""
 SERIALS_MAX = 32
 """Serial numbers kept per host name. Older certificates have expired, or their CA is retired."""
 _TRIES = 5
-
-Ask = Callable[[Callable[[int], Message]], Awaitable[Message]]
 
 
 @ready
@@ -41,6 +36,9 @@ class Invitation(msgspec.Struct, frozen=True):
     until_s: float
     node: str
     authority: str = ""
+
+
+INVITATIONS = Table("invitation/", Invitation)
 
 
 class Progress(msgspec.Struct, frozen=True):
@@ -62,6 +60,9 @@ class Named(msgspec.Struct, frozen=True):
     address: str
     serials: tuple[str, ...] = ()
     progress: Progress | None = None
+
+
+NAMES = Table("member/", Named, scope=Scope.CLUSTER)
 
 
 def named(public: CertificatePublicKeyTypes, address: str, *certificates: x509.Certificate) -> Named:
@@ -86,6 +87,9 @@ class Removal(msgspec.Struct, frozen=True):
     notice: bytes = b""
 
 
+REMOVED = Table("removed/", Removal, scope=Scope.CLUSTER, backed_up=True)
+
+
 class Roster:
     """Reads and writes membership records through `ask`. Methods raise `Unreachable` if that fails."""
 
@@ -94,49 +98,48 @@ class Roster:
 
     async def invite(self, public: bytes, invitation: Invitation, now_s: float) -> None:
         """Record an invitation, and delete those that expired over `KEPT_S` ago."""
-        for record in await self._records(INVITATIONS):
-            if value_of(record, Invitation).until_s + KEPT_S < now_s:
+        for record in await INVITATIONS.records(self._ask):
+            if INVITATIONS.value(record).until_s + KEPT_S < now_s:
                 await self.put(record.key, None, record)
-        await self.put(INVITATIONS + public.hex(), invitation, None)
+        await self.put(INVITATIONS.key(public.hex()), invitation, None)
 
     async def invitation(self, public: bytes) -> Invitation | None:
-        record = await self.record(INVITATIONS + public.hex())
-        return value_of(record, Invitation) if record else None
+        return await INVITATIONS.get(self._ask, public.hex())
 
     async def last_invitation(self, node: str) -> float:
         """The latest expiry (Unix time) of the invitations by `node`; 0 if there are none."""
-        found = [value_of(record, Invitation) for record in await self._records(INVITATIONS)]
+        found = await INVITATIONS.values(self._ask)
         return max((each.until_s for each in found if each.node == node), default=0.0)
 
     async def claim(self, node: str, named: Named) -> None:
         """Reserve a host name for a public key. Raises `AlreadyExists` if another key owns the name."""
         for _ in range(_TRIES):
-            record = await self.record(NAMES + node)
-            if record is not None and (old := value_of(record, Named)).key != named.key:
+            record = await NAMES.record(self._ask, node)
+            if record is not None and (old := NAMES.value(record)).key != named.key:
                 raise taken(node, old.address)
-            if await self.put(NAMES + node, _with_serials_of(record, named), record):
+            if await self.put(NAMES.key(node), _with_serials_of(record, named), record):
                 return
         raise Refused(f"several hosts join as {node} at this moment", hint="give each a name: --node NAME")
 
     async def hold(self, node: str, named: Named) -> None:
         """Record the owner of a name. This also covers hosts whose certificate was made by hand."""
-        record = await self.record(NAMES + node)
-        old, named = value_of(record, Named) if record else None, _with_serials_of(record, named)
+        record = await NAMES.record(self._ask, node)
+        old, named = NAMES.value(record) if record else None, _with_serials_of(record, named)
         if old is None or (old != named and old.progress is None):  # else the host itself will `report`
-            await self.put(NAMES + node, named, record)
+            await self.put(NAMES.key(node), named, record)
 
     async def report(self, node: str, named: Named) -> bool:
         """Store a member's current public key and rotation progress. Returns whether they are stored."""
-        record = await self.record(NAMES + node)
+        record = await NAMES.record(self._ask, node)
         if record is None:
             return False
         named = _with_serials_of(record, named)
-        return value_of(record, Named) == named or await self.put(record.key, named, record)
+        return NAMES.value(record) == named or await self.put(record.key, named, record)
 
     async def progress(self) -> dict[str, Progress | None]:
         """A consistent snapshot of every member's key rotation progress."""
-        records = await self._records(NAMES)
-        return {record.key.removeprefix(NAMES): value_of(record, Named).progress for record in records}
+        records = await NAMES.records(self._ask)
+        return {NAMES.name(record.key): NAMES.value(record).progress for record in records}
 
     async def remove(self, node: str, by: str, now_s: float, notice: bytes = b"") -> bool:
         """Revoke the host's certificate and free its name. Returns False if the name had no owner.
@@ -145,71 +148,61 @@ class Roster:
         its VMs stop waiting for it. Each step is idempotent. The revocation comes late, because it cuts off a
         host that is removing itself.
         """
-        for prefix in (PLATFORMS, HOST_NETWORKS):
-            if report := await self.record(prefix + node):
+        for table in (PLATFORMS, HOST_NETWORKS):
+            if report := await table.record(self._ask, node):
                 await self.put(report.key, None, report)
-        if numbers := await self.record(NUMBERS):
-            others = {host: mine for host, mine in value_of(numbers, Numbers).hosts.items() if host != node}
-            await self.put(NUMBERS, Numbers(others), numbers)
-        if note := await self.record(HOSTS + node):
+        if numbers := await NUMBERS.record(self._ask):
+            others = {host: mine for host, mine in NUMBERS.value(numbers).hosts.items() if host != node}
+            await self.put(NUMBERS.prefix, Numbers(others), numbers)
+        if note := await HOSTS.record(self._ask, node):
             await self.put(note.key, b"", note)
-        name = await self.record(NAMES + node)
-        owner = value_of(name, Named) if name else Named("", "")
+        name = await NAMES.record(self._ask, node)
+        owner = NAMES.value(name) if name else Named("", "")
         for _ in range(_TRIES):
-            before = await self.record(REMOVED + node)
-            earlier = value_of(before, Removal) if before else Removal(0.0, "")
+            before = await REMOVED.record(self._ask, node)
+            earlier = REMOVED.value(before) if before else Removal(0.0, "")
             if earlier.notice and name is None:  # the host could not verify a notice with newer keys
                 return False
             serials, address = _joined(earlier.serials, owner.serials), owner.address or earlier.address
             removal = Removal(now_s, by, 0.0, serials, address, notice)
-            if await self.put(REMOVED + node, removal, before):
+            if await self.put(REMOVED.key(node), removal, before):
                 return name is not None and await self.put(name.key, None, name)
         raise Refused(f"{node} is being removed by others, too", hint="luc node ls shows whether it is gone")
 
     async def knows(self, node: str) -> bool:
-        return await self.record(NAMES + node) is not None
+        return await NAMES.record(self._ask, node) is not None
 
     async def addresses(self) -> dict[str, str]:
         """The address of each host that joined and was not removed, whether it runs or not."""
-        records = await self._records(NAMES)
-        return {record.key.removeprefix(NAMES): value_of(record, Named).address for record in records}
+        records = await NAMES.records(self._ask)
+        return {NAMES.name(record.key): NAMES.value(record).address for record in records}
 
     async def removals(self) -> dict[str, Removal]:
         """The removals, by host name."""
-        records = await self._records(REMOVED)
-        return {record.key.removeprefix(REMOVED): value_of(record, Removal) for record in records}
+        records = await REMOVED.records(self._ask)
+        return {REMOVED.name(record.key): REMOVED.value(record) for record in records}
 
     async def came_back(self, node: str, now_s: float) -> None:
         """Record that a removed host tried to connect."""
-        record = await self.record(REMOVED + node)
+        record = await REMOVED.record(self._ask, node)
         if record is not None:
-            removal = msgspec.structs.replace(value_of(record, Removal), back_s=now_s)
+            removal = msgspec.structs.replace(REMOVED.value(record), back_s=now_s)
             await self.put(record.key, removal, record)
 
     async def record(self, key: str) -> Record | None:
-        return record_of(await self._reply(lambda c: RegistryGet(c, key)), key)
-
-    async def _records(self, prefix: str) -> tuple[Record, ...]:
-        return (await self._reply(lambda c: RegistryGet(c, prefix))).records
+        return await find_record(self._ask, key)
 
     async def put(self, key: str, content: object, old: Record | None) -> bool:
         """Replace `old`, or delete it if `content` is None. Returns False if it has changed meanwhile."""
-        return (await self._reply(write(key, content, old.version if old else 0))).ok
-
-    async def _reply(self, question: Callable[[int], Message]) -> RegistryReply:
-        reply = await self._ask(question)
-        assert isinstance(reply, RegistryReply)
-        if why := failure(reply):
-            raise Unreachable(why, hint="luc doctor says what is wrong with it")
-        return reply
+        return await put(self._ask, key, content, old.version if old else 0)
 
 
 def forgotten(names: Iterable[Record], met: Container[str]) -> tuple[Member, ...]:
     """Registered hosts not in `met`, as dead members. Gossip drops them after an hour, or at a restart."""
     return tuple(
-        Member(node, value_of(record, Named).address, 0, 0, status=Status.DEAD)
+        Member(node, NAMES.value(record).address, 0, 0, status=Status.DEAD)
         for record in names
-        if (node := record.key.removeprefix(NAMES)) not in met
+        if (node := NAMES.name(record.key)) not in met
     )
 
 
@@ -221,7 +214,7 @@ def taken(node: str, address: str) -> AlreadyExists:
 
 
 def _with_serials_of(record: Record | None, named: Named) -> Named:
-    earlier = value_of(record, Named).serials if record else ()
+    earlier = NAMES.value(record).serials if record else ()
     return msgspec.structs.replace(named, serials=_joined(earlier, named.serials))
 
 

@@ -14,9 +14,9 @@ from lucos.cluster.join.removal_notice import Notice, decode, signer_of
 from lucos.cluster.join.roster import Removal, Roster
 from lucos.cluster.renewal import plan
 from lucos.cluster.renewal.plan import Renewal
-from lucos.resources.records import value_of
+from lucos.registry.table import Scope, Table
 
-KEY = "renewal"
+RENEWAL = Table("renewal", Renewal, scope=Scope.CLUSTER)
 
 
 class Read(NamedTuple):
@@ -26,7 +26,7 @@ class Read(NamedTuple):
 
     async def write(self, new: Renewal) -> bool:
         """Compare and swap. Returns False if the record has changed since it was read."""
-        return await self.roster.put(KEY, new, self.record)
+        return await self.roster.put(RENEWAL.prefix, new, self.record)
 
 
 async def read_renewal(agent: AgentContext) -> Read:
@@ -35,8 +35,8 @@ async def read_renewal(agent: AgentContext) -> Read:
     If there is none yet, host removals made by earlier releases count as already handled.
     """
     roster = agent.roster
-    if record := await roster.record(KEY):
-        return Read(value_of(record, Renewal), record, roster)
+    if record := await roster.record(RENEWAL.prefix):
+        return Read(RENEWAL.value(record), record, roster)
     removals = await roster.removals() if agent.config.registry.managed else {}
     earlier = {host: removal.time_s for host, removal in removals.items() if not removal.notice}
     return Read(Renewal(removals=earlier, membership_s=time.time()), None, roster)

@@ -38,7 +38,7 @@ async def key_state(agent: AgentContext) -> KeyState:
     newest = authorities.certificates[authorities.used]
     if change and change.kind is plan.Kind.AUTHORITY:
         newest = parse_authorities(change.certificates.encode()).certificates[change.wanted]
-    web = (await read_records(agent, SETTINGS)).settings
+    web = (await read_records(agent, SETTINGS.prefix)).settings
     return KeyState(
         files.certificate().not_valid_after_utc.timestamp(),
         authorities.certificates[authorities.used].not_valid_after_utc.timestamp(),

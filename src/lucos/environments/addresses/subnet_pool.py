@@ -13,8 +13,7 @@ from ipaddress import IPv4Network
 from lucos.common.errors import Refused
 from lucos.environments.context import Luc
 from lucos.model import VirtualEnvironment
-from lucos.networks.settings import HOST_NETWORKS, SETTINGS, HostNetworks, NetworkSettings
-from lucos.resources.records import find_record, records, value_of
+from lucos.networks.settings import HOST_NETWORKS, NETWORK_SETTINGS, HostNetworks, NetworkSettings
 from lucos.resources.schedulers.queue import records as queue
 
 # A company's networks tend to be neighbours, so subnets avoid this much around each host if they can.
@@ -59,11 +58,11 @@ class SubnetPool:
 
 
 async def read_pool(luc: Luc, ves: Iterable[VirtualEnvironment]) -> SubnetPool:
-    record = await find_record(luc.calls, SETTINGS)
-    hosts = [value_of(each, HostNetworks) for each in await records(luc.calls, HOST_NETWORKS)]
+    record = await NETWORK_SETTINGS.record(luc.calls)
+    hosts = await HOST_NETWORKS.values(luc.calls)
     jobs = [each.vjob for each in (await queue.read(luc.calls)).vjobs.values()]
     return SubnetPool(
-        value_of(record, NetworkSettings) if record else NetworkSettings(),
+        NETWORK_SETTINGS.value(record) if record else NetworkSettings(),
         [*hosts, HostNetworks(tuple(member.address for member in luc.members))],
         [*ves, *(VirtualEnvironment(job.name, job.vms, network=job.network) for job in jobs)],
     )

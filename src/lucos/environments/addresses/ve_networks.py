@@ -20,19 +20,19 @@ from lucos.environments.addresses.subnet_pool import SubnetPool, is_routed, read
 from lucos.environments.context import Luc
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve
-from lucos.environments.records.ves import PREFIX
+from lucos.environments.records.ves import VES
 from lucos.model import Interface, Network, Row, VirtualEnvironment, mac_of
 from lucos.model.names import host_name
 from lucos.model.ve.allow_rules import within
 from lucos.networks.underlay import MTU_IPV6_MIN, guest_mtu
-from lucos.resources.records import amended, records, value_of
+from lucos.registry.table import Scope, Table
 
 # A VM's number is the last two bytes of its MAC address.
 NUMBER_BITS = 16
 NETWORK_MAX = 2**24 - 1
 # Guests read the name table from a 4 KiB page. If a VE needs more rows, its VMs get no table.
 ROWS_MAX = 64
-LAST_NUMBER = "network/last"
+LAST_NUMBER = Table("network/last", int, scope=Scope.CLUSTER, backed_up=True)
 _UNIQUE_LOCAL = IPv6Network("fc00::/7")
 IpNetwork = IPv4Network | IPv6Network
 
@@ -190,7 +190,7 @@ async def keep_network(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> Vi
         macs = {vm: interface.card_mac for vm, interface in held.items()} if number else network.macs
         network = replace(network, number=await _next_number(luc.calls, used), macs=macs)
     else:
-        await amended(luc.calls, LAST_NUMBER, int, lambda last: max(last or 0, number))
+        await LAST_NUMBER.update(luc.calls, "", lambda last: max(last or 0, number))
     network = replace(network, mtu=min(network.mtu, guest_mtu(luc.members)))
     return with_addresses(replace(with_lans(survey, ve, luc.world.random), network=network), held)
 
@@ -200,7 +200,7 @@ async def check_range(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> Non
     if ve.network and is_routed(ve) and ve.network.subnet:
         ves = survey.ves
         if survey.partial:
-            ves = tuple(value_of(record, VirtualEnvironment) for record in await records(luc.calls, PREFIX))
+            ves = tuple(VES.value(record) for record in await VES.records(luc.calls))
         others = [other for other in ves if other.name != ve.name and is_routed(other)]
         check_apart([IPv4Network(ve.network.subnet)], _ranges_in_use(luc, others))
 
@@ -286,4 +286,4 @@ async def _next_number(calls: Calls, used: Container[int]) -> int:
             number = number % NETWORK_MAX + 1
         return number
 
-    return await amended(calls, LAST_NUMBER, int, count) or 0
+    return await LAST_NUMBER.update(calls, "", count) or 0

@@ -19,7 +19,7 @@ from lucos.environments.context import Luc
 from lucos.environments.luc_rules.conflicts import Standing, hosts_under, never_holds
 from lucos.environments.luc_rules.followers import names_of, rebound, settle
 from lucos.environments.luc_rules.messages import ApplyRules, PlanRules
-from lucos.environments.luc_rules.record import KEY, compiled, read_rules
+from lucos.environments.luc_rules.record import CLUSTER_RULES, compiled, read_rules
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import locations, unknown
 from lucos.environments.placement import Posed, ask_solver, solution_of
@@ -32,9 +32,9 @@ from lucos.model.tags import changed_tags
 from lucos.placement.live import CPU
 from lucos.placement.preparation.overload import overloads
 from lucos.placement.verification.checker import check
+from lucos.registry.client import TIMEOUT_S
 from lucos.resources.messages import RULES, ReadRules
 from lucos.resources.plan_execution import beyond_hosts
-from lucos.resources.records import TIMEOUT_S, amended
 from lucos.resources.repair_problem import NO_ANSWER, why_not
 
 # Maximum number of VEs whose conflicts with the rules are explained individually.
@@ -228,7 +228,7 @@ async def apply_rules(luc: Luc, request: ApplyRules) -> tuple[Outcome, ...]:
             raise Stale(f"{CHANGED}: {text}", hint="luc rules show says what they are now")
         return draft.after
 
-    await amended(luc.calls, KEY, LucRules, changed)
+    await CLUSTER_RULES.update(luc.calls, "", changed)
     change = request.change
     what = f"tags of {change.host}" if change.text is None else change.file or "a script"
     text = f"revision {draft.after.revision} ({what}), with {counted(len(draft.after.rules), 'rule')}"

@@ -13,7 +13,7 @@ from lucos.actors.ports import SetSpec
 from lucos.common.errors import InputError, LucError, Refused, Unreachable
 from lucos.environments.context import Luc, check_answers
 from lucos.environments.luc_rules.messages import CatchUp, FollowRules
-from lucos.environments.luc_rules.record import KEY, compiled, read_rules
+from lucos.environments.luc_rules.record import CLUSTER_RULES, compiled, read_rules
 from lucos.environments.name_lookup import find_ve, instances_of, locations
 from lucos.environments.own_rules import own_rules
 from lucos.environments.placement import with_rules
@@ -24,7 +24,6 @@ from lucos.model import Outcome, VirtualEnvironment
 from lucos.model.events import EventKind
 from lucos.model.rules.script import HostFacts, LucRules, uses_names
 from lucos.model.rules.terms import word_of
-from lucos.resources.records import amended, find_record, records, value_of
 
 
 def names_of(rules: LucRules) -> dict[str, Any]:
@@ -73,7 +72,7 @@ async def follow(luc: Luc, request: FollowRules) -> tuple[Outcome, ...]:
             raise Refused(text) from None
 
     if not (await read_rules(luc.calls)).knows(here, request.site):
-        await amended(luc.calls, KEY, LucRules, with_me)
+        await CLUSTER_RULES.update(luc.calls, "", with_me)
     await settle(luc)
     return ()
 
@@ -88,8 +87,8 @@ async def catch_up(luc: Luc, _request: CatchUp) -> tuple[Outcome, ...]:
     failures = []
     for name in sorted({spec.ve for spec in mine.values()}):
         try:
-            record = await find_record(luc.calls, ves.PREFIX + name)
-            vms = value_of(record, VirtualEnvironment).vms if record else ()
+            record = await ves.VES.record(luc.calls, name)
+            vms = ves.VES.value(record).vms if record else ()
             if any(mine.get(vm.id, vm).constraints != vm.constraints for vm in vms):
                 with suppress(ves.Gone, InputError):
                     await _rebind(luc, name)
@@ -108,8 +107,8 @@ async def settle(luc: Luc) -> None:
     """Update all VEs to the recorded cluster rules. Tries every VE, then raises the first failure."""
     rules = await read_rules(luc.calls)
     names, failures = names_of(rules), dict[str, LucError]()
-    for record in await records(luc.calls, ves.PREFIX):
-        ve = value_of(record, VirtualEnvironment)
+    for record in await ves.VES.records(luc.calls):
+        ve = ves.VES.value(record)
         if not follows(ve):
             continue
         await luc.calls.pause(0.0)
@@ -129,7 +128,7 @@ async def settle(luc: Luc) -> None:
         return replace(now, settled=not failures, joining=now.joining if failures else (), behind=behind)
 
     if not rules.settled and (not failures or behind != rules.behind):
-        await amended(luc.calls, KEY, LucRules, settled)
+        await CLUSTER_RULES.update(luc.calls, "", settled)
     if failures:
         raise next(iter(failures.values()))
 

@@ -15,13 +15,14 @@ from lucos.actors.ports import REGISTRY, RegistryGet
 from lucos.common.errors import RegistryFailed
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.luc_rules.messages import CatchUp, FollowRules
-from lucos.environments.luc_rules.record import KEY
+from lucos.environments.luc_rules.record import CLUSTER_RULES
 from lucos.model.events import EventKind
 from lucos.model.rules.script import LucRules
 from lucos.model.rules.terms import NO_TERMS, Terms
+from lucos.registry.client import TIMEOUT_S
+from lucos.registry.encoding import failure, record_of
 from lucos.resources.host.terms import READ_S
 from lucos.resources.messages import ENVIRONMENTS, HOST, NewTerms, ReadRules, RulesRead, TellTerms
-from lucos.resources.records import TIMEOUT_S, failure, record_of, value_of
 
 FIRST_POLL_S, POLL_S = 2.0, 20.0
 # Range of the random delay before a host takes over an unfinished change, whose host may have failed.
@@ -81,20 +82,22 @@ class RulesWatcher(Actor):
     async def _read(self, timeout_s: float) -> str:
         """Read the rules if they have changed. Returns the registry's error, or ""."""
         if self._version is not None:
-            question = partial(RegistryGet, prefix=KEY, keys_only=True)
+            question = partial(RegistryGet, prefix=CLUSTER_RULES.prefix, keys_only=True)
             reply = await self._calls.reply(REGISTRY, question, timeout_s)
             if why := failure(reply):
                 self._version = None  # `luc recover` starts the count of versions again
                 return why
-            if self._version == (record.version if (record := record_of(reply, KEY)) else 0):
+            if self._version == (record.version if (record := record_of(reply, CLUSTER_RULES.prefix)) else 0):
                 return ""
         number = self._calls.number()
-        reply = await self._calls.reply(REGISTRY, partial(RegistryGet, prefix=KEY), timeout_s)
+        reply = await self._calls.reply(
+            REGISTRY, partial(RegistryGet, prefix=CLUSTER_RULES.prefix), timeout_s
+        )
         if why := failure(reply):
             return why
-        record = record_of(reply, KEY)
+        record = record_of(reply, CLUSTER_RULES.prefix)
         try:
-            rules = value_of(record, LucRules) if record else None
+            rules = CLUSTER_RULES.value(record) if record else None
         except RegistryFailed as error:
             return error.message
         if number > self._taken:

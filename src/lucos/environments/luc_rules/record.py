@@ -8,17 +8,16 @@ from lucos.actors import Calls
 from lucos.common.errors import InputError
 from lucos.model.rules.script import LucRules
 from lucos.placement.constraints import SIGNATURES
-from lucos.resources import records
+from lucos.registry.table import Scope, Table
 
-KEY = "rules/luc"
+CLUSTER_RULES = Table("rules/luc", LucRules, scope=Scope.CLUSTER, backed_up=True)
 # Below what etcd takes in one request.
 BYTES_MAX = 1024 * 1024
 
 
 async def read_rules(calls: Calls) -> LucRules:
     """The rules in force; their revision is 0 if there never were any."""
-    record = await records.find_record(calls, KEY)
-    return records.value_of(record, LucRules) if record else LucRules()
+    return await CLUSTER_RULES.get(calls) or LucRules()
 
 
 def compiled(rules: LucRules) -> tuple[LucRules, tuple[str, ...], tuple[str, ...]]:

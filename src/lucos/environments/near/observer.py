@@ -12,7 +12,7 @@ from lucos.model.vm.near import Range, range_in
 from lucos.networks.traffic import NEAR, Flow, TrafficReport
 from lucos.overlay.members import Member
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
-from lucos.resources.records import TIMEOUT_S
+from lucos.registry.client import TIMEOUT_S
 
 PEERS_MAX, REMEMBERED_S = 4096, 86_400.0
 # A download has many packets, and nobody waits for each.

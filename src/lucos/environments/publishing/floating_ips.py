@@ -13,15 +13,16 @@ from functools import partial
 from lucos.actors import Calls, Message, Reminder, Timer, World, perform
 from lucos.actors import address as at_node
 from lucos.actors.links import FindPlace, HaveAddress, Place
-from lucos.actors.ports import LINKS, REGISTRY, RegistryLease, RegistryReply
+from lucos.actors.ports import LINKS, REGISTRY, RegistryReply
 from lucos.model.events import EventKind
 from lucos.networks.messages import PORTS, AddressFree, StandBack
 from lucos.overlay.members import Status
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
+from lucos.registry.client import TIMEOUT_S
+from lucos.registry.table import Table
 from lucos.resources.leases import LeaseSettings
-from lucos.resources.records import TIMEOUT_S
 
-ADDRESSES = "address/"
+ADDRESSES = Table("address/", bytes)
 """Prefix of the addresses' records. `ports` creates and deletes them."""
 POLL_S, RETRY_S = 30.0, 0.7
 # Time for another host to take an address that this host offers.
@@ -134,8 +135,8 @@ class FloatingIps:
     async def _keep(self, address: str) -> float:
         """Take or renew the lease and configure the address. Returns the delay until the next try."""
         asked_s, ttl_s = self._world.now_s(), self._lease.ttl_s
-        lease = partial(RegistryLease, key=ADDRESSES + address, holder=self._world.node, ttl_s=ttl_s)
-        reply: RegistryReply | None = await self._calls.reply(REGISTRY, lease, ttl_s / 4)
+        lease = ADDRESSES.lease(self._world.node, ttl_s, address)
+        reply: RegistryReply | None = await self._calls.reply(REGISTRY, lease.request, ttl_s / 4)
         if reply is not None and not reply.error and not reply.ok:
             self._holders[address] = reply.records[0].holder if reply.records else ""
             if address in self._held:
@@ -176,8 +177,8 @@ class FloatingIps:
     async def _give_up(self, address: str, *, tell: bool) -> None:
         """Release the address. With `tell`, another host takes it at once."""
         self._let_go(address)
-        lease = partial(RegistryLease, key=ADDRESSES + address, holder=self._world.node, ttl_s=0.0)
-        await self._calls.reply(REGISTRY, lease, TIMEOUT_S)
+        lease = ADDRESSES.lease(self._world.node, 0.0, address)
+        await self._calls.reply(REGISTRY, lease.request, TIMEOUT_S)
         for node in self._others if tell else ():
             self._world.send(at_node(node, PORTS), AddressFree(address))
 

@@ -17,16 +17,14 @@ from lucos.environments.addresses.ve_networks import check_apart, check_subnet6,
 from lucos.environments.context import Luc
 from lucos.environments.messages import LookAgain
 from lucos.environments.publishing.floating_ips import ADDRESSES, PLACE_S
-from lucos.environments.records.ves import PREFIX
+from lucos.environments.records.ves import VES
 from lucos.model import Publish, Row, VirtualEnvironment
 from lucos.model.names import host_name
 from lucos.model.ve.allow_rules import callers
 from lucos.model.ve.network import TCP, UDP, Protocol, port_name
 from lucos.networks.messages import PORTS, Entrance
-from lucos.resources.records import amended, find_record, put, value_of
+from lucos.registry.table import Scope, Table
 
-PUBLISHED = "published"
-NUMBERS = "network/hosts"
 # Per cluster, because every host reads the whole record after each change.
 PORTS_MAX = 2000
 # Each address costs a lease that its host must renew.
@@ -83,6 +81,9 @@ class Published(msgspec.Struct, frozen=True):
         return {place.rpartition(":")[0]: e.ve for place, e in places if not place.startswith(":")}
 
 
+PUBLISHED = Table("published", Published)
+
+
 K = TypeVar("K")
 
 
@@ -94,6 +95,9 @@ class Numbers(msgspec.Struct, frozen=True):
     """Each host's address indexes, which are valid in all VE networks. No two hosts share an index."""
 
     hosts: dict[str, tuple[int, ...]] = {}
+
+
+NUMBERS = Table("network/hosts", Numbers, scope=Scope.CLUSTER)
 
 
 def with_numbers(numbers: Numbers, hosts: Iterable[str]) -> Numbers:
@@ -134,14 +138,14 @@ async def publish(luc: Luc, ve: VirtualEnvironment) -> None:
     new_addresses = wanted.addresses.keys() - had.addresses.keys()
     for place in sorted(new_addresses):
         await _check_address(calls, place, nodes)
-        await put(calls, ADDRESSES + place, b"")
+        await ADDRESSES.put(calls, place, b"")
     try:
         await _claim_from_lost(calls, ve.name, wanted)
     except LucError:
         await _free(calls, new_addresses)
         raise
     # Number all hosts in one write. If each took its own number, their writes would conflict.
-    await amended(calls, NUMBERS, Numbers, partial(_all_numbered, nodes))
+    await NUMBERS.update(calls, "", partial(_all_numbered, nodes))
     _tell(luc)
 
 
@@ -150,7 +154,7 @@ async def _claim_from_lost(calls: Calls, ve: str, wanted: Published) -> None:
     try:
         await _claim(calls, ve, wanted)
     except _Taken as taken:
-        if await find_record(calls, PREFIX + taken.ve):
+        if await VES.record(calls, taken.ve):
             raise
         await _claim(calls, taken.ve, Published())
         await _claim(calls, ve, wanted)
@@ -173,8 +177,7 @@ def _tell(luc: Luc) -> None:
 
 
 async def _published(calls: Calls) -> Published:
-    record = await find_record(calls, PUBLISHED)
-    return value_of(record, Published) if record else Published()
+    return await PUBLISHED.get(calls) or Published()
 
 
 async def _claim(calls: Calls, ve: str, wanted: Published) -> None:
@@ -202,7 +205,7 @@ async def _claim(calls: Calls, ve: str, wanted: Published) -> None:
             _check_room(after, len(others))
         return after
 
-    after = await amended(calls, PUBLISHED, Published, claimed)
+    after = await PUBLISHED.update(calls, "", claimed)
     await _free(calls, had - (after or Published()).addresses.keys())
 
 
@@ -215,7 +218,7 @@ async def _free(calls: Calls, addresses: set[str]) -> None:
     """Delete the records of those addresses that no VE publishes at. Their holders lose the lease."""
     used = (await _published(calls)).addresses if addresses else {}
     for place in sorted(addresses - used.keys()):
-        await amended(calls, ADDRESSES + place, bytes, lambda _record: None)
+        await ADDRESSES.update(calls, place, lambda _record: None)
 
 
 def _check_room(after: Published, others: int) -> None:

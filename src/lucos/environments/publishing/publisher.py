@@ -29,8 +29,9 @@ from lucos.environments.publishing.ports import (
 from lucos.model.events import EventKind
 from lucos.model.ve.network import TCP, UDP, Protocol, port_name
 from lucos.networks.messages import NETWORKS, NeedNumber, TakePorts
+from lucos.registry.client import read_each, read_keys
+from lucos.registry.encoding import failure, record_of
 from lucos.resources.leases import LeaseSettings
-from lucos.resources.records import amended, failure, read_each, read_keys, record_of, value_of
 
 # Periodic reads cover hosts that miss the notice of a change.
 POLL_S, RETRY_S = 60.0, 3.0
@@ -75,8 +76,8 @@ class Publisher(Actor):
         self._looking, wait_s, done = True, POLL_S, False
         while self._again:
             self._again = False
-            reply = await read_keys(self._calls, PUBLISHED)
-            record = record_of(reply, PUBLISHED)
+            reply = await read_keys(self._calls, PUBLISHED.prefix)
+            record = record_of(reply, PUBLISHED.prefix)
             version = record.version if record else 0
             done = not failure(reply) and (version == self._version or await self._follow())
             self._version = version if done else self._version
@@ -90,13 +91,13 @@ class Publisher(Actor):
 
     async def _follow(self) -> bool:
         """Pass the recorded ports to the networks tracker. Returns False if the read fails."""
-        replies = await read_each(self._calls, (PUBLISHED, NUMBERS))
+        replies = await read_each(self._calls, (PUBLISHED.prefix, NUMBERS.prefix))
         if any(failure(reply) for reply in replies.values()):
             return False
-        published = record_of(replies[PUBLISHED], PUBLISHED)
-        record = value_of(published, Published) if published else Published()
-        counted = record_of(replies[NUMBERS], NUMBERS)
-        numbers = value_of(counted, Numbers).hosts.get(self.world.node, ()) if counted else ()
+        published = record_of(replies[PUBLISHED.prefix], PUBLISHED.prefix)
+        record = PUBLISHED.value(published) if published else Published()
+        counted = record_of(replies[NUMBERS.prefix], NUMBERS.prefix)
+        numbers = NUMBERS.value(counted).hosts.get(self.world.node, ()) if counted else ()
         tcp, udp = await self._left_to_programs(record, TCP), await self._left_to_programs(record, UDP)
         free = {port: entrance for port, entrance in record.ports.items() if port not in tcp}
         taken = {f":{port}" for port in udp}
@@ -128,7 +129,7 @@ class Publisher(Actor):
 
         self._counting, done = True, False
         with suppress(LucError):
-            await amended(self._calls, NUMBERS, Numbers, counted)
+            await NUMBERS.update(self._calls, "", counted)
             done = await self._follow()
         self._counting = False
         if not done:  # random delay: other hosts may be writing too

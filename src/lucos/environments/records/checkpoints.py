@@ -15,12 +15,12 @@ from lucos.actors.ports import HYPERVISOR
 from lucos.common.errors import LucError, OperationFailed, UnknownObject, Unreachable
 from lucos.model import VeCheckpoint, VeState, VirtualEnvironment, VmSpec
 from lucos.model.lifecycle import VolumeState
-from lucos.resources import records
-from lucos.resources.records import TRIES_MAX
+from lucos.registry.client import TRIES_MAX, put, update
+from lucos.registry.table import Table
 from lucos.volumes.lineage import Lineage
 from lucos.volumes.records import finish_tasks, read_named
 
-PREFIX = "checkpoint/"
+CHECKPOINTS = Table("checkpoint/", VeCheckpoint, secret=True)
 FORGET_TIMEOUT_S = 60.0
 FOR_BACKUP = "for the backup to "
 """Prefix of the note of a checkpoint made by a backup. The backup target's name follows."""
@@ -28,17 +28,17 @@ FOR_BACKUP = "for the backup to "
 
 async def read(calls: Calls, ve: str) -> tuple[VeCheckpoint, ...]:
     """The VE's checkpoint records, oldest first."""
-    found = await records.records(calls, f"{PREFIX}{ve}/")
-    return tuple(records.value_of(record, VeCheckpoint) for record in found)
+    found = await CHECKPOINTS.records(calls, f"{ve}/")
+    return tuple(CHECKPOINTS.value(record) for record in found)
 
 
 async def write(calls: Calls, checkpoint: VeCheckpoint) -> bool:
     """Record the checkpoint. Returns False if its number is taken."""
-    return await records.put(calls, key_of(checkpoint.ve.name, checkpoint.number), checkpoint)
+    return await put(calls, key_of(checkpoint.ve.name, checkpoint.number), checkpoint)
 
 
 def key_of(ve: str, number: int) -> str:
-    return f"{PREFIX}{ve}/{number:08d}"
+    return CHECKPOINTS.key(f"{ve}/{number:08d}")
 
 
 def choose(found: Sequence[VeCheckpoint], ve: str, number: int = 0) -> VeCheckpoint:
@@ -93,13 +93,11 @@ async def identify(calls: Calls, ve: str, ids: Mapping[str, str]) -> None:
     """Before volumes give up their names: write their ids into the checkpoints of earlier releases."""
     for each in await read(calls, ve):
         if _with_ids(ids, each) != each:
-            await records.amended(
-                calls, key_of(ve, each.number), VeCheckpoint, lambda c: c and _with_ids(ids, c)
-            )
+            await update(calls, key_of(ve, each.number), VeCheckpoint, lambda c: c and _with_ids(ids, c))
 
 
 async def needed_volumes(calls: Calls) -> dict[str, VeCheckpoint]:
-    return naming(records.value_of(record, VeCheckpoint) for record in await records.records(calls, PREFIX))
+    return naming(CHECKPOINTS.value(record) for record in await CHECKPOINTS.records(calls))
 
 
 def naming(found: Iterable[VeCheckpoint]) -> dict[str, VeCheckpoint]:
@@ -187,9 +185,9 @@ async def leave_out(calls: Calls, image: str) -> None:
         disks = {name: version for name, version in before.disks.items() if name != image} if before else {}
         return before and replace(before, disks=disks)
 
-    for record in await records.records(calls, PREFIX):
-        if image in records.value_of(record, VeCheckpoint).disks:
-            await records.amended(calls, record.key, VeCheckpoint, without)
+    for record in await CHECKPOINTS.records(calls):
+        if image in CHECKPOINTS.value(record).disks:
+            await update(calls, record.key, VeCheckpoint, without)
 
 
 def of_sleep(checkpoint: VeCheckpoint, ve: VirtualEnvironment) -> bool:
@@ -217,12 +215,12 @@ async def forget(calls: Calls, to_delete: Iterable[VeCheckpoint]) -> None:
 
 
 async def forget_at(calls: Calls, key: str, checkpoint: VeCheckpoint) -> None:
-    checkpoint = await records.amended(calls, key, VeCheckpoint, _void) or replace(checkpoint, disks={})
+    checkpoint = await update(calls, key, VeCheckpoint, _void) or replace(checkpoint, disks={})
     if images := tuple((await located(calls, checkpoint)).values()):
         answer = await calls.reply(HYPERVISOR, partial(Forget, images=images), FORGET_TIMEOUT_S)
         if answer is None or not answer.ok:
             raise OperationFailed(answer.error if answer else "its disks were not dropped in time")
-    await records.amended(calls, key, VeCheckpoint, lambda _: None)
+    await update(calls, key, VeCheckpoint, lambda _: None)
 
 
 def _void(checkpoint: VeCheckpoint | None) -> VeCheckpoint | None:

@@ -14,11 +14,9 @@ from msgspec.structs import replace
 from lucos.common.errors import Refused, UnknownObject
 from lucos.environments.context import Luc
 from lucos.environments.name_lookup import ve_of
-from lucos.environments.records.ves import PREFIX
+from lucos.environments.records.ves import VES
 from lucos.model import DataDisk, VirtualEnvironment, VmSpec
-from lucos.resources.records import amended, find_record, put, records, value_of
-
-DISKS = "disk/"
+from lucos.registry.table import Table
 
 
 class DiskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -34,6 +32,9 @@ class DiskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     tags: tuple[str, ...] = ()
 
 
+DISKS = Table("disk/", DiskRecord)
+
+
 class _Taken(Refused):
     def __init__(self, disk: str, vm: str) -> None:
         super().__init__(f"{vm} has the disk {disk}", hint=f"luc disk detach {disk}")
@@ -42,7 +43,7 @@ class _Taken(Refused):
 
 async def read_disks(luc: Luc, name: str = "") -> dict[str, DiskRecord]:
     """All data disks, or the one of that name."""
-    found = (value_of(record, DiskRecord) for record in await records(luc.calls, DISKS + name))
+    found = (DISKS.value(record) for record in await DISKS.records(luc.calls, name))
     return {record.disk.name: record for record in found if name in ("", record.disk.name)}
 
 
@@ -73,7 +74,7 @@ async def create(
     The disk inherits any data that an earlier cluster left under its name: only `luc disk rm` removes data.
     """
     record = DiskRecord(replace(disk, life=""), done=doing, owner=owner or luc.user, tags=tags)
-    return await put(luc.calls, DISKS + disk.name, record)
+    return await DISKS.put(luc.calls, disk.name, record)
 
 
 async def mark_busy(luc: Luc, name: str, doing: str) -> None:
@@ -90,7 +91,7 @@ async def mark_busy(luc: Luc, name: str, doing: str) -> None:
             )
         return replace(before, done=doing)
 
-    await amended(luc.calls, DISKS + name, DiskRecord, begun)
+    await DISKS.update(luc.calls, name, begun)
 
 
 def undone(before: DiskRecord | None) -> DiskRecord | None:
@@ -100,17 +101,17 @@ def undone(before: DiskRecord | None) -> DiskRecord | None:
 
 async def claim_one(luc: Luc, disk: DataDisk, vm: str, tags: tuple[str, ...] = ()) -> DataDisk:
     """As `claim`, for one disk. Returns the disk as recorded."""
-    key, claimed = DISKS + disk.name, partial(_claimed, disk, vm)
+    claimed = partial(_claimed, disk, vm)
     if (disk.size_gib or disk.image) and not await read_disks(luc, disk.name):
         await create(luc, disk, tags=tags)
     try:
-        record = await amended(luc.calls, key, DiskRecord, claimed)
+        record = await DISKS.update(luc.calls, disk.name, claimed)
     except _Taken as taken:
         if await _exists(luc, taken.vm):
             raise
         # The host that removed that VM failed before it freed the disks.
-        await amended(luc.calls, key, DiskRecord, partial(_freed, taken.vm))
-        record = await amended(luc.calls, key, DiskRecord, claimed)
+        await DISKS.update(luc.calls, disk.name, partial(_freed, taken.vm))
+        record = await DISKS.update(luc.calls, disk.name, claimed)
     assert record is not None
     return record.disk
 
@@ -120,7 +121,7 @@ async def let_go(luc: Luc, ve: str, kept: Iterable[VmSpec] = ()) -> None:
     has = {(disk.name, vm.id) for vm in kept for disk in vm.disks}
     for name, record in (await read_disks(luc)).items():
         if ve_of(record.vm) == ve and (name, record.vm) not in has:
-            await amended(luc.calls, DISKS + name, DiskRecord, partial(_freed, record.vm))
+            await DISKS.update(luc.calls, name, partial(_freed, record.vm))
 
 
 def has_disks(ve: VirtualEnvironment | None) -> bool:
@@ -160,7 +161,7 @@ def _freed(vm: str, before: DiskRecord | None) -> DiskRecord | None:
 
 async def _exists(luc: Luc, vm: str) -> bool:
     """Whether the VM is on record, or its VE is locked."""
-    record = await find_record(luc.calls, PREFIX + ve_of(vm))
+    record = await VES.record(luc.calls, ve_of(vm))
     if record is None:
         return False
-    return bool(record.holder) or any(each.id == vm for each in value_of(record, VirtualEnvironment).vms)
+    return bool(record.holder) or any(each.id == vm for each in VES.value(record).vms)

@@ -12,10 +12,11 @@ from types import TracebackType
 from typing import Self, TypeVar
 
 from lucos.actors import Calls, Reminder, Reply, World, perform
-from lucos.actors.ports import REGISTRY, RegistryLease, RegistryReply
+from lucos.actors.ports import REGISTRY, RegistryReply
 from lucos.common.errors import Refused, RegistryFailed
-from lucos.environments.records.ves import PREFIX
-from lucos.resources.records import TIMEOUT_S, failure
+from lucos.environments.records.ves import VES
+from lucos.registry.client import TIMEOUT_S
+from lucos.registry.encoding import failure
 
 # At most a host's lease, so that a dead host's locks do not delay the restart of its VMs.
 LOCK_S = 10.0
@@ -90,8 +91,8 @@ class Locks:
         self._go_on()
 
     def _lease(self, ve: str, ttl_s: float, then: Callable[[RegistryReply | None], None]) -> None:
-        lease = partial(RegistryLease, key=PREFIX + ve, holder=self._world.node, ttl_s=ttl_s)
-        self._calls.ask(REGISTRY, lease, TIMEOUT_S, then)
+        lease = VES.lease(self._world.node, ttl_s, ve)
+        self._calls.ask(REGISTRY, lease.request, TIMEOUT_S, then)
 
     def _go_on(self) -> None:
         if not self._beating and (self._held or self._waiting):

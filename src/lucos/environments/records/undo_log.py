@@ -9,11 +9,11 @@ import msgspec
 from lucos.actors import Calls
 from lucos.environments.records import checkpoints
 from lucos.model import VeCheckpoint, VirtualEnvironment
-from lucos.resources.records import amended, put, records, value_of
+from lucos.registry.client import put, records, update
+from lucos.registry.table import Table
 from lucos.volumes.lineage import Why
 
-UNDO = "undo/"
-_PARKED = "undo-checkpoint/"
+PARKED = Table("undo-checkpoint/", VeCheckpoint, secret=True)
 
 
 class Undo(msgspec.Struct, frozen=True):
@@ -28,16 +28,19 @@ class Undo(msgspec.Struct, frozen=True):
     kept_s: float = 0.0
 
 
+UNDO = Table("undo/", Undo, secret=True)
+
+
 async def read_undos(calls: Calls, ve: str = "") -> dict[str, Undo]:
     """The records of a VE, oldest first, or of all VEs. By key."""
-    return {r.key: value_of(r, Undo) for r in await records(calls, f"{UNDO}{ve}/" if ve else UNDO)}
+    return {r.key: UNDO.value(r) for r in await records(calls, UNDO.key(f"{ve}/") if ve else UNDO.prefix)}
 
 
 async def note_undo(calls: Calls, undo: Undo) -> str:
     """Write the record before the command changes anything. Returns its key."""
     last = max(await read_undos(calls, undo.ve.name), default="/0-")
     number = int(last.rpartition("/")[2].partition("-")[0]) + 1
-    key = f"{UNDO}{undo.ve.name}/{number:08d}-{calls.number():x}"
+    key = UNDO.key(f"{undo.ve.name}/{number:08d}-{calls.number():x}")
     await put(calls, key, undo)
     return key
 
@@ -54,22 +57,22 @@ async def undo_key_of(
 
 async def drop_undo(calls: Calls, key: str) -> None:
     """Delete an undo record, and the checkpoints that were kept for it."""
-    for record in await records(calls, f"{_PARKED}{key}/"):
-        await checkpoints.forget_at(calls, record.key, value_of(record, VeCheckpoint))
-    await amended(calls, key, Undo, lambda _: None)
+    for record in await PARKED.records(calls, f"{key}/"):
+        await checkpoints.forget_at(calls, record.key, PARKED.value(record))
+    await update(calls, key, Undo, lambda _: None)
 
 
 async def park_checkpoints(calls: Calls, ve: str, key: str) -> None:
     """Move the checkpoints of a VE that is removed to the record `key`. Without one, delete them."""
     found = await checkpoints.read(calls, ve)
     for each in (each for each in found if key and not each.void):
-        await put(calls, f"{_PARKED}{key}/{each.number:08d}", await checkpoints.with_ids(calls, each))
-        await amended(calls, checkpoints.key_of(ve, each.number), VeCheckpoint, lambda _: None)
+        await PARKED.put(calls, f"{key}/{each.number:08d}", await checkpoints.with_ids(calls, each))
+        await update(calls, checkpoints.key_of(ve, each.number), VeCheckpoint, lambda _: None)
     await checkpoints.forget(calls, (each for each in found if each.void or not key))
 
 
 async def unpark_checkpoints(calls: Calls, key: str) -> None:
     """Restore the checkpoints kept under the undo record `key` to their VE."""
-    for record in await records(calls, f"{_PARKED}{key}/"):
-        await checkpoints.write(calls, value_of(record, VeCheckpoint))
-        await amended(calls, record.key, VeCheckpoint, lambda _: None)
+    for record in await PARKED.records(calls, f"{key}/"):
+        await checkpoints.write(calls, PARKED.value(record))
+        await update(calls, record.key, VeCheckpoint, lambda _: None)

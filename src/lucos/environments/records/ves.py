@@ -9,9 +9,10 @@ from lucos.actors import Calls
 from lucos.actors.ports import RegistryReply
 from lucos.common.errors import AlreadyExists, RegistryFailed, UnknownObject
 from lucos.model import VirtualEnvironment, to_json
-from lucos.resources import records
+from lucos.registry import encoding
+from lucos.registry.table import Table
 
-PREFIX = "ve/"
+VES = Table("ve/", VirtualEnvironment, secret=True)
 
 
 class Gone(UnknownObject):
@@ -20,7 +21,7 @@ class Gone(UnknownObject):
 
 def decode(reply: RegistryReply | None) -> tuple[tuple[VirtualEnvironment, ...], str]:
     """The VEs in a registry reply, and an error text if some could not be read."""
-    return records.decode(reply, VirtualEnvironment)
+    return encoding.decode(reply, VES.kind)
 
 
 def revision_of(ve: VirtualEnvironment | None) -> str:
@@ -29,8 +30,7 @@ def revision_of(ve: VirtualEnvironment | None) -> str:
 
 
 async def read(calls: Calls, name: str) -> VirtualEnvironment | None:
-    record = await records.find_record(calls, PREFIX + name)
-    return records.value_of(record, VirtualEnvironment) if record else None
+    return await VES.get(calls, name)
 
 
 async def overwrite(calls: Calls, ve: VirtualEnvironment, hint: str = "") -> None:
@@ -40,7 +40,7 @@ async def overwrite(calls: Calls, ve: VirtualEnvironment, hint: str = "") -> Non
 
 async def create(calls: Calls, ve: VirtualEnvironment) -> None:
     """Create the VE's record. Raises `AlreadyExists` if its name is taken."""
-    if not await records.put(calls, PREFIX + ve.name, ve):
+    if not await VES.put(calls, ve.name, ve):
         raise AlreadyExists(f"a VE called {ve.name} exists already")
 
 
@@ -62,6 +62,6 @@ async def amend(
         return change(ve)
 
     try:
-        await records.amended(calls, PREFIX + name, VirtualEnvironment, changed)
+        await VES.update(calls, name, changed)
     except RegistryFailed as error:
         raise RegistryFailed(f"{failing}{error.message}", hint=hint) from None

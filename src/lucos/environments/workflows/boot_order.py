@@ -13,12 +13,12 @@ from lucos.common.plain import listed
 from lucos.environments.context import Luc
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve
-from lucos.environments.records.ves import PREFIX, decode
+from lucos.environments.records.ves import VES, decode
 from lucos.environments.workflows.restart import WAITING
 from lucos.model import Outcome, VeState, VirtualEnvironment, VmState
 from lucos.model.names import spelled
+from lucos.registry.client import read_each
 from lucos.resources.messages import HOST, CheckBoots
-from lucos.resources.records import read_each
 
 Ves = Mapping[str, VirtualEnvironment]
 _AWAKE = (VmState.RUNNING, VmState.PAUSED)
@@ -113,7 +113,7 @@ async def held_back(luc: Luc, ve: VirtualEnvironment, survey: Surveyed) -> tuple
     if not ve.after or not Guests(survey).is_down(ve):
         return ()
     ves, error = (
-        decode((await read_each(luc.calls, [PREFIX]))[PREFIX]) if survey.partial else (survey.ves, "")
+        decode((await read_each(luc.calls, [VES.prefix]))[VES.prefix]) if survey.partial else (survey.ves, "")
     )
     if error:
         raise RegistryFailed(error)

@@ -20,9 +20,9 @@ from lucos.environments.workflows.boot_order import held_back
 from lucos.environments.workflows.restart import WAITING
 from lucos.model import AnyAction, Kill, Outcome, Pause, Resume, VeState, VmSpec, VmState
 from lucos.model.events import EventKind
+from lucos.registry.client import TIMEOUT_S
 from lucos.resources.messages import HOST, AskTurn, Execute, Turn
 from lucos.resources.plan_execution import RESEND_S
-from lucos.resources.records import TIMEOUT_S, find_record
 from lucos.resources.schedulers.queue.records import VJOBS
 
 WAIT_FIRST_S, WAIT_MAX_S = 0.5, 20.0
@@ -90,7 +90,7 @@ async def wake(luc: Luc, request: WakeVms) -> tuple[Outcome, ...]:
         ve = find_ve(survey, name)
         if ve is None:
             # The queue resumes its batch jobs itself.
-            if await find_record(luc.calls, VJOBS + name):
+            if await VJOBS.record(luc.calls, name):
                 return ()
             return await _end(luc, dict.fromkeys(suspended, f"{name} ended while {here} was unreachable"))
         elsewhere = {

@@ -29,7 +29,7 @@ from lucos.environments.name_lookup import (
 )
 from lucos.environments.ownership import check_own
 from lucos.environments.records.undo_log import Undo, drop_undo, note_undo
-from lucos.environments.records.ves import PREFIX, Gone, amend
+from lucos.environments.records.ves import VES, Gone, amend
 from lucos.environments.workflows.remove import gather_disks, make_images, remove_from_record, remove_vms
 from lucos.environments.workflows.terminate import (
     AGAIN,
@@ -57,7 +57,6 @@ from lucos.model import (
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import move_cost
 from lucos.model.vm.durability import HOST
-from lucos.resources.records import find_record
 from lucos.resources.repair_problem import holding
 from lucos.volumes.lineage import Why
 from lucos.volumes.transfers import store_images
@@ -286,7 +285,7 @@ async def _interrupt_apply(luc: Luc, survey: Surveyed, name: str, cause: str) ->
     ve, here = find_ve(survey, name), instances_of(survey, name)
     long = [vm for vm, node in moves_of(survey).items() if vm in here and move_cost(here[vm], node).large]
     if long and ve and not ve.settled:
-        record = await find_record(luc.calls, PREFIX + name)
+        record = await VES.record(luc.calls, name)
         if record and record.holder:
             await end_moves(luc, {vm: host_of(survey, vm) for vm in long}, cause)
 

@@ -8,7 +8,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from lucos.access.quotas.accounts import ACCOUNTS, Account
+from lucos.access.quotas.accounts import ACCOUNTS
 from lucos.actors.conversation import together
 from lucos.actors.keeping import ImageTask, Verb
 from lucos.common.errors import Refused
@@ -27,7 +27,6 @@ from lucos.model import Kill, Outcome, VeState, VirtualEnvironment
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.resources.records import find_record, value_of
 from lucos.volumes.lineage import Lineage, Why, said
 from lucos.volumes.records import AT_ONCE, change, change_image, finish_tasks, look_up, read_named
 from lucos.volumes.transfers import StillCopying, held_disks, notify, wait_stored
@@ -98,8 +97,8 @@ async def gather_disks(luc: Luc, vms: Collection[str], patience_s: float = COPY_
 async def make_images(luc: Luc, ve: VirtualEnvironment | None, vms: Collection[str]) -> dict[str, str]:
     """Publish uploaded disks as images that belong to the VE's owner. Returns the image names by VM."""
     owner = ve.owner if ve else ""
-    account = await find_record(luc.calls, ACCOUNTS + owner) if owner else None
-    if ve and account and ve.name not in value_of(account, Account).names:
+    account = await ACCOUNTS.record(luc.calls, owner) if owner else None
+    if ve and account and ve.name not in ACCOUNTS.value(account).names:
         owner = ""  # an unrelated account has this name, and would get the images
     made = [await change_image(luc.calls, ImageTask(Verb.PUBLISH, source=vm, owner=owner)) for vm in vms]
     return {vm: "".join(answer.images) for vm, answer in zip(vms, made, strict=True)}

@@ -36,7 +36,6 @@ from lucos.model import Boot, Kill, Outcome, Plan, PlannedAction, VeState, Virtu
 from lucos.model.events import EventKind
 from lucos.resources import ownership
 from lucos.resources.messages import Executed, Snapshot
-from lucos.resources.records import records
 from lucos.resources.repair_problem import why_not
 from lucos.volumes.lineage import Why
 from lucos.volumes.records import look_up, read_named
@@ -144,8 +143,8 @@ async def reserve(luc: Luc, ve: VirtualEnvironment, before: VirtualEnvironment |
 async def _free_names(luc: Luc, ve: VirtualEnvironment, before: VirtualEnvironment | None) -> None:
     """Free stale ownership records: a dead host may still own a removed VM of the same name."""
     new = {vm.id for vm in ve.vms if vm.leased} - {vm.id for vm in (before.vms if before else ())}
-    for record in await records(luc.calls, f"{ownership.VMS}{ve.name}.") if new else ():
-        if (vm := record.key.removeprefix(ownership.VMS)) in new:
+    for record in await ownership.VMS.records(luc.calls, f"{ve.name}.") if new else ():
+        if (vm := ownership.VMS.name(record.key)) in new:
             with suppress(Refused):  # if the old owner keeps it, the boot is refused later
                 await ownership.free(luc.calls, vm)
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from lucos.actors.ports import Record, RegistryDelete, RegistryGet, RegistryPut, RegistryReply
 from lucos.images.stores.base import Data, Entry, NoObject, RecordLister, StoreAway
+from lucos.registry.table import Table
 
 if TYPE_CHECKING:
     from lucos.actors.real.threaded_registry import Connection
@@ -23,7 +24,7 @@ GIVE_UP_S = 10.0
 """How long writes with an unknown outcome are retried, to ride out a leader election."""
 PAUSE_S = 0.2
 
-_SPACE = "images/"
+IMAGE_RECORDS = Table("images/", bytes)
 _END = "/"
 """Terminates each key, because the registry matches keys by prefix."""
 
@@ -99,8 +100,8 @@ class RegistryStore(RecordLister):
             thread.shutdown()
 
     def _under(self, prefix: str, *, keys_only: bool = False) -> dict[str, bytes]:
-        found = self._try(RegistryGet(0, _SPACE + prefix, keys_only))[0].records
-        return dict(sorted((each.key.removeprefix(_SPACE).removesuffix(_END), each.value) for each in found))
+        found = self._try(RegistryGet(0, IMAGE_RECORDS.key(prefix), keys_only))[0].records
+        return dict(sorted((IMAGE_RECORDS.name(each.key).removesuffix(_END), each.value) for each in found))
 
     def _find(self, key: str, *, keys_only: bool = False) -> tuple[Record, ...]:
         return self._try(RegistryGet(0, _named(key), keys_only))[0].records
@@ -131,4 +132,4 @@ class RegistryStore(RecordLister):
 
 
 def _named(key: str) -> str:
-    return _SPACE + key + _END
+    return IMAGE_RECORDS.key(key) + _END

@@ -18,7 +18,7 @@ from lucos.actors import Actor, Calls, Message, World, address, perform
 from lucos.api.alerts import AlertRow
 from lucos.backups.control.health import Overview
 from lucos.backups.control.registry import Known
-from lucos.backups.environments.records import SCHEDULES, STATES, TARGETS, State, TagSchedule, TargetRecord
+from lucos.backups.environments.records import SCHEDULES, STATES, TARGETS
 from lucos.backups.environments.schedules import duties
 from lucos.cluster.join.roster import NAMES
 from lucos.common.errors import RegistryFailed
@@ -38,12 +38,12 @@ from lucos.monitoring.alerts.messages import (
     SendAlerts,
     ShareLedger,
 )
-from lucos.monitoring.alerts.receivers import RECEIVERS, Receiver, Receivers
+from lucos.monitoring.alerts.receivers import RECEIVERS, Receiver
 from lucos.monitoring.alerts.rules import Sight
 from lucos.monitoring.alerts.webhooks import batch_size
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, SetTags, Watch
 from lucos.overlay.ring import Ring
-from lucos.resources.records import read_keys, records, value_of
+from lucos.registry.client import read_keys, records
 
 TAG = "alerts"
 STANDBYS = 8
@@ -151,8 +151,8 @@ class Alerter(Actor):
         self._reading = False
 
     async def _read_receivers(self) -> None:
-        found = await records(self._calls, RECEIVERS)
-        receivers = value_of(found[0], Receivers).all if found else ()
+        found = await RECEIVERS.records(self._calls)
+        receivers = RECEIVERS.value(found[0]).all if found else ()
         self._version, self._receivers = found[0].version if found else 0, {it.name: it for it in receivers}
         self._failing = {name: why for name, why in self._failing.items() if name in self._receivers}
         if not receivers:
@@ -198,8 +198,8 @@ class Alerter(Actor):
 
     async def _look(self) -> Sight | None:
         survey: Surveyed | None = await self._calls.reply(ENVIRONMENTS, Survey, SURVEY_S)
-        reply = await read_keys(self._calls, NAMES)
-        roster = {it.key.removeprefix(NAMES) for it in reply.records} if reply and not reply.error else None
+        reply = await read_keys(self._calls, NAMES.prefix)
+        roster = {NAMES.name(it.key) for it in reply.records} if reply and not reply.error else None
         if survey is None:
             return None
         backups = None
@@ -211,9 +211,9 @@ class Alerter(Actor):
 
     async def _backups(self, survey: Surveyed) -> Overview:
         read = partial(records, self._calls)
-        targets = [Known(value_of(it, TargetRecord), it.holder) for it in await read(TARGETS)]
-        tagged = [value_of(it, TagSchedule) for it in await read(SCHEDULES)]
-        states = [(value_of(it, State), bool(it.holder)) for it in await read(STATES)]
+        targets = [Known(TARGETS.value(it), it.holder) for it in await read(TARGETS.prefix)]
+        tagged = [SCHEDULES.value(it) for it in await read(SCHEDULES.prefix)]
+        states = [(STATES.value(it), bool(it.holder)) for it in await read(STATES.prefix)]
         return Overview(targets, duties(survey.ves, [it.record for it in targets], tagged, states), [])
 
     async def _round(self, sight: Sight) -> None:

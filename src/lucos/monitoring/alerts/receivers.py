@@ -10,9 +10,8 @@ import msgspec
 from lucos.api.alerts import Mail, ReceiverRow
 from lucos.common.errors import InputError
 from lucos.model.host_port import at_port, is_address
+from lucos.registry.table import Scope, Table
 
-RECEIVERS = "alert/receivers"
-"""The record is never deleted, so its version tells hosts whether they have the latest."""
 RECEIVERS_MAX, ADDRESSES_MAX = 16, 20
 
 _HOST = r"(?=[^@]{1,253}\Z)[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?"
@@ -61,6 +60,10 @@ class Receiver(msgspec.Struct, frozen=True):
 
 class Receivers(msgspec.Struct, frozen=True):
     all: tuple[Receiver, ...] = ()
+
+
+RECEIVERS = Table("alert/receivers", Receivers, scope=Scope.CLUSTER, backed_up=True, secret=True)
+"""The record is never deleted, so its version tells hosts whether they have the latest."""
 
 
 def _is_host(text: str) -> bool:

@@ -15,7 +15,6 @@ from lucos.agent.queries.description import AGENT
 from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.alerts import AlertRow, ReceiverRow
-from lucos.backups.control import registry
 from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
 from lucos.environments.name_lookup import unknown
 from lucos.model import Event
@@ -29,9 +28,7 @@ ByName = dict[str, Receiver]
 
 
 async def _receivers(context: Context) -> ByName:
-    return {
-        it.name: it for each in await documents_of(context.agent, RECEIVERS, Receivers) for it in each.all
-    }
+    return {it.name: it for each in await documents_of(context.agent, RECEIVERS) for it in each.all}
 
 
 def _find(known: ByName, name: str) -> Receiver:
@@ -48,7 +45,7 @@ async def _change(context: Context, change: Callable[[ByName], None], name: str,
 
     agent = context.agent
     try:
-        await registry.amend(agent, RECEIVERS, Receivers, changed)
+        await RECEIVERS.update(agent, "", changed)
     finally:  # a write without an answer may have happened
         agent.runtime.deliver(ALERTER, ReadReceivers(), AGENT)
     by = {BY: context.caller.name}

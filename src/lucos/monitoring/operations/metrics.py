@@ -13,8 +13,7 @@ from lucos.api import requests
 from lucos.api.metrics import ScrapeTarget
 from lucos.backups.control.health import overview
 from lucos.common.errors import LucError
-from lucos.environments.records.ves import PREFIX
-from lucos.model import VirtualEnvironment
+from lucos.environments.records.ves import VES
 from lucos.model.host_port import at_port
 from lucos.monitoring.metrics import Series, exposition, of_host, of_records
 from lucos.overlay.ring import Ring
@@ -38,7 +37,7 @@ async def metrics(context: Context, _: requests.Metrics) -> str:
 async def _of_registry(agent: AgentContext) -> list[Series]:
     try:
         async with asyncio.timeout(RECORDS_S):
-            ves = await documents_of(agent, PREFIX, VirtualEnvironment)
+            ves = await documents_of(agent, VES)
             backups = await overview(agent, ves)
     except (LucError, TimeoutError):
         return [Series("registry_up", {}, 0)]

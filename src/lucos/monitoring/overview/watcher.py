@@ -21,7 +21,7 @@ from lucos.backups.control.health import troubles_of
 from lucos.cluster.join.roster import NAMES, forgotten
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import left_behind, once_each
-from lucos.environments.records.ves import PREFIX, decode
+from lucos.environments.records.ves import VES, decode
 from lucos.environments.surveyor import Found
 from lucos.model import VirtualEnvironment
 from lucos.model.ready import ready
@@ -31,9 +31,9 @@ from lucos.monitoring.overview.moves import Moves
 from lucos.monitoring.overview.questions import Questions
 from lucos.monitoring.overview.summary import Summary
 from lucos.overlay.members import Status
+from lucos.registry.client import TIMEOUT_S
 from lucos.resources.messages import Snapshot
 from lucos.resources.ownership import HOSTS
-from lucos.resources.records import TIMEOUT_S
 
 PERIOD_S, BACKUPS_S, IDLE_S = 1.0, 15.0, 30.0
 WAIT_S = 0.8
@@ -174,12 +174,15 @@ class Watcher:
 
     async def _read_records(self) -> None:
         """Refresh the cached registry records. Keeps the old ones if the registry is unreachable."""
-        asked = {prefix: (REGISTRY, partial(RegistryGet, prefix=prefix)) for prefix in (PREFIX, HOSTS, NAMES)}
+        asked = {
+            prefix: (REGISTRY, partial(RegistryGet, prefix=prefix))
+            for prefix in (VES.prefix, HOSTS.prefix, NAMES.prefix)
+        }
         replies, records = await self.questions.replies(asked, TIMEOUT_S), self._records
-        ves, records.error = await self._in_thread(lambda: decode(replies[PREFIX]))
+        ves, records.error = await self._in_thread(lambda: decode(replies[VES.prefix]))
         if ves or not records.error:
-            records.ves, records.hosts = ves, replies[HOSTS]
-        if (names := replies[NAMES]) and not names.error:
+            records.ves, records.hosts = ves, replies[HOSTS.prefix]
+        if (names := replies[NAMES.prefix]) and not names.error:
             records.names = names.records
 
     async def _follow_backups(self, reading: asyncio.Task[None]) -> None:

@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 from lucos.actors import Message
 from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, MoveVm, RunVe, SwitchVe
 from lucos.environments.records.checkpoints import key_of
-from lucos.environments.records.ves import PREFIX
+from lucos.environments.records.ves import VES
 from lucos.model import (
     Constraint,
     Reliability,
@@ -186,7 +186,7 @@ class SimulatedCampaign:
 
     def _records(self) -> list[VirtualEnvironment]:
         records = self.luc.registry.records.values()
-        return [from_json(r.value, VirtualEnvironment) for r in records if r.key.startswith(PREFIX)]
+        return [from_json(r.value, VirtualEnvironment) for r in records if r.key.startswith(VES.prefix)]
 
     def _fail(self, text: str) -> NoReturn:
         raise CampaignFailed(

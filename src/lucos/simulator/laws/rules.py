@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
-from lucos.environments.luc_rules.record import KEY
+from lucos.environments.luc_rules.record import CLUSTER_RULES
 from lucos.model import Event, VmState
 from lucos.model.events import EventKind
 from lucos.model.rules.script import LucRules
@@ -38,13 +38,15 @@ class RulesLaw:
         luc.simulation.listeners.append(self._hear)
 
     def _written(self, key: str) -> None:
-        if key == KEY:
+        if key == CLUSTER_RULES.prefix:
             now_s = self._luc.simulation.now_s
             self._earlier = [
                 *(old for old in self._earlier if old[0] > now_s - ADMITTED_S),
                 (now_s, self._now),
             ]
-            self._now = msgspec.json.decode(self._luc.registry.records[KEY].value, type=LucRules)
+            self._now = msgspec.json.decode(
+                self._luc.registry.records[CLUSTER_RULES.prefix].value, type=LucRules
+            )
 
     def _hear(self, event: Event) -> None:
         if event.kind not in _ENTRIES:

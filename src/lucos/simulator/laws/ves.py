@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from lucos.actors.links import Neighbour
-from lucos.environments.records.ves import PREFIX
+from lucos.environments.records.ves import VES
 from lucos.hypervisors.simulated.host import Domain
 from lucos.model import VeState, VmState
 from lucos.simulator.cluster import SimulatedLuc
@@ -74,7 +74,7 @@ class VeLaws:
 
     def _missing(self, wish: Wish, places: dict[str, Domain]) -> Iterator[str]:
         """Why a VE is not what its owner wants."""
-        record = self._luc.registry.records.get(PREFIX + wish.ve.name)
+        record = self._luc.registry.records.get(VES.key(wish.ve.name))
         wanted = {vm.id for vm in wish.ve.vms} if wish.state is VeState.RUNNING else set()
         for vm in sorted(wanted ^ places.keys()):
             yield f"{vm} runs on {places[vm].host.name}" if vm in places else f"{vm} does not run"

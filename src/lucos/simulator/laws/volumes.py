@@ -16,7 +16,6 @@ from lucos.model import VmState
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.volume import OF_ASIDE
-from lucos.resources.records import value_of
 from lucos.simulator.cluster import SimulatedLuc
 from lucos.simulator.laws.ves import Fail
 from lucos.volumes.lineage import Lineage, Volume
@@ -118,12 +117,12 @@ class VolumeLaws:
     # --- What is looked at ----------------------------------------------------------------------------
 
     def _record_changed(self, key: str) -> None:
-        if key.startswith(VOLUMES):
+        if key.startswith(VOLUMES.prefix):
             name, record = key.split("/")[1], self._luc.registry.records.get(key)
             self._note_given_up()
             self.lineages.pop(name, None)
             if record:
-                lineage = self.lineages[name] = value_of(record, Lineage)
+                lineage = self.lineages[name] = VOLUMES.value(record)
                 for volume in lineage.volumes:
                     if volume.state is VolumeState.ASIDE:
                         self._trashed_s.setdefault(volume.id, self._luc.simulation.now_s)

@@ -19,9 +19,8 @@ from lucos.actors.ports import Record
 from lucos.api import requests
 from lucos.api.overview import login_link
 from lucos.api.web import Role, WebSettings, require_web_ui
-from lucos.backups.control import registry
 from lucos.common.errors import InputError, Refused
-from lucos.environments.records.ves import PREFIX
+from lucos.environments.records.ves import VES
 from lucos.model import VeState, VirtualEnvironment, to_json
 from lucos.simulator.cluster import spec_of
 from lucos.simulator.run import COLLECT_AFTER, LucRun
@@ -67,7 +66,7 @@ async def _serve(run: LucRun, folder: Path, speed: float, port: int, tell: Calla
     async def open_up() -> None:
         _put_on_record(run)
         token = await agent.call(requests.CreateToken("simulation", Role.GOVERN))
-        await registry.amend(agent, SETTINGS, WebSettings, lambda _: WebSettings(port))  # type: ignore[arg-type]
+        await SETTINGS.update(agent, "", lambda _: WebSettings(port))
         host = (await agent.call(requests.WebStatus())).hosts[0]
         if not host.url:
             raise Refused(f"the web UI cannot be served: {host.trouble}")
@@ -99,7 +98,7 @@ def _put_on_record(run: LucRun) -> None:
     if specs := tuple(map(spec_of, run.luc.platform.vms)):
         rules = tuple(dict.fromkeys(rule for spec in specs for rule in spec.constraints))
         ve = VirtualEnvironment(specs[0].ve, specs, rules, VeState.RUNNING)
-        run.luc.registry.records[PREFIX + ve.name] = Record(PREFIX + ve.name, to_json(ve), 1)
+        run.luc.registry.records[VES.key(ve.name)] = Record(VES.key(ve.name), to_json(ve), 1)
 
 
 async def _pace(run: LucRun, agent: ServedAgent, speed: float) -> None:

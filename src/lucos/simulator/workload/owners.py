@@ -26,7 +26,7 @@ from lucos.environments.messages import (
     RunVe,
     SwitchVe,
 )
-from lucos.environments.records.ves import PREFIX
+from lucos.environments.records.ves import VES
 from lucos.model import (
     Constraint,
     Network,
@@ -158,7 +158,7 @@ class Owners(Actor):
             done = self._recorded(wish) or await self._ask(wish, self._some_host(random), again=True)
 
     def _recorded(self, wish: Wish) -> bool:
-        record = self._luc.registry.records.get(PREFIX + wish.ve.name)
+        record = self._luc.registry.records.get(VES.key(wish.ve.name))
         if wish.state is VeState.TERMINATED or record is None:
             return wish.state is VeState.TERMINATED and record is None
         suspends = wish.what in ("suspend", "resume")

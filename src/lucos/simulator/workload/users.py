@@ -16,7 +16,7 @@ import numpy as np
 
 from lucos.actors import Actor, Calls, Message, Reminder, World, address, perform
 from lucos.environments.messages import ENVIRONMENTS, RunVe
-from lucos.environments.records.ves import PREFIX
+from lucos.environments.records.ves import VES
 from lucos.environments.vefile.reader import parse_ve
 from lucos.model import Event, VmState
 from lucos.model.events import EventKind
@@ -140,7 +140,7 @@ class Users(Actor):
         ve = parse_ve(_VE.format(name=crowd.name, table=self._table, rule=rule, port=crowd.port))
         while not self._running(crowd):
             await self._calls.pause(self.world.random.uniform(0.0, START_S))
-            if PREFIX + crowd.name not in self._luc.registry.records:
+            if VES.key(crowd.name) not in self._luc.registry.records:
                 host = address(self.world.random.choice(self._luc.names), ENVIRONMENTS)
                 await self._calls.reply(host, partial(RunVe, ve=ve), START_S)
         for vm in crowd.vms:

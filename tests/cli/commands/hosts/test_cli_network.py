@@ -4,7 +4,6 @@ import json
 
 import pytest
 
-from lucos.backups.control import registry
 from lucos.networks.settings import HOST_NETWORKS, HostNetworks, NetworkSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent
@@ -22,7 +21,7 @@ def test_a_host_is_pending_until_it_reports_the_present_rules(host, luc):
     def network(*words):
         return json.loads(luc("network", *words, "-o", "json").out)
 
-    host._in_loop(registry.add(host, f"{HOST_NETWORKS}h1", HostNetworks(loaded=NetworkSettings().digest)))
+    host._in_loop(HOST_NETWORKS.put(host, "h1", HostNetworks(loaded=NetworkSettings().digest)))
     before = network("show")
     assert (before["denied"], before["pending"]) == (["169.254.0.0/16"], ["h2"])
     assert network("deny", "10.0.0.0/8")["pending"] == ["h1", "h2"]

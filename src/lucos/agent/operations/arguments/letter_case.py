@@ -16,8 +16,7 @@ from lucos.api.requests import Request
 from lucos.environments.name_lookup import (
     known_vms,
 )
-from lucos.environments.records.checkpoints import PREFIX
-from lucos.model import VeCheckpoint
+from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.model.names import spelled
 
 T = TypeVar("T")
@@ -32,7 +31,7 @@ async def respelled(context: Context, request: Request[T]) -> Request[T]:
     hosts = (*survey.members, *context.agent.members())
     ids = known_vms(survey)
     known = {
-        *(each.ve.name for each in await documents_of(context.agent, PREFIX, VeCheckpoint)),
+        *(each.ve.name for each in await documents_of(context.agent, CHECKPOINTS)),
         *(ve.name for ve in survey.ves),
         *await vjobs_of(context),
         *(name for member in hosts for name in (member.node, f"@{member.node}")),

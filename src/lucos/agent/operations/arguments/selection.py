@@ -10,7 +10,7 @@ from lucos.agent.queries.trackers import documents_of
 from lucos.common.errors import InputError, LucError, Refused
 from lucos.common.plain import listed
 from lucos.environments.ownership import select
-from lucos.environments.records.ves import PREFIX
+from lucos.environments.records.ves import VES
 from lucos.model import Outcome, VirtualEnvironment
 
 VES_AT_ONCE = 8
@@ -21,7 +21,7 @@ async def selected(context: Context, target: str, tags: Sequence[str]) -> list[V
     if bool(target) == bool(tags):
         what = f"both {target} and tags are named" if target else "no VM or VE is named"
         raise InputError(what, hint="give a name, or --tag")
-    return select(await documents_of(context.agent, PREFIX, VirtualEnvironment), tags) if tags else []
+    return select(await documents_of(context.agent, VES), tags) if tags else []
 
 
 async def for_each(

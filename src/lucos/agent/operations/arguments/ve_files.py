@@ -20,7 +20,7 @@ from lucos.api.protocol import REQUEST_BYTES_MAX
 from lucos.common.errors import ErrorKind, InputError, Refused
 from lucos.environments.luc_rules.change import first_rules
 from lucos.environments.luc_rules.followers import follows, names_of, rebound
-from lucos.environments.luc_rules.record import KEY
+from lucos.environments.luc_rules.record import CLUSTER_RULES
 from lucos.environments.own_rules import own_rules
 from lucos.environments.validation import checked_ve, checked_vjob
 from lucos.environments.vefile.options import ReadOptions, reading_of
@@ -31,7 +31,7 @@ from lucos.model.rules.script import LucRules
 from lucos.model.ve.fleet import Fleet, Rollout
 from lucos.model.ve.network import TCP, UDP
 from lucos.model.vefile import VeFile
-from lucos.resources.records import TIMEOUT_S
+from lucos.registry.client import TIMEOUT_S
 
 T = TypeVar("T")
 # Parsing can take seconds. That would stall gossip on the event loop, and disk calls in its thread pool.
@@ -111,7 +111,7 @@ async def vjobs_from(context: Context, request: requests.Submit) -> list[Vjob]:
 async def _names_for(context: Context, files: Iterable[VeFile]) -> tuple[dict[str, Any], LucRules | None]:
     """The cluster rules' variables if a file may use them, and the initial rules if none are stored yet."""
     texts = [file.text for file in files if "$" in file.text and "plasma" in file.text]
-    if texts and (found := await documents_of(context.agent, KEY, LucRules)):
+    if texts and (found := await documents_of(context.agent, CLUSTER_RULES)):
         return names_of(found[0]), None
     if not any(map(_HOST_SETS.search, texts)):
         return {}, None
@@ -123,11 +123,11 @@ async def _record(context: Context, first: LucRules, ve: VirtualEnvironment) -> 
     """Store the initial cluster rules if the VE follows host sets: new hosts only enter stored sets."""
     if not follows(ve):
         return
-    put = partial(RegistryPut, key=KEY, value=msgspec.json.encode(first), expected_version=0)
+    put = partial(RegistryPut, key=CLUSTER_RULES.prefix, value=msgspec.json.encode(first), expected_version=0)
     reply = await context.agent.runtime.ask(REGISTRY, put, TIMEOUT_S)
     assert isinstance(reply, RegistryReply)
     if not reply.ok:
-        found = await documents_of(context.agent, KEY, LucRules)
+        found = await documents_of(context.agent, CLUSTER_RULES)
         if not found:
             raise await explained(context.agent, ErrorKind.REGISTRY_FAILED, reply.error)
         if rebound(ve, names_of(found[0])) is not ve:

@@ -55,7 +55,6 @@ from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import DISKS_MAX
 from lucos.resources.host.orders import SILENCE_S
 from lucos.resources.messages import HOST, Executed
-from lucos.resources.records import amended
 from lucos.volumes.lineage import Lineage, Why
 from lucos.volumes.records import change, finish_tasks, read_named
 from lucos.volumes.records import look_up as look_up_images
@@ -167,7 +166,7 @@ async def _resize(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
     def larger(before: DiskRecord | None) -> DiskRecord | None:
         return before and replace(before, disk=replace(before.disk, size_gib=size_gib))
 
-    await amended(luc.calls, DISKS + name, DiskRecord, larger)
+    await DISKS.update(luc.calls, name, larger)
     if not vm:
         return Outcome(name, True, note="it grows when a VM gets it")
     async with luc.lock(ve_of(vm)):
@@ -250,9 +249,9 @@ async def _revert(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
         await change(luc.calls, disk.kept, Lineage.without_version)
         await _in_store(luc, partial(Revert, image=image))
     except LucError:  # not `finally`: a conversation that is closed with its actor must not await
-        await amended(luc.calls, DISKS + disk.name, DiskRecord, undone)
+        await DISKS.update(luc.calls, disk.name, undone)
         raise
-    await amended(luc.calls, DISKS + disk.name, DiskRecord, undone)
+    await DISKS.update(luc.calls, disk.name, undone)
     return Outcome(disk.name, True)
 
 
@@ -261,7 +260,7 @@ async def _remove(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
     await mark_busy(luc, disk.name, "rm")
     await leave_out(luc.calls, disk.kept)
     await retire(luc, [disk.kept], Why.RM)
-    await amended(luc.calls, DISKS + disk.name, DiskRecord, lambda _: None)
+    await DISKS.update(luc.calls, disk.name, lambda _: None)
     return Outcome(disk.name, True)
 
 

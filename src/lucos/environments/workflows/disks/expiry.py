@@ -20,7 +20,7 @@ from lucos.environments.records.undo_log import Undo, drop_undo, read_undos
 from lucos.environments.workflows.disks.set_aside import delete_volumes
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
-from lucos.resources.records import amended
+from lucos.registry.client import update
 from lucos.volumes.lineage import Lineage, Volume, Why, said
 from lucos.volumes.records import change, finish_tasks, look_up, read_lineages, release_pins
 from lucos.volumes.settings import VolumeSettings
@@ -132,7 +132,7 @@ class Expiry:
         if kept_s >= self._settings.undo_s:
             await drop_undo(self._luc.calls, key)
         else:
-            await amended(self._luc.calls, key, Undo, partial(_older, undo.kept_s, kept_s))
+            await update(self._luc.calls, key, Undo, partial(_older, undo.kept_s, kept_s))
             self._is_due(key, kept_s)
 
 

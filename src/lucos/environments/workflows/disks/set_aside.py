@@ -17,7 +17,7 @@ from lucos.environments.durability import volumes_of
 from lucos.environments.messages import ManageAside, ManageVms, SwitchVe
 from lucos.environments.name_lookup import find_ve, unknown, ve_of
 from lucos.environments.records import checkpoints
-from lucos.environments.records.disk_claims import DISKS, DiskRecord, create, mark_busy, read_disks, undone
+from lucos.environments.records.disk_claims import DISKS, create, mark_busy, read_disks, undone
 from lucos.environments.records.undo_log import Undo, drop_undo, read_undos
 from lucos.environments.workflows.power import manage
 from lucos.environments.workflows.remove import retire
@@ -28,7 +28,7 @@ from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import OF_ASIDE
-from lucos.resources.records import amended
+from lucos.registry.client import update
 from lucos.volumes.lineage import Lineage, Volume, Why, said
 from lucos.volumes.records import (
     AT_ONCE,
@@ -160,7 +160,7 @@ async def _recover_as_disk(luc: Luc, name: str, volume: Volume, disk: DataDisk) 
         await finish_tasks(
             luc.calls, await change(luc.calls, disk.kept, lambda it: it.revert(volume.image, Why.REPLACED))
         )
-    await amended(luc.calls, DISKS + disk.name, DiskRecord, undone)
+    await DISKS.update(luc.calls, disk.name, undone)
 
 
 async def fetch(luc: Luc, volumes: Mapping[str, Volume]) -> None:
@@ -205,7 +205,7 @@ async def _want(luc: Luc, volumes: Mapping[str, Volume]) -> None:
     for name in volumes:
         await change(luc.calls, name, wanted)
     for key in sorted({volume.undo for volume in volumes.values() if volume.undo}):
-        await amended(luc.calls, key, Undo, lambda undo: undo and replace(undo, kept_s=0.0))
+        await update(luc.calls, key, Undo, lambda undo: undo and replace(undo, kept_s=0.0))
 
 
 def _stored(lineage: Lineage, volume_id: str) -> Volume:

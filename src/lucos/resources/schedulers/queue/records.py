@@ -10,16 +10,18 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from lucos.actors import Calls
-from lucos.actors.ports import REGISTRY, Record
+from lucos.actors.ports import Record
 from lucos.common.errors import RegistryFailed
 from lucos.model import VjobRow
-from lucos.resources.records import TIMEOUT_S, amended, failure, records, value_of, write
+from lucos.registry.client import ask, records
+from lucos.registry.encoding import write
+from lucos.registry.table import Table
 from lucos.resources.schedulers.queue.vjob import Ended, Head, VjobRecord
 
 PREFIX = "queue/"
-HEAD = "queue/head"
-VJOBS = "queue/vjob/"
-ENDED = "queue-history/"
+HEAD = Table("queue/head", Head)
+VJOBS = Table("queue/vjob/", VjobRecord, secret=True)
+ENDED = Table("queue-history/", Ended)
 HISTORY_MAX = 5000
 
 
@@ -33,12 +35,12 @@ class QueueRecords:
     def __init__(self, calls: Calls, found: Iterable[Record]) -> None:
         self._calls = calls
         by_key = {record.key: record for record in found}
-        head = by_key.pop(HEAD, None)
-        self.head = value_of(head, Head) if head else Head()
+        head = by_key.pop(HEAD.prefix, None)
+        self.head = HEAD.value(head) if head else Head()
         self.leader = head.holder if head else ""
-        vjobs = sorted((value_of(record, VjobRecord) for record in by_key.values()), key=lambda r: r.rank)
+        vjobs = sorted((VJOBS.value(record) for record in by_key.values()), key=lambda r: r.rank)
         self.vjobs = {record.vjob.name: record for record in vjobs}
-        self._versions = {key.removeprefix(VJOBS): record.version for key, record in by_key.items()}
+        self._versions = {VJOBS.name(key): record.version for key, record in by_key.items()}
 
     @property
     def now_s(self) -> float:
@@ -50,10 +52,8 @@ class QueueRecords:
         for name, value in values.items():
             if value == self.vjobs.get(name):
                 continue
-            question = write(VJOBS + name, value, self._versions.get(name, 0))
-            reply = await self._calls.reply(REGISTRY, question, TIMEOUT_S)
-            if why := failure(reply):
-                raise RegistryFailed(why)
+            question = write(VJOBS.key(name), value, self._versions.get(name, 0))
+            reply = await ask(self._calls, question)
             if not reply.ok:
                 raise Conflict(f"vjob {name} was changed meanwhile", hint="luc queue ls shows it")
             if value is None:
@@ -68,13 +68,13 @@ async def read(calls: Calls) -> QueueRecords:
 
 async def history(calls: Calls, now_s: float) -> list[VjobRow]:
     """The vjobs that have ended, in order of submission."""
-    found = (value_of(record, Ended) for record in await records(calls, ENDED))
+    found = (ENDED.value(record) for record in await ENDED.records(calls))
     return [replace(ended.row, keep_s=max(ended.until_s - now_s, 0.0)) for ended in found]
 
 
 async def remember(calls: Calls, row: VjobRow, until_s: float) -> None:
-    await amended(calls, f"{ENDED}{row.number:010}", Ended, lambda _: Ended(row, until_s))
+    await ENDED.update(calls, f"{row.number:010}", lambda _: Ended(row, until_s))
 
 
 async def forget(calls: Calls, row: VjobRow) -> None:
-    await amended(calls, f"{ENDED}{row.number:010}", Ended, lambda _: None)
+    await ENDED.update(calls, f"{row.number:010}", lambda _: None)

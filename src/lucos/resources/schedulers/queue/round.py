@@ -17,7 +17,6 @@ from lucos.model.events import EventKind
 from lucos.placement.problem import Budget, Problem
 from lucos.policies.verdict import Verdict
 from lucos.resources.plan_execution import Execution, beyond_hosts
-from lucos.resources.records import amended
 from lucos.resources.repair_problem import (
     ANSWER_MARGIN_S,
     disk_causes,
@@ -383,7 +382,7 @@ class Round:
             return ended_switch(record, plan, outcomes, clean)
 
         for name in changed:
-            await amended(self._calls, VJOBS + name, VjobRecord, ended)
+            await VJOBS.update(self._calls, name, ended)
         watched = any(record.vjob.command or record.vjob.duration_hard for record in changed.values())
         return SOON_S if failures else AT_ONCE_S if watched else self._settings.period_s
 

@@ -13,9 +13,9 @@ from lucos.actors.jobs import JOBS, KeepJobFiles, RunTasks, Task, TaskState
 from lucos.common.errors import Refused
 from lucos.model import AnyAction, Kill, Pause, Unpause, VeState, VmState
 from lucos.model.events import EventKind
+from lucos.registry.client import records
 from lucos.resources.messages import HOST, TakeSnapshot
-from lucos.resources.ownership import VMS, Claim, free, without
-from lucos.resources.records import amended, records
+from lucos.resources.ownership import VMS, free, without
 from lucos.resources.schedulers.queue.records import (
     HEAD,
     HISTORY_MAX,
@@ -27,7 +27,7 @@ from lucos.resources.schedulers.queue.records import (
 from lucos.resources.schedulers.queue.settings import QueueSettings
 from lucos.resources.schedulers.queue.submissions import obstacle
 from lucos.resources.schedulers.queue.survey import Survey, VjobView
-from lucos.resources.schedulers.queue.vjob import Head, VjobRecord
+from lucos.resources.schedulers.queue.vjob import VjobRecord
 
 SURVEY_TIMEOUT_S = 2.0
 # A VM that no host has reported for this long has ended.
@@ -111,7 +111,7 @@ class Settlement:
         """Write the queue's head record. Without `why`, the waiting reasons of the last decision stay."""
         said = (self._head.why_not if why is None else why) | self.why
         new = replace(self._head, why_not={n: text for n, text in said.items() if n in self._queue.vjobs})
-        await amended(self._calls, HEAD, Head, lambda old: replace(new, submitted=(old or new).submitted))
+        await HEAD.update(self._calls, "", lambda old: replace(new, submitted=(old or new).submitted))
 
     async def settle(self) -> None:
         states = await self._run_tasks()
@@ -270,7 +270,7 @@ class Settlement:
             )
             return
         for vm in leased:
-            await amended(self._calls, VMS + vm, Claim, lambda claim: claim and without(claim, ""))
+            await VMS.update(self._calls, vm, lambda claim: claim and without(claim, ""))
         why = "" if record.cancelled else _failure(record)
         state = "cancelled" if record.cancelled else "failed" if why else "finished"
         row = replace(record.row(self._head, self.now_s), state=state, why=why, ended=True)

@@ -25,7 +25,6 @@ from lucos.model import Vjob, VjobRow
 from lucos.model.events import EventKind
 from lucos.model.ve.vjob import Exit, meant_by
 from lucos.resources.messages import SCHEDULER
-from lucos.resources.records import amended, records
 from lucos.resources.schedulers.queue.records import (
     HEAD,
     HISTORY_MAX,
@@ -114,7 +113,7 @@ class Desk:
             head = head or Head()
             return replace(head, submitted=head.submitted + len(vjobs))
 
-        head = await amended(self._calls, HEAD, Head, numbered)
+        head = await HEAD.update(self._calls, "", numbered)
         assert head is not None
         ranked = enumerate(vjobs, head.submitted - len(vjobs) + 1)
         new = {vjob.name: VjobRecord(vjob, rank, now_s, changed_s=now_s) for rank, vjob in ranked}
@@ -145,7 +144,7 @@ class Desk:
             return change(record) if record and record.rank == rank else record
 
         for row in rows:
-            await amended(self._calls, VJOBS + row.name, VjobRecord, partial(changed, row.number))
+            await VJOBS.update(self._calls, row.name, partial(changed, row.number))
 
     async def report(self, event: DomainChanged) -> None:
         """Record how a vjob's VM on this host ended, which only its host knows."""
@@ -165,8 +164,8 @@ class Desk:
 
         for _ in range(REPORT_TRIES):
             try:
-                await amended(self._calls, VJOBS + vm.partition(".")[0], VjobRecord, mark)
-                self._wake(QueueRecords(self._calls, await records(self._calls, HEAD)).leader)
+                await VJOBS.update(self._calls, vm.partition(".")[0], mark)
+                self._wake(QueueRecords(self._calls, await HEAD.records(self._calls)).leader)
                 return
             except UnknownObject:
                 return

@@ -11,16 +11,13 @@ Source: Hermenier, Lebre, Menaud, Cluster-Wide Context Switch of Virtualized Job
 
 from __future__ import annotations
 
-from functools import partial
-
 from lucos.actors import Actor, Calls, Message, Reminder, World, perform
 from lucos.actors.jobs import TaskChanged
-from lucos.actors.ports import HYPERVISOR, REGISTRY, DomainChanged, RegistryLease, RegistryReply, Subscribe
+from lucos.actors.ports import HYPERVISOR, REGISTRY, DomainChanged, RegistryReply, Subscribe
 from lucos.actors.world import Timer
 from lucos.model.events import EventKind
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
 from lucos.policies.settings import OwnPolicySettings
-from lucos.resources.records import amend
 from lucos.resources.schedulers.own_policy import Adviser
 from lucos.resources.schedulers.queue.records import HEAD
 from lucos.resources.schedulers.queue.round import Round
@@ -108,9 +105,9 @@ class Queue(Actor):
         self._beating = True
         lease_s = self.settings.lease_s
         self.world.after(lease_s / 3, _Beat())
-        lease = partial(RegistryLease, key=HEAD, holder=self.world.node, ttl_s=lease_s)
+        lease = HEAD.lease(self.world.node, lease_s)
         asked_s = self.world.now_s()
-        self.calls.ask(REGISTRY, lease, lease_s / 3, lambda reply: self._leased(asked_s, reply))
+        self.calls.ask(REGISTRY, lease.request, lease_s / 3, lambda reply: self._leased(asked_s, reply))
 
     def _leased(self, asked_s: float, reply: RegistryReply | None) -> None:
         if reply is None or reply.error:
@@ -126,7 +123,7 @@ class Queue(Actor):
         elif reply.records:
             self._led_until_s = -1.0
         else:
-            amend(self.calls, HEAD, Head, lambda head: head or Head(), lambda _error, _head: None)
+            HEAD.update_then(self.calls, "", lambda head: head or Head(), lambda _error, _head: None)
 
     # --- the loop --------------------------------------------------------------------------------------
 

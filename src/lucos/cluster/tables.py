@@ -1,0 +1,83 @@
+"""All tables of the registry."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from lucos.access.owners.admission import HOLDS
+from lucos.access.quotas.accounts import ACCOUNTS, RESERVATIONS
+from lucos.access.quotas.hours import METER, USAGE
+from lucos.access.records import ACCESS, SESSIONS, SETTINGS
+from lucos.agent.operations.journal import OPERATION_RECORDS
+from lucos.backups.environments.records import LUC_ID, SCHEDULES, STATES, TARGETS, TESTS
+from lucos.cluster.etcd.identity import IDENTITY
+from lucos.cluster.join.roster import INVITATIONS, NAMES, REMOVED
+from lucos.cluster.renewal.record import RENEWAL
+from lucos.compat.older_hosts import UPGRADED
+from lucos.environments.addresses.ve_networks import LAST_NUMBER
+from lucos.environments.luc_rules.record import CLUSTER_RULES
+from lucos.environments.publishing.floating_ips import ADDRESSES
+from lucos.environments.publishing.ports import NUMBERS, PUBLISHED
+from lucos.environments.records.checkpoints import CHECKPOINTS
+from lucos.environments.records.disk_claims import DISKS
+from lucos.environments.records.undo_log import PARKED, UNDO
+from lucos.environments.records.ves import VES
+from lucos.images.stores.registry import IMAGE_RECORDS
+from lucos.monitoring.alerts.receivers import RECEIVERS
+from lucos.networks.settings import HOST_NETWORKS, NETWORK_SETTINGS
+from lucos.registry.table import Scope, Table
+from lucos.resources.cpu_models import PLATFORMS
+from lucos.resources.ownership import HOSTS, VMS
+from lucos.resources.schedulers.queue.records import ENDED, HEAD, VJOBS
+from lucos.volumes.records import VOLUMES
+
+UPGRADE_LEADER = Table("upgrade", bytes, scope=Scope.CLUSTER)
+"""The host that runs `luc upgrade` holds this record's lease."""
+
+TABLES: tuple[Table[Any], ...] = (
+    CLUSTER_RULES,
+    REMOVED,
+    LAST_NUMBER,
+    NETWORK_SETTINGS,
+    RESERVATIONS,
+    ACCESS,
+    ACCOUNTS,
+    USAGE,
+    RECEIVERS,
+    SCHEDULES,
+    TARGETS,
+    LUC_ID,
+    STATES,
+    TESTS,
+    SETTINGS,
+    SESSIONS,
+    HOLDS,
+    METER,
+    OPERATION_RECORDS,
+    IDENTITY,
+    INVITATIONS,
+    NAMES,
+    RENEWAL,
+    UPGRADED,
+    ADDRESSES,
+    NUMBERS,
+    PUBLISHED,
+    CHECKPOINTS,
+    DISKS,
+    UNDO,
+    PARKED,
+    VES,
+    IMAGE_RECORDS,
+    HOST_NETWORKS,
+    PLATFORMS,
+    HOSTS,
+    VMS,
+    ENDED,
+    HEAD,
+    VJOBS,
+    VOLUMES,
+    UPGRADE_LEADER,
+)
+
+BACKED_UP = tuple(sorted((table for table in TABLES if table.backed_up), key=lambda table: table is TARGETS))
+"""In restore order. Targets come last, because scheduled backups start once a target exists."""

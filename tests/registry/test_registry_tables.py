@@ -1,0 +1,107 @@
+"""The registry's tables, the compare-and-swap update and the lease."""
+
+import asyncio
+import re
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+import lucos
+from lucos.actors.simulated.registry import SimulatedRegistryStore
+from lucos.cluster.tables import BACKED_UP, TABLES
+from lucos.common.errors import Refused, Unreachable
+from lucos.registry.client import put
+from lucos.registry.encoding import write
+from lucos.registry.table import Table
+
+RESTORED = """rules/luc removed/ network/last network/settings reserved-name/ web/access owner/ usage/
+alert/receivers backup/schedule/ backup/target/"""
+NOT_RESTORED = """address/ backup/luc backup/state/ backup/test/ checkpoint/ disk/ host/ images/ invitation/
+member/ network/host/ network/hosts operation/ owner-holds platform/ published queue-history/ queue/head
+queue/vjob/ registry renewal undo-checkpoint/ undo/ upgrade upgraded/ usage-meter ve/ vm/ volume/
+web/sessions web/settings"""
+ADVICE = {
+    "backup/target/": "backup targets",
+    "alert/receivers": "SMTP passwords and webhook URLs",
+    "web/access": "OIDC client secret",
+    "web/sessions": "password hash and sessions",
+    **dict.fromkeys(("ve/", "checkpoint/", "undo/", "undo-checkpoint/", "queue/vjob/"), "all user_data"),
+}
+ROOT = Path(lucos.__file__).parent
+COUNTS = Table("count/", int)
+
+
+class Host:
+    def __init__(self):
+        self.store, self.now_s = SimulatedRegistryStore(), 0.0
+
+    def answer(self, request):
+        return self.store.answer("h1", request(1), self.now_s)
+
+    async def __call__(self, request):
+        return self.answer(request)
+
+
+def test_stored_prefixes_and_the_restore_order_stay_as_released():
+    assert [table.prefix for table in BACKED_UP] == RESTORED.split()
+    assert sorted(table.prefix for table in TABLES if not table.backed_up) == NOT_RESTORED.split()
+
+
+def test_every_table_is_listed_and_no_key_has_two_tables():
+    declared = set()
+    for path in ROOT.rglob("*.py"):
+        for name in re.findall(r"^(\w+) = Table\(", path.read_text(), re.MULTILINE):
+            module = import_module(".".join(path.relative_to(ROOT.parent).with_suffix("").parts))
+            declared.add(getattr(module, name))
+    assert declared == set(TABLES)
+    for table in TABLES:
+        assert [other for other in TABLES if other.owns(table.prefix)] == [table]
+
+
+def test_the_removal_of_a_host_gives_advice_for_every_secret_table():
+    assert {table.prefix for table in TABLES if table.secret} == ADVICE.keys()
+    source = next(ROOT.rglob("exposed_secrets.py")).read_text()
+    assert [advice for advice in ADVICE.values() if advice not in source] == []
+
+
+def test_an_update_keeps_concurrent_changes_and_gives_up_under_constant_contention():
+    host, rival_values = Host(), [10]
+
+    def increment(count):
+        if rival_values:
+            record = host.store.records.get("count/a")
+            host.answer(write("count/a", rival_values.pop(), record.version if record else 0))
+        return (count or 0) + 1
+
+    asyncio.run(COUNTS.put(host, "ab", 7))
+    assert asyncio.run(COUNTS.update(host, "a", increment)) == 11
+    assert asyncio.run(COUNTS.values(host)) == [11, 7]
+    rival_values.extend(range(100))
+    with pytest.raises(Refused, match="count/a"):
+        asyncio.run(COUNTS.update(host, "a", increment))
+
+
+def test_a_damaged_record_is_named_and_can_be_deleted():
+    host = Host()
+    asyncio.run(put(host, "count/a", b"{"))
+    with pytest.raises(Unreachable, match="count/a"):
+        asyncio.run(COUNTS.get(host, "a"))
+    asyncio.run(COUNTS.delete(host, "a"))
+    assert asyncio.run(COUNTS.get(host, "a")) is None
+
+
+def test_a_lease_has_one_holder_until_its_release_or_expiry():
+    host, first, second = Host(), COUNTS.lease("h1", 30.0, "a"), COUNTS.lease("h2", 30.0, "a")
+
+    async def story():
+        assert not (await first.acquire(host)).ok
+        assert (await first.acquire(host, create=0)).ok
+        refusal = await second.acquire(host, create=0)
+        assert (refusal.ok, refusal.records[0].holder) == (False, "h1")
+        await first.release(host)
+        assert (await second.acquire(host)).ok
+        host.now_s = 60.0
+        assert (await first.acquire(host)).ok
+
+    asyncio.run(story())
