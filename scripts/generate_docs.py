@@ -22,6 +22,7 @@ from lucos.api import alerts, answers, backups, diskstream, metrics, protocol, r
 from lucos.api.requests import REQUESTS, JobFile, VeFile
 from lucos.cli.main import app, sections
 from lucos.common import errors
+from lucos.compat.command_line import RENAMED, RESHAPED
 from lucos.compat.moved_modules import MOVED
 from lucos.hypervisors.command import protocol as program
 from lucos.model import VE_LIFE, VM_LIFE, Event, mermaid
@@ -216,10 +217,12 @@ def commands() -> str:
             else:
                 yield [f"`{path} {name}`", command.get_short_help_str(limit=200)]
 
-    return "\n".join(
+    current = "\n".join(
         f"## {title}\n\n" + table([["command", "what it does"], *rows(get_command(app), names, "luc")])
         for title, names in sections().items()
     )
+    old = [[f"`luc {old}`", f"`luc {new}`"] for old, new in (RENAMED | RESHAPED).items()]
+    return f"{current}\n## Older forms\n\n" + table([["still accepted", "current form"], *old])
 
 
 def moved_modules() -> str:

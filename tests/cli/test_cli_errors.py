@@ -67,7 +67,7 @@ def test_version(luc: Luc) -> None:
         (["ps", "--nope"], "--nope"),
         (["ps", "-o", "xml"], "'yaml'"),
         (["migrate"], "luc migrate --help"),
-        (["node", "lss"], "luc node --help"),
+        (["node", "lss"], "luc host --help"),
         (["events", "--since", "soon"], "30s, 10m, 2h or 1d"),
         (["stop", "shop", "--timeout", "5m"], "'5m' is not a number of seconds"),
         (["image", "build", "big"], "luc image build mini"),

@@ -9,11 +9,13 @@ import typer
 from typer.main import get_command
 
 from lucos.cli.main import app
+from lucos.compat.command_line import current_words
 
 
 def resolve_command(words: list[str]) -> tuple[Any, list[str]]:
     """The command that `luc WORDS` would run, and the words left for it."""
     command: Any = get_command(app)
+    words = current_words(words)
     while hasattr(command, "list_commands"):
         assert words, "a group of commands, not a command"
         inner = command.get_command(typer.Context(command), words[0])

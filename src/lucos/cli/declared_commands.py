@@ -13,7 +13,8 @@ import typer
 from typer.main import get_group
 
 from lucos.api.requests import REQUESTS, Request
-from lucos.cli.options import Format, Output, Socket, examples
+from lucos.api.web import Role
+from lucos.cli.options import ROLES, Format, Output, Socket, examples, role_of
 from lucos.common.errors import InputError
 from lucos.model import Outcome
 
@@ -37,6 +38,9 @@ def make_command(name: str, kind: type[Request[Any]]) -> Any:
     for field in msgspec.structs.fields(kind):
         told = meanings.get(field.name, "")
         given = typer.Argument(help=told) if field.required else typer.Option(_spelled(field), help=told)
+        if types[field.name] is Role:
+            given.parser, given.metavar = role_of, "ROLE"
+            given.show_default = next((name for name in ROLES if ROLES[name] == field.default), False)
         default = inspect.Parameter.empty if field.required else field.default
         parameters.append(
             parameter(field.name, default=default, annotation=Annotated[types[field.name], given])

@@ -6,8 +6,8 @@ import difflib
 from collections.abc import Iterable
 
 _MEANT = {
-    "luc ps lists VMs, luc node ls hosts": "ls list status vm vms",
-    "luc node ls lists hosts": "nodes host hosts",
+    "luc ps lists VMs, luc host ls hosts": "ls list status vm vms",
+    "luc host ls lists hosts": "nodes hosts",
     "luc ve ls lists virtual environments": "ves",
     "luc image ls lists images": "images",
     "luc run FILE starts a new VE, luc resume one that is suspended, luc start one that was stopped": (
@@ -21,11 +21,11 @@ _MEANT = {
     "luc apply FILE updates a VE to match its file": "update edit set change scale",
     "luc events shows what happened": "log logs history",
     "luc info NAME shows all that is known": "show describe inspect dominfo",
-    "luc checkpoint keeps the disks of VMs": "snapshot",
+    "luc checkpoint create keeps the disks of VMs": "snapshot",
     "luc suspend saves the memory of a VE": "save sleep managedsave",
-    "luc restore takes a VE back to a checkpoint": "rollback revert",
-    "luc node drain HOST moves all VMs away": "drain evacuate maintenance cordon",
-    "luc node undrain HOST lets it take VMs again": "undrain uncordon",
+    "luc checkpoint restore takes a VE back to a checkpoint": "rollback revert",
+    "luc host drain HOST moves all VMs away": "drain evacuate maintenance cordon",
+    "luc host undrain HOST lets it take VMs again": "undrain uncordon",
     "luc --version prints it": "version",
     "luc --help lists the commands": "help",
 }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import os
 import sys
+import textwrap
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
@@ -15,6 +16,7 @@ from typer.main import get_command, get_group
 
 from lucos.cli.options import HelpfulGroup
 from lucos.common.errors import InputError, LucError
+from lucos.compat.command_line import add_old_options, current_words
 
 # The headings of `luc --help`. Below each are its commands, with the module in `commands` that has each.
 SECTIONS: dict[str, dict[str, str]] = {
@@ -32,7 +34,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "ssh": "guests.ssh_forward",
         "console": "vms.lifecycle",
     },
-    "Change VMs and virtual environments": {
+    "VMs and VEs": {
         "plan": "vms.plan_apply",
         "apply": "vms.plan_apply",
         "deploy": "vms.deploy",
@@ -44,7 +46,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "reset": "vms.lifecycle",
         "kill": "vms.lifecycle",
         "ve": "hosts.node",
-        "queue": "vms.queue",
+        "job": "vms.queue",
         "operation": "vms.operation",
     },
     "Reach guests": {
@@ -53,34 +55,27 @@ SECTIONS: dict[str, dict[str, str]] = {
         "screen": "guests.screen",
         "forward": "guests.ssh_forward",
     },
-    "Disks, images and checkpoints": {
+    "Storage": {
         "disk": "storage.disk",
         "cdrom": "storage.cdrom",
         "image": "storage.image",
-        "checkpoint": "vms.lifecycle",
-        "checkpoints": "vms.checkpoints",
-        "restore": "vms.checkpoints",
-        "undo": "vms.checkpoints",
+        "checkpoint": "vms.checkpoints",
+        "trash": "storage.trash",
         "backup": "storage.backup",
     },
     "Hosts": {
-        "node": "hosts.node",
+        "host": "hosts.node",
         "rules": "hosts.rules",
         "network": "hosts.network",
         "doctor": "hosts.doctor",
         "alert": "hosts.alert",
         "metrics": "hosts.metrics",
         "keys": "hosts.keys",
-        "upgrade": "hosts.upgrade",
-        "init": "hosts.setup",
-        "invite": "hosts.setup",
-        "join": "hosts.setup",
-        "leave": "hosts.setup",
-        "recover": "hosts.recover",
+        "cluster": "hosts.setup",
         "agent": "hosts.setup",
         "driver": "hosts.driver",
     },
-    "Other people and programs": {
+    "Access": {
         "web": "hosts.web",
         "token": "hosts.web",
         "user": "hosts.logins",
@@ -96,7 +91,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "adopt": "vms.adopt",
         "release": "vms.adopt",
     },
-    "Placement rules, without hosts": {
+    "Offline placement": {
         "solve": "placement.solve",
         "check": "placement.solve",
         "explain": "placement.solve",
@@ -115,13 +110,17 @@ COMMANDS = {name: module for section in SECTIONS.values() for name, module in se
 MORE = "More"
 """The heading of the commands that requests declare outside a group."""
 
-EPILOG = """\b
-Example:
-  luc launch debian web
-  luc run shop.luc --watch
-  luc ps shop -o json
-\b
-Exit codes:
+HELP = """Usage: luc COMMAND [ARGS]... | --version | --install-completion
+{summary}
+
+{commands}
+
+Nouns take verbs: ls, show, create or add, rm, restore. See luc COMMAND --help.
+Example: luc launch debian web; luc host ls; luc ps --format json
+Exit codes: 0 done, 1 aborted, 2 bad input, 3 missing requirement, 4 no answer,
+            5 refused, 6 failed, 130 interrupted
+"""
+EPILOG = """Exit codes:
   0  done
   1  aborted, or an error of luc itself
   2  what was typed or written is wrong; no such VM, VE, host or image
@@ -147,6 +146,17 @@ def sections() -> dict[str, list[str]]:
     return {title: names for title, names in found.items() if names}
 
 
+def _is_target(name: str, socket: str) -> bool:
+    """Whether a VE or VM has this name, so that `luc checkpoint NAME` keeps its old meaning."""
+    from lucos.api import requests
+    from lucos.api.client import Client
+
+    found = any(name in row.id.split(".") for row in Client(socket).call(requests.Ps(stopped=True)))
+    if found:
+        print(f"{name} names a VE or VM, which gets a checkpoint; luc checkpoints lists all", file=sys.stderr)
+    return found
+
+
 class LazyGroup(HelpfulGroup):
     """The commands of `COMMANDS`, each built when it is asked for: `luc ps` imports nothing of `luc lab`."""
 
@@ -156,19 +166,28 @@ class LazyGroup(HelpfulGroup):
     def get_command(self, ctx: Any, cmd_name: str) -> Any:  # noqa: ARG002
         command: Any
         if cmd_name not in COMMANDS:
-            if make := _declared().get(cmd_name):
-                command = make()
-                command.rich_help_panel = MORE
-                return command
-            return None
-        module = import_module(f"lucos.cli.commands.{COMMANDS[cmd_name]}")
-        command = get_group(module.app).commands[cmd_name]
+            if not (make := _declared().get(cmd_name)):
+                return None
+            command = make()
+        else:
+            module = import_module(f"lucos.cli.commands.{COMMANDS[cmd_name]}")
+            command = get_group(module.app).commands[cmd_name]
         if isinstance(command, HelpfulGroup):
             command.commands.update({name: make() for name, make in _declared(cmd_name).items()})
-        command.rich_help_panel = next(title for title, names in SECTIONS.items() if cmd_name in names)
+        add_old_options(command, cmd_name)
         return command
 
+    def format_help(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002
+        """One screen of 80 by 24, from the names alone."""
+        rows = (
+            textwrap.fill(" ".join(names), 79, initial_indent=f"{title:21}", subsequent_indent=" " * 21)
+            for title, names in sections().items()
+        )
+        formatter.write(HELP.format(summary=self.help, commands="\n".join(rows)))
+
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        if not (ctx.resilient_parsing and args[:1] == ["checkpoint"]):  # completion offers the verbs
+            args = current_words(args, _is_target)
         if args and not args[0].startswith("-") and args[0] not in COMMANDS and args[0] not in _declared():
             from lucos.cli.hints import hint_for
 
@@ -193,7 +212,7 @@ def root(
         False, "--version", callback=_version, is_eager=True, help="Show the version and exit."
     ),
 ) -> None:
-    """Run virtual machines over many hypervisors as an operating system runs processes."""
+    """Run VMs over many hypervisors as an operating system runs processes."""
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -226,7 +245,7 @@ def main(arguments: list[str] | None = None) -> None:
         context = getattr(error, "ctx", None)
         path = context.command_path if context else "luc"
         message = format_message()
-        if "--timeout" in message:
+        if "-timeout" in message:
             message = message.replace("valid float range", "number of seconds")
         code = _complain(message, f"{path} --help shows how it is used", 2)
     sys.exit(code if isinstance(code, int) else 0)

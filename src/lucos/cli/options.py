@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import sys
 from enum import StrEnum
@@ -16,6 +17,8 @@ from lucos.model.tags import checked_tags
 
 DIRECTORY = Path("/etc/luc")
 CONFIG = DIRECTORY / "agent.toml"
+ROLES = {"viewer": "look", "operator": "operate", "admin": "govern"}
+"""The stored value of each role."""
 _MIB = {"m": 1, "g": 1024, "t": 1024 * 1024}
 
 
@@ -25,7 +28,7 @@ class Format(StrEnum):
     YAML = "yaml"
 
 
-Output = Annotated[Format, typer.Option("-o", "--output", help="The output format.")]
+Output = Annotated[Format, typer.Option("--format", help="The output format.")]
 Socket = Annotated[
     str,
     typer.Option("--socket", envvar="LUC_SOCKET", help="Socket of the agent to ask.", show_default=False),
@@ -79,6 +82,34 @@ def mib_of(text: str, option: str) -> int:
     if found is None:
         raise InputError(f"{option}: {text!r} is not a size", hint="write 512m or 2g")
     return round(float(found[1]) * _MIB[found[2].lower()])
+
+
+def memory_option(
+    meaning: str,
+    least: float = -math.inf,
+    most: float = math.inf,
+    number: type[float] = int,
+    name: str = "--memory",
+) -> Any:
+    """An option that takes a size with a unit, or a number of MiB."""
+
+    def size(text: str) -> float:
+        try:
+            mib = number(text)
+        except ValueError:
+            mib = number(mib_of(text, name))
+        if not least <= mib <= most:
+            raise typer.BadParameter(f"{text} is not in the range of {least} to {most} MiB")
+        return mib
+
+    return typer.Option(name, parser=size, metavar="SIZE", help=f"{meaning} In MiB, or such as 2g.")
+
+
+def role_of(text: str) -> str:
+    """The stored value of a role, given by name or by that value."""
+    if (stored := ROLES.get(text, text)) not in ROLES.values():
+        raise typer.BadParameter(f"{text!r} is not one of {', '.join(ROLES)}")
+    return stored
 
 
 def confirm(question: str, yes: bool) -> None:

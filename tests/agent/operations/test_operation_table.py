@@ -18,6 +18,7 @@ from lucos.api import requests
 from lucos.api.requests import REQUESTS
 from lucos.cli.main import app
 from lucos.common.errors import Refused
+from lucos.compat.command_line import current_words
 
 SOURCES = Path(lucos.__file__).parent
 PAGE = Path(__file__).parents[3] / "docs/reference/api.md"
@@ -58,7 +59,7 @@ def requests_in(pattern: str) -> set[str]:
 
 def exists(words: str) -> bool:
     command: Any = get_command(app)
-    for word in words.split():
+    for word in current_words(words.split()):
         command = command and command.get_command(None, word)
     return command is not None
 

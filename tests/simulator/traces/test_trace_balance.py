@@ -196,7 +196,7 @@ def test_the_command_prints_the_balance(tmp_path: Path) -> None:
     jobs = [f"1 0 0 7200 6 3600 {'-1 ' * 12}", f"2 9000 0 3600 1 -1 {'-1 ' * 12}"]
     (tmp_path / "log.swf").write_text("\n".join(jobs))
     into = tmp_path / "t.npz"
-    words = f"trace import swf {tmp_path} --cpu 4 --begin-s 1800 --duration-s 3600 -o {into}"
+    words = f"trace import swf {tmp_path} --cpus 4 --begin-s 1800 --duration-s 3600 -o {into}"
     assert CliRunner().invoke(app, words.split()).output.splitlines() == [
         "read: 3 VMs that used 7.00 core-hours",
         "left out: VMs that run at another time: 1, with 1.00 core-hours",

@@ -91,10 +91,10 @@ class AddUser(Request[UserRow], frozen=True):
     """Add a user, who then needs a password or a token: luc user password, luc token create.
 
     `name`: up to 32 lower-case letters, digits, dots and hyphens.
-    `role`: look (viewer) sees the cluster; operate (operator) manages own VEs; govern (admin) equals root.
+    `role`: viewer (look) sees the cluster; operator (operate) manages own VEs; admin (govern) equals root.
     """
 
-    command: ClassVar = Command("user add", example="anna --role govern")
+    command: ClassVar = Command("user add", example="anna --role admin")
     name: AccessName
     role: Role = Role.LOOK
 
@@ -106,7 +106,7 @@ class SetRole(Request[UserRow], frozen=True):
     `role`: the new role.
     """
 
-    command: ClassVar = Command("user role", example="anna look")
+    command: ClassVar = Command("user role", example="anna viewer")
     name: str
     role: Role
 

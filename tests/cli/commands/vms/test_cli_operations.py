@@ -285,7 +285,8 @@ def test_a_new_operation_with_its_command_is_a_request_and_a_handler(
     monkeypatch.setitem(requests.REQUESTS, "greet", Greet)
     monkeypatch.setitem(TABLE, Greet, Entry(greet, Permission.LOOK, recorded=False, interruptible=False))
     assert luc("greet", "ada", "--times", "2").out == "h2 greets ada\n" * 2
-    assert "Greet somebody." in luc("--help").out
+    assert "greet" in luc("--help").out
+    assert "Greet somebody." in luc("greet", "--help").out
     assert "How often." in luc("greet", "--help").out
 
 

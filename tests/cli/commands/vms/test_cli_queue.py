@@ -64,7 +64,7 @@ def rows(luc: Luc) -> dict[str, VjobRow]:
 
 
 def test_vjobs_wait_run_and_are_cancelled(queue: SimulatedAgent, luc: Luc, crunch: Path) -> None:
-    assert "luc queue submit" in luc("queue", "ls").out
+    assert "luc job submit" in luc("queue", "ls").out
     ran = luc("queue", "submit", crunch)
     assert ran.code == 0, ran.err
     assert ran.out.splitlines()[1].split() == ["crunch", "waiting", "4", "1", "0", "s"]

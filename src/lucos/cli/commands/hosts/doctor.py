@@ -30,7 +30,7 @@ ANSWER_S = 60.0
 _STYLES = {Status.OK: "green", Status.WARNING: "yellow", Status.ERROR: "red"}
 
 
-@app.command(epilog=examples("luc doctor", "luc doctor --all", "luc doctor -o json"))
+@app.command(epilog=examples("luc doctor", "luc doctor --all", "luc doctor --format json"))
 def doctor(
     everyone: Annotated[bool, typer.Option("--all", help="Let every host check itself too.")] = False,
     config: Annotated[Path, typer.Option(help="The configuration of this host's agent.")] = CONFIG,
@@ -48,7 +48,7 @@ def doctor(
 
 
 def check_after_setup(config: Path) -> None:
-    """Print failed checks and a summary, at the end of `luc init` and `luc join`."""
+    """Print failed checks and a summary, at the end of `luc cluster create` and `luc cluster join`."""
     findings = examine(config)
     for line in lines([finding for finding in findings if finding.status is not Status.OK]):
         say(line)

@@ -19,7 +19,7 @@ from lucos.common.plain import listed, one_line
 from lucos.common.texts import read_text
 
 app = typer.Typer()
-users = group("Users of the web UI and the HTTPS API.", "luc user add anna --role operate")
+users = group("Users of the web UI and the HTTPS API.", "luc user add anna --role operator")
 app.add_typer(users, name="user")
 
 
@@ -32,7 +32,7 @@ app.add_typer(users, name="user")
     )
 )
 def login(
-    address: Annotated[str, typer.Argument(help="Any host of the cluster, as luc web status shows it.")] = "",
+    address: Annotated[str, typer.Argument(help="Any host of the cluster, as luc web show shows it.")] = "",
     user: Annotated[str, typer.Option(help="Log in with this user's password, for 12 hours.")] = "",
     ca: Annotated[Path | None, typer.Option(help="The CA of the host's certificate, as a PEM file.")] = None,
     fingerprint: Annotated[

@@ -35,9 +35,9 @@ from lucos.common.plain import one_line
 from lucos.model.rules.script import RulesChange
 
 app = typer.Typer()
-node = group("Hosts: list, drain, remove.", "luc node ls")
+node = group("Hosts: list, drain, remove.", "luc host ls")
 ve = group("Virtual environments.", "luc ve ls")
-app.add_typer(node, name="node")
+app.add_typer(node, name="host")
 app.add_typer(ve, name="ve")
 
 REMOVAL_TIMEOUT_S = 90.0
@@ -45,7 +45,7 @@ REMOVAL_TIMEOUT_S = 90.0
 Node = Annotated[str, typer.Argument(help="The host.")]
 
 
-@node.command("ls", epilog=examples("luc node ls", "luc node ls -o yaml"))
+@node.command("ls", epilog=examples("luc host ls", "luc host ls --format yaml"))
 def node_ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
     """List hosts: their state, their load, and what is wrong."""
     rows = Client(socket).call(requests.Nodes(), on_event=warn)
@@ -72,7 +72,7 @@ def ve_tag(
     show(outcome, output, lambda: [f"{outcome.vm} {outcome.note}"])
 
 
-@node.command("tag", epilog=examples("luc node tag h2 gpu rack=r1", "luc node tag h2 --remove gpu"))
+@node.command("tag", epilog=examples("luc host tag h2 gpu rack=r1", "luc host tag h2 --remove gpu"))
 def node_tag(
     name: Node,
     tags: AddedTags = None,
@@ -87,7 +87,7 @@ def node_tag(
     change_rules(change, yes, dry_run, False, output, socket)
 
 
-@node.command(epilog=examples("luc node drain h2", "luc node drain h2 --timeout 120 --watch"))
+@node.command(epilog=examples("luc host drain h2", "luc host drain h2 --timeout 120 --watch"))
 def drain(
     name: Node,
     wait: Annotated[bool, typer.Option(help="Wait until no VMs or disks are left on the host.")] = True,
@@ -119,16 +119,16 @@ def _drain_lines(report: DrainReport, *, waited: bool) -> list[str]:
     return lines or [f"{report.node} is draining"]
 
 
-@node.command(epilog=examples("luc node undrain h2"))
+@node.command(epilog=examples("luc host undrain h2"))
 def undrain(name: Node, socket: Socket = "") -> None:
     """Let a drained host take VMs again."""
     Client(socket).call(requests.Undrain(name))
     print(f"{name} takes VMs again")
 
 
-@node.command(epilog=examples("luc node leave --yes --socket /run/luc/agent.sock"))
+@node.command("stop-agent", epilog=examples("luc host stop-agent --yes --socket /run/luc/agent.sock"))
 def leave(yes: Yes = False, socket: Socket = "") -> None:
-    """Stop the agent. To remove its host from the cluster, use luc leave."""
+    """Stop the agent. To remove its host from the cluster, use luc cluster leave."""
     client = Client(socket)
     confirm(f"take the host of {client.path} out of the cluster?", yes)
     client.call(requests.Leave())
@@ -145,7 +145,7 @@ def say_losses(client: Client, node: str, fate: str) -> bool:
     return bool(losses)
 
 
-@node.command(epilog=examples("luc node remove h3 --yes"))
+@node.command("rm", epilog=examples("luc host rm h3 --yes"))
 def remove(name: Node, yes: Yes = False, socket: Socket = "") -> None:
     """Remove a permanently lost host, and rotate all keys. If the host returns, it must join again."""
     lost = say_losses(Client(socket), name, "goes with it, unless it joins again with its disks")

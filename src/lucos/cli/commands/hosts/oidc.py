@@ -13,13 +13,13 @@ from lucos.api.client import Client
 from lucos.api.web import Role
 from lucos.cli.commands.hosts.alert import read_secret
 from lucos.cli.commands.vms.lifecycle import act
-from lucos.cli.options import Format, Output, Socket, examples, group
+from lucos.cli.options import ROLES, Format, Output, Socket, examples, group
 from lucos.cli.output.render import show
 from lucos.common.errors import InputError
 from lucos.common.plain import listed, one_line
 from lucos.common.texts import read_text
 
-_EXAMPLE = "luc web oidc enable https://id.example.org --client-id luc --group admins=govern"
+_EXAMPLE = "luc web oidc enable https://id.example.org --client-id luc --group admins=admin"
 oidc = group("Single sign-on to the web UI with OpenID Connect.", _EXAMPLE)
 
 
@@ -67,8 +67,9 @@ def _roles(groups: list[str]) -> dict[str, Role]:
     roles: dict[str, Role] = {}
     for text in groups:
         name, _, role = text.rpartition("=")
+        role = ROLES.get(role, role)
         if not name or name in roles or role not in list(Role):
-            hint = f"name each group once, as GROUP=ROLE; the roles are {listed(list(Role))}"
+            hint = f"name each group once, as GROUP=ROLE; the roles are {listed(list(ROLES))}"
             raise InputError(f"--group cannot be {text!r}", hint=hint)
         roles[name] = Role(role)
     return roles

@@ -9,7 +9,7 @@ import typer
 
 from lucos.api import Client, requests
 from lucos.cli.commands.vms.lifecycle import act
-from lucos.cli.options import Format, Output, Socket, examples, group
+from lucos.cli.options import Format, Output, Socket, examples, group, memory_option
 from lucos.cli.output.render import Column, say, show_rows
 
 app = typer.Typer()
@@ -47,13 +47,11 @@ def ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
     show_rows(rows, _QUOTAS, output, empty="no quota; luc quota set OWNER gives one")
 
 
-@quota.command(
-    "set", epilog=examples("luc quota set anna --cpus 8 --memory-mib 16384 --disk-gib 200 --uplink")
-)
+@quota.command("set", epilog=examples("luc quota set anna --cpus 8 --memory 16384 --disk-gib 200 --uplink"))
 def set_quota(
     owner: Annotated[str, typer.Argument(help="A user, or token:NAME.")],
     cpus: Annotated[int | None, typer.Option(min=-1, help="Total vCPUs; -1 for no limit.")] = None,
-    memory_mib: Annotated[int | None, typer.Option(min=-1, help="Total memory; -1 for no limit.")] = None,
+    memory_mib: Annotated[int | None, memory_option("Total memory; -1 for no limit.", -1)] = None,
     disk_gib: Annotated[int | None, typer.Option(min=-1, help="Disks and images; -1 for no limit.")] = None,
     lan: Annotated[
         list[str] | None, typer.Option(help='A LAN to join; "" for none. May be repeated.')

@@ -1,4 +1,4 @@
-"""`luc recover`: rebuilds the registry after a permanent loss of quorum."""
+"""`luc cluster recover`: rebuilds the registry after a permanent loss of quorum."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from lucos.cli.options import CONFIG, Yes, confirm, examples
 app = typer.Typer()
 
 
-@app.command(epilog=examples("luc recover", "luc recover --yes"))
+@app.command(epilog=examples("luc cluster recover", "luc cluster recover --yes"))
 def recover(
     yes: Yes = False,
     config: Annotated[Path, typer.Option(help="The configuration of this host.")] = CONFIG,

@@ -13,14 +13,17 @@ from lucos.api import requests
 from lucos.api.answers import Invitation
 from lucos.api.client import Client, find_login
 from lucos.cli.backup_access import KeyFile, access_to
+from lucos.cli.commands.hosts import recover, upgrade
 from lucos.cli.commands.hosts.driver import Driver, Program
-from lucos.cli.options import CONFIG, DIRECTORY, Format, Output, Socket, Yes, confirm, examples
+from lucos.cli.options import CONFIG, DIRECTORY, Format, Output, Socket, Yes, confirm, examples, group
 from lucos.cli.output.columns import moment
 from lucos.cli.output.render import say, show
 from lucos.common.errors import InputError, LucError, Refused
 from lucos.common.plain import listed, one_line
 
 app = typer.Typer()
+cluster = group("Create, join, leave, upgrade or recover a cluster.", "luc cluster create")
+app.add_typer(cluster, name="cluster")
 
 
 Node = Annotated[str, typer.Option(help="This host's name in the cluster.", show_default="its host name")]
@@ -45,14 +48,18 @@ Lan = Annotated[
 
 @app.command(epilog=examples("luc agent --config /etc/luc/agent.toml"))
 def agent(
-    config: Annotated[Path, typer.Option(help="The configuration that luc init wrote.")] = CONFIG,
+    config: Annotated[Path, typer.Option(help="The configuration that luc cluster create wrote.")] = CONFIG,
 ) -> None:
     """Run this host's agent until SIGTERM or ctrl-C."""
     admin.run_agent(config)
 
 
-@app.command(
-    epilog=examples("luc init", "luc init --site paris --listen 192.0.2.1 --migration-address 198.51.100.1")
+@cluster.command(
+    "create",
+    epilog=examples(
+        "luc cluster create",
+        "luc cluster create --site paris --listen 192.0.2.1 --migration-address 198.51.100.1",
+    ),
 )
 def init(
     node: Node = "",
@@ -103,8 +110,11 @@ def init(
         print(f"to add another host: {error.hint}")
 
 
-@app.command(
-    epilog=examples("luc join 192.0.2.1 TOKEN", "luc join h1:7410 TOKEN --site paris --lan office=eth1")
+@cluster.command(
+    "join",
+    epilog=examples(
+        "luc cluster join 192.0.2.1 TOKEN", "luc cluster join h1:7410 TOKEN --site paris --lan office=eth1"
+    ),
 )
 def join(
     address: Annotated[str, typer.Argument(help="The host that printed this line, with :PORT if not 7410.")],
@@ -121,13 +131,13 @@ def join(
         bool, typer.Option("--nat", help="This host is behind NAT: the host at ADDRESS relays for it.")
     ] = False,
 ) -> None:
-    """Join this host to a cluster. luc init or luc invite on another host prints the full command."""
+    """Join this host to a cluster. luc cluster invite on another host prints the full command."""
     options = _options(node, listen, site, migration_address, storage_address, lan, driver, program)
     admin.join(DIRECTORY, options, address, token, print, nat=nat)
     _check()
 
 
-@app.command(epilog=examples("luc invite"))
+@cluster.command("invite", epilog=examples("luc cluster invite"))
 def invite(output: Output = Format.TABLE, socket: Socket = "") -> None:
     """Print the join command for new hosts. Its token is valid for an hour."""
     if not (socket or os.environ.get("LUC_SOCKET") or find_login()):
@@ -136,7 +146,7 @@ def invite(output: Output = Format.TABLE, socket: Socket = "") -> None:
     show(invitation, output, lambda: [_line(invitation)])
 
 
-@app.command(epilog=examples("luc leave", "luc leave --yes --images"))
+@cluster.command("leave", epilog=examples("luc cluster leave", "luc cluster leave --yes --images"))
 def leave(
     yes: Yes = False,
     images: Annotated[
@@ -151,7 +161,7 @@ def leave(
 ) -> None:
     """Remove this host from its cluster: stop its services, delete its keys.
 
-    Run luc node drain first. The command waits until the cluster has a copy of all disks of this host.
+    Run luc host drain first. The command waits until the cluster has a copy of all disks of this host.
     """
     if force:
         from lucos.cli.commands.hosts.node import say_losses
@@ -221,3 +231,6 @@ def _check() -> None:
     from lucos.cli.commands.hosts.doctor import check_after_setup
 
     check_after_setup(CONFIG)
+
+
+cluster.registered_commands += upgrade.app.registered_commands + recover.app.registered_commands

@@ -1,4 +1,4 @@
-"""`luc upgrade`: a rolling upgrade of the cluster."""
+"""`luc cluster upgrade`: a rolling upgrade of the cluster."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ app = typer.Typer()
 
 @app.command(
     epilog=examples(
-        "luc upgrade ./luc_*.deb", "luc upgrade luc.deb --reboot", "luc upgrade luc.deb --ignore clock"
+        "luc cluster upgrade ./luc_*.deb",
+        "luc cluster upgrade luc.deb --reboot",
+        "luc cluster upgrade luc.deb --ignore clock",
     )
 )
 def upgrade(
@@ -32,7 +34,9 @@ def upgrade(
     timeout_s: Annotated[
         float | None,
         typer.Option(
-            "--timeout", min=1, help="Seconds in which a host must be healthy; 300, and 1800 after a reboot."
+            "--health-timeout",
+            min=1,
+            help="Seconds in which a host must be healthy; 300, and 1800 after a reboot.",
         ),
     ] = None,
     socket: Socket = "",

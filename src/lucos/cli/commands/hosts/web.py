@@ -16,7 +16,7 @@ from lucos.api.web import INSTALL_UI, NAME_PATTERN, WEB_PORT, Role, WebHost, Web
 from lucos.cli.commands.hosts.oidc import oidc
 from lucos.cli.commands.vms.lifecycle import act
 from lucos.cli.commands.vms.status import duration_s
-from lucos.cli.options import Format, Output, Socket, examples, group
+from lucos.cli.options import Format, Output, Socket, examples, group, role_of
 from lucos.cli.output.columns import moment
 from lucos.cli.output.render import Column, rows_for_people, say, show, show_rows, warn
 from lucos.common.errors import InputError, OperationFailed
@@ -24,7 +24,7 @@ from lucos.common.plain import listed, one_line
 
 app = typer.Typer()
 web = group("The web UI, and the HTTPS API for programs and for luc on other machines.", "luc web enable")
-token = group("Tokens for the HTTPS API.", "luc token create grafana --role look")
+token = group("Tokens for the HTTPS API.", "luc token create grafana --role viewer")
 app.add_typer(web, name="web")
 app.add_typer(token, name="token")
 web.add_typer(oidc, name="oidc")
@@ -133,7 +133,7 @@ def disable(socket: Socket = "") -> None:
         say(one_line(f"no answer from {listed(silent)}: a host closes its port when it reaches the registry"))
 
 
-@web.command(epilog=examples("luc web status"))
+@web.command("show", epilog=examples("luc web show"))
 def status(output: Output = Format.TABLE, socket: Socket = "") -> None:
     """Show where each host serves the HTTPS API, or why it does not."""
     _show_state(Client(socket).call(requests.WebStatus(), on_event=warn, answer_timeout_s=ANSWER_S), output)
@@ -152,13 +152,20 @@ def _show_state(state: WebState, output: Format) -> None:
 
 @token.command(
     epilog=examples(
-        "luc token create grafana --role look", "luc token create laptop --user anna --expires 30d"
+        "luc token create grafana --role viewer", "luc token create laptop --user anna --expires 30d"
     )
 )
 def create(
     name: Annotated[str, typer.Argument(help="Up to 32 lower-case letters, digits, dots and hyphens.")],
     role: Annotated[
-        Role | None, typer.Option(help="The token's role.", show_default="that of its user, or else look")
+        Role | None,
+        typer.Option(
+            "--role",
+            parser=role_of,
+            metavar="ROLE",
+            help="The token's role: viewer, operator or admin.",
+            show_default="that of its user, or else viewer",
+        ),
     ] = None,
     user: Annotated[str, typer.Option(help="The user that the token acts as.")] = "",
     expires: Annotated[str, typer.Option(help="The token's lifetime, up to 3650d.")] = "90d",

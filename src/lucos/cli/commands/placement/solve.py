@@ -41,6 +41,11 @@ class Shown(StrEnum):
     GANTT = "gantt"
 
 
+class CheckFormat(StrEnum):
+    TABLE = "table"
+    JSON = "json"
+
+
 class _Command(TyperCommand):
     """A command that exits with 1 on bad input, because its exit code 2 means infeasible."""
 
@@ -79,7 +84,7 @@ Rules = Annotated[
         "luc solve cluster.json -o plan.json",
         "luc solve cluster.json.gz --objective migrations,makespan --budget 10 --format gantt",
         "luc solve RVTools_export.xlsx --rules drain.plasma",
-        "luc solve cluster.json --rules site.plasma -o plan.svg --json",
+        "luc solve cluster.json --rules site.plasma -o plan.svg --summary",
     ),
 )
 def solve(
@@ -100,7 +105,7 @@ def solve(
         typer.Option("-o", "--output", help="Write the plan here (.svg: as a picture).", show_default=False),
     ] = None,
     form: Annotated[Shown, typer.Option("--format", help="How to print the plan.")] = Shown.TABLE,
-    summary: Annotated[bool, typer.Option("--json", help="Print one summary object instead.")] = False,
+    summary: Annotated[bool, typer.Option("--summary", help="Print one JSON summary instead.")] = False,
     rules: Rules = None,
 ) -> None:
     """Find the best plan after which a cluster satisfies its rules.
@@ -172,7 +177,8 @@ def check(
     orders: Annotated[
         bool, typer.Option("--orders", help="Also check every order that the dependencies allow.")
     ] = False,
-    json: Annotated[bool, typer.Option("--json", help="Print one object instead.")] = False,
+    form: Annotated[CheckFormat, typer.Option("--format", help="The output format.")] = CheckFormat.TABLE,
+    json: Annotated[bool, typer.Option("--json", hidden=True)] = False,
     rules: Rules = None,
     lose: Annotated[
         str,
@@ -188,6 +194,7 @@ def check(
 
     Exits with 0 when everything holds, 1 for bad input, 3 when not known, 4 when something is broken.
     """
+    json = json or form is CheckFormat.JSON
     if lose and (plan or orders or (rules and not instance)):
         raise InputError(
             "--lose takes no plan, and --rules only with a file", hint="luc check cluster.json --lose 1"

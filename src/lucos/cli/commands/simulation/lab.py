@@ -12,7 +12,7 @@ import typer
 
 from lucos.cli.commands.hosts.driver import Driver, Program
 from lucos.cli.commands.simulation.sim import Port, tell_link
-from lucos.cli.options import Format, Output, examples, group
+from lucos.cli.options import Format, Output, examples, group, memory_option
 from lucos.cli.output.columns import mib, state_style
 from lucos.cli.output.render import Column, rows_for_people, say, show, show_rows
 from lucos.common.errors import InputError
@@ -74,7 +74,7 @@ def up(
     sites: Annotated[int, typer.Option(help="The number of sites.")] = 1,
     rtt_ms: Annotated[float, typer.Option(help="Round trip between two sites, in milliseconds.")] = 0.0,
     cpus: Annotated[float, typer.Option(help="Cores that the VMs of one host share.")] = 0.5,
-    memory_mib: Annotated[int, typer.Option(help="Memory that the VMs of one host share.")] = 1024,
+    memory_mib: Annotated[int, memory_option("Memory that the VMs of one host share.")] = 1024,
     registry: Annotated[
         Registry, typer.Option(help="Records in one SQLite file, or in etcd on the first three hosts.")
     ] = Registry.SQLITE,
@@ -138,7 +138,7 @@ def _scheduler(strategy: str, queue_policy: str, table: str) -> SchedulerSetting
     return settings
 
 
-@lab.command("ls", epilog=examples("luc lab ls", "luc lab ls mylab -o json"))
+@lab.command("ls", epilog=examples("luc lab ls", "luc lab ls mylab --format json"))
 def lab_ls(
     name: Annotated[str, typer.Argument(help="Show the hosts of this lab.", show_default=False)] = "",
     output: Output = Format.TABLE,

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from lucos.cli.options import Format, examples, group
+from lucos.cli.options import Format, examples, group, memory_option
 from lucos.cli.output.render import show
 
 app = typer.Typer()
@@ -20,8 +20,8 @@ app.add_typer(trace, name="trace")
     epilog=examples(
         "luc trace import planetlab 20110303.tar.gz -o planetlab.npz",
         "luc trace import azure-2017 downloads --vms 2400 --duration-s 86400 -o azure.npz",
-        "luc trace import csv load.csv --memory-mib 4096 -o mine.npz",
-        "luc trace import swf KTH-SP2-1996-2.1-cln.swf.gz --cpu 4 -o kth.npz",
+        "luc trace import csv load.csv --memory 4096 -o mine.npz",
+        "luc trace import swf KTH-SP2-1996-2.1-cln.swf.gz --cpus 4 -o kth.npz",
     ),
 )
 def import_(
@@ -41,13 +41,26 @@ def import_(
     duration_s: Annotated[float, typer.Option(min=0, help="The length of time to import; 0: all.")] = 0.0,
     vms: Annotated[int, typer.Option(min=0, help="Sample this many VMs; 0: all.")] = 0,
     seed: Annotated[int, typer.Option(min=0, help="The seed of the sample.")] = 1,
-    cpu: Annotated[float, typer.Option(min=0.01, help="Virtual CPUs, where the trace does not say.")] = 1.0,
-    memory_mib: Annotated[float, typer.Option(min=1, help="Memory, where the trace does not say.")] = 1024.0,
+    cpu: Annotated[
+        float, typer.Option("--cpus", min=0.01, help="Virtual CPUs, where the trace does not say.")
+    ] = 1.0,
+    memory_mib: Annotated[
+        float, memory_option("Memory, where the trace does not say.", 1, number=float)
+    ] = 1024.0,
     machine_cores: Annotated[
-        float, typer.Option(min=1, help="Cores of the largest machine, for traces with relative sizes.")
+        float,
+        typer.Option(
+            "--machine-cpus", min=1, help="Cores of the largest machine, for traces with relative sizes."
+        ),
     ] = 64.0,
     machine_memory_mib: Annotated[
-        float, typer.Option(min=1, help="Memory of the largest machine, for traces with relative sizes.")
+        float,
+        memory_option(
+            "Memory of the largest machine, for traces with relative sizes.",
+            1,
+            number=float,
+            name="--machine-memory",
+        ),
     ] = 262144.0,
     idle_ends: Annotated[
         bool, typer.Option("--idle-ends", help="Stop VMs after two idle samples in a row, as CloudSim does.")

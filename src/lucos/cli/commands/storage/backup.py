@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from lucos.backups.repository import Repository
 
 app = typer.Typer()
-backup = group("Backups of VEs and of the cluster, in a folder or on S3.", "luc backup run shop")
+backup = group("Backups of VEs and of the cluster, in a folder or on S3.", "luc backup create shop")
 app.add_typer(backup, name="backup")
 
 Ve = Annotated[str, typer.Argument(help="The VE.", show_default=False)]
@@ -129,7 +129,7 @@ def _name(target: str) -> str:
 
 
 @backup.command(
-    "run", epilog=examples("luc backup run shop", 'luc backup run --tag prod --note "last of 2026"')
+    "create", epilog=examples("luc backup create shop", 'luc backup create --tag prod --note "last of 2026"')
 )
 def run(
     ve: Ve = "",
@@ -268,7 +268,7 @@ def verify(
         bool, typer.Option("--boot", help="Verify the newest backup, and boot it in an isolated network.")
     ] = False,
     timeout_s: Annotated[
-        float, typer.Option("--timeout", min=1, help="Boot timeout in seconds, for --boot.")
+        float, typer.Option("--boot-timeout", min=1, help="Boot timeout in seconds, for --boot.")
     ] = 300.0,
     target: Target = "",
     key_file: KeyFile = None,

@@ -35,6 +35,8 @@ from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import DISK_NAME_RULE, OF_DISK, DiskName
 
 app = typer.Typer()
+trash = typer.Typer()
+from_trash = typer.Typer()
 disk = group("System disks of VMs, data disks, and the trash.", "luc disk ls")
 app.add_typer(disk, name="disk")
 
@@ -44,7 +46,7 @@ _SIZE = "Its size, such as 100g or 2t, rounded up to whole GiB. A plain number m
 Size = Annotated[str, typer.Argument(help=_SIZE)]
 
 
-@disk.command("ls", epilog=examples("luc disk ls", "luc disk ls --set-aside", "luc disk ls -o json"))
+@disk.command("ls", epilog=examples("luc disk ls", "luc disk ls --set-aside", "luc disk ls --format json"))
 def disk_ls(
     set_aside: Annotated[
         bool, typer.Option("--set-aside", help="List the trash: disks that were deleted or superseded.")
@@ -61,7 +63,10 @@ def disk_ls(
         show_rows(rows, DISK_COLUMNS, output, empty="no disk; luc disk create makes a data disk")
 
 
-@disk.command(epilog=examples("luc disk recover 3f9c01d27ab4", "luc disk recover 3f9c01d27ab4 --as orders"))
+@from_trash.command(
+    "disk",
+    epilog=examples("luc trash restore disk 3f9c01d27ab4", "luc trash restore disk 3f9c01d27ab4 --as orders"),
+)
 def recover(
     volume: Annotated[str, typer.Argument(metavar="ID", help="As luc disk ls --set-aside shows it.")],
     name: Annotated[
@@ -85,9 +90,9 @@ def recover(
     show(outcome, output, lambda: [f"recovered {outcome.vm}: {outcome.note}"])
 
 
-@disk.command(epilog=examples("luc disk purge --yes"))
+@trash.command("purge", epilog=examples("luc trash purge --yes"))
 def purge(yes: Yes = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
-    """Empty the trash: permanently delete all disks in it. luc undo cannot restore them afterwards."""
+    """Empty the trash: permanently delete all disks in it. This cannot be undone."""
     if not yes:
         rows = Client(socket).call(requests.Disks(set_aside=True))
         show_rows(rows, TRASH_COLUMNS, Format.TABLE, empty="no disk is in the trash")
@@ -168,11 +173,11 @@ def snapshot(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Take a snapshot of a data disk, for luc disk revert. luc image log NAME+disk lists snapshots."""
+    """Take a snapshot of a data disk, for luc disk restore. luc image log NAME+disk lists snapshots."""
     _do(requests.SnapshotDisk(name, note), f"saving {name}", "saved", output, socket)
 
 
-@disk.command(epilog=examples("luc disk revert data@3"))
+@disk.command("restore", epilog=examples("luc disk restore data@3"))
 def revert(
     saved: Annotated[
         str, typer.Argument(metavar="NAME@NUMBER", help="The snapshot, as luc disk snapshot printed it.")

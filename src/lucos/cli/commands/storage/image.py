@@ -228,7 +228,7 @@ def export(
 @image.command(
     "ls",
     epilog=examples(
-        "luc image ls", "luc image ls --all --room", "luc image ls --tag prod", "luc image ls -o json"
+        "luc image ls", "luc image ls --all --room", "luc image ls --tag prod", "luc image ls --format json"
     ),
 )
 def image_ls(
@@ -254,7 +254,7 @@ def image_ls(
         say(f"and {found.hidden} with disks and memory of VMs: luc image ls --all")
 
 
-@image.command(epilog=examples("luc image info debian", "luc image info debian@2 -o json"))
+@image.command("show", epilog=examples("luc image show debian", "luc image show debian@2 --format json"))
 def info(reference: Reference, output: Output = Format.TABLE) -> None:
     """Show the details of an image or of one version."""
     with ImageClient() as images:
@@ -292,7 +292,7 @@ def clone(
     print(f"cloned {found.name}@{found.version} as {name}")
 
 
-@image.command(epilog=examples("luc image revert web@3", "luc image revert web"))
+@image.command("restore", epilog=examples("luc image restore web@3", "luc image restore web"))
 def revert(reference: Reference, yes: Yes = False) -> None:
     """Make a version the latest again, and discard changes that were not committed.
 
@@ -307,7 +307,7 @@ def revert(reference: Reference, yes: Yes = False) -> None:
     print(f"{latest.name}@{latest.version} is the latest version")
 
 
-@image.command(epilog=examples("luc image log debian", "luc image log debian -o json"))
+@image.command(epilog=examples("luc image log debian", "luc image log debian --format json"))
 def log(
     name: Annotated[str, typer.Argument(help="The image.")],
     output: Output = Format.TABLE,
@@ -318,7 +318,7 @@ def log(
     show_rows(rows, _VERSION_COLUMNS, output)
 
 
-@image.command(epilog=examples("luc image diff debian@1 debian@2", "luc image diff debian web -o json"))
+@image.command(epilog=examples("luc image diff debian@1 debian@2", "luc image diff debian web --format json"))
 def diff(
     before: Reference,
     after: Reference,

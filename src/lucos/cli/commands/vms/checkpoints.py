@@ -1,4 +1,4 @@
-"""Commands on checkpoints that were made: checkpoints, restore."""
+"""luc checkpoint, and the restore of a VE from the trash."""
 
 from __future__ import annotations
 
@@ -8,31 +8,61 @@ import typer
 
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.cli.commands.vms.lifecycle import act, report, say_undo
-from lucos.cli.options import Format, Output, Socket, Watch, Yes, confirm, examples
+from lucos.cli.commands.vms.lifecycle import Target, act, report, say_undo, selection
+from lucos.cli.options import Format, Output, Socket, Tagged, Watch, Yes, confirm, examples, group
 from lucos.cli.output.columns import CHECKPOINT_COLUMNS
 from lucos.cli.output.render import say, show_rows
 from lucos.common.errors import InputError
 
 app = typer.Typer()
+checkpoint_group = group("Checkpoints (snapshots) of VEs.", "luc checkpoint create shop")
+app.add_typer(checkpoint_group, name="checkpoint")
+from_trash = typer.Typer()
 
 REMOVAL_TIMEOUT_S = 90.0
 
 
-@app.command(epilog=examples("luc checkpoints", "luc checkpoints shop", "luc checkpoints shop --rm 3"))
+@checkpoint_group.command(
+    "create",
+    epilog=examples(
+        "luc checkpoint create shop",
+        "luc checkpoint create shop --memory",
+        'luc checkpoint create shop.db1 --note "before the upgrade"',
+    ),
+)
+def checkpoint(
+    target: Target = "",
+    tag: Tagged = None,
+    note: Annotated[str, typer.Option(help="A few words, for luc image log.")] = "",
+    memory: Annotated[
+        bool,
+        typer.Option(
+            "--memory",
+            help="Save the memory too: after luc checkpoint restore VMs resume instead of booting.",
+        ),
+    ] = False,
+    watch: Watch = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Save the disks of VMs as they are at one instant, as versions of images.
+
+    luc checkpoint restore goes back to it. Other VMs can boot from it: image = "shop.db1@2".
+    """
+    tags, what = selection(target, tag)
+    kept = act(requests.Checkpoint(target, note, memory, tags), f"keeping {what}", watch, socket)
+    report(kept, output)
+    if output is Format.TABLE and kept and kept[0].vm.startswith(f"{target}."):
+        rows = Client(socket).call(requests.Checkpoints(target))
+        if number := max((row.number for row in rows if kept[0].image in row.images.values()), default=0):
+            print(f"checkpoint {number}: luc restore {target} --checkpoint {number} goes back to it")
+
+
+@checkpoint_group.command("ls", epilog=examples("luc checkpoint ls", "luc checkpoint ls shop"))
 def checkpoints(
     ve: Annotated[str, typer.Argument(help="The VE; all when none is given.", show_default=False)] = "",
-    remove: Annotated[
-        int | None,
-        typer.Option(
-            "--rm",
-            min=1,
-            metavar="NUMBER",
-            help="Remove the checkpoint with this number.",
-            show_default=False,
-        ),
-    ] = None,
-    yes: Yes = False,
+    remove: Annotated[int | None, typer.Option("--rm", min=1, hidden=True)] = None,
+    yes: Annotated[bool, typer.Option("--yes", "-y", hidden=True)] = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
@@ -41,19 +71,33 @@ def checkpoints(
     if remove is not None:
         if not ve:
             raise InputError(f"--rm {remove} of which VE?", hint=f"luc checkpoints VE --rm {remove}")
-        confirm(f"remove checkpoint {remove} of {ve}?", yes)
-        client.call(requests.Forget(ve, remove), answer_timeout_s=REMOVAL_TIMEOUT_S)
-        say(f"removed checkpoint {remove} of {ve}")
+        rm(ve, remove, yes, socket)
         return
     empty = f"no checkpoint; luc checkpoint {ve or 'VE'} makes one"
     show_rows(client.call(requests.Checkpoints(ve)), CHECKPOINT_COLUMNS, output, empty=empty)
 
 
-@app.command(epilog=examples("luc restore shop", "luc restore shop --checkpoint 3 --yes"))
+@checkpoint_group.command(epilog=examples("luc checkpoint rm shop 3"))
+def rm(
+    ve: Annotated[str, typer.Argument(help="The VE.")],
+    number: Annotated[int, typer.Argument(min=1, help="The number in luc checkpoint ls.")],
+    yes: Yes = False,
+    socket: Socket = "",
+) -> None:
+    """Remove a checkpoint."""
+    confirm(f"remove checkpoint {number} of {ve}?", yes)
+    Client(socket).call(requests.Forget(ve, number), answer_timeout_s=REMOVAL_TIMEOUT_S)
+    say(f"removed checkpoint {number} of {ve}")
+
+
+@checkpoint_group.command(
+    "restore",
+    epilog=examples("luc checkpoint restore shop", "luc checkpoint restore shop --checkpoint 3 --yes"),
+)
 def restore(
     ve: Annotated[str, typer.Argument(help="The VE, running or not.")],
     checkpoint: Annotated[
-        int | None, typer.Option(min=1, help="Its number in luc checkpoints.", show_default="the newest")
+        int | None, typer.Option(min=1, help="Its number in luc checkpoint ls.", show_default="the newest")
     ] = None,
     yes: Yes = False,
     watch: Watch = False,
@@ -68,7 +112,7 @@ def restore(
     say_undo(ve, output)
 
 
-@app.command(epilog=examples("luc undo shop"))
+@from_trash.command("ve", epilog=examples("luc trash restore ve shop"))
 def undo(
     ve: Annotated[str, typer.Argument(help="The VE, whether it exists or was deleted.")],
     yes: Yes = False,
@@ -76,7 +120,7 @@ def undo(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Undo the last luc rm or luc restore of a VE. This works for a day, unless space runs low.
+    """Undo the last removal or restore of a VE. This works for a day, unless space runs low.
 
     VMs that were running boot again. Data written since a restore goes to the trash.
     """

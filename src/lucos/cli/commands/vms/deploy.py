@@ -10,7 +10,7 @@ import typer
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.cli.commands.guests.exec import named
-from lucos.cli.options import ForAll, Format, Output, Socket, Watch, examples
+from lucos.cli.options import ForAll, Format, Output, Socket, Watch, examples, memory_option
 from lucos.cli.output.render import say, show, working
 from lucos.cli.ve_files import packed
 from lucos.common.errors import InputError, OperationFailed
@@ -36,10 +36,11 @@ def deploy(
         typer.Option(min=1, max=2000, help="The number of simulated hosts.", show_default="1 for 20 VMs"),
     ] = None,
     cores: Annotated[
-        float | None, typer.Option(min=0.1, max=1024, help="Cores per simulated host.", show_default="8")
+        float | None,
+        typer.Option("--cpus", min=0.1, max=1024, help="Cores per simulated host.", show_default="8"),
     ] = None,
     memory_mib: Annotated[
-        int | None, typer.Option(min=1, max=2**24, help="Memory per simulated host.", show_default="32768")
+        int | None, memory_option("Memory per simulated host; 32g by default.", 1, 2**24)
     ] = None,
     for_all: ForAll = False,
     output: Output = Format.TABLE,
@@ -50,7 +51,7 @@ def deploy(
     A VM that fails is retried on other hosts, and the deployment continues.
     """
     if not simulated and (hosts or cores or memory_mib):
-        raise InputError("--hosts, --cores and --memory-mib describe simulated hosts", hint="add --simulated")
+        raise InputError("--hosts, --cpus and --memory describe simulated hosts", hint="add --simulated")
     name, described, told, _ = packed(file, for_all=for_all)
     for path in told:
         say(f"{name}: its VMs get what is in {one_line(path)}")

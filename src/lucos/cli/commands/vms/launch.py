@@ -23,7 +23,7 @@ _KEYS = ("id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub", "authorized_keys")
 @app.command(
     cls=RestartCommand,
     epilog=examples(
-        "luc launch debian web --cpu 2 --memory 2g --disk 20g --publish 443:8443",
+        "luc launch debian web --cpus 2 --memory 2g --disk 20g --publish 443:8443",
         "luc launch debian dns --publish 53 --publish 53/udp --ipv6",
         "luc launch debian files --lan office --restart",
         "luc launch mini try --tag test",
@@ -32,7 +32,7 @@ _KEYS = ("id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub", "authorized_keys")
 def launch(
     image: Annotated[str, typer.Argument(help="The image: luc image ls lists them.")],
     name: Annotated[str, typer.Argument(help="The VM's name.")],
-    cpu: Annotated[int, typer.Option(min=1, help="Virtual CPUs.")] = 1,
+    cpu: Annotated[int, typer.Option("--cpus", min=1, help="Virtual CPUs.")] = 1,
     memory: Annotated[str, typer.Option(help="Such as 512m or 2g. Default: as suits the image.")] = "",
     disk: Annotated[str, typer.Option(help="Such as 20g. Default: the size of the image.")] = "",
     publish: Annotated[

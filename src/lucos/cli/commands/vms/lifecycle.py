@@ -124,20 +124,22 @@ def resume(
         "luc stop --tag test",
         "luc stop shop --keep",
         "luc stop shop --store",
-        "luc stop shop --timeout 3600",
+        "luc stop shop --shutdown-timeout 3600",
     )
 )
 def stop(
     target: Target = "",
     tag: Tagged = None,
-    keep: Annotated[bool, typer.Option("--keep", help="Make a checkpoint first, for luc restore.")] = False,
+    keep: Annotated[
+        bool, typer.Option("--keep", help="Make a checkpoint first, for luc checkpoint restore.")
+    ] = False,
     store: Annotated[
         bool, typer.Option("--store", help="Wait until the image store has their disks.")
     ] = False,
     timeout_s: Annotated[
         float | None,
         typer.Option(
-            "--timeout",
+            "--shutdown-timeout",
             min=1,
             max=SHUTDOWN_MAX_S,
             help="Cut the power of guests that still run after this many seconds.",
@@ -201,7 +203,7 @@ def rm(
 ) -> None:
     """Delete a VE or a VM, with its disks and checkpoints. Data disks stay: luc disk ls.
 
-    luc undo works for a day. The disks use space in the trash until then, or until luc disk purge.
+    luc trash restore ve works for a day. The disks use space until then, or until luc trash purge.
     """
     tags, what = selection(target, tag)
     its = "their" if tags else "its"
@@ -260,40 +262,6 @@ def kill(
     seen = _show_selected(tags, socket) if tags else ()
     confirm(f"cut the power of {what}?", yes)
     report(act(requests.Kill(target, tags, seen), f"killing {what}", watch, socket), output)
-
-
-@app.command(
-    epilog=examples(
-        "luc checkpoint shop",
-        "luc checkpoint shop --memory",
-        'luc checkpoint shop.db1 --note "before the upgrade"',
-    )
-)
-def checkpoint(
-    target: Target = "",
-    tag: Tagged = None,
-    note: Annotated[str, typer.Option(help="A few words, for luc image log.")] = "",
-    memory: Annotated[
-        bool,
-        typer.Option(
-            "--memory", help="Save the memory too: after luc restore VMs resume instead of booting."
-        ),
-    ] = False,
-    watch: Watch = False,
-    output: Output = Format.TABLE,
-    socket: Socket = "",
-) -> None:
-    """Save the disks of VMs as they are at one instant, as versions of images.
-
-    luc restore goes back to it. Other VMs can boot from it: image = "shop.db1@2".
-    """
-    tags, what = selection(target, tag)
-    kept = act(requests.Checkpoint(target, note, memory, tags), f"keeping {what}", watch, socket)
-    report(kept, output)
-    if output is Format.TABLE and kept and kept[0].vm.startswith(f"{target}."):
-        rows = Client(socket).call(requests.Checkpoints(target))
-        if number := max((row.number for row in rows if kept[0].image in row.images.values()), default=0):
-            print(f"checkpoint {number}: luc restore {target} --checkpoint {number} goes back to it")
 
 
 @app.command(epilog=examples("luc migrate shop.web1 h3", "luc migrate shop.db"))

@@ -37,7 +37,7 @@ _SIGHTINGS = (
 )
 
 
-@app.command(epilog=examples("luc near shop", "luc near shop -o json"))
+@app.command(epilog=examples("luc near shop", "luc near shop --format json"))
 def near(
     ve: Annotated[str, typer.Argument(help="A VE whose VMs have the rule near.")],
     output: Output = Format.TABLE,

@@ -29,11 +29,11 @@ from lucos.model import Event
 app = typer.Typer()
 queue = group(
     "Batch jobs in VMs, which wait for capacity and are preempted as a whole.",
-    "luc queue submit crunch.luc",
+    "luc job submit crunch.luc",
 )
-app.add_typer(queue, name="queue")
+app.add_typer(queue, name="job")
 
-_EMPTY = "the queue is empty; luc queue submit FILE adds a job, and luc queue history lists past ones"
+_EMPTY = "the queue is empty; luc job submit FILE adds a job, and luc job history lists past ones"
 TIMEOUT_S = 300.0
 POLL_S = 1.0
 # `wait` outlasts a restart of the agent, or an election in the registry.
@@ -66,7 +66,7 @@ _HISTORY_COLUMNS = (
 
 @queue.command(
     epilog=examples(
-        "luc queue submit crunch.luc", "luc queue submit crunch.luc --name night --priority 2 --deadline 8h"
+        "luc job submit crunch.luc", "luc job submit crunch.luc --name night --priority 2 --deadline 8h"
     )
 )
 def submit(
@@ -135,7 +135,7 @@ def _table(rows: Sequence[VjobRow]) -> list[str]:
     return rows_for_people(lines, (*VJOB_COLUMNS[:2], *users, *VJOB_COLUMNS[2:])) if rows else [_EMPTY]
 
 
-@queue.command("ls", epilog=examples("luc queue ls", "luc queue ls --watch", "luc queue ls -o json"))
+@queue.command("ls", epilog=examples("luc job ls", "luc job ls --watch", "luc job ls --format json"))
 def queue_ls(
     watch: Annotated[
         bool, typer.Option("--watch", "-w", help="Refresh the list; q or ctrl-C quits.")
@@ -158,7 +158,7 @@ def queue_ls(
         show(found, output, lambda: _table(found))
 
 
-@queue.command(epilog=examples("luc queue cancel crunch --yes"))
+@queue.command(epilog=examples("luc job cancel crunch --yes"))
 def cancel(
     name: Job,
     yes: Yes = False,
@@ -171,7 +171,7 @@ def cancel(
 
 
 @queue.command(
-    epilog=examples("luc queue priority night 5", "luc queue priority sweep -1"),
+    epilog=examples("luc job priority night 5", "luc job priority sweep -1"),
     context_settings={"ignore_unknown_options": True},
 )
 def priority(
@@ -185,9 +185,7 @@ def priority(
     show(rows, output, lambda: _table(rows))
 
 
-@queue.command(
-    epilog=examples("luc queue wait night && luc queue results night", "luc queue wait --timeout 2h")
-)
+@queue.command(epilog=examples("luc job wait night && luc job results night", "luc job wait --timeout 2h"))
 def wait(
     names: Annotated[
         list[str] | None, typer.Argument(help="Jobs or arrays.", show_default="all in the queue")
@@ -216,7 +214,7 @@ def wait(
                     raise
             if time.monotonic() >= until_s:
                 raise Unreachable(
-                    f"not all jobs have ended within {timeout}", hint="the jobs continue: luc queue ls"
+                    f"not all jobs have ended within {timeout}", hint="the jobs continue: luc job ls"
                 )
             time.sleep(POLL_S)
     show(rows, output, lambda: [_states(rows) or _EMPTY])
@@ -239,7 +237,7 @@ def _check_finished(rows: Sequence[VjobRow]) -> None:
         raise OperationFailed("\n".join(lines), hint=f"luc queue {command} {bad[0].name} shows more")
 
 
-@queue.command(epilog=examples("luc queue history", "luc queue history night -o json"))
+@queue.command(epilog=examples("luc job history", "luc job history night --format json"))
 def history(
     name: Annotated[str, typer.Argument(help="A job or an array.", show_default="all")] = "",
     output: Output = Format.TABLE,
@@ -247,7 +245,7 @@ def history(
 ) -> None:
     """Show when jobs waited, ran and were suspended, what they used, and how they ended."""
     rows = Client(socket).call(requests.History(name))
-    show_rows(rows, _HISTORY_COLUMNS, output, empty="no job yet; luc queue submit FILE adds one")
+    show_rows(rows, _HISTORY_COLUMNS, output, empty="no job yet; luc job submit FILE adds one")
     if name and len(rows) == 1 and output is Format.TABLE:
         (row,) = rows
         print()
@@ -270,7 +268,7 @@ def _with_command(client: Client, name: str) -> list[VjobRow]:
     return rows
 
 
-@queue.command(epilog=examples("luc queue log night", "luc queue log sweep-7"))
+@queue.command(epilog=examples("luc job log night", "luc job log sweep-7"))
 def log(name: Job, socket: Socket = "") -> None:
     """Print what a job's command wrote to standard output and error; while it runs, the last 64 KiB."""
     from lucos.cli.job_files import print_log
@@ -280,10 +278,10 @@ def log(name: Job, socket: Socket = "") -> None:
     for row in rows:
         print_log(client, row, titles=len(rows) > 1 or row.vms > 1)
     if silent := [row for row in rows if row.state != "running" and not row.exits]:
-        say(f"jobs without output: {_states(silent)}; luc queue history {name} says why")
+        say(f"jobs without output: {_states(silent)}; luc job history {name} says why")
 
 
-@queue.command(epilog=examples("luc queue results night -o out"))
+@queue.command(epilog=examples("luc job results night -o out"))
 def results(
     name: Job,
     folder: Annotated[
@@ -313,10 +311,10 @@ def results(
         raise Refused(f"{name} has not ended: {_states(left)}", hint=f"luc queue wait {name}")
     _check_finished(rows)
     if not copied:
-        raise Refused(f"{name} names no results", hint=f"luc queue log {name} shows its output")
+        raise Refused(f"{name} names no results", hint=f"luc job log {name} shows its output")
 
 
-@queue.command("rm", epilog=examples("luc queue rm night --yes"))
+@queue.command("rm", epilog=examples("luc job rm night --yes"))
 def queue_rm(name: Job, yes: Yes = False, socket: Socket = "") -> None:
     """Delete a job that has ended from the history, with its output and results."""
     confirm(f"delete the output and results of {name}?", yes)

@@ -34,7 +34,7 @@ def _no_vm(ve: str, tags: tuple[str, ...], *, everything: bool) -> str:
     return text if which else f"{text}; luc run FILE starts a virtual environment"
 
 
-@app.command(epilog=examples("luc ps", "luc ps shop -o json", "luc ps -a --tag prod"))
+@app.command(epilog=examples("luc ps", "luc ps shop --format json", "luc ps -a --tag prod"))
 def ps(
     ve: Annotated[str, typer.Argument(help="Only the VMs of this VE.", show_default=False)] = "",
     everything: Annotated[bool, typer.Option("--all", "-a", help="Also list stopped VMs.")] = False,
@@ -77,7 +77,9 @@ def ps(
             print(one_line(f"{name}: {why}"))
 
 
-@app.command(epilog=examples("luc info shop.web1", "luc info shop --file > shop.luc", "luc info h2 -o yaml"))
+@app.command(
+    epilog=examples("luc info shop.web1", "luc info shop --file > shop.luc", "luc info h2 --format yaml")
+)
 def info(
     name: Annotated[str, typer.Argument(help="A VM, VE, vjob, host or data disk; @h1 is always a host.")],
     file: Annotated[
@@ -160,7 +162,7 @@ def fact(value: object) -> str:
     return "" if value is None else str(value)
 
 
-@app.command(epilog=examples("luc events --since 10m", "luc events --follow -o json"))
+@app.command(epilog=examples("luc events --since 10m", "luc events --follow --format json"))
 def events(
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new events.")] = False,
     since: Annotated[str, typer.Option(help="How far back: 30s, 10m, 2h, 1d.")] = "1h",
