@@ -17,7 +17,7 @@ import typer
 from typer.main import get_command
 
 from lucos.agent import config
-from lucos.agent.operations.catalog import TABLE
+from lucos.agent.catalog import TABLE
 from lucos.api import alerts, answers, backups, diskstream, metrics, protocol, releases, web
 from lucos.api.requests import REQUESTS, JobFile, VeFile
 from lucos.cli.main import app, sections

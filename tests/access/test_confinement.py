@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from lucos.access.owners.rules import PUBLIC, REFUSED, RULES
 from lucos.access.owners.scope import Scope
 from lucos.access.quotas import fields
-from lucos.agent.operations.catalog import TABLE
+from lucos.agent.catalog import TABLE
 from lucos.agent.operations.context import Permission
 from lucos.api import requests as r
 from lucos.api.web import Role

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from lucos.agent.catalog import answer
 from lucos.agent.guests.streams import OPENED
-from lucos.agent.operations.catalog import answer
 from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.api import requests as r
 from lucos.common.errors import AlreadyExists, Refused

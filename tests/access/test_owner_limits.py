@@ -10,8 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.actors.keeping import ImageTask, Verb
+from lucos.agent.catalog import answer
 from lucos.agent.operations import images
-from lucos.agent.operations.catalog import answer
 from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.api import requests as r
 from lucos.api.web import Role

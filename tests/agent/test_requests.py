@@ -6,7 +6,7 @@ from typing import get_type_hints
 
 import pytest
 
-from lucos.agent.operations.catalog import TABLE
+from lucos.agent.catalog import TABLE
 from lucos.api import requests
 from lucos.api.protocol import read_request
 from lucos.api.requests import REQUESTS

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.access.owners import stock
-from lucos.agent.operations.catalog import answer
+from lucos.agent.catalog import answer
 from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.api import requests
 from lucos.api.backups import OF_LUC

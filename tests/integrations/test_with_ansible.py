@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from programs import INTEGRATIONS, run
 
-from lucos.agent.operations.catalog import TABLE
+from lucos.agent.catalog import TABLE
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.common.errors import Refused

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from lucos.agent.operations.catalog import TABLE
+from lucos.agent.catalog import TABLE
 from lucos.agent.operations.context import Context
 from lucos.api import requests
 from lucos.common.errors import Refused

@@ -24,8 +24,8 @@ from msgspec.structs import replace
 
 from lucos.access import service
 from lucos.access.operations import settings
+from lucos.agent.catalog import TABLE
 from lucos.agent.guests.streams import OPENED
-from lucos.agent.operations.catalog import TABLE
 from lucos.agent.operations.context import Context
 from lucos.api import Client, client, requests
 from lucos.api.answers import KeyState

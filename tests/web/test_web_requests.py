@@ -12,8 +12,8 @@ import pytest
 
 from lucos.access.operations import events
 from lucos.actors import address
+from lucos.agent.catalog import TABLE
 from lucos.agent.event_log import EVENTS
-from lucos.agent.operations.catalog import TABLE
 from lucos.agent.operations.context import Context
 from lucos.api import requests
 from lucos.lab.processes import PATIENCE_S

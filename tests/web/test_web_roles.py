@@ -16,7 +16,7 @@ from lucos.access import audit, gate
 from lucos.access.owners.rules import RULES, Rule
 from lucos.access.records import ACCESS
 from lucos.access.service import offers
-from lucos.agent.operations.catalog import TABLE
+from lucos.agent.catalog import TABLE
 from lucos.api import passwords, requests
 from lucos.api.login import SavedLogin
 from lucos.api.remote import open_remote

@@ -21,8 +21,8 @@ from lucos.access.cache import Cache
 from lucos.access.operations.trail import audited, note_refusal
 from lucos.access.records import Records, digest, read_records, session_name
 from lucos.agent.api_server import Api
+from lucos.agent.catalog import TABLE
 from lucos.agent.components import AgentComponents
-from lucos.agent.operations.catalog import TABLE
 from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.api.requests import Request
 from lucos.api.web import Credentials, Role

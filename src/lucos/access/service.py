@@ -21,10 +21,10 @@ from lucos.access.quotas.hours import METER
 from lucos.access.records import SETTINGS, read_records
 from lucos.access.urls import SPARES_MAX, host_url
 from lucos.actors import Message, address
+from lucos.agent.catalog import TABLE
 from lucos.agent.components import AgentComponents
 from lucos.agent.context import AgentContext
 from lucos.agent.controllers.controller import Controller
-from lucos.agent.operations.catalog import TABLE
 from lucos.api.requests import Audit
 from lucos.api.web import Offer, ServerTask, WebHost, WebSettings, has_web_ui
 from lucos.common.errors import LucError, Unreachable

@@ -13,10 +13,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
+from lucos.agent.catalog import TABLE, answer
 from lucos.agent.components import AgentComponents
 from lucos.agent.guests.streams import SocketStream
 from lucos.agent.operations.arguments.letter_case import respelled
-from lucos.agent.operations.catalog import TABLE, answer
 from lucos.agent.operations.context import Caller, Context
 from lucos.agent.operations.journal import Run
 from lucos.agent.operations.records import repeated

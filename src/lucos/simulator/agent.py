@@ -12,10 +12,10 @@ from typing import Any, TypeVar
 from lucos.actors import Actor, Message, UnderWay, World
 from lucos.actors.ports import REGISTRY
 from lucos.actors.simulated import Simulation
+from lucos.agent import catalog
 from lucos.agent.config import AgentConfig, Host, Identity, RegistryConfig
 from lucos.agent.controllers.catalog import cluster_controllers
 from lucos.agent.controllers.supervisor import ControllerSupervisor
-from lucos.agent.operations import catalog
 from lucos.agent.operations.context import Caller, Context
 from lucos.agent.operations.journal import Journal
 from lucos.api.requests import Request

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from lucos.agent.operations.catalog import TABLE, answer
+from lucos.agent.catalog import TABLE, answer
 from lucos.agent.operations.context import Caller, Context
 from lucos.agent.operations.journal import Run
 from lucos.api import requests

@@ -12,7 +12,7 @@ import pytest
 from typer.main import get_command
 
 import lucos
-from lucos.agent.operations.catalog import TABLE, answer
+from lucos.agent.catalog import TABLE, answer
 from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.api import requests
 from lucos.api.requests import REQUESTS

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from lucos.agent.operations import catalog
+from lucos.agent import catalog
 from lucos.agent.operations.arguments import selection, ve_files
 from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.api import requests

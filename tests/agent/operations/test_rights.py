@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from lucos.agent.operations import catalog
+from lucos.agent import catalog
 from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.agent.operations.journal import Journal
 from lucos.api import requests

@@ -13,10 +13,10 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
+from lucos.agent.catalog import answer
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import open_images
 from lucos.agent.operations import images
-from lucos.agent.operations.catalog import answer
 from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.api import requests
 from lucos.api.web import Role

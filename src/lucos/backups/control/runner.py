@@ -17,9 +17,9 @@ from typing import Any
 import msgspec
 
 from lucos.actors import Message, UnderWay
+from lucos.agent import catalog
 from lucos.agent.components import AgentComponents
 from lucos.agent.controllers.controller import Controller, now_s
-from lucos.agent.operations import catalog
 from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.agent.operations.journal import Run
 from lucos.api import requests

@@ -21,8 +21,8 @@ from lucos.actors.ports import Checkpoint, Hold
 from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.common.guest.agent import Guests
 from lucos.hypervisors.common.guest.fsfreeze import Freezes
-from lucos.hypervisors.common.litter import PendingDeletions
 from lucos.hypervisors.common.machines import Call, Machines
+from lucos.hypervisors.common.pending_deletions import PendingDeletions
 from lucos.hypervisors.disk_client import Disks, names_of
 from lucos.model import Pause, Unpause, VmState
 from lucos.model.vm.data_disk import OF_DISK

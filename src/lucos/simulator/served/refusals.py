@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from lucos.agent.operations.catalog import TABLE
+from lucos.agent.catalog import TABLE
 from lucos.agent.operations.context import Context
 from lucos.api import requests
 from lucos.api.answers import ImageList, ImageRow

@@ -16,8 +16,8 @@ import pytest
 from lucos.actors import Message, node_of
 from lucos.actors.message import decode_frame, encode_frame
 from lucos.actors.ports import REGISTRY, RegistryPut
+from lucos.agent.catalog import TABLE
 from lucos.agent.operations import journal, records
-from lucos.agent.operations.catalog import TABLE
 from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.agent.operations.journal import AskOperation, Journal, OperationTold
 from lucos.agent.operations.table import Entry
