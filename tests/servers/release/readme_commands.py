@@ -12,7 +12,7 @@ from support.stock_debian import ROOT, run
 
 def test_the_readme_leads_to_a_debian_guest_and_its_backup(servers):
     lines = re.findall(r"^h1# (luc .*?)(?: +#.*)?$", (ROOT / "README.md").read_text(), re.MULTILINE)
-    assert lines[0] in ("luc init", "luc cluster create")
+    assert lines[0] == "luc cluster create"
     join = servers.init("h1")
     for host in ("h2", "h3"):
         servers.luc(host, *join)
@@ -21,7 +21,7 @@ def test_the_readme_leads_to_a_debian_guest_and_its_backup(servers):
     sh(servers, "h1", "luc image import debian.qcow2 --name mini; mkdir /mnt/nas")
     sh(servers, "h1", "ssh-keygen -qt ed25519 -N '' -f ~/.ssh/id_ed25519")
     for line in lines[1:]:
-        if line.startswith(("luc backup run", "luc backup create")):
+        if line.startswith("luc backup create"):
             guest(servers, "web.web", "cloud-init status --wait; echo kept >/note; sync")
         sh(servers, "h1", line)
     guest(servers, "web.web", "systemd-run systemd-socket-activate -l 443 -a --inetd cat")
