@@ -74,7 +74,6 @@ from lucos.cluster.renewal.renewer import Renewer
 from lucos.cluster.upgrade.installer import Installer
 from lucos.cluster.upgrade.messages import INSTALLER
 from lucos.common.errors import LucError, UnknownObject, Unreachable
-from lucos.compat.migration_progress import AskProgress, progress_of
 from lucos.environments.luc_rules.keeper import RulesWatcher
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.near.tracker import NearTracker
@@ -98,6 +97,7 @@ from lucos.monitoring.doctor.connectivity import Doctor
 from lucos.monitoring.doctor.messages import DOCTOR
 from lucos.monitoring.doctor.probes import HealthProbes
 from lucos.monitoring.ganglia import GangliaReader
+from lucos.monitoring.migration_progress import AskProgress, progress_of
 from lucos.monitoring.overview.service import OverviewService
 from lucos.networks.messages import NETWORKS, PORTS
 from lucos.networks.tracker import Networks

@@ -32,7 +32,6 @@ from lucos.monitoring.doctor.connectivity import EXAMINE_S
 from lucos.monitoring.doctor.messages import DOCTOR, Examine, Examined
 from lucos.volumes.keeper import VOLUMES_TAG
 
-"""Registry key of the lease held by the host that coordinates the upgrade."""
 ASKED_MAX = 32
 DESCRIBE_S, STATE_S, ORDER_S = 3.0, 15.0, 100.0
 PIECE_BYTES_MAX = 1 << 20

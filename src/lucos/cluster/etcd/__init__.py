@@ -14,11 +14,11 @@
 All raise classes of lucos.common.errors. Calling one twice does no harm.
 """
 
+from lucos.cluster.etcd.from_sqlite import grow
 from lucos.cluster.etcd.health import Health, MemberHealth, Problem, health
 from lucos.cluster.etcd.member import begin, end
 from lucos.cluster.etcd.recovery import recover
 from lucos.cluster.etcd.state_file import KnownRegistry, known, use
-from lucos.compat.from_sqlite import grow
 
 __all__ = [
     "Health",

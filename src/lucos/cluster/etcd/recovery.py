@@ -14,11 +14,11 @@ from lucos.actors.real.etcd.cluster import EtcdCluster
 from lucos.actors.real.etcd.registry import RECORD, unpacked
 from lucos.agent.config import AgentConfig
 from lucos.cluster.etcd import identity, member
+from lucos.cluster.etcd.from_sqlite import fill, refuse_running
 from lucos.cluster.etcd.health import health
 from lucos.cluster.etcd.state_file import known
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import OperationFailed, Refused
-from lucos.compat.from_sqlite import fill, refuse_running
 
 ANSWER_TIMEOUT_S = 30.0
 SAVED = "registry.saved"

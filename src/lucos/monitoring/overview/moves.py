@@ -11,9 +11,9 @@ from lucos.actors import address
 from lucos.agent.event_log import EVENTS, QueryEvents
 from lucos.agent.queries.description import AGENT
 from lucos.api.overview import HOSTS_SHOWN, MOVES_SHOWN, MoveRow
-from lucos.compat.migration_progress import AskProgress
 from lucos.model import Event
 from lucos.model.events import EventKind
+from lucos.monitoring.migration_progress import AskProgress
 from lucos.monitoring.overview.census import Census, Owner
 from lucos.monitoring.overview.questions import Questions
 

@@ -19,10 +19,10 @@ from lucos.agent.event_log import EVENTS, EventLog, Events, EventsPushed, QueryE
 from lucos.agent.queries.description import Describe, Description
 from lucos.cluster import pki
 from lucos.common.errors import Unreachable
-from lucos.compat.migration_progress import AskProgress, Progress
 from lucos.model import Event
 from lucos.model.events import PROGRESS_KINDS
 from lucos.monitoring.data_at_risk import AskRisk, Risk
+from lucos.monitoring.migration_progress import AskProgress, Progress
 from lucos.monitoring.overview.answers import HISTORIES_MAX
 from lucos.monitoring.overview.history import History
 from lucos.monitoring.overview.messages import AskLoads, Loads

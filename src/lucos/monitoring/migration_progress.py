@@ -1,4 +1,4 @@
-"""Answers agents of earlier releases, which poll for the progress of a migration."""
+"""The progress of a live migration, which the web UI and agents of earlier releases poll for."""
 
 from __future__ import annotations
 
