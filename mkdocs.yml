@@ -13,7 +13,7 @@ theme:
   features: [navigation.footer, search.highlight]
 plugins:
   - search:
-      pipeline: [trimmer, stopWordFilter, stemmer]
+      pipeline: [trimmer, stopWordFilter]  # the stemmer would hide exact matches
 markdown_extensions:
   - toc:
       permalink: true

@@ -82,7 +82,7 @@ class CopyCounter:
         return [self._risk([version]) if version else UNCOUNTED for version in versions]
 
     def store_health(self, fresh: bool = False) -> StoreCopies | None:
-        """The last count of all images; None if this host has none. With `fresh` it counts first."""
+        """The latest count of image copies; None if stale or made by another host. `fresh` recounts."""
         if fresh:
             with self._counting:
                 self._list_s = self._pass_s = -inf

@@ -80,7 +80,7 @@ class Account:
         self.leads.clear()
 
     def patience_s(self, move_s: float, now_s: float) -> float:
-        """How long a lead must have lasted. It will then probably outlast the migration."""
+        """How long another site must have been better, so that its lead probably outlasts a migration."""
         return max(move_s, PATIENCE_S * 2.0 ** sum(at_s > now_s - RECENT_S for at_s in self._moves_s))
 
     def ranked(self) -> list[str]:
