@@ -24,6 +24,7 @@ _AXE = Path(__file__).parents[2] / "packaging/page/node_modules/axe-core/axe.min
 _FLAGS = [
     "--disable-background-networking",
     "--disable-gpu",
+    "--disable-smooth-scrolling",  # Chromium drops an animated scroll if its first frame stalls
     "--no-proxy-server",
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.*, EXCLUDE 10.77.*",
 ]
