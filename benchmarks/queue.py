@@ -21,14 +21,14 @@ from rich.console import Console
 
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.images.library import Library
-from lucos.images.mini import install_mini
 from lucos.lab import QUICK_QUEUE, lab_down, lab_together, lab_up
 from lucos.lab.host import STORE
 from lucos.model import Event, Vjob, VmSpec
 from lucos.resources.schedulers.queue import PolicySettings, QueueSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.simulator.vjobs import JobResult, VjobsResult, spans_of
+from lucos.storage.library import Library
+from lucos.storage.mini import install_mini
 
 POLICIES = ("fcfs", "consolidation")
 HOSTS = 4

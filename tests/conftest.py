@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from lucos.images.library import Library
-from lucos.images.mini import install_mini
+from lucos.storage.library import Library
+from lucos.storage.mini import install_mini
 
 sys.path.insert(0, str(Path(__file__).parent))
 

@@ -26,11 +26,12 @@ from typing import NamedTuple, TypeVar
 import numpy as np
 
 from lucos.backups.repository import Repository, Target, new_key
-from lucos.disks.service import control, protocol
-from lucos.disks.service.daemon import ServiceSettings
+from lucos.disks.service import control
 from lucos.images.blobs import CHUNK_BYTES
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.lab.processes import wait_until
+from lucos.storage import protocol
+from lucos.storage.daemon import ServiceSettings
 
 T = TypeVar("T")
 

@@ -33,8 +33,7 @@ from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.common.errors import Refused
 from lucos.disks.mirrors.base import FILE as MIRROR_STATE
 from lucos.disks.replication.roles import REPLICAS
-from lucos.disks.service import control, protocol
-from lucos.disks.service.daemon import ServiceSettings
+from lucos.disks.service import control
 from lucos.disks.store.upkeep import LOOK_S
 from lucos.hypervisors.disk_client import Disks
 from lucos.images.peers import Peer
@@ -42,6 +41,8 @@ from lucos.images.stores.addresses import SHARED
 from lucos.images.stores.wire import Certificates
 from lucos.lab.processes import wait_until
 from lucos.model.vm.durability import HOST, REPLICATED
+from lucos.storage import protocol
+from lucos.storage.daemon import ServiceSettings
 
 ADDRESS = "127.0.0.1"
 SIZE_BYTES = 256 * MIB

@@ -10,8 +10,8 @@ from pathlib import Path
 from benchmarks.images.store import MIB, compare, random_chunks, store
 from rich.console import Console
 
+from lucos.disks.fuse.filesystem import mount
 from lucos.images.blobs import CHUNK_BYTES, Blobs
-from lucos.images.fuse.filesystem import mount
 from lucos.images.stores import FileStore
 
 SIZE_BYTES = 256 * MIB

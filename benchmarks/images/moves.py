@@ -27,8 +27,9 @@ from rich.console import Console
 from rich.table import Table
 
 from lucos.disks.mirrors.local.masks import DIRTY
-from lucos.disks.service import control, protocol
+from lucos.disks.service import control
 from lucos.model.vm.durability import HOST, REPLICATED
+from lucos.storage import protocol
 
 COPY_BYTES = 1024 * MIB
 ROUNDS = 5

@@ -15,7 +15,8 @@ import pytest
 from lucos.agent.config import AgentConfig, Identity, Images, Security, dump_config
 from lucos.agent.disks import disks_dir
 from lucos.cluster.pki import create_authority, issue_certificate
-from lucos.disks.service import control, protocol
+from lucos.disks.service import control
+from lucos.storage import protocol
 
 HOST = "127.0.0.1"
 

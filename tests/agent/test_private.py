@@ -19,9 +19,9 @@ from lucos.agent.config import AgentConfig, load_config
 from lucos.agent.file_permissions import keep_private
 from lucos.cluster.join.setup import SetupOptions, found, write_files
 from lucos.hypervisors.common.ledger import Ledger
-from lucos.images.library import Library
 from lucos.images.stores.files import FileStore
 from lucos.model import CloudInit, VmSpec
+from lucos.storage.library import Library
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="becomes another user")
 

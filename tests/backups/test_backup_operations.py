@@ -21,11 +21,11 @@ from lucos.backups.repository.verify import Scrub
 from lucos.backups.store.restores import Following
 from lucos.cli.main import main
 from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused
-from lucos.disks.service import protocol
 from lucos.model.ve.backup import Schedule
 from lucos.model.vefile import VeFile
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
+from lucos.storage import protocol
 from support.images.backups import flip
 
 FILE = VeFile('[ve]\nname = "shop"\nimage = "mini"\ntags = ["prod"]\n[[vm]]\nname = "db"\n')

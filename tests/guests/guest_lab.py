@@ -12,10 +12,10 @@ from pathlib import Path
 from lucos.api import requests
 from lucos.api.answers import GuestRan
 from lucos.api.client import Client
-from lucos.images.library import Library
 from lucos.lab.host import STORE, libvirt_uri
 from lucos.lab.processes import run, wait_until
 from lucos.lab.record import read_record
+from lucos.storage.library import Library
 
 BOOT_S = 900.0
 

@@ -39,7 +39,7 @@ FORBIDDEN = {"time", "random", "socket", "asyncio", "threading", "subprocess"}
 CLOCK = "src/lucos/placement/clock.py"
 
 THREADED = tuple(
-    f"src/lucos/{name}" for name in ("images", "disks", "backups/repository", "backups/store", "backups/jobs")
+    f"src/lucos/{name}" for name in ("images", "disks", "backups/repository", "backups/store", "storage")
 )
 
 MODULES_MAX = 17

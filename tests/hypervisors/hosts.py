@@ -17,8 +17,8 @@ from pathlib import Path
 
 from lucos.cluster.pki import issue_certificate
 from lucos.disks.service import control
-from lucos.disks.service.daemon import ServiceSettings
 from lucos.images.stores.wire import Certificates
+from lucos.storage.daemon import ServiceSettings
 
 DISKS_SOCKET = Path("/run/libvirt/disks.sock")
 """Where each host finds its disks."""

@@ -15,7 +15,7 @@ from lucos.disks.guest.cds import Cds
 from lucos.disks.nbd import protocol as wire
 from lucos.disks.nbd.server import NbdServer
 from lucos.images.formats.reader import DiskFile
-from lucos.images.library import Library
+from lucos.storage.library import Library
 from support.images.nbd_client import Client
 
 BIOS, UEFI, CD = {"firmware": "bios"}, {"firmware": "uefi"}, {"cd": "yes", "machine": "q35"}

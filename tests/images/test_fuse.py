@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 
 from lucos.common.errors import InputError, Refused
+from lucos.disks.fuse import filesystem, ioctls
 from lucos.images.blobs import Blobs
-from lucos.images.fuse import filesystem, ioctls
 from lucos.images.plain_file import fallocate
 from lucos.images.stores.files import FileStore
 from support.images import fuse_mount

@@ -12,8 +12,9 @@ import pytest
 from lucos.common.errors import EnvironmentMissing, InputError, LucError, OperationFailed
 from lucos.images import mini
 from lucos.images.cpio import Cpio
-from lucos.images.library import Library
 from lucos.model.vm.workload import parse_workload
+from lucos.storage.library import Library
+from lucos.storage.mini import install_mini
 
 
 def test_cpio_is_read_by_cpio(tmp_path: Path) -> None:
@@ -69,13 +70,13 @@ def test_the_mini_image_is_built_once(tmp_path: Path, monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(mini, "build_mini", build)
     with closing(Library(tmp_path)) as images:
-        assert [mini.install_mini(images, progress=print).number for _ in range(2)] == [1, 1]
+        assert [install_mini(images, progress=print).number for _ in range(2)] == [1, 1]
         assert (
             images.catalogue.get("mini").about.items()
             >= {"ready": mini.READY, "memory_min_mib": "96"}.items()
         )
         monkeypatch.setattr(mini, "GUEST_SCRIPTS", (Path(__file__),))
-        assert mini.install_mini(images, progress=print).number == 2
+        assert install_mini(images, progress=print).number == 2
         assert len(built) == 2
         assert images.open("mini").read(0, 1) == b"\2"
 

@@ -20,10 +20,11 @@ from whole_server import NETWORK, PATIENCE_S, Rack, Server
 
 from lucos.actors.keeping import ImageTask, LocalDisk, Verb
 from lucos.disks.nbd import protocol as wire
-from lucos.disks.service import control, protocol
-from lucos.disks.service.daemon import ServiceSettings
+from lucos.disks.service import control
 from lucos.images.peers import Peer
 from lucos.lab.processes import wait_until
+from lucos.storage import protocol
+from lucos.storage.daemon import ServiceSettings
 from support.images.nbd_client import Client
 
 VOLUME, PORT = "orders+disk", 7000

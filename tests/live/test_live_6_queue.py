@@ -13,13 +13,13 @@ from live_luc import LiveLuc, figure
 
 from lucos.api import requests
 from lucos.environments.vefile.reader import parse_ve
-from lucos.images.library import Library
-from lucos.images.mini import install_mini
 from lucos.lab import lab_down, lab_together, lab_up
 from lucos.lab.host import STORE
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.resources.schedulers.queue import Assumptions, PolicySettings, QueueSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
+from lucos.storage.library import Library
+from lucos.storage.mini import install_mini
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow]
 

@@ -11,10 +11,10 @@ from page_lab import PageLab, figures
 from playwright.sync_api import Playwright, expect, sync_playwright
 from visitor import PATIENCE_MS, Visitor
 
-from lucos.images.library import Library
-from lucos.images.mini import install_mini
 from lucos.lab import lab_down
 from lucos.lab.host import STORE
+from lucos.storage.library import Library
+from lucos.storage.mini import install_mini
 from support.web_luc import WebLuc
 
 

@@ -16,11 +16,11 @@ from lucos.api.answers import VmRow
 from lucos.api.client import Client
 from lucos.common.errors import LucError
 from lucos.images.formats.writer import export_disk
-from lucos.images.library import Library
-from lucos.images.mini import install_mini
 from lucos.lab.campaign.observer import Observer
 from lucos.lab.host import STORE
 from lucos.lab.processes import PATIENCE_S, wait_until
+from lucos.storage.library import Library
+from lucos.storage.mini import install_mini
 from support.echo import is_echoed
 
 # What the tests measured, told at the end of the run.

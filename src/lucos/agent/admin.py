@@ -15,7 +15,7 @@ from lucos.common.errors import LucError
 if TYPE_CHECKING:
     from lucos.api.answers import Finding
     from lucos.api.backups import BackupRow, TargetAccess
-    from lucos.images.operations import ImageOperations
+    from lucos.storage.image_operations import ImageOperations
 
 Say = Callable[[str], None]
 

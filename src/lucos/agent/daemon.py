@@ -85,7 +85,6 @@ from lucos.hostnet.lans import Lans
 from lucos.hostnet.links import LinuxLinks
 from lucos.hostnet.qos import Queues
 from lucos.hypervisors.adapters import check_platform, open_hypervisor
-from lucos.images.jobfiles import JobFiles
 from lucos.model import Detail, Event
 from lucos.model.events import EventKind
 from lucos.model.host_port import at_port, is_address
@@ -112,6 +111,7 @@ from lucos.resources.host.settings import HostSettings
 from lucos.resources.host.symptoms import Probed
 from lucos.resources.messages import HOST, KEEPER, RULES, SCHEDULER, StepAside, SteppedAside
 from lucos.resources.schedulers.strategies import make_scheduler
+from lucos.storage.jobfiles import JobFiles
 from lucos.volumes.keeper import VOLUMES_TAG, VolumeManager
 
 log = logging.getLogger("lucos.agent")

@@ -22,16 +22,17 @@ from lucos.actors.private import private_folder
 from lucos.agent.config import AgentConfig, load_config
 from lucos.agent.file_permissions import keep_private
 from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
-from lucos.disks.service import control, protocol
-from lucos.disks.service.settings import ServiceSettings
+from lucos.disks.service import control
 from lucos.disks.service.succession import announce, replace_service
 from lucos.hypervisors.settings import HypervisorSettings
-from lucos.images.library import Library
 from lucos.images.peers import Peer
 from lucos.images.stores.addresses import S3, SHARED, folder_of
 from lucos.images.stores.registry import ANSWER_S
 from lucos.images.stores.wire import Certificates
 from lucos.overlay import Member, distance_s
+from lucos.storage import protocol
+from lucos.storage.library import Library
+from lucos.storage.settings import ServiceSettings
 
 LOG = "disks.log"
 UNIT_VARIABLE = "LUC_DISKS_UNIT"

@@ -26,9 +26,9 @@ from lucos.api.diskstream import DiskStream, IncomingDisk
 from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.common.jsonlines import LINE_BYTES_MAX, Failure, encode_line
 from lucos.images.formats.writer import blocks_of
-from lucos.images.operations import ImageOperations, StreamedSource
 from lucos.model import Event
 from lucos.model.ready import ready
+from lucos.storage.image_operations import ImageOperations, StreamedSource
 
 if TYPE_CHECKING:
     from lucos.api.requests import Request

@@ -30,10 +30,10 @@ from lucos.model.events import EventKind
 if TYPE_CHECKING:
     from lucos.images.formats import DiskFile
     from lucos.images.formats.qemu import Progress
-    from lucos.images.library import Library
-    from lucos.images.operations import ImageOperations
     from lucos.images.salvage import DiskExport
     from lucos.model import Event
+    from lucos.storage.image_operations import ImageOperations
+    from lucos.storage.library import Library
 
 _PIECE_BYTES = 1024 * 1024
 
@@ -106,7 +106,7 @@ class ImageClient:
 
     @property
     def downloads_dir(self) -> Path:
-        from lucos.images.library import DOWNLOADS, default_state_dir
+        from lucos.storage.library import DOWNLOADS, default_state_dir
 
         return (admin.state_dir(CONFIG) if self._in_luc else default_state_dir()) / DOWNLOADS
 
@@ -158,9 +158,9 @@ class ImageClient:
     @cached_property
     def _operations(self) -> ImageOperations:
         from lucos.actors.process import login_name
-        from lucos.images.library import Library, default_state_dir
-        from lucos.images.operations import ImageOperations
         from lucos.images.stores import StoreFailed
+        from lucos.storage.image_operations import ImageOperations
+        from lucos.storage.library import Library, default_state_dir
 
         user = login_name(os.getpid(), os.geteuid())
         try:

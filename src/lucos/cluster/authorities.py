@@ -15,7 +15,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from lucos.cluster.join.token import fingerprint
-from lucos.images.jobfiles import luc_mark
+from lucos.storage.jobfiles import luc_mark
 
 EARLIER_MAX = 64
 _EARLIER = re.compile(rb"^# luc \w+, earlier authorities:((?: [0-9a-f]{28})+)\s*$", re.MULTILINE)

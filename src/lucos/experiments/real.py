@@ -24,13 +24,13 @@ from lucos.api.client import Client
 from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, UnknownObject
 from lucos.experiments.file import Run
 from lucos.experiments.testbeds import Repair, T, Testbed, check_described, check_hosts
-from lucos.images.library import Library
-from lucos.images.mini import install_mini
 from lucos.lab import lab, network
 from lucos.lab.host import STORE
 from lucos.lab.record import LabRecord, check_record, read_record, write_record
 from lucos.lab.requirements import check_machine
 from lucos.simulator.run import write_atomically
+from lucos.storage.library import Library
+from lucos.storage.mini import install_mini
 
 MADE = "made.json"
 _REMOVE_S = 400.0

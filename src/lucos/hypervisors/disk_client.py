@@ -16,10 +16,11 @@ from lucos.actors.ports import LAST, LEFT
 from lucos.common.errors import LucError, Unreachable
 from lucos.disks.guest.folders import Label
 from lucos.disks.migration.tunnel import Way
-from lucos.disks.service import control, protocol
+from lucos.disks.service import control
 from lucos.hypervisors.timeouts import Step
 from lucos.model import DataDisk, VmSpec
 from lucos.model.vm.durability import REPLICATED
+from lucos.storage import protocol
 
 T = TypeVar("T")
 Volumes = Mapping[str, Attachment]

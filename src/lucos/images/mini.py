@@ -10,16 +10,14 @@ import re
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 from blake3 import blake3
 
-from lucos.common.errors import EnvironmentMissing, InputError, OperationFailed, UnknownObject
-from lucos.images.blobs import Version
+from lucos.common.errors import EnvironmentMissing, InputError, OperationFailed
 from lucos.images.cpio import Cpio
 from lucos.images.formats.reader import DiskFile, open_disks
-from lucos.images.library import Library
 from lucos.images.programs import run_program
 
 META_PACKAGE = "linux-image-cloud-amd64"
@@ -54,17 +52,6 @@ APPEND console=ttyS0 quiet panic=-1 no_timer_check cryptomgr.notests
 """
 
 Progress = Callable[[str], None]
-
-
-def install_mini(images: Library, *, progress: Progress) -> Version:
-    """Have the latest version of the image `mini` be what the sources here make; quick when it is."""
-    note = sources_note()
-    with suppress(UnknownObject):
-        latest = images.catalogue.resolve("mini").version
-        if latest.note == note:
-            return latest
-    with built_mini(progress) as (disk, memory_mib):
-        return images.put("mini", disk, note=note, about={"ready": READY, "memory_min_mib": str(memory_mib)})
 
 
 def sources_note() -> str:

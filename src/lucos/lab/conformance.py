@@ -24,12 +24,12 @@ from lucos.agent.disks import hypervisor_settings
 from lucos.common.errors import LucError, OperationFailed, UnknownObject
 from lucos.hypervisors.adapters import check_platform, open_hypervisor
 from lucos.hypervisors.conformance import SCENARIOS, Client, Scenario
-from lucos.images.library import Library
-from lucos.images.mini import install_mini
 from lucos.lab import host as hosts
 from lucos.lab.lab import lab_down, lab_up
 from lucos.lab.processes import JOIN, PATIENCE_S
 from lucos.lab.record import Host, data_dir, read_record
+from lucos.storage.library import Library
+from lucos.storage.mini import install_mini
 
 _LINE_BYTES_MAX = 16 * 1024 * 1024
 _NOBODY = "10.77.1.250"

@@ -20,8 +20,6 @@ from lucos.api import requests
 from lucos.api.client import Client
 from lucos.api.requests import Request
 from lucos.common.errors import EnvironmentMissing, OperationFailed, Unreachable
-from lucos.images.library import Library
-from lucos.images.mini import install_mini
 from lucos.lab.demo_report import Account, Report, Say, ViolationEntry
 from lucos.lab.demo_scenario import BUSY_PCT, CPUS, HOSTS, RTT_MS, SITES, busy_hosts, demo_ve
 from lucos.lab.host import STORE
@@ -29,6 +27,8 @@ from lucos.lab.lab import LabState, lab_down, lab_kill, lab_together, lab_up
 from lucos.lab.loads import calibrate, give_workload, wait_booted
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.model import VirtualEnvironment
+from lucos.storage.library import Library
+from lucos.storage.mini import install_mini
 
 LAB = "demo"
 _ATTEMPTS, _ATTEMPT_S = 5, 60.0

@@ -33,13 +33,13 @@ from lucos.disks.service import control
 from lucos.hostnet.wireguard import DEVICE, userspace_program
 from lucos.hypervisors.settings import LIBVIRT_DRIVER
 from lucos.hypervisors.watchdog_control import watchdog_command
-from lucos.images.jobfiles import JobFiles
-from lucos.images.library import Library
 from lucos.lab import cgroups
 from lucos.lab.etcd import HEALTH_PORT, client_url, member_command
 from lucos.lab.network import connect_host, holder_pid
 from lucos.lab.processes import JOIN, PATIENCE_S, run, start, wait_until
 from lucos.lab.record import Host, LabRecord, data_dir
+from lucos.storage.jobfiles import JobFiles
+from lucos.storage.library import Library
 
 STORE = Path("/var/lib/luc/store")
 # libvirt takes 8 s to probe QEMU's capabilities, so the result is cached for later hosts and labs.

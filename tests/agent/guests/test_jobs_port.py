@@ -19,9 +19,9 @@ from lucos.actors.jobs import RunTasks, Task, TaskState, TaskStates
 from lucos.actors.ports import Ran
 from lucos.agent.guests import batch_jobs
 from lucos.common.errors import OperationFailed, UnknownObject
-from lucos.images.jobfiles import JobFiles
-from lucos.images.library import Library
 from lucos.model.ve.vjob import Command, Exit
+from lucos.storage.jobfiles import JobFiles
+from lucos.storage.library import Library
 
 
 class Guest:

@@ -8,12 +8,13 @@ import pytest
 
 from lucos.agent.disks import LEAVES_TAG, PEERS_MAX, SITE_PEERS, peers_of
 from lucos.common.errors import InputError
-from lucos.disks.service import control, protocol
+from lucos.disks.service import control
 from lucos.environments.vefile.reader import parse_ve
 from lucos.hypervisors.disk_client import Disks
 from lucos.model import VmSpec
 from lucos.monitoring.doctor.checks.replicas import judge_replicas, judge_store_sites
 from lucos.overlay import Member
+from lucos.storage import protocol
 
 FAR = 'replica = "other-site"'
 

@@ -22,13 +22,14 @@ from lucos.backups.repository import Damaged, Repository, Target, new_key
 from lucos.backups.store.images import restore_disk
 from lucos.common.errors import OperationFailed, Refused, UnknownObject
 from lucos.common.plain import amount
-from lucos.disks.service import control, protocol
-from lucos.disks.service.daemon import ServiceSettings
+from lucos.disks.service import control
 from lucos.images.blobs import CHUNK_BYTES, Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.stores import FileStore
 from lucos.lab.processes import wait_until
+from lucos.storage import protocol
+from lucos.storage.daemon import ServiceSettings
 from support.images.backups import noise
 from support.images.minio import HOSTS, OWNER, Minio, free_port, running_minio
 

@@ -20,14 +20,15 @@ from lucos.backups.store.restores import Restore, restores_in, with_restores
 from lucos.common.errors import AlreadyExists, Refused, UnknownObject
 from lucos.disks.guest.nvram import Nvram
 from lucos.disks.mirrors import Mirror
-from lucos.disks.service import control, protocol
-from lucos.disks.service.daemon import ServiceSettings, serve
+from lucos.disks.service import control
 from lucos.images.blobs import Blobs, BlobSettings, Snapshot
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.stores import FileStore, StoreAway, StoreFailed
 from lucos.lab.processes import wait_until
+from lucos.storage import protocol
+from lucos.storage.daemon import ServiceSettings, serve
 from support.images.backups import BRANCH, CHUNK, Site, content, flip, noise
 from support.images.memory_store import MemoryStore
 

@@ -15,7 +15,7 @@ from lucos.cluster.authorities import EARLIER_MAX
 from lucos.cluster.join import config_files, setup
 from lucos.cluster.join.token import make_token
 from lucos.cluster.renewal.key_files import KeyFiles
-from lucos.images.jobfiles import luc_mark
+from lucos.storage.jobfiles import luc_mark
 
 
 class PowerCut(BaseException):

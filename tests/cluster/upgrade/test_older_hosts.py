@@ -16,11 +16,11 @@ from lucos.cluster.upgrade.installer import Installer
 from lucos.cluster.upgrade.messages import BeginInstall, PackagePiece, PlanReboot
 from lucos.common.errors import Refused
 from lucos.compat.older_hosts import hold_collections, note_upgraded, older_hosts
-from lucos.images.library import Library
 from lucos.model.vefile import VeFile
 from lucos.overlay import Member, Status
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
+from lucos.storage.library import Library
 from lucos.volumes.keeper import VOLUMES_TAG
 
 NEW = {VOLUMES_TAG: "1"}

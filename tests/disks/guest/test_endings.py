@@ -23,7 +23,7 @@ from lucos.disks.guest.locks import UPLOADS_MAX
 from lucos.disks.guest.vm_images import AS_LEFT
 from lucos.disks.mirrors import Mirror, lazy_disk
 from lucos.disks.mirrors.local.copy import LocalCopy
-from lucos.disks.service import control, protocol
+from lucos.disks.service import control
 from lucos.hypervisors.disk_client import Disks
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
@@ -34,6 +34,7 @@ from lucos.images.stores.wire import Op
 from lucos.lab.processes import wait_until
 from lucos.model import VmSpec
 from lucos.model.vm.volume import Token
+from lucos.storage import protocol
 from support.images.memory_store import HookedStore, MemoryStore
 
 VM, ASIDE = "shop.db", "1+aside"

@@ -21,8 +21,7 @@ from lucos.disks.guest.uploads import Uploads
 from lucos.disks.migration.disk_transfer import disk_handlers
 from lucos.disks.nbd import protocol as wire
 from lucos.disks.nbd.server import NbdServer
-from lucos.disks.service import control, protocol
-from lucos.disks.service.daemon import ServiceSettings
+from lucos.disks.service import control
 from lucos.hypervisors.disk_client import Disks
 from lucos.images.blobs import CHUNK_BYTES, Blobs, BlobSettings
 from lucos.images.blobs.catalogue import Catalogue
@@ -31,6 +30,8 @@ from lucos.images.stores.addresses import open_store
 from lucos.images.stores.chunk_server import ChunkServer, Handler
 from lucos.images.stores.wire import Dialler, Op, Timeouts
 from lucos.lab.processes import wait_until
+from lucos.storage import protocol
+from lucos.storage.daemon import ServiceSettings
 from support.images.memory_store import HookedStore, MemoryStore
 from support.images.nbd_client import Client
 

@@ -20,8 +20,8 @@ from lucos.disks.guest.image_tasks import ImageTasks
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
-from lucos.images.library import Library
 from lucos.images.stores import StoreAway
+from lucos.storage.library import Library
 from support.images.memory_store import HookedStore, MemoryStore
 
 

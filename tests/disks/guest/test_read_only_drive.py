@@ -13,7 +13,8 @@ from test_guests import blobs as blobs
 from test_guests import hosts as hosts
 
 from lucos.common.errors import OperationFailed
-from lucos.disks.service import control, protocol
+from lucos.disks.service import control
+from lucos.storage import protocol
 
 pytestmark = pytest.mark.lab
 

@@ -13,10 +13,10 @@ from threading import Thread
 import pytest
 
 from lucos.common.errors import LucError, Refused, Unreachable
-from lucos.disks.service import protocol
 from lucos.disks.service.control import NAME, Request, Unsupported, answering, ask, operation, request
 from lucos.hypervisors.disk_client import Disks
 from lucos.model import VmSpec
+from lucos.storage import protocol
 
 
 @request("divide")

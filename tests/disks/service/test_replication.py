@@ -26,7 +26,7 @@ from lucos.disks.replicas import primary
 from lucos.disks.replicas.choice import Policy, Rank, candidates
 from lucos.disks.replicas.resync import Resync
 from lucos.disks.replication.journals import CHANGE
-from lucos.disks.service import control, protocol
+from lucos.disks.service import control
 from lucos.hypervisors.disk_client import Disks
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
@@ -35,6 +35,7 @@ from lucos.images.stores.wire import Op
 from lucos.lab.processes import wait_until
 from lucos.model import VmSpec
 from lucos.model.vm.volume import NAMELESS
+from lucos.storage import protocol
 from support.images.disk_hosts import CELL, CHUNK, ROOT, VmHistory
 from support.images.mirrors import read
 from support.images.nbd_client import Client

@@ -12,13 +12,14 @@ from threading import Event, Thread
 import pytest
 
 from lucos.cluster.pki import CLOCK_SKEW, create_authority, create_key, sign_request
-from lucos.disks.service import control, protocol
-from lucos.disks.service.daemon import ServiceSettings, serve
+from lucos.disks.service import control
 from lucos.images.stores import StoreAway
 from lucos.images.stores.addresses import open_store
 from lucos.images.stores.remote import RemoteStore
 from lucos.images.stores.wire import Certificates
 from lucos.lab.processes import wait_until
+from lucos.storage import protocol
+from lucos.storage.daemon import ServiceSettings, serve
 
 
 @contextmanager

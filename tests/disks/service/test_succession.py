@@ -15,13 +15,14 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.common.errors import OperationFailed
-from lucos.disks.service import control, protocol
-from lucos.disks.service.daemon import ServiceSettings
+from lucos.disks.service import control
 from lucos.disks.service.succession import replace_service
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.stores.addresses import open_store
 from lucos.lab.processes import PATIENCE_S, wait_until
+from lucos.storage import protocol
+from lucos.storage.daemon import ServiceSettings
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from test_keepers import CHUNK, Host, free_port, make_image
 from lucos.agent.config import AgentConfig, Identity, Images
 from lucos.disks.nbd import protocol as nbd
 from lucos.disks.replication import copy_counter
-from lucos.disks.service import control, protocol
+from lucos.disks.service import control
 from lucos.disks.store import upkeep
 from lucos.disks.store.repair import Repairer
 from lucos.images.blobs import Blobs, BlobSettings
@@ -30,6 +30,7 @@ from lucos.images.stores import FileStore
 from lucos.images.stores.base import GENERATION
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.monitoring.doctor.redundancy import RedundancyProbe
+from lucos.storage import protocol
 from support.images.memory_store import MemoryStore
 from support.images.nbd_client import Client
 

@@ -14,8 +14,7 @@ from threading import Event, Thread
 import msgspec
 import pytest
 
-from lucos.disks.service import control, protocol
-from lucos.disks.service.daemon import ServiceSettings, serve
+from lucos.disks.service import control
 from lucos.disks.store import upkeep
 from lucos.disks.store.keepers import LOST_S, Keepers, copies_among
 from lucos.disks.store.repair import MENDED, Mended, Repairer
@@ -25,11 +24,13 @@ from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.chunks import ChunkRef, digest
 from lucos.images.blobs.maintenance.repair import repair
 from lucos.images.blobs.maintenance.verify import verify
-from lucos.images.jobfiles import JobFiles
-from lucos.images.library import Library
 from lucos.images.stores import FileStore, NoObject, StoreAway
 from lucos.images.stores.addresses import SHARED
 from lucos.lab.processes import wait_until
+from lucos.storage import protocol
+from lucos.storage.daemon import ServiceSettings, serve
+from lucos.storage.jobfiles import JobFiles
+from lucos.storage.library import Library
 from support.images.memory_store import MemoryStore
 
 CHUNK = 64 * 1024

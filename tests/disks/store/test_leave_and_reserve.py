@@ -25,7 +25,7 @@ from lucos.disks.mirrors.mirror import MirrorSettings
 from lucos.disks.mirrors.secondary import Secondary
 from lucos.disks.replicas.protocol import CHANGE, After, Kind
 from lucos.disks.replicas.secondaries import Session
-from lucos.disks.service import control, protocol
+from lucos.disks.service import control
 from lucos.disks.store import upkeep
 from lucos.images.blobs import Blobs
 from lucos.images.blobs import blobs as blobs_module
@@ -36,8 +36,6 @@ from lucos.images.blobs.maintenance.repair import repair
 from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.drive import reserve_bytes, unreserved_bytes
 from lucos.images.formats.reader import DiskFile
-from lucos.images.library import Library
-from lucos.images.operations import ImageOperations
 from lucos.images.serving.backup import perform
 from lucos.images.stores.base import StoreFailed, StoreFull, keys_in
 from lucos.lab.processes import PATIENCE_S, wait_until
@@ -48,6 +46,9 @@ from lucos.resources.host.symptoms import Probed
 from lucos.resources.messages import HOST
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
+from lucos.storage import protocol
+from lucos.storage.image_operations import ImageOperations
+from lucos.storage.library import Library
 
 MIB = 1 << 20
 DRIVE_BYTES = 40 * MIB

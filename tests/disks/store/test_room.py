@@ -14,7 +14,6 @@ from lucos.actors.keeping import ImageTask, Verb
 from lucos.common.errors import Refused
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.pins import renew_pins
-from lucos.disks.service import protocol
 from lucos.disks.store import collector
 from lucos.disks.store.collector import Collector
 from lucos.disks.store.upkeep import release
@@ -24,6 +23,7 @@ from lucos.images.blobs.maintenance.garbage_collection import clear_dead, collec
 from lucos.images.blobs.pins import orphans, pins_of, release_removed
 from lucos.images.stores import StoreAway, StoreFailed
 from lucos.lab.processes import wait_until
+from lucos.storage import protocol
 from support.images.memory_store import MemoryStore
 
 

@@ -15,8 +15,7 @@ import pytest
 from lucos.actors.keeping import ImageTask, Verb
 from lucos.common.errors import OperationFailed, Refused
 from lucos.disks.nbd import protocol as wire
-from lucos.disks.service import control, protocol
-from lucos.disks.service.daemon import ServiceSettings, serve
+from lucos.disks.service import control
 from lucos.hypervisors.disk_client import Disks
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
@@ -24,6 +23,8 @@ from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.stores import FileStore
 from lucos.lab.processes import wait_until
 from lucos.model.vm.volume import Token
+from lucos.storage import protocol
+from lucos.storage.daemon import ServiceSettings, serve
 from support.images.nbd_client import Client
 
 CHUNK = 64 * 1024

@@ -11,10 +11,11 @@ import pytest
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, VmSample
 from lucos.common.errors import ErrorKind, Unreachable
 from lucos.disks.nbd.faults import ExportHealth, Fault
-from lucos.disks.service import control, protocol
+from lucos.disks.service import control
 from lucos.hypervisors.common import pauses
 from lucos.hypervisors.common.pauses import CALM_S, CALM_UNSEEN_S, DiskPauses, Health, ask_health
 from lucos.model import DataDisk, VmSpec, VmState
+from lucos.storage import protocol
 
 SPEC = VmSpec("shop.db", "shop", "mini", disks=(DataDisk("data", 1, life="life"),))
 FAILED = VmSample(SPEC, VmState.PAUSED, cause=ErrorKind.DISK_FAILED)

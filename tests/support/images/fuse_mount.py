@@ -7,9 +7,9 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
+from lucos.disks.fuse.filesystem import mount
 from lucos.disks.mirrors import Mirror
 from lucos.images.blobs import Blobs
-from lucos.images.fuse.filesystem import mount
 from lucos.images.stores.files import FileStore
 
 

@@ -33,11 +33,11 @@ from lucos.disks.store.upkeep import release
 from lucos.images.blobs import Blobs, BlobSettings, intents
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import clear_dead, collect
-from lucos.images.library import Library
 from lucos.images.stores import StoreFailed
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import OF_ASIDE, Token
 from lucos.simulator.laws.cluster import LawBroken
+from lucos.storage.library import Library
 from support.images.disk_hosts import Host, hurry
 from support.images.memory_store import HookedStore, MemoryStore
 from support.images.mirrors import read

@@ -30,13 +30,14 @@ from lucos.disks.mirrors import lazy_disk
 from lucos.disks.nbd import protocol as nbd
 from lucos.disks.replicas import primary
 from lucos.disks.replication import copy_counter
-from lucos.disks.service import control, daemon, protocol
-from lucos.disks.service.settings import ServiceSettings
+from lucos.disks.service import control
 from lucos.images.blobs import Blobs, BlobSettings, providers
 from lucos.images.peers import Peer
 from lucos.images.stores import FileStore, packindex, remote
 from lucos.images.stores.addresses import SHARED
 from lucos.lab.processes import PATIENCE_S, wait_until
+from lucos.storage import daemon, protocol
+from lucos.storage.settings import ServiceSettings
 from support.images.memory_store import MemoryStore
 from support.images.nbd_client import Client
 from support.storage.forks import MS_BIND, fork, fork_programs, in_process, mount, private_mounts

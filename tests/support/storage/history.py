@@ -22,13 +22,13 @@ from lucos.common.errors import LucError
 from lucos.disks.guest.generations import Generations
 from lucos.disks.mirrors import Mirror
 from lucos.disks.replication.roles import REPLICAS
-from lucos.disks.service import protocol
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
-from lucos.images.library import Library
 from lucos.images.salvage import DiskExport
 from lucos.model.vm.volume import OF_ASIDE, Token
+from lucos.storage import protocol
+from lucos.storage.library import Library
 from support.images.mirrors import QUIET, read
 from support.storage.cluster import BAD_SECTOR, DRIVE_BYTES, KIB, Cluster, Drive, Host, damage
 from support.storage.forks import in_process

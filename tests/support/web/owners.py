@@ -20,13 +20,13 @@ from lucos.agent.operations import images
 from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.api import requests
 from lucos.api.web import Role
-from lucos.images.jobfiles import JobFiles
-from lucos.images.operations import ImageOperations
 from lucos.model import Event
 from lucos.model.vefile import VeFile
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent, _Selector
+from lucos.storage.image_operations import ImageOperations
+from lucos.storage.jobfiles import JobFiles
 
 
 def ve_file(name: str, more: str = "", *, ve: str = "") -> VeFile:

@@ -21,8 +21,8 @@ from lucos.actors import Message
 from lucos.actors.jobs import KeepJobFiles, RunTasks, Task, TaskChanged, TaskState, TaskStates
 from lucos.actors.ports import Ran
 from lucos.common.errors import EnvironmentMissing, LucError, UnknownObject
-from lucos.images.jobfiles import JobFiles
 from lucos.model.ve.vjob import GUEST_FILES, LOG_BYTES_MAX, RESULTS_BYTES_MAX, Exit
+from lucos.storage.jobfiles import JobFiles
 
 log = logging.getLogger("lucos.jobs")
 

@@ -1,4 +1,4 @@
-"""Operations on images. A child process does the work; see `lucos.images.operations` for what it does."""
+"""Operations on images. A child process does the work; see `lucos.storage.image_operations`."""
 
 from __future__ import annotations
 

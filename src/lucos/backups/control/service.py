@@ -15,7 +15,8 @@ from lucos.api.backups import TargetAccess
 from lucos.backups.rows import target_of
 from lucos.backups.store.restores import Following
 from lucos.common.errors import OperationFailed, Refused
-from lucos.disks.service import control, protocol
+from lucos.disks.service import control
+from lucos.storage import protocol
 
 ASK_S = 20.0
 

@@ -24,9 +24,10 @@ from lucos.backups.repository import Repository
 from lucos.backups.rows import target_of
 from lucos.common.errors import LucError, OperationFailed, Unreachable
 from lucos.common.plain import amount
-from lucos.disks.service import control, protocol
+from lucos.disks.service import control
 from lucos.model import Detail, Event
 from lucos.model.events import EventKind
+from lucos.storage import protocol
 
 PROBE_S = 20.0
 PROGRESS_S = 1.0

@@ -34,7 +34,6 @@ from lucos.backups.rows import rows_of, target_of
 from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, UnknownObject
 from lucos.common.plain import amount, listed
 from lucos.compat.older_hosts import older_hosts
-from lucos.disks.service import protocol
 from lucos.environments.messages import ManageAside
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import VES
@@ -47,6 +46,7 @@ from lucos.model.vm.volume import OF_ASIDE, may_be_volume
 from lucos.monitoring.alerts.messages import ALERTER, ReadReceivers
 from lucos.registry.client import put
 from lucos.registry.lease import Lease
+from lucos.storage import protocol
 
 TRIES, OUTAGE_S, ASK_S = 5, 3600.0, 10.0
 """Attempts for a restore that copies all data first. Each retry waits up to `OUTAGE_S` for the target."""

@@ -24,13 +24,13 @@ from lucos.backups.repository import Backup
 from lucos.backups.rows import BOARDS, HOST, LUC, NOTE, NUMBER, target_of
 from lucos.common.errors import LucError, Refused, UnknownObject
 from lucos.common.plain import amount
-from lucos.disks.service import protocol
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
 from lucos.environments.name_lookup import unknown
 from lucos.environments.records import checkpoints, ves
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, to_json
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
+from lucos.storage import protocol
 from lucos.volumes import lineage
 
 AT_ONCE = 2

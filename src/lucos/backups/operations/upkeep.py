@@ -24,12 +24,12 @@ from lucos.backups.repository import Repository
 from lucos.backups.rows import pruned_of, target_of, verification_of
 from lucos.common.errors import LucError
 from lucos.common.plain import amount, counted, listed
-from lucos.disks.service import protocol
 from lucos.environments.records.ves import VES
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
 from lucos.model.ve.backup import Keep
 from lucos.registry.client import update
+from lucos.storage import protocol
 
 
 @operation(requests.Backups, needs=Permission.LOOK)

@@ -45,10 +45,11 @@ from lucos.common.atomic_files import write_durably
 from lucos.common.errors import InputError, LucError, OperationFailed, Refused
 from lucos.common.jsonlines import Failure
 from lucos.compat.older_hosts import hold_collections, note_upgraded
-from lucos.disks.service import control, protocol
+from lucos.disks.service import control
 from lucos.monitoring.doctor.connectivity import EXAMINE_S
 from lucos.monitoring.doctor.messages import DOCTOR, Examine, Examined
 from lucos.resources.messages import HOST, SetDraining, Snapshot, TakeSnapshot
+from lucos.storage import protocol
 
 PACKAGE_BYTES_MAX = 1 << 30
 ASK_S = 5.0

@@ -1,1 +1,1 @@
-"""The disk service: the process that gives the VMs of a host their disks."""
+"""Sockets, access control and reloads of the disk service. `lucos.storage.daemon` runs the service."""

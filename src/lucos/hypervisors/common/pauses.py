@@ -17,9 +17,10 @@ from msgspec.structs import replace
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, DomainChanged, VmSample
 from lucos.common.errors import ErrorKind, LucError, Unreachable
 from lucos.disks.nbd.faults import ExportHealth, Fault
-from lucos.disks.service import control, protocol
+from lucos.disks.service import control
 from lucos.hypervisors.disk_client import names_of
 from lucos.model import VmSpec, VmState
+from lucos.storage import protocol
 
 ANSWER_S = 3.0
 """How long a sample waits for the disk service."""

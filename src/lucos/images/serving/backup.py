@@ -1,4 +1,4 @@
-"""One job of `lucos.backups.jobs`. Its one argument is `ServiceSettings` as JSON."""
+"""One job of `lucos.storage.backup_jobs`. Its one argument is `ServiceSettings` as JSON."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from lucos.backups.jobs import Follow, Report
 from lucos.backups.repository import Repository
 from lucos.backups.repository.verify import Scrub
 from lucos.backups.store.follower import Follower
@@ -25,8 +24,11 @@ from lucos.backups.store.restores import restores_in
 from lucos.common.errors import LucError, OperationFailed
 from lucos.common.jsonlines import Failure, defect, encode_line
 from lucos.disks.service.control import Request
-from lucos.disks.service.daemon import ServiceSettings, begin_background
-from lucos.disks.service.protocol import (
+from lucos.images.blobs.maintenance.scrub import local_stores, scrub
+from lucos.images.formats.qemu import Progress
+from lucos.storage.backup_jobs import Follow, Report
+from lucos.storage.daemon import ServiceSettings, begin_background
+from lucos.storage.protocol import (
     BackUp,
     CompareDisk,
     PruneBackups,
@@ -35,8 +37,6 @@ from lucos.disks.service.protocol import (
     ScrubTarget,
     VerifyBackups,
 )
-from lucos.images.blobs.maintenance.scrub import local_stores, scrub
-from lucos.images.formats.qemu import Progress
 
 NICE = 5
 """Users wait for these jobs. At nice 19, a backup on a busy host made no progress in nine minutes."""

@@ -1,3 +1,3 @@
 """Keeps the import path that earlier releases had for this module."""
 
-from lucos.images.fuse.filesystem import *  # noqa: F403
+from lucos.disks.fuse.filesystem import *  # noqa: F403

@@ -10,9 +10,9 @@ import sys
 import time
 from contextlib import closing
 
-from lucos.disks.service.daemon import begin_background
 from lucos.images.blobs.maintenance.repair import repair
 from lucos.images.blobs.standby_copies import RATE_BYTES_S
+from lucos.storage.daemon import begin_background
 
 log = logging.getLogger("lucos.images")
 

@@ -18,8 +18,6 @@ from lucos.api.requests import Request
 from lucos.common.errors import LucError, OperationFailed, Unreachable
 from lucos.environments.durability import volumes_of
 from lucos.environments.vefile.reader import parse_ve
-from lucos.images.library import Library
-from lucos.images.mini import install_mini
 from lucos.lab import lab
 from lucos.lab.campaign.injection import Injection
 from lucos.lab.campaign.lab_testbed import LabTestbed
@@ -33,6 +31,8 @@ from lucos.model.conditions import ConditionKind
 from lucos.model.events import EventKind
 from lucos.simulator.campaign import Fault, Kind, Meanwhile, draw
 from lucos.simulator.campaign.faults import CONDITIONS
+from lucos.storage.library import Library
+from lucos.storage.mini import install_mini
 from lucos.volumes.lineage import said
 
 HELD_S = 15.0

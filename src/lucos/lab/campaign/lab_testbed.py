@@ -13,7 +13,6 @@ import msgspec
 from lucos.api.client import Client
 from lucos.common.errors import LucError
 from lucos.images.blobs.maintenance.verify import verify
-from lucos.images.library import Library
 from lucos.lab import cgroups, lab
 from lucos.lab.campaign.testbed import DISK_MIB, DRIVE, ON_DRIVE, Mend
 from lucos.lab.host import STORE, agent_group, agent_pid, guests_group, inside
@@ -21,6 +20,7 @@ from lucos.lab.processes import run
 from lucos.lab.record import Host, read_record, write_record
 from lucos.simulator.campaign import Kind
 from lucos.simulator.campaign.faults import ANYWHERE
+from lucos.storage.library import Library
 
 HOSTS, SITES, RTT_MS, CPUS = 4, 2, 10.0, 1.0
 

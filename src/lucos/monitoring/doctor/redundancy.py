@@ -12,9 +12,10 @@ from lucos.agent.disks import disks_dir, shares_images
 from lucos.cluster.etcd.health import health, missing_members
 from lucos.cluster.etcd.member import keeps
 from lucos.common.errors import LucError
-from lucos.disks.service import control, protocol
+from lucos.disks.service import control
 from lucos.model.vm.redundancy import Degradation, Redundancy
 from lucos.overlay import Member
+from lucos.storage import protocol
 
 ANSWER_S = 3.0
 REGISTRY_S = 20.0

@@ -25,12 +25,12 @@ from lucos.api.answers import CheckpointRow
 from lucos.cli import image_client
 from lucos.cli.commands.storage import image
 from lucos.common.errors import Refused
+from lucos.disks.fuse.shared_mirrors import SharedMirrors
 from lucos.disks.guest.generations import Generations
 from lucos.disks.mirrors.pins import renew_pins
-from lucos.images.fuse.shared_mirrors import SharedMirrors
-from lucos.images.library import Library
 from lucos.images.stores import FileStore
 from lucos.images.stores.chunk_server import ChunkServer, store_handlers
+from lucos.storage.library import Library
 from support.images.image_server import serving
 
 Luc = Callable[..., Any]

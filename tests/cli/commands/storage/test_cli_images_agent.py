@@ -19,10 +19,10 @@ from lucos.api.diskstream import export_image, import_image
 from lucos.cli import image_client
 from lucos.common.errors import InputError, OperationFailed, Refused, UnknownObject
 from lucos.disks.guest.generations import Generations
-from lucos.images import operations
 from lucos.images.formats import export_disk
-from lucos.images.library import Library
 from lucos.resources.schedulers.strategies import SchedulerSettings
+from lucos.storage import image_operations as operations
+from lucos.storage.library import Library
 from support.simulated_agent import SimulatedAgent
 
 Luc = Callable[..., Any]

@@ -20,7 +20,7 @@ from lucos.common.errors import InputError
 
 if TYPE_CHECKING:
     from lucos.disks.mirrors import Mirror
-    from lucos.images.library import Library
+    from lucos.storage.library import Library
 
 Reference = Annotated[str, typer.Argument(help="NAME, NAME@VERSION or NAME@TAG.")]
 
@@ -81,7 +81,7 @@ def _serve_nbd(images: Library, name: str, mirror: Mirror, address: str) -> None
 
 def _serve_file(images: Library, name: str, mirror: Mirror, folder: Path) -> None:
     """Serve the image through FUSE. Its other versions appear beside it, read-only."""
-    from lucos.images.fuse.filesystem import DISK, mount
+    from lucos.disks.fuse.filesystem import DISK, mount
 
     image = images.catalogue.get(name.partition("@")[0])
     place = f"{image.name}/{name.partition('@')[2] or DISK}"

@@ -14,7 +14,7 @@ from lucos.cluster.etcd.health import missing_members
 from lucos.cluster.etcd.member_plan import majority
 from lucos.common.errors import LucError
 from lucos.common.plain import listed
-from lucos.disks.service import control, protocol
+from lucos.disks.service import control
 from lucos.environments.durability import has_kept_disks
 from lucos.model import VmSpec
 from lucos.model.vm.durability import REPLICATED
@@ -22,6 +22,7 @@ from lucos.monitoring.data_at_risk import ClusterRedundancy
 from lucos.overlay import Member
 from lucos.overlay.members import Status as MemberStatus
 from lucos.resources.messages import Snapshot
+from lucos.storage import protocol
 
 CHECK = "replicas"
 

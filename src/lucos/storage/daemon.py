@@ -14,7 +14,6 @@ from threading import Event
 import msgspec
 
 from lucos.actors.process import set_up_process, termination_event
-from lucos.backups.jobs import BackupJobs
 from lucos.backups.store.restores import with_restores
 from lucos.disks.guest.cds import Cds
 from lucos.disks.guest.guest_disks import GuestDisks
@@ -33,11 +32,10 @@ from lucos.disks.replication.copy_counter import (
     CopyCounter,
 )
 from lucos.disks.replication.durability import Durability
-from lucos.disks.service import control, protocol
+from lucos.disks.service import control
 from lucos.disks.service.control import operation
 from lucos.disks.service.qemu_user import known_user, open_way
 from lucos.disks.service.revocation import RevokedCertificates
-from lucos.disks.service.settings import ServiceSettings as ServiceSettings
 from lucos.disks.service.succession import PREDECESSOR, announce, succeed, tell_starter, write_out
 from lucos.disks.store.collector import Collector
 from lucos.disks.store.repair import Repairer
@@ -49,6 +47,9 @@ from lucos.images.stores.chunk_server import ChunkServer, Handler, store_handler
 from lucos.images.stores.files import FileStore
 from lucos.images.stores.packs import begin_packs
 from lucos.images.stores.wire import Dialler, Timeouts
+from lucos.storage import protocol
+from lucos.storage.backup_jobs import BackupJobs
+from lucos.storage.settings import ServiceSettings as ServiceSettings
 
 COPIES = "copies"
 """The folder, beside the disks' folder, for local copies of a remote store."""

@@ -23,11 +23,11 @@ from lucos.backups.store.known_targets import KnownTargets
 from lucos.backups.store.restores import Following, restores_in, room_bytes, save
 from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.common.jsonlines import Failure, encode_line
-from lucos.disks.service import protocol
 from lucos.disks.service.control import Operation, Request, request
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.maintenance import scrub
 from lucos.model.ready import ready
+from lucos.storage import protocol
 
 FOLLOWERS = 4
 """Restored disks whose data is copied at once."""

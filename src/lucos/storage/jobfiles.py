@@ -15,7 +15,7 @@ from lucos.common.errors import InputError, Refused, UnknownObject
 from lucos.images.blobs import CHUNK_BYTES
 from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.blobs.maintenance.hold import check_hold
-from lucos.images.library import Library
+from lucos.storage.library import Library
 
 # An input is stored before its job is in the queue.
 YOUNG_S = 3600.0

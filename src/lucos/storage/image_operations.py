@@ -22,7 +22,6 @@ from lucos.backups.store.known_targets import KnownTargets
 from lucos.backups.store.recovery import Recovery
 from lucos.common.errors import InputError, LucError, Refused
 from lucos.disks.guest.generations import Generations
-from lucos.disks.service.settings import TARGETS
 from lucos.images.blobs import Version
 from lucos.images.blobs.catalogue import Named
 from lucos.images.blobs.chunks import check_codec
@@ -31,13 +30,14 @@ from lucos.images.blobs.maintenance.space_usage import room_of
 from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.blobs.pins import orphans
 from lucos.images.formats.qemu import Progress
-from lucos.images.library import Library, Source
 from lucos.images.salvage import DiskExport
 from lucos.images.stores.base import StoreFull
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.tags import changed_tags, checked_tags, has_tags
 from lucos.model.vm.volume import may_be_volume
+from lucos.storage.library import Library, Source
+from lucos.storage.settings import TARGETS
 
 RANGES_MAX, DAMAGES_MAX = 50_000, 10_000
 """Limits on the items in one answer, which passes through the agent."""

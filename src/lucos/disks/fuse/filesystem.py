@@ -29,10 +29,10 @@ from lucos.common.errors import (
     Refused,
     UnknownObject,
 )
+from lucos.disks.fuse import ioctls
+from lucos.disks.fuse.shared_mirrors import SharedMirrors
 from lucos.disks.mirrors import Mirror
 from lucos.images.blobs import Blobs, Version
-from lucos.images.fuse import ioctls
-from lucos.images.fuse.shared_mirrors import SharedMirrors
 from lucos.images.plain_file import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE
 
 DISK = "disk"
@@ -66,7 +66,7 @@ def mount(
     if not Path("/dev/fuse").exists():
         raise EnvironmentMissing("this kernel has no FUSE: /dev/fuse is absent", hint="modprobe fuse")
     try:
-        from lucos.images.fuse.libfuse import Session
+        from lucos.disks.fuse.libfuse import Session
     except (ImportError, OSError) as error:
         raise EnvironmentMissing(
             f"mounting images needs mfusepy and libfuse: {error}",
