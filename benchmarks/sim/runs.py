@@ -34,7 +34,7 @@ def table(title: str, rows: Iterable[tuple[str, Summary]]) -> Table:
     shown = Table(title=title, title_justify="left")
     for column in ("run", "wall s", "x real time", "events", "MB", "violations", "mean s", "p95 s"):
         shown.add_column(column, justify="left" if column == "run" else "right")
-    for column in ("moves", "in site", "laws"):
+    for column in ("moves", "in site", "invariants"):
         shown.add_column(column, justify="right")
     for name, summary in rows:
         violations, moves = summary["violations"], summary["migrations"]
@@ -72,7 +72,7 @@ def show_seed_10k(console: Console) -> None:
         f"10 minutes and 4 GB: {wall_s:.0f} s, {memory_mb:.0f} MB",
         wall_s <= 600 and memory_mb < 4096,
     )
-    verdict(console, "no law broken", not any(summary["laws_broken"] for _, summary in rows))
+    verdict(console, "no invariant broken", not any(summary["laws_broken"] for _, summary in rows))
     growth, most = wall_s / smallest["wall_s"], 10 * log(10_000) / log(1000)
     verdict(console, f"time grows at most as n log n ({most:.1f}): {growth:.1f} times", growth <= most)
 

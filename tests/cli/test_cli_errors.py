@@ -109,7 +109,9 @@ def test_a_request_that_no_agent_takes_is_refused_before_it_is_sent(
 def test_no_agent_says_how_to_start_one(luc: Luc) -> None:
     ran = luc("ps")
     assert ran.code == 4
-    assert ran.err.startswith("error: no agent runs here\nhint: luc init creates a cluster on this host")
+    assert ran.err.startswith(
+        "error: no agent runs here\nhint: luc cluster create creates a cluster on this host"
+    )
 
 
 def test_a_stopped_agent_is_named_with_what_starts_it(

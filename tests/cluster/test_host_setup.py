@@ -1,4 +1,4 @@
-"""What luc init, luc join and luc leave do on a host, with systemd and etcd answered for."""
+"""What luc cluster create, join and leave do on a host, with systemd and etcd answered for."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def test_a_member_of_another_luc_must_leave_first(tmp_path: Path, server: list[s
     foreign = Token(b"f" * 14, b"x" * 14).text()
     with pytest.raises(Refused, match="this host is h1 of another cluster") as caught:
         init_and_join.join(tmp_path / "luc", options(tmp_path), "192.0.2.9", foreign, print)
-    assert "luc leave" in caught.value.hint
+    assert "luc cluster leave" in caught.value.hint
 
 
 def test_a_host_that_was_removed_is_sent_to_luc_leave_at_once(
@@ -109,13 +109,15 @@ def test_a_host_that_was_removed_is_sent_to_luc_leave_at_once(
     init_and_join.begin(tmp_path / "luc", options(tmp_path), print)
     server.clear()
     monkeypatch.setattr(setup, "refuse_other", lambda *_: None)
-    ending = Ending(Removed.__name__, "h1 was removed from its cluster", "luc leave, then luc join again")
+    ending = Ending(
+        Removed.__name__, "h1 was removed from its cluster", "luc cluster leave, then luc cluster join again"
+    )
     monkeypatch.setattr(init_and_join, "read_ending", lambda _socket: ending)
     with pytest.raises(Refused, match="h1 was removed") as caught:
         init_and_join.join(
             tmp_path / "luc", options(tmp_path), "192.0.2.9", Token(b"f" * 14, b"x" * 14).text(), print
         )
-    assert caught.value.hint == "luc leave, then luc join again"
+    assert caught.value.hint == "luc cluster leave, then luc cluster join again"
     assert not server
 
 
@@ -123,7 +125,7 @@ def test_only_root_sets_a_server_up(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(host_detection.os, "geteuid", lambda: 1000)
     with pytest.raises(EnvironmentMissing, match="not root") as caught:
         init_and_join.begin(tmp_path / "luc", options(tmp_path), print)
-    assert caught.value.hint == "sudo luc init"
+    assert caught.value.hint == "sudo luc cluster create"
     assert not (tmp_path / "luc").exists()
 
 
@@ -163,7 +165,7 @@ def test_leaving_makes_room_for_another_luc(
 
     with pytest.raises(Unreachable, match="no agent answers") as caught:
         leave.leave(directory, print, force=False, images=False)
-    assert "luc leave --force" in caught.value.hint
+    assert "luc cluster leave --force" in caught.value.hint
     assert known(config).id == "7"
 
     # Removed by the others, it needs nobody's leave.

@@ -97,7 +97,7 @@ class Inviter:
         )
 
     async def enter(self, directory: Path, token: str, node: str = "h2", listen: str = H2) -> AgentConfig:
-        """Let a host join from a thread, as `luc join` does from a process."""
+        """Let a host join from a thread, as `luc cluster join` does from a process."""
         return await asyncio.to_thread(
             setup.enter,
             directory,
@@ -233,7 +233,7 @@ def test_joining_again_after_an_interruption_keeps_the_name(tmp_path: Path) -> N
             with pytest.raises(AlreadyExists) as caught:
                 await h1.enter(tmp_path / "other", token, listen="127.0.0.3")
             assert "another host is called h2 already: the one at 127.0.0.2" in caught.value.message
-            assert "luc node remove h2" in caught.value.hint
+            assert "luc host rm h2" in caught.value.hint
             assert not (tmp_path / "other/agent.toml").exists()
 
     asyncio.run(story())
@@ -257,7 +257,7 @@ def test_tokens_that_do_not_let_in(tmp_path: Path, monkeypatch: pytest.MonkeyPat
             error = await refused(h1, expired)
             assert (error.message, error.hint) == (
                 "the token expired 2 minutes ago",
-                "luc invite on h1 prints a new line",
+                "luc cluster invite on h1 prints a new line",
             )
             error = await refused(h1, made_up(h1, b"x" * 14))
             assert error.message == "this cluster knows no invitation with this token"
@@ -284,7 +284,7 @@ def test_who_does_not_answer_is_told_apart(tmp_path: Path) -> None:
         port = listener.getsockname()[1]
         error = said(Place(H1, port))
         assert error.message == "the agent at 127.0.0.1 takes no new hosts now: its invitation expired"
-        assert error.hint == "luc invite there prints a new line"
+        assert error.hint == "luc cluster invite there prints a new line"
     error = said(Place(H1, port))
     assert error.message == f"no agent runs at 127.0.0.1, port {port}"
     error = said(Place("no-such-host.invalid"))
@@ -325,10 +325,10 @@ def test_a_host_that_was_removed_needs_a_new_certificate(tmp_path: Path) -> None
             with pytest.raises(Removed, match="h2 was removed from its cluster") as caught:
                 await h2.exclusion.start()
             h2.exclusion.close()
-            assert caught.value.hint == "luc leave, then luc join again"
+            assert caught.value.hint == "luc cluster leave, then luc cluster join again"
             assert h2.refusals == [caught.value]
             async with watching(h1, tmp_path / "h1", "h1") as after:
-                assert "luc leave there" in after.exclusion.objection(h2.certificate)
+                assert "luc cluster leave there" in after.exclusion.objection(h2.certificate)
                 assert after.events == ["node.refused"]
                 void = x509.load_pem_x509_certificate(h2.certificate)
                 assert f"{void.serial_number:x}" in after.exclusion.serials()

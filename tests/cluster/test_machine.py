@@ -1,4 +1,4 @@
-"""What luc init finds out about a server, and the units it writes where no package has brought them."""
+"""What luc cluster create detects on a host, and the systemd units that it writes without a package."""
 
 from __future__ import annotations
 

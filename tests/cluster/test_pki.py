@@ -130,4 +130,4 @@ def test_bad_keyrings_are_refused(tmp_path: Path, text: str) -> None:
 def test_a_missing_keyring_says_how_to_make_one(tmp_path: Path) -> None:
     with pytest.raises(InputError) as caught:
         read_keyring(tmp_path / "keyring")
-    assert "luc init" in caught.value.hint
+    assert "luc cluster create" in caught.value.hint

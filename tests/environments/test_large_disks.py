@@ -85,7 +85,7 @@ def test_new_vms_avoid_full_drives_and_are_refused_until_one_has_room(story: Sto
     assert {story.where(f"shop.{vm}") for vm in "abc"} == {"h3"}
     give_drives(story, {"h3": 0})
     refusal = story.run(environment("more", "a"))
-    assert "h2 lacks room on its drive" in refusal.error
+    assert "h2 lacks free space on its drive" in refusal.error
     story.luc.fleet.disks.drive_mib["h1"] = 100
     story.pass_time(QUIET_S)
     story.started("more", "a", disk_gib=4096)

@@ -190,7 +190,7 @@ class Story:
         return volume
 
     def remove_host(self, node: str, at: str = "h1") -> None:
-        """As `luc node remove`."""
+        """As `luc host rm`."""
         assert self.client.ask(at, MEMBERSHIP, lambda call: Remove(call, node)).ok
         assert not self.wait(self.client.tell(at, ENVIRONMENTS, lambda c: ForgetHost(c, node))).error
 

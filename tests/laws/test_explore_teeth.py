@@ -76,16 +76,16 @@ def restarted() -> Case:
 # A fault is a case, the invariant that it violates, and the mutation: (class, method, old text, new text).
 Change = tuple[type, str, str, str]
 FAULTS: dict[str, tuple[Callable[[], Case], str, tuple[Change, ...]]] = {
-    "grants are stolen": (rivals, "law 1", ((Dvms, "_free", "self.grant is None", "True"),)),
+    "grants are stolen": (rivals, "invariant 1", ((Dvms, "_free", "self.grant is None", "True"),)),
     "both absorb": (
         cross,
         "absorb each other",
         ((Leader, "on_blocked", "self.isp < message.isp", "False"),),
     ),
-    "leases end during moves": (two, "law 1", ((Dvms, "_expire", "self._moving(grant.isp)", "False"),)),
+    "leases end during moves": (two, "invariant 1", ((Dvms, "_expire", "self._moving(grant.isp)", "False"),)),
     "any version is obeyed": (
         late,
-        "law 1",
+        "invariant 1",
         (
             (Dvms, "_joined", "message.version > grant.version", "True"),
             (Dvms, "_stale", "version <", "False and version <"),

@@ -86,7 +86,7 @@ FAULTS = {
         "is nowhere", 72, ((transfers._on_their_way, "return waits, stuck", "return False, {}"),)
     ),
     "a VM on a silent host counts as stopped": Fault(
-        "law 10",
+        "invariant 10",
         51,
         (
             (terminate.may_run, "if doubt}", "if False}"),
@@ -125,7 +125,7 @@ FAULTS = {
         "has dropped", 137, ((checkpoint.make_checkpoint, " or vm in off)", ")"),)
     ),
     "checkpoints know a volume only by its name": Fault(
-        "law 9", 65, ((checkpoints.locate, "if name not in checkpoint.volumes:", "if True:"),)
+        "invariant 9", 65, ((checkpoints.locate, "if name not in checkpoint.volumes:", "if True:"),)
     ),
     "disks that no record names are deleted as stale": Fault(
         "is nowhere",
@@ -153,7 +153,7 @@ FAULTS = {
         "lives.is_taken(name):",
         "lives.is_taken(name) and not lives.is_open(name):",
     ),
-    "luc leave --force deletes the disks": in_store(
+    "luc cluster leave --force deletes the disks": in_store(
         "join with the disks of", 1, leave._clear, "path.name in kept or ", ""
     ),
     "pins of a removed host stay for ever": in_store(
@@ -179,7 +179,7 @@ def finds(seed: int, fault: Fault) -> bool:
     except LawBroken as broken:
         finding = str(broken).partition("\n")[0]
         print(f"seed {seed}: {finding[:200]}")
-        return finding.startswith("law") and fault.said in finding
+        return finding.startswith("invariant") and fault.said in finding
     return False
 
 

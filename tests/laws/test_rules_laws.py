@@ -142,4 +142,4 @@ def test_the_law_notices_hosts_that_ignore_their_terms(monkeypatch: pytest.Monke
     monkeypatch.setattr(Bar, "concerns", lambda _bar, _ve: False)
     life = Life(0)
     life.run.to(130.0)
-    assert any(said.startswith("law 11") for said in life.run.laws.broken)
+    assert any(said.startswith("invariant 11") for said in life.run.laws.broken)

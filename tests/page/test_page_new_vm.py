@@ -79,7 +79,7 @@ def test_a_new_user_without_an_image_gets_to_a_shell(lab: PageLab, visit: Visito
             page.get_by_label(label, exact=True).fill(value)
         page.reload()
         assert accepted(page.locator("form .command code").inner_text()) == (
-            f"luc launch {name}-linux dns --cpu 1 --disk 20g "
+            f"luc launch {name}-linux dns --cpus 1 --disk 20g "
             "--publish 53/udp --publish 80:8080 --tag prod --restart"
         )
         page.get_by_label("First password").fill(PASSWORD)

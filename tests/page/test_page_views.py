@@ -49,7 +49,7 @@ def test_a_host_is_drained_and_the_overview_says_why_a_vm_moved(lab: PageLab, vi
     follow(page, host)
     expect(page.get_by_role("table", name="VMs")).to_contain_text("shop.web1")
     check(page, "host")
-    assert done(page, "Drain") == f"luc node drain {host}"
+    assert done(page, "Drain") == f"luc host drain {host}"
     assert lab.call(requests.Info("shop.web1")).row.node != host
 
     go(page, "#/overview")

@@ -195,7 +195,7 @@ def test_a_host_that_is_off_holds_a_change_up_and_comes_back_after_its_certifica
     assert "waits for h3" in servers.refused("h1", "keys", "renew")
     assert "h3 holds that up" in servers.machines["h1"].sh("luc doctor || true")
     h3.sh("systemctl start luc-agent")
-    assert "then luc join here" in h3.sh("luc doctor || true")
+    assert "then luc cluster join here" in h3.sh("luc doctor || true")
     assert "it has a new certificate now" in servers.luc("h3", *line_to_join(servers))
     wait_until(
         lambda: not servers.client("h1").call(requests.Keys()).changing, PATIENCE_S, "the change's end"
@@ -213,7 +213,7 @@ def test_a_removed_host_that_kept_the_registry_has_no_key_that_works(servers: Se
     assert len(h3.sh(KNOCK).splitlines()) == 16
     h1.sh("mkdir /srv/backups && luc backup target add nas /srv/backups")
     known = {name: file_of(servers, "h3", name) for name in ("ca.key", "keyring")}
-    with unseen(servers, "a power cut of h3, and luc node remove"):
+    with unseen(servers, "a power cut of h3, and luc host rm"):
         h3.cut()
         wait_until(lambda: statuses(servers)["h3"] == "dead", PATIENCE_S, "the death of h3")
         said = servers.luc("h1", "node", "remove", "h3", "--yes")

@@ -17,9 +17,9 @@ DROP = (
 
 
 def line_to_join(servers: Servers) -> list[str]:
-    """The words that `luc invite` prints after `luc`, on the host that it names if h1 cannot invite."""
-    said = servers.machines["h1"].sh("luc invite 2>&1 || true")
-    if named := re.search(r"type luc invite on (\w+)", said):
+    """The words after `luc` in an invitation. If h1 cannot invite, its hint names the host that can."""
+    said = servers.machines["h1"].sh("luc cluster invite 2>&1 || true")
+    if named := re.search(r"type luc cluster invite on (\w+)", said):
         said = servers.luc(named[1], "invite")
     line = said.splitlines()[-1].split()
     assert line[:2] == ["luc", "join"], said
@@ -54,8 +54,8 @@ def test_a_server_leaves_and_what_is_typed_wrong_does_not_bring_it_back(servers:
         assert "port 7413/tcp: no answer" in said
         assert "nft insert rule" in said
     h3 = servers.machines["h3"]
-    said = h3.sh(f"setpriv --reuid nobody --clear-groups luc join {address} {token} 2>&1 || true")
-    assert "hint: sudo luc join" in said
+    said = h3.sh(f"setpriv --reuid nobody --clear-groups luc cluster join {address} {token} 2>&1 || true")
+    assert "hint: sudo luc cluster join" in said
     h3.sh("systemctl stop 'libvirtd*' 'virtqemud*'")
     assert "libvirt does not answer" in servers.refused("h3", join, address, token)
     h3.sh("systemctl start libvirtd.socket libvirtd")
@@ -90,10 +90,10 @@ def test_a_server_that_was_removed_must_join_again(servers: Servers) -> None:
         PATIENCE_S,
         "the end of its agent",
     )
-    assert "hint: luc leave, then luc join again" in servers.refused("h3", "ps")
+    assert "hint: luc cluster leave, then luc cluster join again" in servers.refused("h3", "ps")
     wait_until(lambda: "node.refused" in servers.luc("h1", "events"), PATIENCE_S, "word of it")
     line = line_to_join(servers)
-    assert "luc leave" in servers.refused("h3", *line)
+    assert "luc cluster leave" in servers.refused("h3", *line)
 
     servers.luc("h3", "leave", "--yes")
     servers.luc("h3", *line)

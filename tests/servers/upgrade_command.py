@@ -1,4 +1,4 @@
-"""`luc upgrade` takes three servers from the previous release to this one and the next, while guests count.
+"""`luc cluster upgrade` takes three hosts from an earlier release to this one and the next, under guests.
 
 `make test-upgrade-command`. The tests follow each other on the same machines.
 """
@@ -86,7 +86,7 @@ def read_until(process: subprocess.Popen[str], words: str) -> str:
         print(line, end="", flush=True)
         if words in line:
             return line
-    raise AssertionError(f"luc upgrade has ended without saying {words!r}")
+    raise AssertionError(f"luc cluster upgrade has ended without saying {words!r}")
 
 
 def later_package(luc: Servers, folder: Path, name: str, postinst: str = "") -> str:
@@ -134,7 +134,7 @@ def test_old_hosts_are_upgraded_by_ssh_or_by_hand(luc: Servers) -> None:
         with upgrading(luc, "h1", "new.deb") as process:
             read_until(process, "h2: healthy")
             line = read_until(process, "type there: ").partition("type there: ")[2]
-            assert "luc upgrade runs on h1" in luc.refused("h2", "upgrade", "luc_*.deb")
+            assert "luc cluster upgrade runs on h1" in luc.refused("h2", "upgrade", "luc_*.deb")
             h3.sh(f"{line.strip()} -qqy --no-install-recommends")
             read_until(process, "all hosts run luc")
             assert process.wait() == 0

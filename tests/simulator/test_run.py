@@ -106,11 +106,11 @@ def test_laws_are_checked_after_every_event(small: Small, monkeypatch: pytest.Mo
     run_one(small("duration_s=30"), 1, laws="every-event")
 
     def broken(self: Laws) -> None:
-        raise LawBroken("law 4 broken at 1.000 s: sim.vm1 is lost")
+        raise LawBroken("invariant 4 broken at 1.000 s: sim.vm1 is lost")
 
     monkeypatch.setattr(Laws, "check_vms", broken)
     with pytest.raises(
-        OperationFailed, match=r"small with seed 1: law 4 broken at 1\.000 s: sim\.vm1 is lost$"
+        OperationFailed, match=r"small with seed 1: invariant 4 broken at 1\.000 s: sim\.vm1 is lost$"
     ):
         run_one(small("duration_s=30"), 1, laws="every-event")
 

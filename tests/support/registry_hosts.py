@@ -78,13 +78,13 @@ class Host:
         )
 
     async def begin(self) -> None:
-        """`luc init`."""
+        """`luc cluster create`."""
         self.authority_key.write_bytes((self._luc.folder / "authority" / "ca.key").read_bytes())
         await asyncio.to_thread(etcd.begin, self.config)
         self.start_agent()
 
     def join(self, other: Host) -> None:
-        """`luc join`."""
+        """`luc cluster join`."""
         etcd.use(self.config, etcd.known(other.config))
         self.start_agent()
 

@@ -135,7 +135,7 @@ class Hosts:
     def fail(self, law: int | str, text: str) -> NoReturn:
         """The first finding counts: an actor or an operation may swallow the exception."""
         if not self._broken:
-            self._broken = f"{f'law {law}' if isinstance(law, int) else law} broken: {text}"
+            self._broken = f"{f'invariant {law}' if isinstance(law, int) else law} broken: {text}"
             self.note(self._broken)
         replay = f"pytest tests/laws/test_histories.py --history-seed {self.seed} -s"
         raise LawBroken("\n".join((self._broken, *self.lines, f"replay: {replay}")))
@@ -718,7 +718,7 @@ class History(Hosts):
 
     def join(self) -> None:
         host = self.random.choice(sorted(self.out))
-        self.note(f"{host}$ luc join")
+        self.note(f"{host}$ luc cluster join")
         self.out.remove(host)
         self.luc.repair_host(host)
         self.counts["join done"] += 1
@@ -734,7 +734,9 @@ class History(Hosts):
         values, mark = dict(self._values), max(len(self._journal) - self.random.randint(1, 6), 0)
         for key, before in reversed(self._journal[mark:]):
             values = {k: v for k, v in (values | {key: before}).items() if v is not None}
-        self.note(f"$ luc recover, without writes to {', '.join(key for key, _ in self._journal[mark:])}")
+        self.note(
+            f"$ luc cluster recover, without writes to {', '.join(key for key, _ in self._journal[mark:])}"
+        )
         self.counts["recover done"] += 1
         self.laws.records_lost = self._deleted = True
         for end, names in self._allowances:
@@ -770,7 +772,7 @@ class History(Hosts):
         for pause_s in (1.0, 6.0, 15.0, 70.0, 70.0, 700.0, 700.0, 0.0):
             for name in self.ves():
                 self.type(f"rm {name}", requests.Delete(name), [f"{name}.x", f"{name}.y"])
-            for vm in sorted(self._vms()):  # luc recover has lost its VE
+            for vm in sorted(self._vms()):  # luc cluster recover has lost its VE
                 self.type(f"rm {vm}", requests.Delete(vm), [vm])
             for name, disk in self.disks().items():
                 if disk.vm:
@@ -848,7 +850,7 @@ class AgingHistory(History):
         return super()._choices() | {self.wait: 8 * bool(self._expiring())}
 
     def wait(self) -> None:
-        """Until about when a `luc undo` comes too late."""
+        """Until about when a `luc trash restore ve` comes too late."""
         self.pass_time(self.random.uniform(0.8, 1.4) * self.luc.volumes.undo_s)
 
     def _clear_aside(self) -> None:

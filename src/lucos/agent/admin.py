@@ -21,7 +21,7 @@ Say = Callable[[str], None]
 
 
 class HostOptions(TypedDict):
-    """The options of `luc init` and `luc join`. Empty values are detected."""
+    """The options of `luc cluster create` and `luc cluster join`. Empty values are detected."""
 
     node: str
     listen: str
@@ -104,7 +104,7 @@ def put_authority(directory: Path, access: TargetAccess, backup: str) -> BackupR
     from lucos.backups.control import cluster_backup
     from lucos.cluster.join.host_detection import check_root
 
-    check_root("luc init")
+    check_root("luc cluster create")
     return cluster_backup.put_authority(directory, access, backup)
 
 
@@ -136,7 +136,7 @@ def recover_registry(config: Path, confirm: Callable[[], None]) -> None:
     from lucos.cluster.join import systemd
     from lucos.cluster.join.host_detection import check_root
 
-    check_root("luc recover")
+    check_root("luc cluster recover")
     settings = load_config(config)
     confirm()
     managed = systemd.systemd_runs()
@@ -168,7 +168,8 @@ def upgrade(
     package, client = latest_package(files), Client(socket)
     if client.path.startswith(SCHEME):
         raise Refused(
-            "luc upgrade works only on a host itself", hint="copy the package there, and type it as root"
+            "luc cluster upgrade works only on a host itself",
+            hint="copy the package there, and type it as root",
         )
     with leading(client.path):
         return Rollout(client, package, say, reboot, ignore, timeout_s).run()

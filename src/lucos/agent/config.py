@@ -122,7 +122,8 @@ class RegistryConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     `path`: SQLite file that the agents of one machine share.
     `etcd`: endpoints of an external etcd, such as `https://h1:2379`, the nearest first. Overrides `path`.
-    `managed`: the cluster runs its own etcd on some hosts; `luc init` sets this. Overrides `path` and `etcd`.
+    `managed`: the cluster runs its own etcd on some hosts; `luc cluster create` sets this.
+    Overrides `path` and `etcd`.
     """
 
     path: str = "/var/lib/luc/registry.db"
@@ -133,7 +134,7 @@ class RegistryConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Images(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """[images]: the image store, and the port for disk traffic between hosts.
 
-    `stores`: `luc:`, which `luc init` sets: all hosts with `offer`. Or a shared folder,
+    `stores`: `luc:`, which `luc cluster create` sets: all hosts with `offer`. Or a shared folder,
     `s3://BUCKET/PREFIX?endpoint=URL`, or specific hosts, `luc://HOST:PORT?tls=/etc/luc`: the first of these
     also stores names and versions. The same on all hosts. Empty: `state_dir/store`.
     `replicas`: number of stores that hold each chunk; with `luc:` it follows from the number of hosts.
@@ -150,7 +151,7 @@ class Images(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Relay(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """[network.relay]: the relay that connects a host behind NAT to the cluster; `luc join --nat` sets it.
+    """[network.relay]: the relay that connects a host behind NAT. `luc cluster join --nat` sets it.
 
     `node`: the relay's name.
     `address`: the IPv4 address at which this host reaches the relay.
@@ -169,7 +170,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `eth1.20`.
     `link_mbps`: the interfaces that VMs share by `network_shares`, each with its egress rate in Mbit/s.
     `encrypt`: when VM traffic between hosts goes through WireGuard: `between-sites`, `always` or `never`. Two
-    hosts encrypt if either requires it. `luc init` and `luc join` write `between-sites`.
+    hosts encrypt if either requires it. `luc cluster create` and `luc cluster join` write `between-sites`.
     `relay`: for a host behind NAT: `node`, `address` (IPv4) and `port` of its relay.
     """
 
@@ -209,7 +210,7 @@ class AgentConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def load_config(path: Path) -> AgentConfig:
     """Read and check a configuration file; raises `InputError` with the file and the field at fault."""
     if not os.path.lexists(path):
-        raise InputError("no such configuration file", file=str(path), hint="luc init writes one")
+        raise InputError("no such configuration file", file=str(path), hint="luc cluster create writes one")
     document = Document.read(path)
     config = document.convert(AgentConfig)
     if config.hypervisor.accel not in ("auto", "kvm", "tcg"):

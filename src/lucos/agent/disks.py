@@ -49,7 +49,7 @@ GUESTS = "guests"
 STORAGE_TAG = "storage"
 """A member's tag with its address for image traffic, if that differs from its main address."""
 LEAVES_TAG = "leaves"
-"""Tags a member that is running `luc leave`: its replicas must move to other hosts."""
+"""Tags a member that is running `luc cluster leave`: its replicas must move to other hosts."""
 
 log = logging.getLogger("lucos.disks")
 

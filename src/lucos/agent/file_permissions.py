@@ -21,7 +21,9 @@ def keep_private(config: AgentConfig) -> None:
     )
     for name in (*OURS, f"{CONFIG}.old", f"{node}.pem", f"{node}.key"):
         close_to_others(keys / name)
-    if (keys / CONFIG).exists():  # luc init made it; any other folder may have files for others, too
+    if (
+        keys / CONFIG
+    ).exists():  # luc cluster create made it; any other folder may have files for others, too
         close_to_others(keys, passable=True)
     if str(run) in os.environ.get("RUNTIME_DIRECTORY", "").split(":"):  # systemd made it for us
         close_to_others(run, passable=True)

@@ -211,7 +211,7 @@ class Login(msgspec.Struct, frozen=True):
 
 @ready
 class Invitation(msgspec.Struct, frozen=True):
-    """The arguments of `luc join ADDRESS TOKEN`, valid for `valid_s`. `node` is the inviting host."""
+    """The arguments of `luc cluster join ADDRESS TOKEN`, valid for `valid_s`. `node` is the inviting host."""
 
     node: str
     address: str
@@ -238,7 +238,7 @@ class KeyState(msgspec.Struct, frozen=True):
     `waiting`: how many hosts have not done that step.
     `holdups`: the hosts, among the first 20 of these, that are blocked.
     `fingerprint`: of the CA, for `luc login`. During a CA rotation, of the new CA.
-    `affects_clients`: HTTPS clients depend on the CA, which `luc node remove` rotates.
+    `affects_clients`: HTTPS clients depend on the CA, which `luc host rm` rotates.
     """
 
     certificate_until_s: float

@@ -306,8 +306,9 @@ def find_socket() -> str:
     raise Unreachable(
         "no agent runs here",
         hint=(
-            "luc init creates a cluster on this host, luc join joins one, and luc lab up starts a lab; "
-            "luc login reaches a remote cluster, and --socket names another agent's socket"
+            "luc cluster create creates a cluster on this host, luc cluster join joins one, and "
+            "luc lab up starts a lab; luc login reaches a remote cluster, and --socket names "
+            "another agent's socket"
         ),
     )
 

@@ -17,7 +17,7 @@ class HostRelease(msgspec.Struct, frozen=True):
     `installed`: the version of its package; empty while that is half installed.
     `doing`: `install` or `reboot`.
     `failure`: why its last installation failed, or the check that it fails after its reboot.
-    `rebooted`: whether `luc upgrade` has rebooted it with this version.
+    `rebooted`: whether `luc cluster upgrade` has rebooted it with this version.
     `needed`: why other hosts cannot do without it now.
     `backup_jobs`: how many backups, restores and their like its disk service runs.
     """

@@ -225,5 +225,5 @@ def _untrusted(url: str, error: ssl.SSLCertVerificationError) -> Untrusted:
 
 def _silent(url: str, error: Exception) -> Unreachable:
     why = getattr(error, "strerror", "") or str(error) or "it is silent"
-    hint = "luc login takes the address of another host; luc web status, on a host, lists them"
+    hint = "luc login takes the address of another host; luc web show, on a host, lists them"
     return Unreachable(f"no cluster answers at {url}: {why}", hint=hint)

@@ -252,12 +252,12 @@ def read_keyring(path: Path) -> list[bytes]:
     try:
         lines = path.read_text(encoding="ascii").splitlines()
     except FileNotFoundError:
-        raise InputError("no such keyring", file=str(path), hint="luc init writes one") from None
+        raise InputError("no such keyring", file=str(path), hint="luc cluster create writes one") from None
     except (OSError, UnicodeDecodeError) as error:
         raise InputError(f"cannot read the keyring: {error}", file=str(path), hint="run as root") from None
     keys = [_decode_key(text, path, number) for number, text in enumerate(lines, 1) if text.strip()]
     if not keys:
-        raise InputError("the keyring holds no key", file=str(path), hint="luc init writes one")
+        raise InputError("the keyring holds no key", file=str(path), hint="luc cluster create writes one")
     return keys
 
 
@@ -323,7 +323,7 @@ def read_authority(directory: Path) -> Authority:
         certificate = x509.load_pem_x509_certificate(certificate_path.read_bytes())
         keys = read_keys(key_path.read_bytes())
     except FileNotFoundError as error:
-        hint = "use a host that is a registry member; for a new cluster, luc init makes the CA"
+        hint = "use a host that is a registry member; for a new cluster, luc cluster create makes the CA"
         raise InputError("this host has no certificate authority", file=error.filename, hint=hint) from None
     except ValueError as error:
         hint = "copy ca.pem and ca.key from another registry member"

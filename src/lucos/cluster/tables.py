@@ -32,7 +32,7 @@ from lucos.resources.schedulers.queue.records import ENDED, HEAD, VJOBS
 from lucos.volumes.records import VOLUMES
 
 UPGRADE_LEADER = Table("upgrade", bytes, scope=Scope.CLUSTER)
-"""The host that runs `luc upgrade` holds this record's lease."""
+"""The host that runs `luc cluster upgrade` holds this record's lease."""
 
 TABLES: tuple[Table[Any], ...] = (
     CLUSTER_RULES,

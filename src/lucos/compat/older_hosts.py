@@ -39,7 +39,7 @@ async def check_upgraded(agent: AgentContext, what: str) -> None:
     if older := await older_hosts(agent):
         raise Refused(
             f"{what}: LUC OS on {listed(older, 3)} is too old for that",
-            hint="luc upgrade FILE.deb upgrades all hosts; luc node remove forgets a permanently lost one",
+            hint="luc cluster upgrade FILE.deb upgrades all hosts; luc host rm removes a lost host",
         )
 
 

@@ -123,7 +123,7 @@ def unknown(what: str, name: str, known: Iterable[str]) -> UnknownObject:
 def check_seen(silent: Sequence[str], missing: Iterable[str], then: str = "try again") -> None:
     """Raise `Refused` when one of the `missing` VMs may be on one of the hosts that do not answer."""
     if silent and (vm := min(missing, default="")):
-        remove = " and ".join(f"luc node remove {node}" for node in silent)
+        remove = " and ".join(f"luc host rm {node}" for node in silent)
         hint = f"wait until it is back; if it is off permanently: {remove}, then {then}"
         raise Refused(f"{vm} may run on {' or '.join(silent)}, which does not answer", hint=hint)
 
@@ -184,17 +184,17 @@ def host_of(survey: Surveyed, vm: str) -> str:
     """Raises `OperationFailed` when no host has reported the VM."""
     if node := locations(survey).get(vm):
         return node
-    hint = "luc ps shows whether it runs, luc node ls its host"
+    hint = "luc ps shows whether it runs, luc host ls its host"
     raise OperationFailed(f"{vm} runs on no host that answers", hint=hint)
 
 
 def check_move(survey: Surveyed, vm: str, node: str) -> None:
     """Raise if the VM cannot migrate to `node` for a reason other than capacity."""
     if node in survey.silent:
-        raise Unreachable(f"{node} does not answer", hint="luc node ls shows which hosts are alive")
+        raise Unreachable(f"{node} does not answer", hint="luc host ls shows which hosts are alive")
     if node not in survey.snapshots:
         if any(member.node == node for member in survey.members):
-            hint = "luc node ls shows which hosts are alive"
+            hint = "luc host ls shows which hosts are alive"
             raise UnknownObject(f"{node} is down, or has left the cluster", hint=hint)
         raise unknown("node", node, survey.snapshots)
     here, there = survey.snapshots[host_of(survey, vm)], survey.snapshots[node].node
@@ -232,7 +232,7 @@ def check_placeable(survey: Surveyed, ve: VirtualEnvironment) -> None:
         # A cluster host set may include hosts that are down.
         for node in () if uses_names(rule) else rule.nodes:
             if node not in nodes and node not in survey.silent:
-                raise unknown(f"node (in {rule})", node, nodes)
+                raise unknown(f"host (in {rule})", node, nodes)
     check_sites(survey, ve.vms)
     _check_platforms(ve, [node.platform for node in nodes.values()])
     largest_mib = max((n.capacity.memory_mib for n in nodes.values()), default=inf)
@@ -257,7 +257,11 @@ def _check_platforms(ve: VirtualEnvironment, platforms: Sequence[Platform]) -> N
     lans = {lan for each in platforms for lan in each.lans}
     for vm in ve.vms:
         if platforms and (absent := [lan for lan in vm.lan_names if lan not in lans]):
-            hint = f"there are: {', '.join(sorted(lans))}" if lans else "luc init --lan gives a host one"
+            hint = (
+                f"there are: {', '.join(sorted(lans))}"
+                if lans
+                else "luc cluster create --lan gives a host one"
+            )
             raise Refused(f"{vm.id} asks for the LAN {absent[0]}, which no host has", hint=hint)
         lacking = [why for each in platforms if (why := each.lacks(vm.cpu_model, vm.machine))]
         if platforms and len(lacking) == len(platforms):

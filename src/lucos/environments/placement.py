@@ -219,7 +219,7 @@ def _most_memory(problem: Problem) -> str:
         if vm.node in free and vm.state is not VmState.SLEEPING:
             free[vm.node] -= vm.demand.get("memory_mib", 0.0)
     name = max(free, key=lambda node: free[node])
-    return f"{name} has the most memory left, {free[name]:.0f} MiB; luc node ls lists all hosts"
+    return f"{name} has the most memory left, {free[name]:.0f} MiB; luc host ls lists all hosts"
 
 
 def with_rules(ve: VirtualEnvironment) -> VirtualEnvironment:
@@ -332,7 +332,7 @@ def nodes_left_out(problem: Problem) -> str:
     )
     shut = [node for rule in problem.constraints if rule.label == _IN_TROUBLE for node in rule.nodes]
     trouble = (
-        f"not considered, as something is wrong there: {', '.join(shut)}; luc node ls says what"
+        f"not considered, as something is wrong there: {', '.join(shut)}; luc host ls says what"
         if shut
         else ""
     )

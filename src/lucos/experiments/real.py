@@ -70,7 +70,7 @@ def clean_up(directory: Path) -> None:
 
 
 class RunningLuc(Testbed):
-    title = "a running LUC"
+    title = "a running cluster"
 
     def __init__(self, directory: Path, socket: str = "") -> None:
         self._directory, self._socket = directory, socket

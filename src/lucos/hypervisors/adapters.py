@@ -52,7 +52,7 @@ class Driver(Protocol):
         """The checks of `luc doctor`, by name. The check `start` runs only on a cluster member."""
 
     def require(self, settings: HypervisorSettings) -> None:
-        """Raise `EnvironmentMissing` if the host lacks a prerequisite of `luc init` and `luc join`."""
+        """Raise `EnvironmentMissing` if the host lacks a prerequisite for creating or joining a cluster."""
 
     def running(self, settings: HypervisorSettings) -> dict[str, str]:
         """The cluster's VMs that run on this host, each with the shell command that kills it."""

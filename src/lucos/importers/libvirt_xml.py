@@ -148,7 +148,7 @@ def _add_devices(machine: Machine, xml: Reading, root: Element) -> None:
         machine.boot_from([made.get(device) or cards.get(device) or OTHER for device in devices])
     else:
         named = [_BOOT_DEVICES.get(xml.attribute(each, "dev"), "") for each in root.iterfind("os/boot")]
-        # `network` means the first card.
+        # `network` means the first NIC.
         machine.boot_from(machine.cards[0] if each == NETWORK and machine.cards else each for each in named)
 
 

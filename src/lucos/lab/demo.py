@@ -194,7 +194,7 @@ class _Demo:
     def _drain_and_kill(self) -> None:
         self._rest()
         victim = self._lab.hosts[-1].name
-        with self._account.phase("drain", f"luc node drain {victim}: its VMs move away"):
+        with self._account.phase("drain", f"luc host drain {victim}: its VMs move away"):
             report = self._ask(requests.Drain(victim, timeout_s=PATIENCE_S))
             if report.stuck:
                 raise OperationFailed(f"{victim} could not be drained: {report.stuck}")

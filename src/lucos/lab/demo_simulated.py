@@ -66,7 +66,7 @@ def run_simulated(say: Say) -> Account:
             say(f"  {vm} on {node}")
     places = where()
     busiest, neighbour = busy_hosts({host.name: host.site for host in luc.platform.hosts}, places)
-    text = f"{busiest}'s VMs get busy; {neighbour}, its neighbour, has no room"
+    text = f"{busiest}'s VMs get busy; {neighbour}, its neighbour, is full"
     with account.phase("overload", text, clock):
         full = next(vm for vm, node in places.items() if node == neighbour)
         load(full, neighbour, f"cpu:{BUSY_PCT}")

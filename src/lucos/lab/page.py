@@ -37,7 +37,7 @@ def serve_page(lab: str, port: int, tell: Callable[[str], None]) -> None:
         state = _call(hosts, requests.WebStatus())
         state = state if state.settings else _call(hosts, requests.EnableWeb())
         if not (state.settings and any(host.url for host in state.hosts)):
-            raise Refused(f"no host serves the web UI: {state.hosts[0].trouble}", hint="see luc web status")
+            raise Refused(f"no host serves the web UI: {state.hosts[0].trouble}", hint="see luc web show")
         name = f"lab-{secrets.token_hex(4)}"
         token = _call(hosts, requests.CreateToken(name, Role.GOVERN, valid_s=TOKEN_S))
         link = login_link("https://{}:{}".format(*listening.getsockname()), token.secret)

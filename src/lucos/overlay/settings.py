@@ -71,7 +71,7 @@ class MembershipSettings(msgspec.Struct, frozen=True):
             )
         if self.view_max < 4 * self.successors:
             raise InputError(
-                f"membership: view_max {self.view_max} leaves too little room beside {self.successors} "
+                f"membership: view_max {self.view_max} leaves too few entries beside {self.successors} "
                 "successors and as many predecessors",
                 hint=f"at least {4 * self.successors}",
             )

@@ -60,7 +60,7 @@ NOT_LIVE = {name: _UNSUPPORTED_REASONS[kind.states] for name, kind in KINDS.item
 
 LACKS = " lacks "
 """Marks the label of a ban from a host that lacks the VMs' virtual hardware or LAN."""
-NO_DRIVE = " lacks room on its drive"
+NO_DRIVE = " lacks free space on its drive"
 """Follows the host name in the label of a ban from a host without free space for the VMs' disks."""
 BY_RULES = "the LUC's rules, "
 """Prefix of the label of a constraint that is derived from the administrator's cluster rules."""

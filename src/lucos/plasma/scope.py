@@ -85,9 +85,9 @@ class Scope:
         if word and self.known_vms and self.given:  # a cluster from a file
             return f"; there are {listed(sorted(self.given), 20)}"
         if kind == "$tag" and word:
-            return "; no host has that tag: luc node tag HOST TAG gives one"
+            return "; no host has that tag: luc host tag HOST TAG gives one"
         if kind == "$site" and word and self.given:
-            return "; no host is at that site: luc node ls shows the sites"
+            return "; no host is at that site: luc host ls shows the sites"
         if kind == "$site" and word:
             return "; only a running cluster knows its sites"
         return ""

@@ -22,7 +22,7 @@ class Host(msgspec.Struct, frozen=True):
     `cpu_pct`: the CPU capacity for the VMs of this state, in percent of a core; 0 while the host drains.
     `memory_mib`: the same for memory.
     `draining`: the host is being evacuated, and accepts no VM.
-    `tags`: the tags set with `luc node tag`.
+    `tags`: the tags set with `luc host tag`.
     """
 
     name: str
@@ -67,7 +67,7 @@ class Job(msgspec.Struct, frozen=True):
     `vms`: the job's VMs. Either all run, or none.
     `number`: the position in the order of submission.
     `state`: the current state.
-    `priority`: from the job file or `luc queue priority`; higher values should run first.
+    `priority`: from the job file or `luc job priority`; higher values should run first.
     `user`: the user who submitted the job.
     `waited_s`: the time spent waiting or suspended.
     `ran_s`: the time spent running.

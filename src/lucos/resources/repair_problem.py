@@ -235,13 +235,13 @@ def short_of(snapshots: Mapping[str, Snapshot], policy: RepairPolicy = POLICY) -
     wanted = sum((holding(s.instances) + s.reserved for s in snapshots.values()), Resources())
     room = sum((_with_anchored(s, s.node.capacity) for s in snapshots.values() if s.node.online), Resources())
     if wanted.cpu_pct > room.cpu_pct:
-        return f"{len(snapshots)} nodes have {room.cpu_pct:.0f} % CPU for {wanted.cpu_pct:.0f}"
+        return f"{len(snapshots)} hosts have {room.cpu_pct:.0f} % CPU for {wanted.cpu_pct:.0f}"
     if wanted.memory_mib > room.memory_mib:
-        return f"{len(snapshots)} nodes have {room.memory_mib:.0f} MiB for {wanted.memory_mib:.0f}"
+        return f"{len(snapshots)} hosts have {room.memory_mib:.0f} MiB for {wanted.memory_mib:.0f}"
     lacking_pct = lack_pct(snapshots, policy)
     if lacking_pct <= 0.0:
         return ""
-    return f"{len(snapshots)} nodes lack {lacking_pct:.0f} % CPU to relieve the overloaded ones"
+    return f"{len(snapshots)} hosts lack {lacking_pct:.0f} % CPU to relieve the overloaded ones"
 
 
 def lack_pct(snapshots: Mapping[str, Snapshot], policy: RepairPolicy) -> float:

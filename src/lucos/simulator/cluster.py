@@ -271,7 +271,7 @@ class SimulatedLuc:
         until_s = simulation.now_s + timeout_s
         while not all(self._found(name, after[name]) for name in self.names):
             if simulation.now_s >= until_s:
-                raise RuntimeError(f"seed {simulation.seed}: the nodes did not find each other")
+                raise RuntimeError(f"seed {simulation.seed}: the hosts did not find each other")
             simulation.run(simulation.now_s + 0.5)
         simulation.run(simulation.now_s + 2.0)
 

@@ -281,7 +281,7 @@ class ImageOperations:
         needed = f"{image.name}@{version.number}"
         for each in Client().call(requests.Checkpoints()):
             if needed in each.images.values():
-                hint = f"luc checkpoints {each.ve} --rm {each.number} deletes that"
+                hint = f"luc checkpoint rm {each.ve} {each.number} deletes that"
                 raise Refused(f"checkpoint {each.number} of {each.ve} needs {needed}", hint=hint)
 
     # --- The store --------------------------------------------------------------------------------------

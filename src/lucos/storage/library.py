@@ -197,7 +197,7 @@ class Library:
         """Raise `Refused` if a VM holds the image: after a new version, its writes could not be committed."""
         _check_not_aside(name)
         if Generations(self.blobs).is_open(name):
-            hint = f"luc stop {name} first; luc restore goes back to a checkpoint"
+            hint = f"luc stop {name} first; luc checkpoint restore goes back to a checkpoint"
             raise Refused(f"{name} is the disk of a VM, and its latest data is on that VM's host", hint=hint)
 
     def clone(self, source: str, name: str, *, owner: str = "", tags: Sequence[str] = ()) -> Reference:

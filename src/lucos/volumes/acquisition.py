@@ -214,7 +214,7 @@ class Acquisition:
             self._silent.update(obstacle.hosts)
         doubted = [host for host in obstacle.hosts if host != here] if obstacle.silent else others
         if volume.state is VolumeState.OPEN and not await self._is_frozen(volume, doubted or others):
-            hint = f"if it is off permanently: luc node remove {others[-1]}"
+            hint = f"if it is off permanently: luc host rm {others[-1]}"
             raise Refused(f"{said(name)} may be in use on {listed(others)}: {obstacle.text}", hint=hint)
         return await self._without_hosts(lineage, source, obstacle.text)
 
@@ -233,7 +233,7 @@ class Acquisition:
             if _holding(now.current) != _holding(volume):
                 return now
             if not frozen:
-                hint = f"try again in a moment; if it is off permanently: luc node remove {taker}"
+                hint = f"try again in a moment; if it is off permanently: luc host rm {taker}"
                 raise Refused(f"{taker} is about to take {said(name)} over from {giver}", hint=hint)
             return _left_by(taker, now)
 

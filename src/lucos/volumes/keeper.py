@@ -325,7 +325,10 @@ class VolumeManager(Actor):
             known = was and was.state is volume.state and node in was.hosts
             new = volume.state is VolumeState.ASIDE and not known
             if new and not volume.undoable:
-                text = f"{said(name)} on {node} is in the trash; luc disk recover {volume.id} brings it back"
+                text = (
+                    f"{said(name)} on {node} is in the trash; luc trash restore disk {volume.id} brings "
+                    "it back"
+                )
                 self.world.emit(EventKind.VOLUME_SET_ASIDE, name, text, id=volume.id)
         self._undoable.discard(name)
         self._undoable.update(name for volume in mine if volume.undoable)

@@ -157,7 +157,7 @@ def _unknown(
     if lineage.name == NAMELESS:
         latest = False
     elif epoch:
-        latest = epoch > lineage.epoch  # `luc recover` has brought an older record back
+        latest = epoch > lineage.epoch  # `luc cluster recover` has brought an older record back
     else:
         assert image is not None
         untold = not image.writer or (disk.untold and bool(disk.vm) and lasting)

@@ -13,7 +13,7 @@ from lucos.volumes.lineage import Lineage, Volume, Why, said
 UNTRACKED = "unknown: a host of an earlier release had it last"
 REASONS = {
     Why.RM: "removed",
-    Why.RESTORE: "before luc restore",
+    Why.RESTORE: "before luc checkpoint restore",
     Why.LOST: "its VM continued without it",
     Why.REPLACED: "replaced by other data",
     Why.ORPHAN: "no VM has it",

@@ -16,7 +16,7 @@ class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """[volumes]: the retention of disks in the trash. The same on all hosts.
 
     `set_aside_days`: retention of a disk superseded by another copy, counted from its host's return.
-    `undo_hours`: retention of the disks removed by `luc rm`, `luc disk rm` and `luc restore`.
+    `undo_hours`: retention of the disks removed by `luc rm`, `luc disk rm` and `luc checkpoint restore`.
     """
 
     set_aside_days: Annotated[int, msgspec.Meta(ge=1, le=36_500)] = 14

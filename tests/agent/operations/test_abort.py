@@ -97,5 +97,5 @@ def test_a_cancel_does_not_take_back_an_earlier_drain() -> None:
     story = Story()
     story.do(requests.Drain(story.home, wait=False))
     row = story.interrupt(requests.Drain(story.home), "cancel")
-    assert f"luc node undrain {story.home}" in row.error.message
+    assert f"luc host undrain {story.home}" in row.error.message
     assert story.home not in story.places().values()

@@ -97,7 +97,7 @@ def test_without_the_registry_it_is_said_whose_events_are_missing() -> None:
 
 
 def test_whether_a_host_runs_that_this_one_does_not_know() -> None:
-    """So that `luc node remove` leaves one alone that runs."""
+    """So that `luc host rm` leaves one alone that runs."""
 
     def find(host: str) -> Member | None:
         return asyncio.run(member_of(agent, host))  # type: ignore[arg-type]

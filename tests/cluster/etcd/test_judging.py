@@ -65,15 +65,15 @@ def test_health_names_the_command_for_each_lost_member() -> None:
     found = judge("managed", [*well, MemberHealth("h3", "https://h3", error="refused")])
     assert found.works
     assert [problem.command for problem in found.problems] == [
-        "systemctl restart luc-registry on h3, or luc node remove h3 if that host is permanently lost"
+        "systemctl restart luc-registry on h3, or luc host rm h3 if that host is permanently lost"
     ]
     lost = [MemberHealth(host, "", error="refused") for host in ("h2", "h3")]
     left = MemberHealth("h1", "https://h1", version="3.4", error="it follows no leader")
     found = judge("managed", [left, *lost])
     assert not found.works
-    assert "luc recover on h1" in found.problems[-1].command
+    assert "luc cluster recover on h1" in found.problems[-1].command
     assert not any("node remove" in problem.command for problem in found.problems), "it would not work"
-    assert "luc init" in judge("managed", [lost[0]]).problems[-1].command
+    assert "luc cluster create" in judge("managed", [lost[0]]).problems[-1].command
 
 
 def test_a_member_that_answers_without_a_leader_is_a_problem() -> None:

@@ -192,7 +192,7 @@ def test_hosts_with_files_of_their_own_do_not_become_one_luc(tmp_path: Path) -> 
         assert h2.refusal is not None
         assert "h2.db" in h2.refusal.message
         assert "h1.db" in h2.refusal.message
-        assert "luc invite on h" in h2.refusal.hint
+        assert "luc cluster invite on h" in h2.refusal.hint
         assert h1.refusal is h3.refusal is None, "they share a file, as hosts of one machine may"
 
     tell(tmp_path, story)
@@ -288,7 +288,7 @@ def test_one_host_goes_on_when_most_that_kept_the_registry_are_gone(tmp_path: Pa
             await other.cut_power()
         found = await asyncio.to_thread(etcd.health, h1.config)
         assert not found.works
-        assert "luc recover on h1" in found.problems[-1].command
+        assert "luc cluster recover on h1" in found.problems[-1].command
         await h1.stop_agent()
         await asyncio.to_thread(etcd.recover, h1.config)
         h1.start_agent()
@@ -317,7 +317,7 @@ def test_the_second_of_two_hosts_can_go_on_without_the_first(tmp_path: Path) -> 
         await until(lambda: "ve/db" in h2.copy(), "a copy on h2")
         await h1.cut_power()
         found = await asyncio.to_thread(etcd.health, h2.config)
-        assert "luc recover on h2" in found.problems[-1].command
+        assert "luc cluster recover on h2" in found.problems[-1].command
         await h2.stop_agent()
         await asyncio.to_thread(etcd.recover, h2.config)
         h2.start_agent()

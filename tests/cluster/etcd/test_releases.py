@@ -20,7 +20,7 @@ def test_the_oldest_member_decides_who_can_keep_the_registry() -> None:
 def test_an_older_host_is_refused_only_while_the_registry_needs_it() -> None:
     with pytest.raises(Refused, match=r"h2 has etcd 3\.4, which cannot join .* 3\.5") as refusal:
         refuse_too_old("h2", "3.4", {"h1": "3.5"}, ["h1"])
-    assert "luc init on h2" in refusal.value.hint
+    assert "luc cluster create on h2" in refusal.value.hint
     refuse_too_old("h4", "3.4", dict.fromkeys(["h1", "h2", "h3"], "3.5"), ["h1"])
     refuse_too_old("h2", "3.5", {"h1": "3.4"}, ["h1"])
     refuse_too_old("h2", "3.4", {"h1": "3.5", "h2": "3.4"}, ["h1"])  # a member renews its certificate

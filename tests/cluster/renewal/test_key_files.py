@@ -68,7 +68,7 @@ def test_key_and_certificate_match_wherever_the_power_is_cut(
     assert cut >= 3
     assert files.secrets().key != old.key
     config_files.erase(folder)
-    assert not list(folder.iterdir()), "luc leave leaves no key behind"
+    assert not list(folder.iterdir()), "luc cluster leave leaves no key behind"
 
 
 def test_a_luc_stays_the_same_luc_through_many_authorities(config: AgentConfig, tmp_path: Path) -> None:

@@ -175,7 +175,7 @@ def test_what_a_removed_host_took_along_fails_no_collection(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("node", "named", "said"),
     [
-        ("h2", False, "luc node remove h2"),
+        ("h2", False, "luc host rm h2"),
         ("", False, "luc image gc --orphans"),
         ("h2", True, "luc image rm a"),
     ],

@@ -233,7 +233,7 @@ def test_nodes_in_trouble_take_no_vm_and_are_named_when_that_matters(story: Stor
     ]
     for answer in answers:
         assert answer.kind == "Refused"
-        assert answer.hint == "not considered, as something is wrong there: h2; luc node ls says what"
+        assert answer.hint == "not considered, as something is wrong there: h2; luc host ls says what"
     assert story.nothing_remains()
 
 

@@ -78,7 +78,7 @@ def test_a_rule_about_an_unknown_node_is_refused_with_the_names_near_it(story: S
     rules = (Constraint("fence", ("shop.web",), ("h22",)),)
     answer = story.run(environment("shop", "web", rules=rules))
     assert answer.kind == "UnknownObject"
-    assert answer.error == "no node (in fence({shop.web}, {h22})) is called h22"
+    assert answer.error == "no host (in fence({shop.web}, {h22})) is called h22"
     assert answer.hint == "did you mean h2?"
     assert story.nothing_remains()
 
@@ -92,7 +92,7 @@ def test_what_does_not_fit_leaves_nothing_behind_and_its_name_free(story: Story)
     assert story.nothing_remains()
     assert story.kinds("shop")[-1] == "ve.refused"
     story.started("shop", "a", "b", "c", memory_mib=900)
-    hint = "has the most memory left, 124 MiB; luc node ls lists all hosts"
+    hint = "has the most memory left, 124 MiB; luc host ls lists all hosts"
     assert story.run(environment("more", "a")).hint.endswith(hint)
 
 

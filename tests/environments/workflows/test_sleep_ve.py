@@ -107,7 +107,7 @@ def test_who_cannot_keep_a_sleeping_ve_says_so() -> None:
     story.luc.crash_host(home)
     answer = story.wait(call)
     assert "shop is suspended, and can resume only on its present hosts" in answer.error
-    assert answer.hint == "luc checkpoint shop tries again"
+    assert answer.hint == "luc checkpoint create shop tries again"
     story.luc.repair_host(home)
     story.pass_time(20.0)
     assert not story.switch("resume", "shop", at=at).error

@@ -187,7 +187,7 @@ def test_the_hint_for_a_lost_vm_without_restart_starts_it() -> None:
     other = next(name for name in story.luc.names if name != home)
     story.luc.crash_host(home)
     story.pass_time(30.0)
-    assert start(story, at=other).hint.endswith(f"luc node remove {home}, then luc start {DB} --from-store")
+    assert start(story, at=other).hint.endswith(f"luc host rm {home}, then luc start {DB} --from-store")
     story.remove_host(home, at=other)
     assert not start(story, DB, at=other, lost=True).error
     assert story.where(DB) != home

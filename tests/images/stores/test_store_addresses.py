@@ -41,7 +41,7 @@ def test_stores_are_known_by_their_address(tmp_path: Path, monkeypatch: pytest.M
         ("luc://host", "a host and a port"),
         ("luc://host:port", "port"),
         ("luc://host:1/folder", "a host and a port"),
-        ("luc://host:1?tls=/nowhere", "/nowhere/ca.pem: cannot read the authority's certificate"),
+        ("luc://host:1?tls=/nowhere", "/nowhere/ca.pem: cannot read the CA certificate"),
     ],
 )
 def test_a_bad_address_is_refused_and_what_is_possible_is_said(url: str, reason: str) -> None:

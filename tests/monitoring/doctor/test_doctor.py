@@ -61,10 +61,11 @@ def test_a_removed_host_is_told_to_join_again_and_nothing_else_of_its_old_luc(
     config: AgentConfig, tmp_path: Path
 ) -> None:
     write_ending(
-        config.agent.socket, Removed("h1 was removed from its cluster", hint="luc leave, then luc join")
+        config.agent.socket,
+        Removed("h1 was removed from its cluster", hint="luc cluster leave, then luc cluster join"),
     )
     found = _examined(config, tmp_path)
-    assert found["agent"].fix == "luc leave, then luc join"
+    assert found["agent"].fix == "luc cluster leave, then luc cluster join"
     assert "registry" not in found
 
 
@@ -103,7 +104,7 @@ def test_a_machine_in_no_luc_is_told_how_to_begin(
     monkeypatch.setattr(host, "HypervisorConfig", lambda: config.hypervisor)
     findings = examine_host(tmp_path / "none.toml")
     assert findings[0].status is Status.WARNING
-    assert "luc init" in findings[0].fix
+    assert "luc cluster create" in findings[0].fix
     assert {"libvirt", "qemu", "kvm", "disk"} <= {finding.check for finding in findings}
 
 

@@ -67,7 +67,7 @@ def test_nobody_is_blamed_for_what_nobody_could_see() -> None:
 def test_a_host_that_does_not_answer() -> None:
     gone = judged(there=None, about=None, here=Sight({"7410/tcp": "no answer"}))["network"]
     assert gone.node == "h2"
-    assert "luc node remove h2" in gone.fix
+    assert "luc host rm h2" in gone.fix
     deaf = judged(there=None, about=None, here=GOOD)["network"]
     assert deaf.node == "h1"
     assert "maybe it cannot reach h1" in deaf.text

@@ -66,7 +66,7 @@ def test_the_doctor_finds_both_without_an_agent(drive: Drive) -> None:
 def test_a_drain_is_advised_only_if_the_disks_can_leave(drive: Drive, tmp_path: Path) -> None:
     (guests := drive.folder / "guests").symlink_to(tmp_path)
     drive.fail("read-only")
-    assert "luc node drain h1" in check_writes(drive.config)[0].fix
+    assert "luc host drain h1" in check_writes(drive.config)[0].fix
     drive.mend()
     guests.unlink()
     guests.mkdir()

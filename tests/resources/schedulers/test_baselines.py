@@ -53,4 +53,6 @@ def test_threshold_says_where_there_is_no_room() -> None:
     story.load("h2", 50, 50, 50)
     story.pass_time(60.0)
     assert not moves(story)
-    assert "no host has room below 80% of its CPU" in {e.text for e in story.events("violation.unresolved")}
+    assert "no host has capacity below 80% of its CPU" in {
+        e.text for e in story.events("violation.unresolved")
+    }

@@ -122,7 +122,7 @@ def test_a_vm_that_wants_more_than_any_host_gets_one_to_itself() -> None:
     assert len(moves) == 1
     told = [e.text for e in simulation.events if e.kind == "violation.unresolved"]
     assert told
-    assert "is overloaded whoever moves" in told[0]
+    assert "is overloaded whichever VM migrates" in told[0]
     assert not simulation.failures
 
 

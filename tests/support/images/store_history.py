@@ -78,7 +78,7 @@ class StoreHistory:
         self.out: Host | None = None  # it was removed, or has left
         self.stranded: list[Disk] = []  # the disks that it has
         self._freed = False  # whether a disk service would collect by itself
-        # As after `luc init`, names and versions may be apart from the chunks.
+        # As after `luc cluster create`, names and versions may be apart from the chunks.
         self._stores = [MemoryStore(name) for name in self.random.choice(("a", "rabc"))]
         self._folder = folder
         hurry(patch)
@@ -117,7 +117,7 @@ class StoreHistory:
 
     def fail(self, text: str) -> NoReturn:
         replay = f"pytest tests/laws/test_store_histories.py --history-seed {self.seed} -s"
-        raise LawBroken("\n".join((f"law broken: {text}", *self.lines, f"replay: {replay}")))
+        raise LawBroken("\n".join((f"invariant broken: {text}", *self.lines, f"replay: {replay}")))
 
     def live(self) -> None:
         for _ in range(COMMANDS):

@@ -75,7 +75,7 @@ async def web_ca(context: Context, _: requests.WebCa) -> str:
         )
     hosts = (await _state(context, settings)).hosts
     if missing := [host.node for host in hosts if not host.names]:
-        why = "a host must serve HTTPS and run this release; see luc web status"
+        why = "a host must serve HTTPS and run this release; see luc web show"
         await context.warn(context.agent.node, f"the CA certificate does not cover {listed(missing)}: {why}")
     return (
         await request_web_ca(context.agent, tuple(name for host in hosts for name in host.names))

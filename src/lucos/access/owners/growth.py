@@ -162,7 +162,9 @@ async def undo(scope: Scope, request: requests.Undo) -> Any:
     known = _record_of(scope, request.ve)
     if not undos or undos[-1].ve.owner != scope.view.account.owner:
         hint = "luc disk ls --set-aside lists your disks that are kept"
-        raise UnknownObject(f"{request.ve} has no luc rm or luc restore of yours to take back", hint=hint)
+        raise UnknownObject(
+            f"{request.ve} has no luc rm or luc checkpoint restore of yours to take back", hint=hint
+        )
     last = undos[-1]
     ve = replace(
         last.ve, vms=tuple(vm for vm in last.ve.vms if last.command is Why.RESTORE or vm.id in last.volumes)
@@ -176,7 +178,7 @@ async def undo(scope: Scope, request: requests.Undo) -> Any:
     }
     # Without the lease, a concurrent undo would be checked against this record but undo the previous one.
     agent, owner = scope.context.whole_agent, scope.view.account.owner
-    async with registry.leased(agent, ACCOUNTS.key(owner), f"another luc undo of {owner}"):
+    async with registry.leased(agent, ACCOUNTS.key(owner), f"another luc trash restore ve of {owner}"):
         if [*await documents_of(agent, UNDO, f"{ve.name}/")][-1:] != [last]:
             raise Refused(f"{ve.name} has changed meanwhile", hint="repeat the command")
         return await scope.make(request, _new_names(ve, known), amounts)

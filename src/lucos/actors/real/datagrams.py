@@ -63,9 +63,9 @@ class Keyring:
         try:
             self._shared = {key_id: AESGCM(key) for key_id, key in self._keys.items()}
         except ValueError as error:
-            raise InputError(f"keyring: {error}", hint="luc init writes a good one") from None
+            raise InputError(f"keyring: {error}", hint="luc cluster create writes a good one") from None
         if not self._keys:
-            raise InputError("the keyring holds no key", hint="luc init writes one")
+            raise InputError("the keyring holds no key", hint="luc cluster create writes one")
         self._sealing = next(iter(self._keys))
         self._others: dict[bytes, AESGCM] = {}
         self._renew()

@@ -222,7 +222,7 @@ class RealRuntime:
                 return await answer
         except TimeoutError:
             raise Unreachable(
-                f"{to} did not answer within {timeout_s:g} s", hint="luc node ls shows which hosts are alive"
+                f"{to} did not answer within {timeout_s:g} s", hint="luc host ls shows which hosts are alive"
             ) from None
         finally:
             self._stop(cell)

@@ -67,7 +67,7 @@ async def open_tunnel(dialler: Dialler, node: str, kind: str, argument: str) -> 
     """A tunnel to `node`; raises `UnknownObject` or `Unreachable`."""
     channel = await dialler.reach(node)
     if channel is None:
-        raise UnknownObject(f"no host {node} is known", hint="luc node ls shows the hosts")
+        raise UnknownObject(f"no host {node} is known", hint="luc host ls shows the hosts")
     call: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream(f"/{SERVICE}/{TUNNEL}")()
 
     async def close() -> None:
@@ -85,7 +85,7 @@ async def open_tunnel(dialler: Dialler, node: str, kind: str, argument: str) -> 
     except (grpc.aio.AioRpcError, TimeoutError) as error:
         await channel.close()
         reason = error.details() if isinstance(error, grpc.aio.AioRpcError) else "no answer"
-        raise Unreachable(f"cannot reach host {node}: {reason}", hint="luc node ls shows its state") from None
+        raise Unreachable(f"cannot reach host {node}: {reason}", hint="luc host ls shows its state") from None
     return Tunnel(call, close)
 
 

@@ -77,7 +77,7 @@ class SimulatedRegistryStore:
         return RegistryReply(request.call_id, allowed, (after,) if after else ())
 
     def recover(self, values: dict[str, bytes]) -> None:
-        """Reset the registry to these values without leases, as after `luc recover`."""
+        """Reset the registry to these values without leases, as after `luc cluster recover`."""
         keys = sorted({*self.records, *values})
         self.records = {key: Record(key, value, 1) for key, value in values.items()}
         self._keys.clear()

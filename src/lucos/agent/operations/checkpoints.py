@@ -36,7 +36,7 @@ async def _checkpoint(context: Context, request: requests.Checkpoint, target: st
         question = partial(CheckpointVe, ve=target, note=note, memory=memory)
         return await managed(context, question, {target, *vms})
     if memory:
-        raise Refused("--memory needs a VE, not a VM", hint=f"luc checkpoint {ve_of(target)} --memory")
+        raise Refused("--memory needs a VE, not a VM", hint=f"luc checkpoint create {ve_of(target)} --memory")
 
     return await ask_hosts(
         context, vms, where, partial(Checkpoint, note=note, by=context.caller.name), SILENCE_S
@@ -73,7 +73,7 @@ async def restore(context: Context, request: requests.Restore) -> list[Outcome]:
                 await context.agent.check_image(image)
         except UnknownObject as error:
             why = f"checkpoint {chosen.number} of {ve} is not whole any more: {error.message}"
-            raise Refused(why, hint=f"luc checkpoints {ve} shows the others") from None
+            raise Refused(why, hint=f"luc checkpoint ls {ve} shows the others") from None
     question = partial(RestoreVe, ve=ve, number=chosen.number)
     return await placed(context, question, {ve, *chosen.disks})
 

@@ -73,7 +73,7 @@ async def submit(context: Context, request: requests.Submit) -> list[VjobRow]:
     if any(vjob.user != context.caller.name for vjob in asked):
         context.require(Permission.GOVERN, "a job on the share of another user")
     if len(await _ask(context, ListVjobs)) + len(asked) > VJOBS_MAX:
-        raise Refused(f"the queue is limited to {VJOBS_MAX} vjobs", hint="luc queue ls lists the jobs")
+        raise Refused(f"the queue is limited to {VJOBS_MAX} vjobs", hint="luc job ls lists the jobs")
     if not asked:
         return []
     vjobs = await _completed(context, asked)
@@ -99,7 +99,7 @@ async def submit(context: Context, request: requests.Submit) -> list[VjobRow]:
                 f"{vjob.array or vjob.name} is too large: {counted(len(vjob.vms), 'VM')} with "
                 f"{vjob.cpu_pct:g} % of a core each and {memory_mib} MiB in all cannot fit on "
                 f"{counted(len(nodes), 'empty host')}",
-                hint="luc node ls shows the hosts; cpu_pct under [job] says what each VM takes",
+                hint="luc host ls shows the hosts; cpu_pct under [job] says what each VM takes",
             )
     if any(vjob.network for vjob in vjobs):
         question = partial(AddressVjobs, vjobs=vjobs)
@@ -162,7 +162,7 @@ async def prioritize(context: Context, request: requests.Prioritize) -> list[Vjo
 async def purge(context: Context, request: requests.Purge) -> list[VjobRow]:
     name = request.name
     if not all(row.ended for row in await history(context, requests.History(name))):
-        raise Refused(f"{name} has not ended", hint=f"luc queue cancel {name} ends it")
+        raise Refused(f"{name} has not ended", hint=f"luc job cancel {name} ends it")
     context.begin_step()
     return await _ask(context, partial(ForgetVjob, name=name))
 
@@ -187,7 +187,7 @@ async def download(context: Context, request: requests.Download) -> bytes:
 
 async def _check_queued(context: Context, name: str) -> None:
     if all(row.ended for row in await history(context, requests.History(name))):
-        raise UnknownObject(f"{name} has ended already", hint=f"luc queue history {name} shows how")
+        raise UnknownObject(f"{name} has ended already", hint=f"luc job history {name} shows how")
 
 
 def _check_strategy(context: Context) -> None:

@@ -158,7 +158,7 @@ async def depart(context: Context, request: requests.Depart) -> None:
     ):
         raise Refused(
             f"{me} keeps the images of this cluster: {', '.join(others)} could start no VM",
-            hint="luc image export saves them; luc leave --force leaves anyway",
+            hint="luc image export saves them; luc cluster leave --force leaves anyway",
         )
     try:
         async with AsyncExitStack() as undo:
@@ -175,7 +175,7 @@ async def depart(context: Context, request: requests.Depart) -> None:
         context.agent.mark_leaving(False)
         raise
     if others:
-        with suppress(LucError):  # luc node remove does the same
+        with suppress(LucError):  # luc host rm does the same
             await managed(context, partial(ForgetHost, node=me), {me})
             await asyncio.to_thread(images.forget_host, me)
     # Drop the published ports now: their rules would otherwise outlive the agent.
@@ -201,7 +201,7 @@ async def _hand_images_over(context: Context, *, alone: bool) -> None:
             text = f"copying images to other hosts and verifying them: {done_pct}%"
             await context.emit(Event(time.time(), me, EventKind.VM_PROGRESS, me, text))
     except Refused as error:
-        error.hint = f"{error.hint}. {me} keeps its data, and stays drained until luc node undrain {me}"
+        error.hint = f"{error.hint}. {me} keeps its data, and stays drained until luc host undrain {me}"
         raise
 
 
@@ -230,12 +230,14 @@ async def remove(context: Context, request: requests.Remove) -> None:
         if not any(node in volume.hosts for lineage in lineages for volume in lineage.volumes):
             raise unknown("host", node, {member.node for member in context.agent.members()})
     if node == context.agent.node:
-        raise Refused(f"{node} cannot remove itself", hint=f"run luc leave on {node}")
+        raise Refused(f"{node} cannot remove itself", hint=f"run luc cluster leave on {node}")
     if member:
         answer = await context.agent.runtime.ask(MEMBERSHIP, lambda c: Remove(c, node), REMOVAL_TIMEOUT_S)
         assert isinstance(answer, Removed)
         if not answer.ok:
-            raise Refused(answer.error, hint=f"for a live host: luc node drain {node}, then luc leave on it")
+            raise Refused(
+                answer.error, hint=f"for a live host: luc host drain {node}, then luc cluster leave on it"
+            )
     await context.agent.keeper.remove(node)
     await managed(context, partial(ForgetHost, node=node), {node})
     now_s = time.time()
@@ -256,7 +258,7 @@ async def _check_empty(context: Context) -> None:
     if mine is not None and (vms := _vms_here(mine)):
         raise Refused(
             f"{context.agent.node} still runs {counted(len(vms), 'VM')}",
-            hint=f"luc node drain {context.agent.node} moves them first",
+            hint=f"luc host drain {context.agent.node} moves them first",
         )
 
 
@@ -286,7 +288,7 @@ async def drain(context: Context, request: requests.Drain) -> DrainReport:
 async def _abort_drain(context: Context, node: str, before: Snapshot) -> str:
     """Undo a drain and describe the result. Migrations already running in the snapshot `before` continue."""
     if before.node.draining:
-        return f"{node} was drained before, so its VMs continue to leave: luc node undrain {node} stops that"
+        return f"{node} was drained before, so its VMs continue to leave: luc host undrain {node} stops that"
     await executed(context, node, lambda c: SetDraining(c, False, by=context.caller.name), 5.0)
     earlier = {view.instance.spec.id for view in before.vms if view.migrating_to}
     quiet = 0

@@ -1,4 +1,4 @@
-"""The operations that `luc upgrade` is made of."""
+"""The operations that `luc cluster upgrade` is made of."""
 
 from __future__ import annotations
 
@@ -89,7 +89,9 @@ async def lead_upgrade(context: Context, request: requests.LeadUpgrade) -> None:
     reply = await UPGRADE_LEADER.lease(context.agent.node, request.for_s).acquire(context.agent, create=b"")
     if request.for_s and not reply.ok:
         leader = next((record.holder for record in reply.records), "another host")
-        raise Refused(f"luc upgrade runs on {leader}", hint="if it has ended there, try again in a minute")
+        raise Refused(
+            f"luc cluster upgrade runs on {leader}", hint="if it has ended there, try again in a minute"
+        )
 
 
 @operation(requests.SendPackage, needs=Permission.GOVERN, recorded=False, local=True)

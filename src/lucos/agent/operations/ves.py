@@ -162,7 +162,7 @@ async def _warn_of_older_hosts(context: Context, ve: VirtualEnvironment) -> None
     with suppress(LucError):
         if older := await older_hosts(context.agent):
             text = f"LUC OS on {listed(older, 3)} is older, and may drop the owner and newer settings"
-            await context.warn(ve.name, f"{text} of {ve.name}; repeat luc apply after luc upgrade")
+            await context.warn(ve.name, f"{text} of {ve.name}; repeat luc apply after luc cluster upgrade")
 
 
 async def _warn_of_waiting(context: Context, ve: VirtualEnvironment) -> None:

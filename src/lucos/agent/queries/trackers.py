@@ -84,7 +84,7 @@ async def warn_of_overloads(agent: AgentContext, nodes: Iterable[str], emit: Emi
     for over in found[:NAMED_MAX]:
         await emit(Event(time.time(), agent.node, EventKind.WARNING, over.node, str(over)))
     if rest := found[NAMED_MAX:]:
-        text = f"{counted(len(rest), 'more host')} will be overloaded; luc node ls shows their loads"
+        text = f"{counted(len(rest), 'more host')} will be overloaded; luc host ls shows their loads"
         await emit(Event(time.time(), agent.node, EventKind.WARNING, "hosts", text))
 
 
@@ -113,7 +113,7 @@ async def member_of(agent: AgentContext, node: str) -> Member | None:
     assert isinstance(found, LookedUp)
     if not found.holders:
         why = f"it is unknown whether {node} runs: its neighbours on the ring do not answer"
-        raise Unreachable(why, hint="try again in a moment; luc node ls shows which hosts do not answer")
+        raise Unreachable(why, hint="try again in a moment; luc host ls shows which hosts do not answer")
     return next((holder for holder in found.holders if holder.node == node), None)
 
 

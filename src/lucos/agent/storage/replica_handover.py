@@ -25,7 +25,7 @@ from lucos.volumes.messages import CheckVolumes
 
 POLL_S = 5.0
 UNANSWERED_MAX = 6
-FORCE = "luc leave --force leaves anyway"
+FORCE = "luc cluster leave --force leaves anyway"
 
 
 async def warn_of_replicas(agent: AgentComponents, survey: Surveyed, node: str, emit: Emit) -> None:
@@ -37,7 +37,10 @@ async def warn_of_replicas(agent: AgentComponents, survey: Surveyed, node: str, 
 
 
 async def stay_if_undrained(agent: AgentComponents) -> None:
-    """Clear the tag of an interrupted `luc leave` once this host is undrained. Raises `Unreachable`."""
+    """Clear the tag of an interrupted `luc cluster leave` once this host is undrained.
+
+    Raises `Unreachable`.
+    """
     if any(member.node == agent.node and LEAVES_TAG in member.tags for member in agent.members()):
         snapshot = await agent.runtime.ask(HOST, TakeSnapshot, POLL_S)
         if isinstance(snapshot, Snapshot) and not snapshot.node.draining:

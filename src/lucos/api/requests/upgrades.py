@@ -1,4 +1,4 @@
-"""The steps of `luc upgrade`. The client drives them, because the agent restarts."""
+"""The steps of `luc cluster upgrade`. The client drives them, because the agent restarts."""
 
 from __future__ import annotations
 

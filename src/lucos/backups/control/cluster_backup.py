@@ -60,7 +60,7 @@ def _authorities_in(directory: Path) -> Authorities | None:
 
 
 def put_authority(directory: Path, access: TargetAccess, backup: str) -> BackupRow:
-    """Create a successor of the backup's CA, for `luc init` to use. Idempotent."""
+    """Create a successor of the backup's CA, for `luc cluster create` to use. Idempotent."""
     with Repository.open(target_of(access)) as repository:
         row = choose(rows_of(repository), OF_LUC, backup)
         old = parse_authorities(saved_in(repository, row.id).authorities)
@@ -68,7 +68,7 @@ def put_authority(directory: Path, access: TargetAccess, backup: str) -> BackupR
     begun = own is not None and own.luc == old.luc and not old.has_or_had(bytes.fromhex(own.used))
     there = [name for name in OURS if (directory / name).exists()]
     if CONFIG in there and not begun:
-        hint = "luc leave takes it out; to restore only VEs here, use luc backup target add"
+        hint = "luc cluster leave takes it out; to restore only VEs here, use luc backup target add"
         raise Refused("this host is a member of a cluster already", hint=hint)
     if there and not begun:
         raise Refused(f"{directory / there[0]} is there already", hint="move it away")

@@ -66,7 +66,7 @@ async def _restoring(agent: AgentContext, seen: Overview) -> dict[str, tuple[Sta
         text = f"it needs the target {target}, from which {left} are yet to come"
         error = next((each.error for each in disks if each.error), "")
         if agent.whole and (away := {each.node for each in disks} - {"", *agent.present()}):
-            error = f"{min(away)} copies them, and does not answer; start it, or luc node remove {min(away)}"
+            error = f"{min(away)} copies them, and does not answer; start it, or luc host rm {min(away)}"
         found[ve] = (Status.ERROR, f"{text}: {error}") if error else (Status.WARNING, text)
     return found
 
@@ -122,7 +122,7 @@ def _judge(seen: Overview, now_s: float) -> Iterator[tuple[Status, str, str]]:
             yield (
                 status,
                 why,
-                f"luc backup run makes intact ones; luc backup rm --target {target} deletes these",
+                f"luc backup create makes intact ones; luc backup rm --target {target} deletes these",
             )
         elif duty.state.stuck and not duty.state.error:
             abandon = f"luc backup prune --target {target} --abandon {min(duty.state.stuck)}"
@@ -133,6 +133,6 @@ def _judge(seen: Overview, now_s: float) -> Iterator[tuple[Status, str, str]]:
         elif name == SCRUB:
             yield Status.WARNING, why, f"it is retried within an hour; luc backup verify --target {target}"
         elif name == OF_LUC:
-            yield status, f"{said(name)}: {why}", f"luc backup run --luc --target {target}"
+            yield status, f"{said(name)}: {why}", f"luc backup create --luc --target {target}"
         else:
-            yield status, f"{name}: {why}", f"luc backup run {name} --target {target}"
+            yield status, f"{name}: {why}", f"luc backup create {name} --target {target}"

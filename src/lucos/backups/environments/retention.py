@@ -76,7 +76,7 @@ def of_name(rows: Sequence[BackupRow], name: str) -> list[BackupRow]:
     if found := exact or [row for row in rows if row.name.lower() == name.lower()]:
         return found
     names = sorted({row.name for row in rows} - {OF_LUC, ""})
-    hint = f"it has backups of {listed(names)}" if names else "luc backup run VE makes one"
+    hint = f"it has backups of {listed(names)}" if names else "luc backup create VE makes one"
     raise UnknownObject(f"the target has no backup of {said(name)}", hint=hint)
 
 

@@ -100,7 +100,9 @@ async def _check_room(context: Context, row: BackupRow) -> None:
 
 async def ve_in(target: TargetRecord, row: BackupRow) -> VirtualEnvironment:
     if row.name == OF_LUC:
-        raise Refused(f"{row.id} is a backup of a cluster", hint="on a new host: luc init --from-backup")
+        raise Refused(
+            f"{row.id} is a backup of a cluster", hint="on a new host: luc cluster create --from-backup"
+        )
     document = await in_repository(
         target.access, lambda it: it.document(it.backup(row.id), contents.DOCUMENT)
     )

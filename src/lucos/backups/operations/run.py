@@ -79,7 +79,7 @@ async def _ve_called(context: Context, name: str) -> VirtualEnvironment:
             return ve
     known = [ve.name for ve in await documents_of(context.agent, ves.VES)]
     if (whole := name.partition(".")[0]) in known:
-        raise Refused(f"a backup has a whole VE, and {name} is a VM", hint=f"luc backup run {whole}")
+        raise Refused(f"a backup has a whole VE, and {name} is a VM", hint=f"luc backup create {whole}")
     raise unknown("VE", name, known)
 
 

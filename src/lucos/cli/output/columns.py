@@ -174,7 +174,7 @@ VJOB_COLUMNS = (
         lambda r: "red" if r.age_s > r.deadline_s else "",
         right=True,
     ),
-    Column("NODES, OR WHY NOT", lambda r: ": ".join(filter(None, (", ".join(r.nodes), r.why)))),
+    Column("HOSTS, OR WHY NOT", lambda r: ": ".join(filter(None, (", ".join(r.nodes), r.why)))),
 )
 
 DISK_COLUMNS = (

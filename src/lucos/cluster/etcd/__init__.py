@@ -2,14 +2,14 @@
 
 `[registry] managed = true` of agent.toml turns it on. Who calls what:
 
-    luc init          begin(config), before the agent starts
-    luc invite        grow(config), if `config.registry.managed` is false and the agent is stopped
-    luc join          the agent that answers sends known(config); the newcomer calls use(config, what came),
-                      before its agent starts
-    luc leave         await agent.keeper.leave() while the agent runs; end(config) after it has stopped
-    luc node remove   await agent.keeper.remove(node)
-    luc doctor        health(config), also without an agent
-    luc recover       recover(config)
+    luc cluster create    begin(config), before the agent starts
+    luc cluster invite    grow(config), if `config.registry.managed` is false and the agent is stopped
+    luc cluster join      the inviting agent sends known(config); the new host passes that to use(),
+                          before its agent starts
+    luc cluster leave     await agent.keeper.leave() while the agent runs; end(config) after it has stopped
+    luc host rm           await agent.keeper.remove(node)
+    luc doctor            health(config), also without an agent
+    luc cluster recover   recover(config)
 
 All raise classes of lucos.common.errors. Calling one twice does no harm.
 """

@@ -100,7 +100,9 @@ def judge(kind: str, members: Sequence[MemberHealth], copy: str = "") -> Health:
                 f"{member.host} has {member.used_mib:.0f} MiB of records; the limit is "
                 f"{QUOTA_BYTES / MIB:.0f}"
             )
-            problems.append(Problem(text, "luc checkpoints shows what uses space, and deletes it with --rm"))
+            problems.append(
+                Problem(text, "luc checkpoint ls shows what uses space, and luc checkpoint rm deletes it")
+            )
     if not works:
         text = "the registry has no quorum, so nothing can be changed"
         left = sorted({member.host for member in voters if member.version} | ({copy} - {""}))
@@ -151,7 +153,11 @@ def _recovery_advice(kind: str, left: Sequence[str]) -> str:
     """The advice for a registry that has lost quorum."""
     if kind == "etcd":
         return "start a majority of the voters"
-    last = f"luc recover on {' or '.join(left)}" if left else "luc leave --force, then luc init"
+    last = (
+        f"luc cluster recover on {' or '.join(left)}"
+        if left
+        else "luc cluster leave --force, then luc cluster create"
+    )
     return f"start the voters, or repair the network to them; only if they are permanently lost: {last}"
 
 
@@ -160,7 +166,7 @@ def _loss(kind: str, member: MemberHealth, works: bool) -> Problem:
     text = f"{member.host} is a registry voter and {fault}: {member.error}"
     if kind == "etcd":
         return Problem(text, f"systemctl restart etcd on {member.host}")
-    gone = f", or luc node remove {member.host} if that host is permanently lost" if works else ""
+    gone = f", or luc host rm {member.host} if that host is permanently lost" if works else ""
     return Problem(text, f"systemctl restart luc-registry on {member.host}{gone}")
 
 

@@ -227,7 +227,7 @@ class RegistrySupervisor:
         urls = {one.name: one.client_urls[0] for one in members if one.client_urls and not one.learns}
         self.endpoints[:] = nearest_first(self._config, urls)
         now = known(self._config)
-        self._id = now.id  # luc recover may have changed it
+        self._id = now.id  # luc cluster recover may have changed it
         if urls != now.members:
             remember(self._config, KnownRegistry(self._id, urls))
             await self._record()
@@ -286,7 +286,9 @@ class RegistrySupervisor:
                 Refused(
                     f"the registry of {self._node} ({place_of(self._config)}, {mine.id}) is not the one of "
                     f"{odd} ({found[odd].place}, {found[odd].id}): neither host would know the other's VEs",
-                    hint=f"luc invite on {odd} prints the command that joins this host to its registry",
+                    hint=(
+                        f"luc cluster invite on {odd} prints the command that joins this host to its registry"
+                    ),
                 )
             )
 

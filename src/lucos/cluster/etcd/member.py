@@ -68,7 +68,7 @@ def begin(config: AgentConfig) -> None:
         registry = known(config)
         raise Refused(
             f"this host uses the registry {registry.id}, which runs on {', '.join(registry.members)}",
-            hint="luc leave takes this host out of its cluster first",
+            hint="luc cluster leave takes this host out of its cluster first",
         )
     node, address = config.agent.node, config.agent.listen
     new = identity.new_identity(time.time())
@@ -140,7 +140,8 @@ def resign(config: AgentConfig) -> None:
 def end(config: AgentConfig) -> None:
     """Stop the local member, if any, and delete all local registry state; blocks.
 
-    For a host that left, or was removed, or whose `luc init` failed half way. Call it with the agent stopped.
+    For a host that left, or was removed, or whose `luc cluster create` failed half way.
+    Call it with the agent stopped.
     """
     resign(config)
     discard(config)

@@ -1,4 +1,4 @@
-"""`luc recover`: rebuilds the registry from one host's data after a permanent loss of quorum."""
+"""`luc cluster recover`: rebuilds the registry from one host's data after a permanent loss of quorum."""
 
 from __future__ import annotations
 
@@ -49,11 +49,11 @@ def _check(config: AgentConfig) -> None:
     node = config.agent.node
     if not member.keeps(config):
         keepers = " or ".join(known(config).members) if config.registry.managed else "the hosts of your etcd"
-        raise Refused(f"{node} has no copy of the registry", hint=f"run luc recover on {keepers}")
+        raise Refused(f"{node} has no copy of the registry", hint=f"run luc cluster recover on {keepers}")
     if health(config).works:
         raise Refused(
             "the registry works: there is nothing to recover",
-            hint="luc node remove HOST removes a host that is permanently lost",
+            hint="luc host rm HOST removes a host that is permanently lost",
         )
 
 
@@ -80,4 +80,6 @@ def _name(config: AgentConfig, old: identity.Identity) -> None:
         put = RegistryPut(1, identity.IDENTITY.prefix, new.encode(), 1)
         reply = records.answer(put, time.monotonic() + ANSWER_TIMEOUT_S)
     if not reply.ok:
-        raise OperationFailed(f"the registry refuses writes: {reply.error}", hint="repeat luc recover")
+        raise OperationFailed(
+            f"the registry refuses writes: {reply.error}", hint="repeat luc cluster recover"
+        )

@@ -70,8 +70,8 @@ def refuse_too_old(node: str, release: str, releases: Mapping[str, str], keepers
                 f"{' or '.join(sorted(keepers))}"
             ),
             hint=(
-                f"upgrade {node} ({UPGRADE}), or let three hosts with the newer etcd join first. While "
-                f"the cluster has no VMs: luc leave on its hosts, luc init on {node}, then luc join on "
-                "them"
+                f"upgrade {node} ({UPGRADE}), or let three hosts with the newer etcd join first. "
+                "While the cluster has no VMs: luc cluster leave on its hosts, luc cluster create "
+                f"on {node}, then luc cluster join on them"
             ),
         )

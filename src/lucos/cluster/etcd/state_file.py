@@ -34,12 +34,12 @@ def known(config: AgentConfig) -> KnownRegistry:
     except FileNotFoundError:
         raise EnvironmentMissing(
             f"{path} is missing: this host knows no member of its registry",
-            hint="luc join writes it; luc init creates a cluster",
+            hint="luc cluster join writes it; luc cluster create creates a cluster",
         ) from None
     except OSError as error:
         raise EnvironmentMissing(f"cannot read {path}: {error.strerror}", hint="run as root") from None
     except msgspec.MsgspecError as error:
-        raise InputError(str(error), file=str(path), hint="luc join writes it again") from None
+        raise InputError(str(error), file=str(path), hint="luc cluster join writes it again") from None
 
 
 def use(config: AgentConfig, registry: KnownRegistry) -> None:
@@ -49,7 +49,7 @@ def use(config: AgentConfig, registry: KnownRegistry) -> None:
         raise Refused(
             f"this host belongs to the registry {old.id} of {', '.join(old.members)}, not to {registry.id} "
             f"of {', '.join(registry.members)}",
-            hint="luc leave takes this host out of its cluster first",
+            hint="luc cluster leave takes this host out of its cluster first",
         )
     remember(config, registry)
 

@@ -58,7 +58,7 @@ def read_place(text: str) -> Place:
     host = host.removeprefix("[").removesuffix("]")
     if not host or not port.isdecimal() or not 0 < int(port) <= 65535 - JOINING_OFFSET:
         raise InputError(
-            f"{text!r} is not like 192.0.2.1 or h1:{TRANSPORT_PORT}", hint="luc invite prints it"
+            f"{text!r} is not like 192.0.2.1 or h1:{TRANSPORT_PORT}", hint="luc cluster invite prints it"
         )
     return Place(host, int(port))
 
@@ -85,11 +85,11 @@ def meet(place: Place, token: Token) -> tuple[Greeting, str]:
         if authorities.has_or_had(token.authority):
             raise Refused(
                 f"the cluster of {greeting.node} has changed its CA since the token was made",
-                hint=f"luc invite on {greeting.node} prints a new line",
+                hint=f"luc cluster invite on {greeting.node} prints a new line",
             )
         raise Refused(
             f"{greeting.node} at {place.host} belongs to another cluster than the token",
-            hint="copy address and token from one line of luc init or luc invite",
+            hint="copy address and token from one line of luc cluster create or luc cluster invite",
         )
     _check_clocks(greeting, now_s)
     return greeting, source
@@ -137,7 +137,7 @@ def _check_certificate(membership: Membership, greeting: Greeting, key: Elliptic
     if not good:
         raise Refused(
             f"{greeting.node} answered with a certificate that its CA did not make for this host",
-            hint="run luc invite on another host, and use its luc join command",
+            hint="run luc cluster invite on another host, and use its luc cluster join command",
         )
 
 
@@ -191,7 +191,7 @@ def _read(connection: ssl.SSLSocket, kind: type[T]) -> T:
 def _stranger(place: Place) -> Unreachable:
     return Unreachable(
         f"the server at {place.host}, port {place.joining_port}, is not an agent that takes new hosts",
-        hint="luc invite on a member prints the line to type here",
+        hint="luc cluster invite on a member prints the line to type here",
     )
 
 
@@ -200,17 +200,18 @@ def _unreachable(place: Place, error: OSError) -> Unreachable:
     host, port = place.host, place.joining_port
     if isinstance(error, socket.gaierror):
         return Unreachable(
-            f"no address is known for the name {host}", hint="type the IP address that luc invite prints"
+            f"no address is known for the name {host}",
+            hint="type the IP address that luc cluster invite prints",
         )
     if isinstance(error, ConnectionRefusedError):
         if _answers(place):
             return Unreachable(
                 f"the agent at {host} takes no new hosts now: its invitation expired",
-                hint="luc invite there prints a new line",
+                hint="luc cluster invite there prints a new line",
             )
         return Unreachable(
             f"no agent runs at {host}, port {place.port}",
-            hint="is the address right? systemctl start luc-agent there, then luc invite",
+            hint="is the address right? systemctl start luc-agent there, then luc cluster invite",
         )
     if isinstance(error, TimeoutError):
         why, hint = "no answer; a firewall may block it", ""

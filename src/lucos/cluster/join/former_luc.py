@@ -48,9 +48,9 @@ def check_successor(state_dir: Path, *authorities: bytes) -> bool:
                 "cluster lacks the images that they are based on"
             ),
             hint=(
-                "luc init opens them here: save them with luc disk recover and luc image export, or "
-                "delete them, then luc leave. If the cluster was recreated with luc init, use luc "
-                "invite on that host"
+                "luc cluster create opens them here: save them with luc trash restore disk and luc "
+                "image export, or delete them, then luc cluster leave. If the cluster was "
+                "recreated with luc cluster create, use luc invite on that host"
             ),
         )
     return False

@@ -1,4 +1,4 @@
-"""Detects this host's name, address and missing programs for `luc init`."""
+"""Detects this host's name, address and missing programs for `luc cluster create`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The steps of `luc init` and `luc join`. A repeated command continues where it stopped."""
+"""The steps of `luc cluster create` and `luc cluster join`. A repeated command continues where it stopped."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Say = Callable[[str], None]
 
 def begin(directory: Path, options: SetupOptions, say: Say) -> AgentConfig:
     """Create a cluster with this host and start its services. An existing member stays in its cluster."""
-    host_detection.check_root("luc init")
+    host_detection.check_root("luc cluster create")
     config = setup.member_config(directory)
     if config is None:
         host_detection.check_programs(options.hypervisor_settings)
@@ -59,7 +59,7 @@ def share(directory: Path, say: Say) -> None:
 def join(directory: Path, options: SetupOptions, address: str, token: str, say: Say) -> AgentConfig:
     """Join the cluster of the agent at `address`, and start this host's services."""
     place, read = read_place(address), read_token(token)
-    host_detection.check_root("luc join")
+    host_detection.check_root("luc cluster join")
     config = setup.member_config(directory)
     if config is None:
         host_detection.check_programs(options.hypervisor_settings)

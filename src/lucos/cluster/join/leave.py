@@ -1,4 +1,4 @@
-"""The steps of `luc leave`: hand the host's duties to others, then remove its services and files."""
+"""The steps of `luc cluster leave`: hand the host's duties to others, then remove its services and files."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def leave(directory: Path, say: Callable[[str], None], *, force: bool, images: b
     Disks that were not handed over stay, with their base images. A removed host leaves without contacting the
     cluster. `force` is for a host whose cluster is unreachable.
     """
-    host_detection.check_root("luc leave")
+    host_detection.check_root("luc cluster leave")
     config = setup.member_config(directory)
     if config is None:
         config_files.erase(directory)
@@ -60,13 +60,16 @@ def leave(directory: Path, say: Callable[[str], None], *, force: bool, images: b
     if kept:
         say(
             f"{counted(kept, 'disk')} and the images stay in {state_dir}; luc disk ls finds them after "
-            "luc init, or when this host joins that cluster again"
+            "luc cluster create, or when this host joins that cluster again"
         )
     clear_ending(config.agent.socket)
     security = config.security
     config_files.erase(directory, Path(security.certificate).name, Path(security.key).name)
     departed.unlink()
-    say(f"{config.agent.node} left its cluster; luc join or luc init makes it a member again")
+    say(
+        f"{config.agent.node} left its cluster; luc cluster join or luc cluster create makes it a "
+        "member again"
+    )
 
 
 def _depart(config: AgentConfig, force: bool, say: Callable[[str], None]) -> None:
@@ -84,14 +87,15 @@ def _depart(config: AgentConfig, force: bool, say: Callable[[str], None]) -> Non
                 raise Unreachable(
                     error.message,
                     hint=(
-                        "luc doctor says what is wrong, then repeat luc leave; if its cluster is gone: "
-                        f"luc leave --force, and luc node remove {me.node} on a host that is left"
+                        "luc doctor says what is wrong, then repeat luc cluster leave; if its "
+                        f"cluster is gone: luc cluster leave --force, and luc host rm {me.node} on "
+                        "a host that is left"
                     ),
                 ) from None
     if vms := _own_vms(config):
         raise Refused(
             f"{me.node} still runs {', '.join(vms)}, which its cluster has given up",
-            hint=f"stop them, then repeat luc leave: {'; '.join([*vms.values()][:3])}",
+            hint=f"stop them, then repeat luc cluster leave: {'; '.join([*vms.values()][:3])}",
         )
 
 

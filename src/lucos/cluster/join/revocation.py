@@ -28,7 +28,7 @@ ASKED_MAX = 16
 REPEAT_S = 600.0
 # Rate limit: anybody can send a notice, and each costs two signature checks.
 NOTICE_PAUSE_S = 0.1
-RETURN = "luc leave there, then luc join again"
+RETURN = "luc cluster leave there, then luc cluster join again"
 
 log = logging.getLogger("lucos.joining")
 
@@ -37,7 +37,7 @@ class Exclusion:
     """Tracks host removals. `refuse(error)` stops this agent; `note(kind, text, subject)` emits an event.
 
     `inquire(datagram, addresses)` asks other hosts whether this host was removed. Hosts that are not
-    `present()` are asked even while the registry answers: they may have split off with `luc recover`. While
+    `present()` are asked even while the registry answers: a registry recovery may have split them off. While
     the registry is unreachable, `addresses` is empty and the configured hosts are asked.
     """
 
@@ -126,7 +126,10 @@ class Exclusion:
         return b""
 
     def _removal(self) -> Removed:
-        return Removed(f"{self._node} was removed from its cluster", hint="luc leave, then luc join again")
+        return Removed(
+            f"{self._node} was removed from its cluster",
+            hint="luc cluster leave, then luc cluster join again",
+        )
 
     async def _follow(self) -> None:
         question = msgspec.msgpack.encode(Question(self._node, self._issued_s))

@@ -167,7 +167,7 @@ class Roster:
             removal = Removal(now_s, by, 0.0, serials, address, notice)
             if await self.put(REMOVED.key(node), removal, before):
                 return name is not None and await self.put(name.key, None, name)
-        raise Refused(f"{node} is being removed by others, too", hint="luc node ls shows whether it is gone")
+        raise Refused(f"{node} is being removed by others, too", hint="luc host ls shows whether it is gone")
 
     async def knows(self, node: str) -> bool:
         return await NAMES.record(self._ask, node) is not None
@@ -209,7 +209,7 @@ def forgotten(names: Iterable[Record], met: Container[str]) -> tuple[Member, ...
 def taken(node: str, address: str) -> AlreadyExists:
     return AlreadyExists(
         f"another host is called {node} already: the one at {address}",
-        hint=f"choose a name with --node NAME; if that host is permanently lost: luc node remove {node}",
+        hint=f"choose a name with --node NAME; if that host is permanently lost: luc host rm {node}",
     )
 
 

@@ -95,7 +95,7 @@ class JoinServer:
         if not (self._config.registry.managed or self._config.registry.etcd):
             raise Refused(
                 f"the registry of {self._config.agent.node} is a file that only this machine can read",
-                hint="luc invite as root, without --socket, turns it into one that hosts share",
+                hint="luc cluster invite as root, without --socket, turns it into one that hosts share",
             )
         token = make_token(pki.read_authority(self._folder).certificate)
         now_s = time.time()
@@ -202,7 +202,8 @@ class JoinServer:
         if application.renews:
             if not await self._roster.knows(node):
                 raise Refused(
-                    f"{node} was removed from this cluster", hint="luc leave --force, then luc join again"
+                    f"{node} was removed from this cluster",
+                    hint="luc cluster leave --force, then luc cluster join again",
                 )
         elif application.nat:
             self._check_relaying()
@@ -231,12 +232,12 @@ class JoinServer:
             others = _keepers(self._config)
             raise Refused(
                 f"{self._config.agent.node} is not a registry member, and only those can invite",
-                hint=f"type luc invite on {' or '.join(others) or 'another host'}",
+                hint=f"type luc cluster invite on {' or '.join(others) or 'another host'}",
             )
 
     async def _check_invitation(self, join_request: JoinRequest) -> None:
         signed = signed_part(self._shown, join_request.application)
-        hint = f"luc invite on {self._config.agent.node} prints a new line"
+        hint = f"luc cluster invite on {self._config.agent.node} prints a new line"
         try:
             Ed25519PublicKey.from_public_bytes(join_request.invitation).verify(join_request.signature, signed)
         except (InvalidSignature, ValueError):
@@ -273,7 +274,7 @@ class JoinServer:
         if old := sorted(member.node for member in members if ENCRYPT_TAG not in member.tags):
             raise Refused(
                 f"hosts of an earlier release cannot reach one behind NAT: {', '.join(old)}",
-                hint="install the newest package there, then type luc join again",
+                hint="install the newest package there, then type luc cluster join again",
             )
         if len(members) >= (most := MembershipSettings().view_max):
             raise Refused(

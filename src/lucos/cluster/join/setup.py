@@ -255,7 +255,10 @@ def enter_again(config: AgentConfig, place: client.Place, token: Token) -> None:
     except (OSError, ValueError):
         raise Refused(
             f"{config.security.key} is lost or damaged, so this host cannot prove that it is {me.node}",
-            hint=f"luc leave --force here, luc node remove {me.node} on another host, then luc join again",
+            hint=(
+                f"luc cluster leave --force here, luc host rm {me.node} on another host, then luc "
+                "cluster join again"
+            ),
         ) from None
     greeting, _ = client.meet(place, token)
     more = (config.hypervisor.migration_address, config.images.address)
@@ -309,7 +312,7 @@ def refuse_other(config: AgentConfig, token: Token) -> None:
     if not read_authorities(config.security.ca).has_or_had(token.authority):
         raise Refused(
             f"this host is {config.agent.node} of another cluster than the one that the token invites to",
-            hint="luc leave takes it out of that one; then type luc join again",
+            hint="luc cluster leave takes it out of that one; then type luc cluster join again",
         )
 
 
@@ -319,7 +322,7 @@ def refuse_other_driver(config: AgentConfig, options: SetupOptions) -> None:
     if (options.driver or options.program) and (has.driver, has.program) != (wanted.driver, wanted.program):
         raise Refused(
             f"this host is a member with the driver {has.driver} {has.program}".strip(),
-            hint="luc node drain and luc leave take it out; then it can join with another",
+            hint="luc host drain and luc cluster leave take it out; then it can join with another",
         )
 
 
@@ -327,7 +330,7 @@ def refuse_copies(directory: Path, luc: bytes) -> None:
     """Raise `Refused` rather than overwrite another CA that was copied here by hand."""
     path = directory / "ca.pem"
     if path.exists() and read_authorities(path).luc != luc:
-        raise Refused(f"{path} is the CA of another cluster", hint="move it away, or luc leave")
+        raise Refused(f"{path} is the CA of another cluster", hint="move it away, or luc cluster leave")
 
 
 def _own_key(draft: Draft) -> ec.EllipticCurvePrivateKey:

@@ -58,7 +58,7 @@ def fingerprint(authority: x509.Certificate) -> bytes:
 def read_token(text: str) -> Token:
     """Decode a token. Raises `InputError` if it is malformed."""
     text = text.strip()
-    hint = "copy the whole line that luc init or luc invite printed"
+    hint = "copy the whole line that luc cluster create or luc cluster invite printed"
     if len(text) != LENGTH:
         raise InputError(f"the token has {len(text)} characters instead of {LENGTH}", hint=hint)
     number = 0

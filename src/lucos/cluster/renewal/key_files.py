@@ -123,5 +123,6 @@ def _read(path: Path, what: str) -> bytes:
         return path.read_bytes()
     except OSError as error:
         raise EnvironmentMissing(
-            f"cannot read {what} {path}: {error.strerror}", hint="luc init makes certificates and keys"
+            f"cannot read {what} {path}: {error.strerror}",
+            hint="luc cluster create makes certificates and keys",
         ) from None

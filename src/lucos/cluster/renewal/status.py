@@ -56,7 +56,7 @@ async def _holdup(agent: AgentContext, host: str, progress: Progress | None) -> 
     with suppress(Unreachable):
         member = await member_of(agent, host)
         if member is None or not member.present:
-            fix = f"start {host} and its agent; if it is permanently lost: luc node remove {host}"
+            fix = f"start {host} and its agent; if it is permanently lost: luc host rm {host}"
             return Holdup(host, "it does not answer", fix)
     if progress is None:
         return Holdup(host, "it runs an earlier release", f"install the newest package on {host}")

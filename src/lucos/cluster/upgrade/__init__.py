@@ -1,1 +1,1 @@
-"""`luc upgrade`: package checks, the installer on each host, and the rolling upgrade."""
+"""`luc cluster upgrade`: package checks, the installer on each host, and the rolling upgrade."""

@@ -235,7 +235,7 @@ class Installer(Controller):
     async def step(self) -> None:
         """After an upgrade reboot, undo the upgrade's drain once this host is healthy.
 
-        The host does this itself, because `luc upgrade` exits when its own host reboots.
+        The host does this itself, because `luc cluster upgrade` exits when its own host reboots.
         """
         reboot, self.period_s = self._last_reboot, min(1.5 * self.period_s, RETRY_MAX_S)
         try:

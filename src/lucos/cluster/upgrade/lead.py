@@ -30,7 +30,9 @@ def leading(socket: str) -> Iterator[None]:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise Refused("luc upgrade runs on this host already", hint="wait for it, or end it") from None
+            raise Refused(
+                "luc cluster upgrade runs on this host already", hint="wait for it, or end it"
+            ) from None
         client.call(requests.LeadUpgrade(LEAD_S))
         renewing = threading.Thread(target=renew, daemon=True)
         renewing.start()

@@ -91,5 +91,5 @@ def run(*command: str) -> subprocess.CompletedProcess[str]:
             command, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False
         )
     except FileNotFoundError:
-        hint = "luc upgrade is for hosts with Debian"
+        hint = "luc cluster upgrade is for hosts with Debian"
         raise EnvironmentMissing(f"the command {command[0]} is absent", hint=hint) from None

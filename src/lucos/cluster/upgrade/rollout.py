@@ -145,7 +145,7 @@ class Rollout:
             stuck = listed((f"{vm} ({why})" for vm, why in report.stuck.items()), 3)
             raise OperationFailed(
                 f"the upgrade stops before {node} reboots: these cannot leave it: {stuck}",
-                hint=f"free up capacity or stop them; {_AGAIN}. Else type luc node undrain {node}",
+                hint=f"free up capacity or stop them; {_AGAIN}. Else type luc host undrain {node}",
             )
         self._wait(partial(self._working, node), START_S, f"the upgrade stops before {node} reboots")
         self.say(f"{node}: rebooting")
@@ -253,5 +253,5 @@ class Rollout:
 
 
 def _silent(node: str) -> Trouble:
-    hint = f"journalctl -u luc-agent on {node} says why; luc node remove {node} if it is permanently lost"
+    hint = f"journalctl -u luc-agent on {node} says why; luc host rm {node} if it is permanently lost"
     return Trouble(f"{node} does not answer", hint)

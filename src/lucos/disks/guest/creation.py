@@ -23,7 +23,9 @@ from lucos.model.vm.volume import OF_ASIDE
 
 Made = tuple[dict[str, str], Mirror]
 """The metadata of a new disk's image, and the disk."""
-_LOST = "after luc recover, luc image ls --all may list it as ID+aside; --from-store begins without it"
+_LOST = (
+    "after luc cluster recover, luc image ls --all may list it as ID+aside; --from-store begins without it"
+)
 
 
 class DiskCreator:

@@ -133,7 +133,7 @@ class ImageTasks:
     def _make_way(self, image: Named, fence: str, volumes: list[str]) -> bool:
         """Free the target name of a rename. An orphaned image with that name becomes an ordinary image.
 
-        Orphans come from an upload that raced with a rename, or from a task that `luc recover` lost.
+        Orphans come from an upload that raced with a rename, or from a task that `luc cluster recover` lost.
         """
         late = not any(is_later(fence, self._generations.writer(name)) for name in volumes)
         if image.name.endswith(OF_ASIDE):

@@ -35,7 +35,7 @@ from lucos.images.blobs.chunks import pack as pack_chunk
 from lucos.images.peers import Peers
 from lucos.images.stores.base import Data, StoreFailed
 
-_RESTORE = "luc restore goes back to a checkpoint of its VE"
+_RESTORE = "luc checkpoint restore goes back to a checkpoint of its VE"
 _CHECKED_CHUNKS = 64
 
 log = logging.getLogger(__name__)

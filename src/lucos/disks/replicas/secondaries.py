@@ -293,7 +293,7 @@ class Secondaries:
             raise Refused(f"its {self._root} and {self._disks} are on two file systems")
         free_bytes = measure_drive(self._root).room_bytes
         if size_bytes >= free_bytes:
-            raise Refused(f"its drive has room for {amount(free_bytes)}, not for {amount(size_bytes)}")
+            raise Refused(f"its drive has space for {amount(free_bytes)}, not for {amount(size_bytes)}")
         with self._locks.held(replica), _failing():
             snapshot = self._blobs.snapshot(base)
             mirror = Secondary.create(self._folder(replica), self._blobs, snapshot, _SETTINGS, own=False)

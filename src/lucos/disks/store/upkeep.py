@@ -140,7 +140,7 @@ class SharedUpkeep:
                 self._store.put([(WHOLE, b"")])
         elif (done_pct := self.hand_over_step(HAND_OVER_S)) < 100:
             text = f"{self._keepers.node} has copied {done_pct}% of its images to other hosts"
-            raise Refused(text, hint="repeat luc leave to continue")
+            raise Refused(text, hint="repeat luc cluster leave to continue")
 
     def hand_over_step(self, duration_s: float = STEP_S) -> int:
         """Start or continue the hand-over; the percentage done. At 100 the store may be deleted.
@@ -188,7 +188,9 @@ class SharedUpkeep:
         yield from evacuate(self._blobs, store)
         keepers.look()
         if changed := sorted((staying ^ keepers.staying) | (takers - keepers.heard)):
-            raise Refused(f"{', '.join(changed)} joined, left or failed meanwhile", hint="repeat luc leave")
+            raise Refused(
+                f"{', '.join(changed)} joined, left or failed meanwhile", hint="repeat luc cluster leave"
+            )
         store.put([(GIVEN, b"")])
         keepers.forget(keepers.node)
 

@@ -1,4 +1,4 @@
-"""`luc rules apply` and `luc node tag`: plans and applies a change of the cluster rules.
+"""`luc rules apply` and `luc host tag`: plans and applies a change of the cluster rules.
 
 The rules take effect when their record is written. VMs that violate them are then migrated.
 """
@@ -95,7 +95,7 @@ async def _draft(luc: Luc, change: RulesChange, removed: Collection[str]) -> _Dr
     before, survey = await read_rules(luc.calls), await luc.survey()
     if survey.silent:
         text = f"no answer from {listed(survey.silent, 5)}, whose VMs may be against the rules"
-        raise Unreachable(text, hint="try again in a moment; luc node ls shows the hosts")
+        raise Unreachable(text, hint="try again in a moment; luc host ls shows the hosts")
     after = replace(
         before, hosts=_hosts(before, survey, change, removed), joining=(), behind=(), settled=False
     )
@@ -106,7 +106,7 @@ async def _draft(luc: Luc, change: RulesChange, removed: Collection[str]) -> _Dr
     if earlier and after.rules:
         text = f"{listed(earlier, 5)}: a host that {EARLIER_RELEASE}"
         raise Refused(
-            text, hint="upgrade these hosts first, or take them out: luc node drain, then luc leave"
+            text, hint="upgrade these hosts first, or take them out: luc host drain, then luc cluster leave"
         )
     names, terms = names_of(after), hosts_under(after)
     followers, against = [], {}

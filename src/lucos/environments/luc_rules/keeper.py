@@ -85,7 +85,7 @@ class RulesWatcher(Actor):
             question = partial(RegistryGet, prefix=CLUSTER_RULES.prefix, keys_only=True)
             reply = await self._calls.reply(REGISTRY, question, timeout_s)
             if why := failure(reply):
-                self._version = None  # `luc recover` starts the count of versions again
+                self._version = None  # `luc cluster recover` starts the count of versions again
                 return why
             if self._version == (record.version if (record := record_of(reply, CLUSTER_RULES.prefix)) else 0):
                 return ""

@@ -45,7 +45,9 @@ def choose(found: Sequence[VeCheckpoint], ve: str, number: int = 0) -> VeCheckpo
     """The checkpoint `number` (0: the newest). Raises `UnknownObject`, which lists the valid numbers."""
     counted = {checkpoint.number: checkpoint for checkpoint in found if not checkpoint.void}
     if not counted:
-        raise UnknownObject(f"{ve} has no checkpoint", hint=f"luc checkpoint {ve} makes one while it runs")
+        raise UnknownObject(
+            f"{ve} has no checkpoint", hint=f"luc checkpoint create {ve} makes one while it runs"
+        )
     # Prefer a checkpoint that the user made before a change to the one made by last night's backup.
     own = [n for n, checkpoint in counted.items() if not checkpoint.note.startswith(FOR_BACKUP)]
     number = number or max(own or counted)

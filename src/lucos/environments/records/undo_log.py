@@ -1,4 +1,4 @@
-"""The registry's records of the `luc rm` and `luc restore` commands that `luc undo` can take back."""
+"""The registry's records of the deletions and checkpoint restores that `luc trash restore ve` can undo."""
 
 from __future__ import annotations
 

@@ -104,7 +104,7 @@ async def release(luc: Luc, request: ReleaseVm) -> tuple[Outcome, ...]:
         raise unknown("VM that was adopted", request.vm, adopted)
     node = locations(survey).get(vm.id, "")
     if not node and survey.silent:
-        hint = "try again when luc node ls shows it alive"
+        hint = "try again when luc host ls shows it alive"
         raise Unreachable(
             f"{vm.id} may run on {' or '.join(survey.silent)}, which does not answer", hint=hint
         )

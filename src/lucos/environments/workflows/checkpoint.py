@@ -49,7 +49,7 @@ READY_S = 15.0
 # How long VMs stay paused without word from the coordinator.
 STILL_S = 5.0
 RENEW_S = 1.0
-_NOT_KEPT = "stopped, and its disk is not in the store: luc restore leaves it as it is"
+_NOT_KEPT = "stopped, and its disk is not in the store: luc checkpoint restore leaves it as it is"
 
 T = TypeVar("T")
 
@@ -77,7 +77,7 @@ async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...
         running = replace(ve, vms=ve.on, leaving=(), stopping=(), deleting=(), off=())
         for vm in running.vms:
             if vm.id not in where:
-                hint = "luc node ls shows which hosts are alive"
+                hint = "luc host ls shows which hosts are alive"
                 raise OperationFailed(f"{vm.id} is on no host that answers", hint=hint)
         vms = tuple(vm for vm in ve.vms if vm in running.vms or vm in off)
         ve = replace(running, vms=vms, off=tuple(vm.id for vm in off))

@@ -343,7 +343,7 @@ async def move(luc: Luc, request: MoveVm) -> tuple[Outcome]:
         survey = await luc.look(ve_of(vm), (node,))
         where = locations(survey)
         if going := moves_of(survey).get(vm):
-            hint = f"luc events says why; luc node undrain {node} if that host is drained"
+            hint = f"luc events says why; luc host undrain {node} if that host is drained"
             raise Refused(f"{vm} is still migrating to {going}", hint=hint)
     if where.get(vm) == node:
         return (Outcome(vm, True, VmState.RUNNING, node),)

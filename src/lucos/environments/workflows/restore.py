@@ -113,7 +113,7 @@ async def _versions(luc: Luc, checkpoint: VeCheckpoint) -> dict[str, str]:
     for name in checkpoint.disks:
         if name not in versions and not name.endswith(OF_DISK):
             why = f"checkpoint {checkpoint.number} is not whole any more: {said(name)} was deleted"
-            raise Refused(why, hint=f"luc checkpoints {checkpoint.ve.name} shows the others")
+            raise Refused(why, hint=f"luc checkpoint ls {checkpoint.ve.name} shows the others")
     return {
         n: version
         for n, version in versions.items()
@@ -126,7 +126,7 @@ async def _revert(luc: Luc, name: str, version: str, undo: str, held: Container[
         volume = lineage.current
         if volume and volume.origin == version and not volume.begun:
             return lineage  # an interrupted restore has done it
-        # Only what the volume held before the first try is what luc undo brings back.
+        # Only what the volume held before the first try is what luc trash restore ve brings back.
         first = not any(each.undo == undo for each in lineage.aside)
         return lineage.revert(version, Why.RESTORE, undo if first else "", held)
 

@@ -172,7 +172,7 @@ async def _place_and_boot(luc: Luc, ve: VirtualEnvironment, survey: Surveyed, wh
             action, answer = next(iter(failed.items()))
             if answer and answer.kind:
                 raise from_wire(answer.kind, f"{action.vm}: {answer.error}")
-            hint = "luc node ls shows whether it is alive"
+            hint = "luc host ls shows whether it is alive"
             raise OperationFailed(f"{action.vm}: {action.node} did not answer", hint=hint)
         # Other VMs have taken a host's capacity meanwhile: survey again and place the rest.
         survey = await luc.survey_for(ve)

@@ -279,7 +279,7 @@ async def _keep(luc: Luc, name: str, outcomes: tuple[Outcome, ...]) -> tuple[Out
                 text = f"{name} was resumed or stopped before its memory was in the store"
                 raise OperationFailed(text, hint="luc ve ls shows its state") from None
         text = f"{name} is suspended, and can resume only on its present hosts: {error.message}"
-        raise OperationFailed(text, hint=f"luc checkpoint {name} tries again") from None
+        raise OperationFailed(text, hint=f"luc checkpoint create {name} tries again") from None
     images = {outcome.vm: outcome.image for outcome in kept}
     return tuple(replace(o, image=images.get(o.vm, "")) for o in outcomes)
 

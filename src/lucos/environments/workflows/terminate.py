@@ -84,7 +84,7 @@ async def check_ended(
     """Raise `Refused` if one of these VMs may run unreported. `then` is the next step, for the hint."""
     for vm, doubt in (await may_run(luc, survey, ve, vms, ended)).items():
         host = doubt.host or "HOST"
-        hint = f"wait until it is back; if it is off permanently: luc node remove {host}, then {then}"
+        hint = f"wait until it is back; if it is off permanently: luc host rm {host}, then {then}"
         if doubt.coming:
             hint = f"wait until it is there, then {then}"
         raise Refused(f"{vm}{doubt.why.removeprefix('it')}", hint=hint)

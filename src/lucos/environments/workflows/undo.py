@@ -1,4 +1,4 @@
-"""`luc undo`: takes back the last `luc rm` or `luc restore` of a VE.
+"""`luc trash restore ve`: takes back the last `luc rm` or `luc checkpoint restore` of a VE.
 
 The volumes come back first, then the VE's record, with all of its VMs off. So an interrupted command starts
 no VM with the wrong disk, and can be repeated.
@@ -33,7 +33,7 @@ from lucos.model.vm.data_disk import OF_DISK
 from lucos.volumes.lineage import Volume, Why, said
 from lucos.volumes.records import read_named
 
-_BY_HAND = "luc disk ls --set-aside lists its disks, and luc disk recover brings one back"
+_BY_HAND = "luc disk ls --set-aside lists its disks, and luc trash restore disk brings one back"
 
 
 async def undo_command(luc: Luc, request: UndoVe) -> tuple[Outcome, ...]:
@@ -57,7 +57,7 @@ async def undo_command(luc: Luc, request: UndoVe) -> tuple[Outcome, ...]:
         await delete_volumes(luc, {n: [volume.id] for n, volume in volumes.items()}, spare=True)
         await reserve(luc, ve, now)
         await let_go(luc, name, ve.vms)
-        luc.world.emit(EventKind.VE_UNDONE, name, f"luc {undo.command} is taken back")
+        luc.world.emit(EventKind.VE_UNDONE, name, f"the last {undo.command} is undone")
     ran = () if undo.ve.state is VeState.STOPPED else tuple(vm for vm in back if vm not in undo.ve.off)
     started = await switch(luc, SwitchVe(0, name, "start", ran)) if ran else ()
     return (*started, *(Outcome(vm, True, VmState.READY) for vm in back if vm not in ran))
@@ -93,9 +93,9 @@ async def _last(luc: Luc, name: str, now: VirtualEnvironment | None) -> tuple[st
             return key, undo, volumes
         await drop_undo(luc.calls, key)
         if len(undos) > 1:
-            why = f"the last luc {undo.command} of {name} has left nothing to take back"
-            raise Refused(why, hint=f"luc undo {name} once more takes back the command before it")
-    raise UnknownObject(f"{name} has no luc rm or luc restore to take back", hint=_BY_HAND)
+            why = f"the last {undo.command} of {name} has left nothing to take back"
+            raise Refused(why, hint=f"luc trash restore ve {name} once more takes back the command before it")
+    raise UnknownObject(f"{name} has no luc rm or luc checkpoint restore to take back", hint=_BY_HAND)
 
 
 def _as_it_was(
@@ -148,7 +148,7 @@ async def _check(
                 raise Refused(f"the disk {disk} was deleted, or another VE has it", hint=_BY_HAND)
         check_still(survey, name)
         if now:
-            await check_ended(luc, survey, now, [vm.id for vm in now.vms], f"luc undo {name}")
+            await check_ended(luc, survey, now, [vm.id for vm in now.vms], f"luc trash restore ve {name}")
 
 
 async def _switch_off(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> None:
@@ -158,5 +158,5 @@ async def _switch_off(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> Non
     ):
         if not has_ended(outcome):
             raise OperationFailed(
-                f"{outcome.vm}: {outcome.error}", hint=f"luc undo {ve.name} continues from here"
+                f"{outcome.vm}: {outcome.error}", hint=f"luc trash restore ve {ve.name} continues from here"
             )

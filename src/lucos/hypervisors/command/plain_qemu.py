@@ -102,7 +102,10 @@ def user() -> str:
 
 
 def check(_request: Json) -> Json:
-    """Check the host's prerequisites. `luc init` stops at an error; `luc doctor` shows all findings."""
+    """Check the host's prerequisites.
+
+    `luc cluster create` stops at an error; `luc doctor` shows all findings.
+    """
     try:
         user()
         found = version()

@@ -66,7 +66,7 @@ def renew(path: Path, disk: str, spec: VmSpec) -> None:
     with path.open("r+b") as file:
         room_bytes = len(file.readline()) - 1
         if len(line := msgspec.json.encode(replace(head, record=record))) > room_bytes:
-            raise Refused(f"{path} has no room for a description of {len(line)} bytes")
+            raise Refused(f"{path} has no space for a description of {len(line)} bytes")
         file.seek(0)
         file.write(line.ljust(room_bytes))
 

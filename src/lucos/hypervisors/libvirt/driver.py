@@ -125,7 +125,7 @@ def backports(sources: str) -> str:
 def check_domain(uri: str) -> list[Finding]:
     """Have libvirt start an empty machine, paused. That needs virtlogd, control groups and AppArmor."""
     if not has_guest_rules():
-        fix = "apt install --reinstall the package of LUC OS; without the package: luc init"
+        fix = "apt install --reinstall the package of LUC OS; without the package: luc cluster create"
         return [error("AppArmor's profile for guests does not let them open their disks", fix)]
     module = libvirt()
     try:

@@ -145,7 +145,7 @@ class Migrations:
         where = request.destination_address or action.destination
         destination = self._guests.hosts.get(where)
         if destination is None or not self._reach(host, destination):
-            raise Unreachable(f"{where} does not answer {host.name}", hint="luc node ls shows who is alive")
+            raise Unreachable(f"{where} does not answer {host.name}", hint="luc host ls shows who is alive")
         arriving = Domain(destination, leaving.spec, leaving.workload)
         arriving.incoming = True
         self._disks.check_move(leaving, destination)

@@ -256,7 +256,7 @@ class Store:
     def _rename(self, source: str, name: str) -> None:
         if source not in self.images:
             return
-        if name in self.images and name.endswith(OF_ASIDE):  # luc recover has lost an earlier task
+        if name in self.images and name.endswith(OF_ASIDE):  # luc cluster recover has lost an earlier task
             self._publish(name)
         elif name in self.images:
             raise AlreadyExists(f"image {name} exists")

@@ -141,7 +141,7 @@ class Catalogue:
     def untag(self, name: str, tag: str) -> None:
         image = self.get(name)
         if tag not in self.tags(image):
-            hint = f"luc image info {name} shows its tags"
+            hint = f"luc image show {name} shows its tags"
             raise UnknownObject(f"image {name} has no tag {tag!r}", hint=hint)
         self._records.delete([f"tags/{image.blob}/{tag}"])
 

@@ -108,7 +108,7 @@ class Intents:
             raise Refused(f"this write began more than {WRITE_MAX_S / 3600:.0f} h ago", hint="begin it again")
         # A host is silent for longer than this before it can be removed.
         if took_s > SHARED_S and not self._home.has([f"intents/{name}"]):
-            hint = "luc node ls shows whether this host is a member; then begin it again"
+            hint = "luc host ls shows whether this host is a member; then begin it again"
             raise Refused("this write was given up, as its host was removed from the cluster", hint=hint)
 
     def _begin(self) -> str:

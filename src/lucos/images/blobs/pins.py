@@ -63,7 +63,7 @@ def orphans(blobs: Blobs, members: Callable[[], Collection[str]]) -> dict[str, s
         raise Refused(
             f"disks on {unsure} may need versions that are pinned without a host's name",
             hint=(
-                "upgrade LUC OS there, then systemctl restart luc-disks; luc node remove HOST for a "
+                "upgrade LUC OS there, then systemctl restart luc-disks; luc host rm HOST for a "
                 "host that is permanently lost"
             ),
         )

@@ -73,7 +73,7 @@ class Snapshot:
             return
         first = offset // self.chunk_bytes
         refs = self.refs(first, (offset + len(buffer) - 1) // self.chunk_bytes - first + 1)
-        # Whoever is ready takes the next chunk, so that the range fills from its beginning.
+        # An idle thread takes the next chunk, so that the range fills from its beginning.
         turns = iter(range(len(refs)))
         others = [
             self._threads.submit(self._read_each, turns, refs, offset, buffer)

@@ -105,14 +105,14 @@ class Certificates(msgspec.Struct, frozen=True):
     def texts(self) -> list[bytes]:
         texts = []
         for path, what in (
-            (self.ca, "the authority's certificate"),
+            (self.ca, "the CA certificate"),
             (self.certificate, "this host's certificate"),
             (self.key, "this host's key"),
         ):
             try:
                 texts.append(path.read_bytes())
             except OSError as error:
-                hint = "luc init and luc join make certificates and keys"
+                hint = "luc cluster create and luc cluster join make certificates and keys"
                 raise InputError(f"cannot read {what}: {error.strerror}", file=str(path), hint=hint) from None
         return texts
 

@@ -12,9 +12,9 @@ from lucos.model.overload import Overload
 from lucos.model.ready import ready
 from lucos.model.rules.terms import Bar, Limit, Terms, word_of
 
-WITH_NAMES = " with names of the LUC"
+WITH_NAMES = " with the cluster's names"
 """Suffix of the labels of a VE's rules, if the VE's script uses variables of the administrator's script."""
-JOINING = "is not yet part of the sets in the rules of the LUC"
+JOINING = "is not yet part of the sets in the cluster rules"
 
 
 def uses_names(rule: Constraint) -> bool:

@@ -43,7 +43,7 @@ def examine_host(file: Path) -> list[Finding]:
         if file.exists():
             found = error(failure.message, failure.hint or f"edit {file}")
         else:
-            fix = "luc init creates a cluster; luc join takes this host into one"
+            fix = "luc cluster create creates a cluster; luc cluster join takes this host into one"
             found = warning(f"there is no {file}: this host is in no cluster", fix)
     else:
         return examine_with(config, file, {"agent": partial(services.check_agent, config, file)})

@@ -75,7 +75,7 @@ def judge_visits(
 def judge_stopped(nodes: Iterable[str]) -> list[Finding]:
     """Warn of members whose agents were stopped."""
     text = "it was stopped, or its host is off: other hosts soon start those of its VMs that may be restarted"
-    fix = "systemctl start luc-agent on {0}; luc node remove {0} if it is permanently lost"
+    fix = "systemctl start luc-agent on {0}; luc host rm {0} if it is permanently lost"
     return [Finding(node, "agent", Status.WARNING, text, fix.format(node)) for node in nodes]
 
 
@@ -117,7 +117,7 @@ def _silent(me: CheckedHost, visit: Visit) -> Finding:
     other = visit.other
     if visit.here.closed:
         told = ", ".join(f"{port} {why}" for port, why in visit.here.closed.items())
-        fix = f"systemctl restart luc-agent there; luc node remove {other.name} if it is permanently lost"
+        fix = f"systemctl restart luc-agent there; luc host rm {other.name} if it is permanently lost"
         return Finding(other.name, "network", Status.ERROR, f"does not answer {me.name}: {told}", fix)
     text = f"{other.name} can be reached and does not answer: maybe it cannot reach {me.name}"
     return Finding(me.name, "network", Status.ERROR, text, _open(other))
@@ -201,7 +201,7 @@ def _versions(me: CheckedHost, everybody: dict[str, About]) -> list[Finding]:
     groups = _grouped(everybody, "version")
     if len(groups) < 2:
         return [Finding(me.name, "versions", Status.OK, f"luc {_told(groups)}")]
-    fix = "luc upgrade FILE.deb, on a host with the newest"
+    fix = "luc cluster upgrade FILE.deb, on a host with the newest"
     return [Finding(me.name, "versions", Status.WARNING, f"luc {_told(groups)}", fix)]
 
 
@@ -233,5 +233,5 @@ def _registries(me: CheckedHost, everybody: dict[str, About]) -> list[Finding]:
         return []
     apart = "; ".join(", ".join(names) for names in groups.values())
     text = f"hosts keep separate registries, so that one does not know the VEs of another: {apart}"
-    fix = "run luc leave, then luc join, on the hosts with the wrong registry"
+    fix = "run luc cluster leave, then luc cluster join, on the hosts with the wrong registry"
     return [Finding(me.name, "registry", Status.ERROR, text, fix)]

@@ -99,7 +99,7 @@ class Answers:
             return list(census.hosts)
         if request.node:
             if request.node not in census.hosts:
-                raise UnknownObject(f"there is no host {request.node}", hint="luc node ls lists them")
+                raise UnknownObject(f"there is no host {request.node}", hint="luc host ls lists them")
             return [request.node]
         row = census.vms.get(request.vm)
         if row is None or (self._owner and not self._owner.has(row)):

@@ -33,7 +33,9 @@ class Removals:
         known = self._table.members.get(node)
         if node == self._world.node:
             self._refuse(
-                message, sender, f"{node} is the node that was asked to do it: stop its agent instead"
+                message,
+                sender,
+                f"{node} received this request and cannot remove itself: stop its agent instead",
             )
         elif node in self.pending:
             self._refuse(message, sender, f"{node} is being removed already")

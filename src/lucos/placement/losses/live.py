@@ -39,7 +39,10 @@ def live_losses(
             ):
                 found[vm] = f"its newest data is only on {listed(hosts)}: no other host has a replica in sync"
         if exposure.keepers and 2 * len(set(exposure.keepers) - gone) <= len(exposure.keepers):
-            why = f"the registry on {listed(exposure.keepers)} loses its quorum; luc recover brings it back"
+            why = (
+                f"the registry on {listed(exposure.keepers)} loses its quorum; luc cluster recover "
+                "brings it back"
+            )
             found = dict.fromkeys((vm for vm in vms if vm not in waiting and vms[vm].place), why) | found
         return found
 

@@ -91,7 +91,7 @@ def _judge_drive(drive: Space, had: int) -> Condition | None:
     folder, free, spare = drive.folder, drive.free_bytes, spare_bytes(drive.size_bytes)
     closes = free < spare * (RECOVERED if had >= 2 else 1)
     if not closes and drive.free_inodes < min(drive.inodes // 100, INODES_LOW) * (2 if had >= 2 else 1):
-        text, fix = f"{folder} has room for only {drive.free_inodes} more files", f"df -i {folder}"
+        text, fix = f"{folder} has inodes for only {drive.free_inodes} more files", f"df -i {folder}"
         return Condition(ConditionKind.DISK, text, f"{fix}; delete files on that drive", closes=True)
     if free >= low_bytes(drive.size_bytes) * (RECOVERED if had else 1):
         return None
@@ -108,7 +108,7 @@ def lack_bytes(drives: Iterable[Space]) -> int:
 
 
 def judge_writes(node: str, unwritable: Collection[Unwritable]) -> Condition | None:
-    fix = f"dmesg says why; luc node drain {node} before you repair the drive and reboot"
+    fix = f"dmesg says why; luc host drain {node} before you repair the drive and reboot"
     if any(each.guests for each in unwritable):
         fix = "dmesg says why; its VMs cannot move: luc stop them, then repair the drive and reboot"
     return _worst(

@@ -163,7 +163,7 @@ class Monitor:
             vm = sample.spec.id
             asleep_s = self._world.now_s() - self.parked.get(vm, inf)
             if sample.state is VmState.SLEEPING and vm not in busy and asleep_s > PARKED_S_MAX:
-                return f"{vm} was suspended to make room and must be resumed"
+                return f"{vm} was suspended to free capacity and must be resumed"
         return ""
 
     def drain(self, draining: bool) -> None:

@@ -249,7 +249,7 @@ class Round:
         self._world.emit(
             EventKind.ROUND_PLANNED,
             self._partition,
-            f"{len(plan.actions)} actions for {len(violations)} violations on {len(self._snapshots)} nodes",
+            f"{len(plan.actions)} actions for {len(violations)} violations on {len(self._snapshots)} hosts",
             actions=len(plan.actions),
             violations=len(violations),
             nodes=len(self._snapshots),

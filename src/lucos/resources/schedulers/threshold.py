@@ -62,7 +62,7 @@ class Threshold(Controlled):
             moves.empty()
         full = {name: s for name, s in snapshots.items() if overloaded(s) and moves.share(name) > 1}
         full = {name: snapshot for name, snapshot in full.items() if name not in moves.waiting}
-        why = f"no host has room below {self._mine.upper:.0%} of its CPU"
+        why = f"no host has capacity below {self._mine.upper:.0%} of its CPU"
         tell_unresolved(self.world, full, f"{why} and on its drive" if moves.drive_lacked else why)
         return moves.plan()
 

@@ -146,7 +146,7 @@ class DvmsCase(Case):
             data = dict(event.data)
             if event.kind == EventKind.MIGRATION_START:
                 if any(m.vm == event.subject and m.source in m.bound for m in moves):
-                    law = f"law 2: {event.subject} is moved twice at once"
+                    law = f"invariant 2: {event.subject} is moved twice at once"
                 ends = data["source"], data["destination"]
                 bound = tuple(n for n in ends if (n, data["partition"]) not in ledger.forgot)
                 moves = (*moves, MoveOrder(event.subject, data["partition"], *ends, bound))
@@ -156,7 +156,7 @@ class DvmsCase(Case):
             if isinstance(sent.letter.message, HandOver):
                 pair = str(sent.letter.message.to), str(sent.letter.message.isp)
                 if pair[::-1] in absorbed:
-                    law = f"law 2: {pair[0]} and {pair[1]} absorb each other"
+                    law = f"invariant 2: {pair[0]} and {pair[1]} absorb each other"
                 absorbed = tuple(sorted({*absorbed, pair}))
         law = law or self._regranted(told, absorbed)
         return ledger._replace(moves=tuple(sorted(moves)), absorbed=absorbed), law
@@ -166,11 +166,11 @@ class DvmsCase(Case):
         before, after = told.facts_before, told.facts
         if before.granted == after.granted:
             if after.granted and after.version < before.version:
-                return f"law 1: {told.node} goes back to version {after.version} of {after.granted}"
+                return f"invariant 1: {told.node} goes back to version {after.version} of {after.granted}"
             return ""
         ended = any(e.subject == before.granted for e in told.emitted)
         if before.granted and after.granted and not ended and (after.granted, before.granted) not in absorbed:
-            return f"law 1: {told.node} leaves {before.granted} for {after.granted}"
+            return f"invariant 1: {told.node} leaves {before.granted} for {after.granted}"
         return ""
 
     def crashed(self, ledger: Ledger, node: str, facts: tuple[DvmsFacts, ...]) -> Hashable:
@@ -190,7 +190,7 @@ class DvmsCase(Case):
                 if move.partition and not done and of[end].granted != move.partition:
                     held = f"granted to {of[end].granted}" if of[end].granted else "free"
                     way = f"{move.source} -> {move.destination}"
-                    return f"law 1: {move.vm} moves {way} for {move.partition}, {end} is {held}"
+                    return f"invariant 1: {move.vm} moves {way} for {move.partition}, {end} is {held}"
         return ""
 
     def _plans_broken(self, facts: tuple[DvmsFacts, ...]) -> str:
@@ -202,7 +202,7 @@ class DvmsCase(Case):
             for member in leader.leads.members:
                 if granted[member] == leader.leads.isp:
                     if member in serves:
-                        return f"law 1: {member} serves {serves[member]} and {leader.name}"
+                        return f"invariant 1: {member} serves {serves[member]} and {leader.name}"
                     serves[member] = leader.name
         return ""
 
@@ -210,7 +210,7 @@ class DvmsCase(Case):
         for vm in (spec.id for specs in self._vms.values() for spec in specs):
             where = [(f.name, how) for f in facts for name, how in f.domains if name == vm]
             if not where or [how for _, how in where].count("") > 1:
-                return f"law 4: {vm} is {'nowhere' if not where else f'on {where}'}"
+                return f"invariant 4: {vm} is {'nowhere' if not where else f'on {where}'}"
         return ""
 
     def released(self, facts: tuple[DvmsFacts, ...]) -> bool:

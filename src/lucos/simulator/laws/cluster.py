@@ -91,7 +91,7 @@ class Laws:
 
     def fail(self, law: int, text: str) -> None:
         """Report a violated invariant: raise, or record it in `light` mode."""
-        told = f"law {law} broken at {self._simulation.now_s:.3f} s: {text}"
+        told = f"invariant {law} broken at {self._simulation.now_s:.3f} s: {text}"
         if self._mode == "light":
             if len(self.broken) < BROKEN_MAX and told not in self.broken:
                 self.broken.append(told)

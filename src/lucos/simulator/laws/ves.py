@@ -37,7 +37,7 @@ class VeLaws:
         self._fail = fail
         self._wishes: dict[str, Wish] = {}
         self._vms: dict[str, dict[str, None]] = {}  # by VE, all that it ever had
-        self._since_s: dict[tuple[int, str], float] = {}  # by law and VE
+        self._since_s: dict[tuple[int, str], float] = {}  # by invariant and VE
         self._reached: dict[str, object] = {}  # by VE, the state when invariant 7 last held
         self._took_s = {6: array("d"), 7: array("d")}
         luc.simulation.schedule(CHECK_S, self._look)

@@ -46,7 +46,7 @@ class VolumeLaws:
         self.records_lost = False
         """The registry was rolled back, so the trash may hold images that no record names."""
         self.crowded = False
-        """Free space has been low, so the data for `luc undo` may have been deleted."""
+        """Free space has been low, so the data for `luc trash restore ve` may have been deleted."""
         self._began_s: dict[str, float] = {}
         self._owed: dict[int, str] = {}  # write -> its volume's name
         self._given_up: set[int] = set()

@@ -235,7 +235,7 @@ def caveats(folders: Sequence[Path]) -> list[str]:
                 found.append(f"{folder} has only {done} of its {len(states)} runs: repeat its luc sim run")
     summaries = [run.summary for folder in folders for run in find_runs(folder)]
     if refused := max(int(figure(summary, "clients.refused") or 0) for summary in summaries):
-        found.append(f"up to {counted(refused, 'VM')} of a run found no room: figures leave out their load")
+        found.append(f"up to {counted(refused, 'VM')} of a run found no host: figures leave out their load")
     found += [note for summary in summaries for note in summary.get("load_notes", ())]
     return [one_line(note) for note in dict.fromkeys(found)]
 

@@ -50,7 +50,7 @@ def _job(
         size = f"{max(trace.cpu[vms]):g} CPUs and {max(trace.memory_mib[vms]):.0f} MiB"
         words = f"a VM of the job {owner} has up to {size}: it fits on no host"
         raise InputError(
-            words, file=settings.trace, hint="raise vjobs.capacity, or import it with less --cpu"
+            words, file=settings.trace, hint="raise vjobs.capacity, or import it with fewer --cpus"
         )
     if sum(trace.cpu[vms]) * 100 > settings.hosts * room.cpu_pct:
         words = f"the job {owner} needs {sum(trace.cpu[vms]):g} cores, the {settings.hosts} hosts have less"

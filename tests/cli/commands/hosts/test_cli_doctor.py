@@ -19,7 +19,7 @@ from lucos.model import Event
 Luc = Callable[..., Any]
 
 GOOD = Finding("h1", "qemu", Status.OK, "QEMU 10.0")
-LOW = Finding("h1", "memory", Status.WARNING, "only 90 MiB are free", "luc node drain h1")
+LOW = Finding("h1", "memory", Status.WARNING, "only 90 MiB are free", "luc host drain h1")
 BAD = Finding("h1", "agent", Status.ERROR, "no agent answers", "systemctl restart luc-agent")
 
 
@@ -34,7 +34,7 @@ def test_one_line_for_each_check_and_what_mends_it(luc: Luc, monkeypatch: pytest
     assert ran.out.splitlines() == [
         "h1  qemu    ok       QEMU 10.0",
         "h1  memory  warning  only 90 MiB are free",
-        "                     to repair: luc node drain h1",
+        "                     to repair: luc host drain h1",
         "h1  agent   error    no agent answers",
         "                     to repair: systemctl restart luc-agent",
         "",

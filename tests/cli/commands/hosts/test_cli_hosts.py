@@ -59,7 +59,7 @@ def test_init_refuses(luc: Luc, tmp_path: Path) -> None:
 def test_agent_without_configuration(luc: Luc, tmp_path: Path) -> None:
     ran = luc("agent", "--config", tmp_path / "none.toml")
     assert ran.code == 2
-    assert "hint: luc init writes one" in ran.err
+    assert "hint: luc cluster create writes one" in ran.err
 
 
 STATE = LabState(

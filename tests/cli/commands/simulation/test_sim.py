@@ -63,13 +63,13 @@ def test_what_is_typed_wrong_exits_2(luc: Luc, arguments: list[str], said: str) 
 
 def test_a_broken_law_exits_6_after_the_figures(luc: Luc, monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(self: Laws) -> None:
-        self.broken.append("law 4 broken at 60.000 s: sim.vm1 is lost")
+        self.broken.append("invariant 4 broken at 60.000 s: sim.vm1 is lost")
 
     monkeypatch.setattr(Laws, "check_vms", broken)
     ran = luc("sim", "run", "demo", *QUICK)
     assert ran.code == 6
     assert "sim.vm1 is lost" in ran.out
-    assert "error: invariants were broken: demo seed 1: law 4" in ran.err
+    assert "error: invariants were broken: demo seed 1: invariant 4" in ran.err
 
 
 def test_a_sweep_prints_a_row_for_each_configuration(luc: Luc, tmp_path: Path) -> None:

@@ -378,7 +378,7 @@ def test_a_version_that_a_checkpoint_needs_stays(
     monkeypatch.delenv("LUC_STATE")
     monkeypatch.setattr(image_client, "CONFIG", tmp_path / "h1.toml")
     agent.answers["checkpoints"] = [CheckpointRow("shop", 4, 0.0, images={"shop.db": "shop.db@1"})]
-    assert "luc checkpoints shop --rm 4" in refused(luc("image", "rm", "shop.db@1", "--yes"), 5)
+    assert "luc checkpoint rm shop 4" in refused(luc("image", "rm", "shop.db@1", "--yes"), 5)
     agent.answers["checkpoints"] = []
     assert "removed shop.db@1" in said(luc("image", "rm", "shop.db@1", "--yes"))
 

@@ -234,7 +234,7 @@ def test_rm_is_taken_back_with_the_checkpoints(shop):
     assert not shop.has(after)
     shop.does("undo", "shop", "--yes")
     assert shop.has(after)
-    assert "no luc rm or luc restore to take back" in shop.fails("undo", "shop", "--yes")
+    assert "no luc rm or luc checkpoint restore to take back" in shop.fails("undo", "shop", "--yes")
 
 
 def test_a_restore_keeps_a_vm_that_was_stopped_at_the_checkpoint(shop):

@@ -56,9 +56,9 @@ def fails(luc: Luc, code: int, *words: object) -> str:
 
 
 def test_checkpoints_are_listed_restored_and_removed(hosts: SimulatedAgent, luc: Luc) -> None:
-    assert luc("checkpoints", "shop").out == "no checkpoint; luc checkpoint shop makes one\n"
+    assert luc("checkpoints", "shop").out == "no checkpoint; luc checkpoint create shop makes one\n"
     assert luc("checkpoint", "shop", "--note", "before the upgrade").code == 0
-    assert "luc restore shop --checkpoint 2 " in luc("checkpoint", "shop").out
+    assert "luc checkpoint restore shop --checkpoint 2 " in luc("checkpoint", "shop").out
     first, second = rows(luc, "shop")
     assert (first.ve, first.number, first.note, second.number) == ("shop", 1, "before the upgrade", 2)
     assert first.images == {vm: f"{vm}@1" for vm in VMS}

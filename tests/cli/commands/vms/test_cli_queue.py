@@ -1,4 +1,4 @@
-"""`luc queue` from the command line to a queue that runs in the simulated world."""
+"""`luc job` from the command line to a queue that runs in the simulated world."""
 
 from __future__ import annotations
 
@@ -146,7 +146,7 @@ def test_the_table_says_how_long(agent: FakeAgent, luc: Luc) -> None:
         VjobRow("night", "sleeping", 9, 0, 30000.0, 90.0, 28800.0, (), "it has just been suspended")
     ]
     assert luc("queue", "ls").out.splitlines() == [
-        "VJOB   STATE      VMS         AGE         RAN  DEADLINE  NODES, OR WHY NOT",
+        "VJOB   STATE      VMS         AGE         RAN  DEADLINE  HOSTS, OR WHY NOT",
         "night  suspended    9  8 h 20 min  1 min 30 s    missed  it has just been suspended",
     ]
 

@@ -109,7 +109,7 @@ def test_a_removed_host_holds_no_vjob(cancelled: bool) -> None:
     story.client.ask(asker, REGISTRY, lambda call: RegistryPut(call, f"removed/{host}", b"{}", 0))
     story.pass_time(20.0)
     assert (len(story.rows(asker)), len(story.luc.fleet.running())) == ((0, 0) if cancelled else (1, 1))
-    assert f"luc node remove {host}" in why
+    assert f"luc host rm {host}" in why
     story.check()
 
 

@@ -28,7 +28,7 @@ def say_exposed_secrets(client: Client, host: str) -> None:
         ("SMTP passwords and webhook URLs", "luc alert receivers", _receivers),
         ("OIDC client secret", "luc web oidc show", _oidc),
         ("passwords of users", "luc user ls", _passwords),
-        ("key of your own HTTPS certificate", "luc web status", _https_key),
+        ("key of your own HTTPS certificate", "luc web show", _https_key),
     ):
         try:
             found = list(lines(client))

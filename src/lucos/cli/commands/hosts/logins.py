@@ -50,7 +50,7 @@ def login(
     kept = _saved() if fingerprint and not address else None
     if not (address or kept):
         raise InputError(
-            "the address of a host is missing", hint="luc login HOST; luc web status lists the hosts"
+            "the address of a host is missing", hint="luc login HOST; luc web show lists the hosts"
         )
     url, authority = kept.url if kept else url_of(address), read_text(ca) if ca else ""
     if user:

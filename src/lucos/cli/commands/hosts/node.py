@@ -105,7 +105,7 @@ def drain(
             f"could not leave {report.node}: {', '.join(report.stuck)}",
             hint=(
                 "VMs migrate when other hosts have capacity and the rules allow it, disks when they "
-                f"can be copied; luc node undrain {report.node} lets it take VMs again"
+                f"can be copied; luc host undrain {report.node} lets it take VMs again"
             ),
         )
 
@@ -115,7 +115,7 @@ def _drain_lines(report: DrainReport, *, waited: bool) -> list[str]:
     lines += disks_copied(report.disk_mib, "copied")
     lines += [f"{vm} stays on {report.node}: {why}" for vm, why in report.stuck.items()]
     if waited and not report.stuck:
-        lines.append(f"{report.node} is empty; luc node undrain {report.node} lets it take VMs again")
+        lines.append(f"{report.node} is empty; luc host undrain {report.node} lets it take VMs again")
     return lines or [f"{report.node} is draining"]
 
 

@@ -25,4 +25,4 @@ def recover(
     """
     question = "are the other voters permanently off?"
     admin.recover_registry(config, lambda: confirm(question, yes))
-    print("the registry works again; luc node remove HOST takes each lost host out")
+    print("the registry works again; luc host rm HOST takes each lost host out")

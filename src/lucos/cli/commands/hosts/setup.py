@@ -223,6 +223,7 @@ def _line(invitation: Invitation) -> str:
     minutes = round(invitation.valid_s / 60)
     return (
         f"on each other host, within {minutes} minutes, type:\n"
+        # The short form of luc cluster join: provisioning scripts parse this line.
         f"  luc join {invitation.address} {invitation.token}"
     )
 

@@ -109,7 +109,7 @@ def enable(
     if lacking := [host.node for host in state.hosts if not host.url]:
         raise OperationFailed(
             f"the API is enabled, but is not served by {listed(lacking)}",
-            hint="each host starts serving as soon as it can; luc web status shows that",
+            hint="each host starts serving as soon as it can; luc web show shows that",
         )
 
 

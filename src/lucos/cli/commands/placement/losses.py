@@ -26,7 +26,7 @@ def lines_of(losses: Sequence[Loss]) -> list[str]:
     )
     lines = [line for loss in bad[:LOSSES_SHOWN_MAX] for line in _told(loss)]
     if len(bad) > LOSSES_SHOWN_MAX:
-        lines.append(f"... {len(bad) - LOSSES_SHOWN_MAX} more (--json has them all)")
+        lines.append(f"... {len(bad) - LOSSES_SHOWN_MAX} more (--format json has them all)")
     if good:
         lines.append(
             f"can be lost: {'; '.join(good[:LOSSES_SHOWN_MAX])}{'; ...' * (len(good) > LOSSES_SHOWN_MAX)}"

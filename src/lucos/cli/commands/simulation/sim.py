@@ -343,7 +343,7 @@ def _facts(summary: dict[str, Any]) -> list[str]:
     if "trace" in summary:
         rows.append(("trace", summary["trace"]))
     if summary["events"] is not None:
-        rows.append(("laws", "; ".join(summary["laws_broken"][:3]) or "none broken"))
+        rows.append(("invariants", "; ".join(summary["laws_broken"][:3]) or "none broken"))
     columns = (Column("WHAT", lambda r: r[0], keep=True), Column("FIGURES", lambda r: r[1], keep=True))
     return [title, "", *rows_for_people(rows, columns), *map(one_line, summary.get("load_notes", ()))]
 

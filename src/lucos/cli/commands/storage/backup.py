@@ -168,7 +168,7 @@ def ls(
             rows = _rows(repository, ve)
     else:
         rows = act(requests.Backups(ve, target), "asking the target", False, socket)
-    show_rows(rows, _COLUMNS, output, empty="no backup; luc backup run VE makes one")
+    show_rows(rows, _COLUMNS, output, empty="no backup; luc backup create VE makes one")
 
 
 @backup.command(
@@ -298,7 +298,7 @@ def verify(
     show(found, output, lambda: lines)
     if found.damaged:
         raise OperationFailed(
-            f"damaged: {listed(found.damaged)}", hint="luc backup run makes an intact backup"
+            f"damaged: {listed(found.damaged)}", hint="luc backup create makes an intact backup"
         )
     if silent := [each.vm for each in found.booted if not each.ok]:
         hint = "guests need qemu-guest-agent; to look at one: luc backup restore --as NAME --no-network"

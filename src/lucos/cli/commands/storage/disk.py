@@ -189,7 +189,7 @@ def revert(
     """Revert a detached data disk to a snapshot."""
     name, _, number = saved.partition("@")
     if not number.isdecimal():
-        raise InputError(f"{saved} names no snapshot", hint=f"luc disk revert {name or 'data'}@3")
+        raise InputError(f"{saved} names no snapshot", hint=f"luc disk restore {name or 'data'}@3")
     question = f"take the disk {name} back to snapshot {number}? what was written since stays a snapshot"
     confirm_known(name + OF_DISK, socket, question, yes)
     request = requests.RevertDisk(name, int(number))

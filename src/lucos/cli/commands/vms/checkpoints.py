@@ -55,7 +55,9 @@ def checkpoint(
     if output is Format.TABLE and kept and kept[0].vm.startswith(f"{target}."):
         rows = Client(socket).call(requests.Checkpoints(target))
         if number := max((row.number for row in rows if kept[0].image in row.images.values()), default=0):
-            print(f"checkpoint {number}: luc restore {target} --checkpoint {number} goes back to it")
+            print(
+                f"checkpoint {number}: luc checkpoint restore {target} --checkpoint {number} goes back to it"
+            )
 
 
 @checkpoint_group.command("ls", epilog=examples("luc checkpoint ls", "luc checkpoint ls shop"))
@@ -70,10 +72,10 @@ def checkpoints(
     client = Client(socket)
     if remove is not None:
         if not ve:
-            raise InputError(f"--rm {remove} of which VE?", hint=f"luc checkpoints VE --rm {remove}")
+            raise InputError(f"--rm {remove} of which VE?", hint=f"luc checkpoint rm VE {remove}")
         rm(ve, remove, yes, socket)
         return
-    empty = f"no checkpoint; luc checkpoint {ve or 'VE'} makes one"
+    empty = f"no checkpoint; luc checkpoint create {ve or 'VE'} makes one"
     show_rows(client.call(requests.Checkpoints(ve)), CHECKPOINT_COLUMNS, output, empty=empty)
 
 
@@ -124,5 +126,8 @@ def undo(
 
     VMs that were running boot again. Data written since a restore goes to the trash.
     """
-    confirm(f"take back the last luc rm or luc restore of {ve}? after a restore, its VMs boot again", yes)
+    confirm(
+        f"take back the last luc rm or luc checkpoint restore of {ve}? after a restore, its VMs boot again",
+        yes,
+    )
     report(act(requests.Undo(ve), f"bringing back {ve}", watch, socket), output)

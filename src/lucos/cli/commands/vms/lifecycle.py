@@ -216,7 +216,10 @@ def rm(
 
 def say_undo(target: str, output: Format) -> None:
     if output is Format.TABLE and sys.stderr.isatty():
-        say(f"luc undo {target.partition('.')[0]} takes this back; luc disk ls --set-aside says for how long")
+        say(
+            f"luc trash restore ve {target.partition('.')[0]} takes this back; luc disk ls "
+            "--set-aside says for how long"
+        )
 
 
 @app.command(epilog=examples("luc reboot shop.web1", "luc reboot shop"))

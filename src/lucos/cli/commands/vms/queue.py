@@ -234,7 +234,7 @@ def _check_finished(rows: Sequence[VjobRow]) -> None:
         ]
         lines += [f"and {len(bad) - LISTED_MAX} more"] if len(bad) > LISTED_MAX else []
         command = "log" if any(ended.log for ended in bad[0].exits.values()) else "history"
-        raise OperationFailed("\n".join(lines), hint=f"luc queue {command} {bad[0].name} shows more")
+        raise OperationFailed("\n".join(lines), hint=f"luc job {command} {bad[0].name} shows more")
 
 
 @queue.command(epilog=examples("luc job history", "luc job history night --format json"))
@@ -308,7 +308,7 @@ def results(
     if copied:
         print(f"copied the results of {counted(len(copied), 'job')} to {folder}", flush=True)
     if left := [row for row in rows if not row.ended]:
-        raise Refused(f"{name} has not ended: {_states(left)}", hint=f"luc queue wait {name}")
+        raise Refused(f"{name} has not ended: {_states(left)}", hint=f"luc job wait {name}")
     _check_finished(rows)
     if not copied:
         raise Refused(f"{name} names no results", hint=f"luc job log {name} shows its output")

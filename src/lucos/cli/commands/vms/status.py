@@ -172,7 +172,7 @@ def events(
 ) -> None:
     """Print events, one per line.
 
-    With -o json each line is an object. With -o yaml each event is a document.
+    With --format json each line is an object. With --format yaml each event is a document.
     """
 
     since_s = time.time() - duration_s(since)

@@ -188,7 +188,7 @@ async def _snapshot(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcom
         survey = await luc.survey(ve_of(vm))
         node, ve = locations(survey).get(vm, ""), find_ve(survey, ve_of(vm))
         if not node and ve and vm not in ve.off and (why := hidden(survey, vm)):
-            hint = "try again when luc node ls shows its host as alive"
+            hint = "try again when luc host ls shows its host as alive"
             raise Refused(f"no snapshot of the disk {disk.name}, which {vm} has: {why}", hint=hint)
     if node:
         keep = partial(Checkpoint, vm=vm, note=request.note, disk=disk.name, by=luc.by)

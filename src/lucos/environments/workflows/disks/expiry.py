@@ -122,7 +122,7 @@ class Expiry:
         if warned and not volume.warned:
             left = lasted(max(limit_s - kept_s, STEP_S))
             back = f"if {listed(volume.removed)} joins again, " if volume.removed else ""
-            keep = f"{back}luc disk recover {volume.id} keeps it"
+            keep = f"{back}luc trash restore disk {volume.id} keeps it"
             text = f"{volume.id}, once {said(name)}, expires in {left}; {keep}"
             self._luc.world.emit(EventKind.VOLUME_EXPIRING, name, text, id=volume.id)
         return False

@@ -118,8 +118,8 @@ async def _recover_for_vm(luc: Luc, vm: str, name: str, volume: Volume, *, resta
         if ve is None or name not in volumes_of(
             s for s in ve.vms if s.id == vm and not (s.fresh and name == vm)
         ):
-            undo = f"luc undo {ve_of(vm)} brings the VM back; " if volume.undo else ""
-            hint = f"{undo}luc disk recover {volume.id} --as NAME makes a data disk of it"
+            undo = f"luc trash restore ve {ve_of(vm)} brings the VM back; " if volume.undo else ""
+            hint = f"{undo}luc trash restore disk {volume.id} --as NAME makes a data disk of it"
             raise Refused(f"there is no VM {vm} that keeps this disk", hint=hint)
         if vm in ve.off:
             await check_ended(luc, survey, ve, [vm], "repeat this")
@@ -223,7 +223,9 @@ async def recover_volume(luc: Luc, name: str, volume_id: str, *, replaces: bool)
 
     def step(lineage: Lineage) -> Lineage:
         if lineage.current and not replaces:
-            raise Refused(f"there is {said(name)} again", hint=f"luc disk recover {volume_id} replaces it")
+            raise Refused(
+                f"there is {said(name)} again", hint=f"luc trash restore disk {volume_id} replaces it"
+            )
         return lineage.recover(_stored(lineage, volume_id), Why.REPLACED)
 
     lineage = await change(luc.calls, name, step)

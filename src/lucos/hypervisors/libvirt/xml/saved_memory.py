@@ -37,7 +37,7 @@ def redescribe(path: Path, xml: str) -> None:
         texts, first = file.read(header[2]), xml.encode() + b"\0"
         cookie = texts[header[_COOKIE_AT] :].rstrip(b"\0") if header[_COOKIE_AT] else b""
         if len(first + cookie) >= len(texts):
-            raise Refused(f"{path} has no room for a description of {len(first)} bytes")
+            raise Refused(f"{path} has no space for a description of {len(first)} bytes")
         header[_COOKIE_AT] = len(first) if cookie else 0
         file.seek(0)
         file.write(_HEADER.pack(*header) + (first + cookie).ljust(len(texts), b"\0"))

@@ -189,7 +189,7 @@ class _Collection:
             host = before.by.where
             raise Refused(
                 f"process {before.by.pid} of {host} is collecting",
-                hint=f"try again later; if {host} is down, start it, or luc node remove {host}",
+                hint=f"try again later; if {host} is down, start it, or luc host rm {host}",
             )
         key = f"collections/{_number(keys) + 1:08d}"
         record = _Record(
@@ -200,7 +200,7 @@ class _Collection:
             chunks=before.chunks,
         )
         created = self._home.create(key, msgspec.json.encode(record))
-        # The highest number always stays, so whoever was late finds it.
+        # The highest number always stays, so that a late process finds it.
         if not created or [entry.key for entry in self._home.list("collections/")][-1] != key:
             self._home.delete([key] if created else [])
             raise Refused("another collection began just now", hint="try again later")

@@ -27,5 +27,5 @@ def check_hold(state_dir: Path) -> None:
         return
     raise Refused(
         f"no space is freed while {hosts} may run an earlier release: that can delete data that they save",
-        hint="luc upgrade FILE.deb upgrades all hosts; then they free the space automatically",
+        hint="luc cluster upgrade FILE.deb upgrades all hosts; then they free the space automatically",
     )

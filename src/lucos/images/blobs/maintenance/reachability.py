@@ -119,7 +119,7 @@ class Traversal:
     def _unreadable(self, blob: str, number: int, error: NoObject | StoreFailed) -> StoreFailed:
         """The error for an unreadable version, naming its user and how to delete it."""
         if isinstance(error, StoreAway):
-            return StoreAway(error.message, hint=error.hint or "luc node ls shows which hosts are alive")
+            return StoreAway(error.message, hint=error.hint or "luc host ls shows which hosts are alive")
         names = [
             each.name for each in Catalogue(self._blobs).all() if blob in (each.blob, *each.parts.values())
         ]
@@ -129,9 +129,7 @@ class Traversal:
             cure = f"luc image verify lists the damage, and luc image rm {names[0]} gives the image up"
         elif hosts:
             what = f"version {number} of blob {blob}, which a disk on {hosts[0]} needs,"
-            cure = (
-                f"if {hosts[0]} is permanently lost: luc node remove {hosts[0]}, then luc image gc --orphans"
-            )
+            cure = f"if {hosts[0]} is permanently lost: luc host rm {hosts[0]}, then luc image gc --orphans"
         else:
             what = f"version {number} of blob {blob}, which a disk on an unknown host needs,"
             cure = "if that host was removed: luc image gc --orphans"

@@ -53,7 +53,7 @@ def check_certificates(me: Identity, security: Security) -> list[Finding]:
         except OSError as failure:
             return [_unreadable(file, failure)]
         except ValueError:
-            return [error(f"{file} is not a certificate", "luc join gives this host a new one")]
+            return [error(f"{file} is not a certificate", "luc cluster join gives this host a new one")]
     for file in (security.key, security.keyring):
         try:
             Path(file).read_bytes()
@@ -67,7 +67,7 @@ def check_certificates(me: Identity, security: Security) -> list[Finding]:
 def _unreadable(file: str, failure: OSError) -> Finding:
     if isinstance(failure, PermissionError):
         return warning(f"only root can read {file}", "sudo luc doctor")
-    return error(f"cannot read {file}: {failure.strerror}", "luc join gives this host new ones")
+    return error(f"cannot read {file}: {failure.strerror}", "luc cluster join gives this host new ones")
 
 
 def _certificate_info(authorities: Authorities, mine: x509.Certificate) -> CertificateInfo:
@@ -86,7 +86,7 @@ def _certificate_info(authorities: Authorities, mine: x509.Certificate) -> Certi
 
 
 def judge_certificates(me: Identity, papers: CertificateInfo, now: datetime.datetime) -> list[Finding]:
-    renew = "luc invite on another host, then luc join here, gives this host a new one"
+    renew = "luc cluster invite on another host, then luc cluster join here, gives this host a new one"
     days = (papers.ends - now).days
     if not papers.signed:
         return [error("the CA of this cluster did not sign this host's certificate", renew)]

@@ -47,7 +47,7 @@ def check_layout(config: AgentConfig) -> list[Finding]:
         if lie_apart(replicas, disks):
             text = f"{disks} and {replicas} are on two file systems: this host takes no replicas"
             return [
-                error(text, f"luc node drain {config.agent.node}; then mount that drive at {disks.parent}")
+                error(text, f"luc host drain {config.agent.node}; then mount that drive at {disks.parent}")
             ]
     return []
 

@@ -82,14 +82,19 @@ def judge_replicas(
     apart = [vm.id for vm in replicated if vm.other_site]
     if replicated and len(sites) < 2:
         text = "degraded, as the cluster has no other host for a replica"
-        yield warning([vm.id for vm in replicated], text, "luc invite adds a host, which then gets one")
+        yield warning(
+            [vm.id for vm in replicated], text, "luc cluster invite adds a host, which then gets one"
+        )
     elif apart and len({*sites.values()}) < 2:
-        fix = "luc invite, and add --site NAME to the command that it prints"
+        fix = "luc cluster invite, and add --site NAME to the command that it prints"
         yield warning(apart, "degraded, as the cluster has no other site for a replica", fix)
     elif apart and (counted := Counter(sites[host] for host in keepers if host in sites).most_common(1)):
         site, seats = counted[0]
         if len(keepers) - seats < majority(len(keepers)):
             there = f"the site {site}" if site else "the hosts without a site"
             text = f"no VM restarts by itself after the loss of {there}, as the registry would lose quorum"
-            fix = "add hosts of a third site until no site has most voters; or luc recover after the loss"
+            fix = (
+                "add hosts of a third site until no site has most voters; or luc cluster recover after "
+                "the loss"
+            )
             yield warning(apart, text, fix)

@@ -114,7 +114,7 @@ class Leader:
             self._route.full, self._route.everyone = (), True
             self.advance()
         elif full:
-            self._give_up(f"no solution among {most} nodes: {self._reasons}")
+            self._give_up(f"no solution among {most} hosts: {self._reasons}")
         else:
             self._nobody_left()
 
@@ -138,7 +138,7 @@ class Leader:
             self.advance()
 
     def _nobody_left(self) -> None:
-        reasons = self._reasons or "no other node can help"
+        reasons = self._reasons or "no other host can help"
         for member in self.members:
             # It was busy earlier, and has joined since.
             self._route.holders.pop(member, None)
@@ -186,7 +186,7 @@ class Leader:
             return
         members = tuple(dict.fromkeys((*self.members, *message.members)))
         if len(members) > self._settings.members_max:
-            refuse(self._world, message, f"{len(members)} nodes are too many for one partition")
+            refuse(self._world, message, f"{len(members)} hosts are too many for one partition")
             return
         self.members = members
         self.version += 1
@@ -260,7 +260,7 @@ class Leader:
         self._tried.direct = direct is not None
         if direct is not None and direct.needed_pct and not (direct.plan.actions and scarce):
             self._tried.for_others, self._route.needed_pct = direct
-            self._reasons = f"{self._asked} nodes have no room for enough VMs of {initiator}"
+            self._reasons = f"{self._asked} hosts lack the capacity for enough VMs of {initiator}"
             self.advance()
         elif direct is not None and direct.plan.actions:
             self._agree(direct.plan)
@@ -269,7 +269,7 @@ class Leader:
         elif why := short_of(self._tried.usable, policy):
             self._without_plan(why)
         elif relieving and between_tries(len(self.members)):
-            self._reasons = f"{len(self.members)} nodes are too few"
+            self._reasons = f"{len(self.members)} hosts are too few"
             self.advance()
         else:
             self._ask_solver()
@@ -320,7 +320,7 @@ class Leader:
             self._without_plan(why)
         elif not solution.plan.actions:
             worst = next((name for name, snapshot in tried.snapshots.items() if overloaded(snapshot)), "")
-            why = f"{worst} is overloaded whoever moves" if worst else tried.barely
+            why = f"{worst} is overloaded whichever VM migrates" if worst else tried.barely
             self.dissolve(not why, why or "the violation is already over")
         else:
             self._agree(solution.plan)

@@ -8,7 +8,7 @@ from lucos.model.rules.terms import word_of
 from lucos.resources.messages import Snapshot
 from lucos.resources.schedulers.consolidation import ConsolidationSettings, Consolidator, HostRoom, VmLoad
 
-_REASONS = {"relief": "{} is forecast to lack room", "emptying": "{} is under-used"}
+_REASONS = {"relief": "{} is forecast to be overloaded", "emptying": "{} is under-used"}
 
 
 class Packing:

@@ -55,7 +55,7 @@ class QueueRecords:
             question = write(VJOBS.key(name), value, self._versions.get(name, 0))
             reply = await ask(self._calls, question)
             if not reply.ok:
-                raise Conflict(f"vjob {name} was changed meanwhile", hint="luc queue ls shows it")
+                raise Conflict(f"vjob {name} was changed meanwhile", hint="luc job ls shows it")
             if value is None:
                 del self.vjobs[name], self._versions[name]
             else:

@@ -233,7 +233,7 @@ class Round:
         leaving = self._leaving()
         for name in names:
             nodes = self._survey.draining(leaving[name])
-            asleep = f"it is suspended there, and can resume after luc node undrain {nodes[0]}"
+            asleep = f"it is suspended there, and can resume after luc host undrain {nodes[0]}"
             why = asleep if leaving[name].asleep else _RUNS_ON
             self._survey.hold([name], f"{nodes[0]} is draining; {why}")
             self._staying |= dict.fromkeys(nodes, f"vjob {name} cannot leave: {why}")

@@ -219,7 +219,7 @@ class Settlement:
                 strays = {**strays, node: (*strays.get(node, ()), vm)}
                 self._head = replace(self._head, strays=dict([*strays.items()][-STRAY_HOSTS_MAX:]))
                 self.stale, self.again_s = True, 0.0
-        how = f"if it is gone permanently: luc node remove {next(iter(away.values()))}"
+        how = f"if it is gone permanently: luc host rm {next(iter(away.values()))}"
         if record.vjob.command and left_s > 0.0:
             how = f"it starts again in {left_s:.0f} s"
         return replace(job, record=record, held=f"{job.held}; {how}")

@@ -123,7 +123,7 @@ class Desk:
         except RegistryFailed as error:
             with suppress(RegistryFailed):
                 await self._amend(rows, partial(replace, cancelled=True))
-            raise RegistryFailed(error.message, hint="luc queue ls shows whether any job got in") from None
+            raise RegistryFailed(error.message, hint="luc job ls shows whether any job got in") from None
         for vjob in vjobs:
             on_behalf(self._world, request.by).emit(
                 EventKind.VJOB_SUBMITTED, vjob.name, counted(len(vjob.vms), "VM"), priority=vjob.priority
@@ -134,7 +134,7 @@ class Desk:
         self, name: str, rows: list[VjobRow], change: Callable[[VjobRecord], VjobRecord]
     ) -> list[VjobRow]:
         if not (rows := meant_by(name, rows)):
-            hint = "luc queue ls lists the jobs"
+            hint = "luc job ls lists the jobs"
             raise UnknownObject(f"no vjob called {name} is in the queue", hint=hint)
         await self._amend(rows, change)
         return rows
@@ -180,21 +180,21 @@ class Desk:
 def _check_unneeded(rows: Sequence[VjobRow], queue: QueueRecords) -> None:
     for name, record in queue.vjobs.items():
         if not record.released and any(meant_by(before, rows) for before in record.vjob.after):
-            raise Refused(f"{name} still waits for it", hint=f"wait, or luc queue cancel {name}")
+            raise Refused(f"{name} still waits for it", hint=f"wait, or luc job cancel {name}")
 
 
 def _check_all(vjobs: Sequence[Vjob], queued: Sequence[Vjob], ended: Sequence[VjobRow]) -> None:
     kept = sum(bool(job.key) for jobs in (queued, vjobs, ended) for job in jobs)
     if kept > HISTORY_MAX:
-        hint = "luc queue history lists them, and luc queue rm NAME deletes some"
-        raise Refused(f"the history has room for the results of {HISTORY_MAX} vjobs", hint=hint)
+        hint = "luc job history lists them, and luc job rm NAME deletes some"
+        raise Refused(f"the history holds the results of {HISTORY_MAX} vjobs", hint=hint)
     names = {vjob.name.lower(): vjob.name for vjob in queued}
     arrays = {vjob.array.lower(): vjob.array for vjob in queued if vjob.array}
     for vjob in vjobs:
         check(vjob)
         name, array = vjob.name.lower(), vjob.array.lower()
         if other := names.get(name) or arrays.get(name) or names.get(array):
-            hint = f"choose another --name, or take it out: luc queue cancel {other}"
+            hint = f"choose another --name, or take it out: luc job cancel {other}"
             raise AlreadyExists(f"a vjob called {other} is in the queue already", hint=hint)
         for before in vjob.after:
             if before.lower() in (name, array):
@@ -227,7 +227,7 @@ def check(vjob: Vjob) -> None:
     if vjob.duration_s < 0.0 or vjob.deadline_s < 0.0:
         raise InputError(f"vjob {vjob.name}: duration_s and deadline_s are not below 0")
     if vjob.array_size and not vjob.array:
-        raise InputError(f"vjob {vjob.name} is an array", hint="luc queue submit makes its jobs")
+        raise InputError(f"vjob {vjob.name} is an array", hint="luc job submit makes its jobs")
     if vjob.duration_hard and not vjob.duration_s:
         hint = "write duration_s under [job], or give --duration"
         raise InputError(f"vjob {vjob.name}: duration_hard needs a duration", hint=hint)

@@ -213,7 +213,7 @@ class Manager:
         wanted = max(1, ceil(sum(max(share, 0.0) for share in beyond)))
         asleep = [n for n, node in self.nodes.items() if not node.charge.awake and n not in self._switching]
         for name in sorted(asleep)[: max(wanted - len(self._switching), 0)]:
-            self._switch(BootNode(node=name), "its group lacks room")
+            self._switch(BootNode(node=name), "its group lacks capacity")
 
     def _switch(self, action: BootNode | ShutdownNode, cause: str) -> None:
         node, settings = action.node, self._settings

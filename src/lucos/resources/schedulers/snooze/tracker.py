@@ -48,7 +48,7 @@ from lucos.resources.schedulers.snooze.messages import (
 from lucos.resources.schedulers.snooze.settings import SnoozeSettings
 
 ANSWER_S = 2.0
-# A draining host from which no VM has moved for so many periods tries another group.
+# A draining host from which no VM has moved for this many periods tries another group.
 STUCK_PERIODS = 3
 TRIED_MAX = 64
 
@@ -233,7 +233,7 @@ class Snooze(Actor):
             asleep = next((view.instance.spec.id for view in snapshot.vms if view.parked), "")
             if asleep and not snapshot.busy:
                 # A host with a grant assumes that a plan will resume the VM, and reports no violation.
-                self._in_violation(f"{asleep} was suspended to make room and must be resumed")
+                self._in_violation(f"{asleep} was suspended to free capacity and must be resumed")
         if self.manager:
             self._send(self.manager, NodeBeat(self._charge))
 

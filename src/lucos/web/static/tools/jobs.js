@@ -52,11 +52,11 @@ export default function Jobs() {
             query=${queue}
             rows=${waiting}
             empty="No job runs or waits."
-            command=${luc("queue", "ls")}
+            command=${luc("job", "ls")}
             ...${table}
           />`
     }
-    ${queue.data && html`<${Listing} title="History" query=${history} rows=${ended} empty="No job has ended." command=${luc("queue", "history")} ...${table} />`}
+    ${queue.data && html`<${Listing} title="History" query=${history} rows=${ended} empty="No job has ended." command=${luc("job", "history")} ...${table} />`}
   <//>`;
 }
 
@@ -73,7 +73,7 @@ const SUBMISSION = {
   needs: "operate",
   text: "A job with input files needs the command.",
   fields: [{ name: "text", label: "job.luc", type: "textarea", rows: 12, value: EXAMPLE, required: true }],
-  command: () => luc("queue", "submit", "job.luc"),
+  command: () => luc("job", "submit", "job.luc"),
   run: ({ text }, options) => post("submit", { files: [{ file: { name: "job.luc", text } }] }, options),
 };
 
@@ -93,7 +93,7 @@ const prioritizing = ({ name, priority }) => ({
       value: String(priority),
     },
   ],
-  command: ({ to }) => luc("queue", "priority", name, to),
+  command: ({ to }) => luc("job", "priority", name, to),
   run: ({ to }, options) => post("prioritize", { name, priority: Number(to) }, options),
 });
 
@@ -103,7 +103,7 @@ const cancellation = ({ name }) => ({
   title: `Cancel job ${name}`,
   text: "Its VMs stop, and their disks are deleted.",
   danger: true,
-  command: () => luc("queue", "cancel", name),
+  command: () => luc("job", "cancel", name),
   run: (_, options) => post("cancel", { name }, options),
 });
 
@@ -113,7 +113,7 @@ const deletion = (job) => ({
   title: `Delete job ${job.name}`,
   text: "Its output and results are deleted with it.",
   danger: true,
-  command: () => luc("queue", "rm", idOf(job)),
+  command: () => luc("job", "rm", idOf(job)),
   run: (_, options) => post("purge", { name: idOf(job) }, options),
 });
 
@@ -125,7 +125,7 @@ function download(job, part) {
     label: `Save ${part}`,
     title: `Save the ${part} of ${job.name}`,
     fields: [{ name: "vm", label: "VM", options: vms, value: vms[0] }],
-    command: () => (part === "log" ? luc("queue", "log", idOf(job)) : luc("queue", "results", idOf(job))),
+    command: () => (part === "log" ? luc("job", "log", idOf(job)) : luc("job", "results", idOf(job))),
     run: async ({ vm }) =>
       saveFile(`${vm}.${part === "log" ? "log" : "tar"}`, await fetchPieces(job.exits[vm][part])),
   };

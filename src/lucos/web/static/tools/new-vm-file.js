@@ -47,7 +47,7 @@ export function commandOf(vm) {
     "launch",
     vm.image,
     vm.name,
-    ...option("--cpu", vm.cpu),
+    ...option("--cpus", vm.cpu),
     ...option("--memory", vm.memory_gib && `${memoryMib(vm)}m`),
     ...option("--disk", vm.disk_gib && `${vm.disk_gib}g`),
     ...option("--publish", ...words(vm.publish)),

@@ -65,7 +65,7 @@ function Drain({ host: { name: node, draining } }) {
       label="Undrain"
       title="Undrain ${node}"
       text="The host takes VMs again."
-      command=${() => luc("node", "undrain", node)}
+      command=${() => luc("host", "undrain", node)}
       run=${(_, options) => post("undrain", { node }, options)}
     />`;
   }
@@ -78,7 +78,7 @@ function Drain({ host: { name: node, draining } }) {
     label="Drain"
     title="Drain ${node}"
     text="All its VMs are live-migrated to other hosts. It takes no new ones until you undrain it."
-    command=${() => luc("node", "drain", node)}
+    command=${() => luc("host", "drain", node)}
     run=${drain}
   />`;
 }

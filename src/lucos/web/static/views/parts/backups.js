@@ -56,7 +56,7 @@ function OfTarget({ ve, target, names }) {
         title="Back up ${ve} to ${target}"
         text="Only what the target lacks is sent."
         fields=${[{ name: "note", label: "Note" }]}
-        command=${({ note }) => luc("backup", "run", ve, "--target", target, note && "--note", note)}
+        command=${({ note }) => luc("backup", "create", ve, "--target", target, note && "--note", note)}
         run=${({ note }, options) => post("runbackup", { ve, target, note }, options)}
       />
       ${names.length > 1 && html`<${Choice} label="Target" options=${names.map((name) => [name, name])} value=${target} onValue=${(target) => setQuery({ target })} />`}

@@ -20,7 +20,7 @@ export function Checkpoints({ ve }) {
           { name: "note", label: "Note" },
           { name: "memory", label: "Keep the memory too", type: "checkbox" },
         ]}
-        command=${({ note, memory }) => luc("checkpoint", ve, note && "--note", note, memory && "--memory")}
+        command=${({ note, memory }) => luc("checkpoint", "create", ve, note && "--note", note, memory && "--memory")}
         run=${(values, options) => post("checkpoint", { target: ve, ...values }, options)}
       />
       <${Undo} ve=${ve} />
@@ -40,7 +40,7 @@ function rowActions({ ve, number: checkpoint, time_s }) {
       title="Restore ${ve} to checkpoint ${checkpoint}"
       confirm=${ve}
       text="Its VMs stop, and start as they were at ${dateTime(time_s)}. Undo takes that back for a day, unless space runs low."
-      command=${() => luc("restore", ve, "--checkpoint", checkpoint)}
+      command=${() => luc("checkpoint", "restore", ve, "--checkpoint", checkpoint)}
       run=${(_, options) => post("restore", { ve, checkpoint }, options)}
     />
     <${Action}
@@ -50,7 +50,7 @@ function rowActions({ ve, number: checkpoint, time_s }) {
       title="Remove checkpoint ${checkpoint} of ${ve}"
       confirm=${ve}
       text="This cannot be undone."
-      command=${() => luc("checkpoints", ve, "--rm", checkpoint)}
+      command=${() => luc("checkpoint", "rm", ve, checkpoint)}
       run=${(_, options) => post("forget", { ve, checkpoint }, options)}
     />
   </div>`;
@@ -64,7 +64,7 @@ export function Undo({ ve }) {
     confirm=${ve}
     text="This works for a day, unless space runs low. VMs that ran then boot again. After a restore, what they wrote since goes to the trash."
     fields=${ve ? [] : [{ name: "name", label: "Environment", required: true }]}
-    command=${({ name = ve }) => luc("undo", name || "VE")}
+    command=${({ name = ve }) => luc("trash", "restore", "ve", name || "VE")}
     run=${({ name = ve }, options) => post("undo", { ve: name }, options)}
   />`;
 }

@@ -69,7 +69,7 @@ function attachedActions({ name: disk, size_gib }) {
       small
       label="Snapshot"
       title="Snapshot ${disk}"
-      text="luc disk revert goes back to it."
+      text="luc disk restore goes back to it."
       command=${() => luc("disk", "snapshot", disk)}
       run=${(_, options) => post("snapshotdisk", { disk }, options)}
     />
@@ -100,7 +100,7 @@ function freeActions(disk, vms) {
       label="Delete"
       title="Delete the disk ${disk}"
       confirm=${disk}
-      text="It is deleted with its snapshots. It stays in the trash for a day, for luc disk recover."
+      text="It is deleted with its snapshots. It stays in the trash for a day, for luc trash restore disk."
       command=${() => luc("disk", "rm", disk)}
       run=${(_, options) => post("deletedisk", { disk }, options)}
     />`;
