@@ -70,7 +70,7 @@ def clean_up(directory: Path) -> None:
 
 
 class RunningLuc(Testbed):
-    title = "a running cluster"
+    title = "a running LUC"  # stored in results, and compared when an experiment resumes
 
     def __init__(self, directory: Path, socket: str = "") -> None:
         self._directory, self._socket = directory, socket

@@ -62,7 +62,7 @@ LACKS = " lacks "
 """Marks the label of a ban from a host that lacks the VMs' virtual hardware or LAN."""
 NO_DRIVE = " lacks free space on its drive"
 """Follows the host name in the label of a ban from a host without free space for the VMs' disks."""
-BY_RULES = "the LUC's rules, "
+BY_RULES = "cluster rules, "
 """Prefix of the label of a constraint that is derived from the administrator's cluster rules."""
 
 
