@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import socket
 import subprocess
-import time
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -20,6 +19,7 @@ from lucos.api.protocol import API_VERSION, REQUEST_BYTES_MAX
 from lucos.api.requests import Connect, Console, Request, Screen
 from lucos.common.errors import ErrorKind, InputError, OperationFailed, Unreachable, cause_of
 from lucos.common.jsonlines import Failure, LineReader, LineTooLong, encode_line
+from lucos.common.retries import Attempts
 from lucos.model import Event
 from lucos.model.ready import ready
 
@@ -315,19 +315,14 @@ def find_socket() -> str:
 
 def _starting_agent() -> str:
     """The socket of this host's agent, which appears soon if systemd has just started it."""
-    deadline_s = time.monotonic() + START_S
-    while _is_started():
+    for _ in Attempts(0.1, START_S):
+        if not _is_started():
+            hint = "systemctl start luc-agent; luc doctor says more"
+            raise Unreachable("the agent of this host is stopped", hint=hint)
         if DEFAULT_SOCKET.exists():
             return str(DEFAULT_SOCKET)
-        if time.monotonic() > deadline_s:
-            raise Unreachable(
-                "the agent of this host does not answer",
-                hint="if the host has just booted, try again; else journalctl -u luc-agent says more",
-            )
-        time.sleep(0.1)
-    raise Unreachable(
-        "the agent of this host is stopped", hint="systemctl start luc-agent; luc doctor says more"
-    )
+    hint = "if the host has just booted, try again; else journalctl -u luc-agent says more"
+    raise Unreachable("the agent of this host does not answer", hint=hint)
 
 
 def _is_started() -> bool:

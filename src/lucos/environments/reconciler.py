@@ -31,6 +31,7 @@ from lucos.actors.ports import (
     Subscribe,
     Warm,
 )
+from lucos.common.backoff import Backoff
 from lucos.common.errors import RegistryFailed
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.machine_state import record_uuids
@@ -117,8 +118,8 @@ class Reconciler(Actor):
         self._whole = True
         self._lost: dict[str, tuple[str, float]] = {}  # dead host -> reporting host, expiry time
         self._busy: dict[str, tuple[str, int]] = {}  # task -> host whose tracker was asked, call id
-        self._vm_starts = _Backoff(VM_WAIT_MAX_S)
-        self._ve_tries = _Backoff(VE_WAIT_MAX_S)
+        self._vm_starts = _BackoffByName(VM_WAIT_MAX_S)
+        self._ve_tries = _BackoffByName(VE_WAIT_MAX_S)
         self._reported: dict[str, str] = {}  # task -> last reported reason for waiting
         self._checkpoint_due_s: dict[str, float] = {}
         self._leases_due_s = 0.0
@@ -471,11 +472,11 @@ def _claims(reply: RegistryReply | None) -> dict[str, Claim]:
     return {vm: claim for vm, claim in found.items() if claim.nodes or claim.ended}
 
 
-class _Backoff:
+class _BackoffByName:
     """Exponential backoff by name: each try within `RECOVERED_S` of the last doubles the wait."""
 
     def __init__(self, wait_max_s: float) -> None:
-        self._wait_max_s = wait_max_s
+        self._backoff = Backoff(WAIT_FIRST_S, wait_max_s)
         self._tries: dict[str, tuple[float, float]] = {}  # name -> time of the last try, wait
 
     def may(self, name: str, now_s: float) -> bool:
@@ -489,8 +490,7 @@ class _Backoff:
     def note(self, name: str, now_s: float) -> None:
         at_s, wait_s = self._tries.get(name, (-inf, 0.0))
         recovered = now_s - at_s > RECOVERED_S
-        wait_s = WAIT_FIRST_S if recovered else min(2 * wait_s, self._wait_max_s)
-        self._tries[name] = (now_s, wait_s)
+        self._tries[name] = (now_s, self._backoff.after(0.0 if recovered else wait_s))
 
     def forget(self, name: str = "") -> None:
         """Reset the backoff of `name`, or of all names."""

@@ -13,12 +13,12 @@ import re
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject
+from lucos.common.retries import poll
 from lucos.hostnet.taps import LAN_TAP, lan_bridge
 
 TRIAL_S = 20.0
@@ -110,17 +110,8 @@ def heard(device: str, known: Mapping[str, str] | None = None) -> dict[str, str]
         found.update({peer: mac for peer, mac in known.items() if "REACHABLE" in states.get(peer, ())})
         return not any("PROBE" in states.get(peer, ()) for peer in known)
 
-    _wait(all_told, _ANSWER_S)
+    poll(all_told, _POLL_S, _ANSWER_S)
     return found
-
-
-def _wait(done: Callable[[], bool], for_s: float) -> bool:
-    until_s = time.monotonic() + for_s
-    while not done():
-        if time.monotonic() > until_s:
-            return False
-        time.sleep(_POLL_S)
-    return True
 
 
 # --- one LAN --------------------------------------------------------------------------------------------
@@ -246,7 +237,7 @@ def _lost(bridge: str, answering: dict[str, str]) -> list[str]:
             del left[peer]
         return not left
 
-    _wait(all_heard, TRIAL_S)
+    poll(all_heard, _POLL_S, TRIAL_S)
     return sorted(left)
 
 

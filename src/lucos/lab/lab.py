@@ -20,6 +20,7 @@ from lucos.api.client import Client
 from lucos.cluster.join.setup import SetupOptions
 from lucos.cluster.pki import create_authority, create_keyring
 from lucos.common.errors import AlreadyExists, LucError, OperationFailed, UnknownObject
+from lucos.common.retries import Attempts
 from lucos.hypervisors.adapters import chosen_driver, find_driver
 from lucos.hypervisors.settings import LIBVIRT_DRIVER
 from lucos.lab import cgroups, host, network
@@ -152,13 +153,14 @@ def lab_together(state: LabState, timeout_s: float = PATIENCE_S) -> None:
     deadline_s = time.monotonic() + timeout_s
     for one in state.hosts:
         nodes = functools.partial(Client(one.socket).call, requests.Nodes(), answer_timeout_s=timeout_s)
-        while sum(row.status == "alive" for row in nodes()) < len(state.hosts):
-            if time.monotonic() > deadline_s:
-                raise OperationFailed(
-                    f"{one.name} does not see all hosts of lab {state.name} after {timeout_s:g} s",
-                    hint=f"its log: {one.agent_log}",
-                )
-            time.sleep(0.1)
+        for _ in Attempts(0.1, deadline_s - time.monotonic()):
+            if sum(row.status == "alive" for row in nodes()) >= len(state.hosts):
+                break
+        else:
+            raise OperationFailed(
+                f"{one.name} does not see all hosts of lab {state.name} after {timeout_s:g} s",
+                hint=f"its log: {one.agent_log}",
+            )
 
 
 def _build(record: LabRecord, say: Say) -> None:
@@ -316,14 +318,12 @@ def lab_revive(name: str, host_name: str) -> None:
 def lab_seen(name: str, host_name: str, timeout_s: float = 60.0) -> bool:
     """Wait until another host sees this host as alive again. False if none does in time."""
     others = [one for one in lab_state(name).hosts if one.name != host_name and "agent" in one.pids]
-    deadline_s = time.monotonic() + timeout_s
-    while others and time.monotonic() < deadline_s:
+    for _ in Attempts(0.1, timeout_s) if others else ():
         for one in others:
             with suppress(LucError):
                 rows = Client(one.socket).call(requests.Nodes())
                 if any(row.name == host_name and row.status == "alive" for row in rows):
                     return True
-        time.sleep(0.1)
     return not others
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import subprocess
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import lucos
 from lucos.common.errors import OperationFailed
+from lucos.common.retries import poll
 
 PATIENCE_S = 300.0
 """Timeout for operations that should take seconds. It only catches hangs, and is no performance target."""
@@ -20,11 +20,8 @@ JOIN = 'echo $$ >"$0/cgroup.procs" && exec "$@"'
 
 def wait_until(condition: Callable[[], bool], timeout_s: float, what: str, poll_s: float = 0.02) -> None:
     """Poll `condition`, for states that have no event. On timeout raise `OperationFailed` with `what`."""
-    deadline_s = time.monotonic() + timeout_s
-    while not condition():
-        if time.monotonic() > deadline_s:
-            raise OperationFailed(f"{what}: not within {timeout_s:g} s")
-        time.sleep(poll_s)
+    if not poll(condition, poll_s, timeout_s):
+        raise OperationFailed(f"{what}: not within {timeout_s:g} s")
 
 
 def environment() -> dict[str, str]:

@@ -23,6 +23,7 @@ from lucos.access.quotas.accounts import NAMES_MAX
 from lucos.access.quotas.amounts import Amount, Amounts, check_quota, merged
 from lucos.agent.components import AgentComponents
 from lucos.common.errors import AlreadyExists, Busy, Forbidden, LucError, Refused, Unreachable
+from lucos.common.retries import Attempts
 from lucos.compat.older_hosts import check_upgraded
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.registry.table import Table
@@ -147,12 +148,12 @@ async def _amend(agent: AgentComponents, change: Callable[[list[Hold]], list[Hol
     def changed(record: Holds | None) -> Holds:
         return Holds(change([each for each in (record or Holds()).holds if each.until_s > time.time()]))
 
-    for _ in range(ROUNDS_MAX):
+    async for _ in Attempts(lambda _: random.uniform(0.0, 0.2), tries=ROUNDS_MAX):
         try:
             await HOLDS.update(agent, "", changed)
             return
         except Busy:
             raise
         except Refused:  # others wrote first
-            await asyncio.sleep(random.uniform(0.0, 0.2))
+            continue
     raise Busy("too many requests that need quota came at once", hint="try again")

@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from lucos.actors.message import FRAME_BYTES_MAX
 from lucos.actors.real.limits import PeerStatistics, TransportLimits
+from lucos.common.backoff import Backoff
 from lucos.common.errors import InputError
 
 SERVICE = "lucos.Transport"
@@ -132,7 +133,8 @@ class Link:
         self._queue_bytes = 0
         self._wake = asyncio.Event()
         self._loop = asyncio.get_running_loop()
-        self._backoff_s = self._limits.backoff_min_s
+        self._backoff = Backoff(self._limits.backoff_min_s, self._limits.backoff_max_s)
+        self._backoff_s = self._backoff.first_s
         self._last_trouble = ""
         self._on_end = on_end
         self._on_objection = on_objection
@@ -164,7 +166,7 @@ class Link:
                 if trouble:
                     # Jitter: peers that lost one host together must not come back to it together.
                     await asyncio.sleep(self._backoff_s * random.uniform(0.5, 1.0))
-                    self._backoff_s = min(self._backoff_s * 2, self._limits.backoff_max_s)
+                    self._backoff_s = self._backoff.after(self._backoff_s)
                 self._drop_old()
         finally:
             # Call this before any other task runs: a frame offered to an ended link would be lost.
@@ -196,8 +198,8 @@ class Link:
             return "closed by the peer"
         finally:
             # Keep the backoff if the peer accepted the connection and closed it at once.
-            if self._loop.time() - connected_s > self._limits.backoff_max_s:
-                self._backoff_s = self._limits.backoff_min_s
+            if self._loop.time() - connected_s > self._backoff.max_s:
+                self._backoff_s = self._backoff.first_s
                 self._last_trouble = ""
             await channel.close()
 

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import os
 import sqlite3
-import time
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from lucos.actors.boot import boot_id, since_boot_s
@@ -21,6 +21,7 @@ from lucos.actors.private import close_to_others
 from lucos.actors.real.sqlite_wal import Checkpoints
 from lucos.actors.real.threaded_registry import Deliver, ThreadedRegistry
 from lucos.actors.records import Request, Write, after_write, without_values
+from lucos.common.retries import Attempts, retry
 
 BUSY_TIMEOUT_S = 2.0
 
@@ -121,16 +122,9 @@ class SqliteRecords:
 
 
 def _use_write_ahead_log(connection: sqlite3.Connection) -> None:
-    deadline_s = time.monotonic() + BUSY_TIMEOUT_S
-    while True:
-        try:
-            connection.execute("PRAGMA journal_mode = WAL")
-            return
-        except sqlite3.OperationalError:
-            # SQLite does not wait for a lock here, and agents that start together make the file together.
-            if time.monotonic() > deadline_s:
-                raise
-            time.sleep(0.01)
+    # SQLite does not wait for a lock here, and agents that start together make the file together.
+    switch = partial(connection.execute, "PRAGMA journal_mode = WAL")
+    retry(switch, sqlite3.OperationalError, Attempts(0.01, BUSY_TIMEOUT_S))
 
 
 def _transaction(connection: sqlite3.Connection) -> sqlite3.Connection:

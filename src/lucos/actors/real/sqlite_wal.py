@@ -10,10 +10,11 @@ from __future__ import annotations
 import fcntl
 import os
 import sqlite3
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+
+from lucos.common.retries import Attempts
 
 LOG_BYTES = 4 << 20
 """The size of the log above which a checkpoint runs."""
@@ -45,15 +46,11 @@ class Checkpoints:
         os.close(self._folder)
 
     def _share(self) -> None:
-        until_s = time.monotonic() + self._timeout_s
-        while True:
-            try:
+        for _ in Attempts(PAUSE_S, self._timeout_s):
+            with suppress(BlockingIOError):
                 fcntl.flock(self._folder, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 return
-            except BlockingIOError:
-                if time.monotonic() > until_s:
-                    raise sqlite3.OperationalError("database is locked by a checkpoint") from None
-                time.sleep(PAUSE_S)
+        raise sqlite3.OperationalError("database is locked by a checkpoint")
 
     def _checkpoint(self) -> None:
         """Run a checkpoint unless a write is under way. In that case the next writer runs it."""

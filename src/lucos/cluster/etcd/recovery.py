@@ -19,6 +19,7 @@ from lucos.cluster.etcd.health import health
 from lucos.cluster.etcd.state_file import known
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import OperationFailed, Refused
+from lucos.common.retries import Attempts, retry
 
 ANSWER_TIMEOUT_S = 30.0
 SAVED = "registry.saved"
@@ -62,15 +63,11 @@ def _copy(config: AgentConfig) -> dict[str, bytes]:
     member.service(config).start()
     own = member.client_url(config.agent.listen)
     cluster = EtcdCluster([own], member.tls(config))
-    deadline_s = time.monotonic() + ANSWER_TIMEOUT_S
-    while True:
-        try:
-            return cluster.copy(own, RECORD)
-        except EtcdFailed as error:
-            if time.monotonic() > deadline_s:
-                hint = "systemctl status luc-registry says why"
-                raise OperationFailed(f"this host's member does not answer: {error}", hint=hint) from None
-        time.sleep(0.1)
+    try:
+        return retry(lambda: cluster.copy(own, RECORD), EtcdFailed, Attempts(0.1, ANSWER_TIMEOUT_S))
+    except EtcdFailed as error:
+        hint = "systemctl status luc-registry says why"
+        raise OperationFailed(f"this host's member does not answer: {error}", hint=hint) from None
 
 
 def _name(config: AgentConfig, old: identity.Identity) -> None:

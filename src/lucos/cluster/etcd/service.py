@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from lucos.common.errors import EnvironmentMissing, OperationFailed
+from lucos.common.retries import Attempts
 
 UNIT = "luc-registry.service"
 # The unit has this path built in, so a host with another state folder cannot use it.
@@ -47,13 +48,12 @@ class Service:
             if self.environment.exists():
                 _systemctl("disable", "--now", UNIT)
             return
-        deadline_s = time.monotonic() + STOP_TIMEOUT_S
-        while self.runs():
-            if time.monotonic() > deadline_s:
-                raise OperationFailed("etcd does not stop", hint=f"kill -9 $(cat {self._lock})")
+        for _ in Attempts(0.05, STOP_TIMEOUT_S):
+            if not self.runs():
+                return
             with suppress(ValueError, ProcessLookupError):  # no pid written yet, or it just ended
                 os.kill(int(self._lock.read_text()), signal.SIGTERM)
-            time.sleep(0.05)
+        raise OperationFailed("etcd does not stop", hint=f"kill -9 $(cat {self._lock})")
 
     def restart(self) -> None:
         """Restart etcd, killing it after `HAND_OVER_S`. Its write-ahead log survives that."""

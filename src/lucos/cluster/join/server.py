@@ -40,6 +40,7 @@ from lucos.cluster.join.roster import Invitation, Roster, named, taken
 from lucos.cluster.join.token import make_token
 from lucos.common.errors import AlreadyExists, InputError, LucError, Refused
 from lucos.common.jsonlines import encode_line
+from lucos.common.retries import Attempts
 from lucos.model.events import EventKind
 from lucos.model.host_port import at_port
 from lucos.networks.encryption import ENCRYPT_TAG
@@ -221,9 +222,9 @@ class JoinServer:
 
     async def _have_authority(self) -> None:
         """Wait for the CA key, which is absent while this host's role in the registry changes."""
-        until_s = time.monotonic() + CA_KEY_WAIT_S
-        while not self.may_invite and time.monotonic() < until_s:
-            await asyncio.sleep(CA_KEY_WAIT_S / 100)
+        async for _ in Attempts(CA_KEY_WAIT_S / 100, CA_KEY_WAIT_S):
+            if self.may_invite:
+                break
         self._check_authority()
 
     def _check_authority(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
-import time
+from contextlib import suppress
 from importlib.resources import files
 from pathlib import Path
 
@@ -13,6 +13,7 @@ from lucos.api import requests
 from lucos.api.client import Client
 from lucos.api.errors import read_ending
 from lucos.common.errors import EnvironmentMissing, OperationFailed, Unreachable
+from lucos.common.retries import Attempts
 from lucos.hypervisors.libvirt.apparmor import install_guest_rules
 
 AGENT = "luc-agent.service"
@@ -57,20 +58,15 @@ def start(socket: Path) -> None:
     _systemctl("enable", *_units())
     # An agent that fails at once records why; the loop below reports it.
     _systemctl("start", *_units(), check=False)
-    deadline_s = time.monotonic() + START_S
-    while True:
-        try:
+    for _ in Attempts(0.1, START_S):
+        with suppress(Unreachable):
             Client(str(socket)).call(requests.Ping())
             return
-        except Unreachable:
-            ending = read_ending(str(socket))
-            if (ending and ending.removed) or _failed() or time.monotonic() > deadline_s:
-                why = ending.message if ending else "it does not answer"
-                hint = ending.hint if ending else ""
-                raise OperationFailed(
-                    f"the agent did not start: {why}", hint=hint or "journalctl -u luc-agent says more"
-                ) from None
-        time.sleep(0.1)
+        ending = read_ending(str(socket))
+        if (ending and ending.removed) or _failed():
+            break
+    why, hint = (ending.message, ending.hint) if ending else ("it does not answer", "")
+    raise OperationFailed(f"the agent did not start: {why}", hint=hint or "journalctl -u luc-agent says more")
 
 
 def stop() -> None:

@@ -16,6 +16,7 @@ from threading import Condition, Event, Lock, RLock, Thread
 from time import monotonic
 from typing import NamedTuple, Protocol
 
+from lucos.common.backoff import Backoff
 from lucos.common.errors import LucError, OperationFailed, Unreachable
 from lucos.common.plain import amount
 from lucos.disks.guest.generations import Superseded
@@ -456,7 +457,7 @@ class Primary:
             self._wake.clear()
             # After a move, the guest's flushes wait until its former host has made a replica of its copy.
             urgent = self._patience_s() > 0.0 and any(follower.awaited for follower in self._replicas)
-            pause_s = min(2 * pause_s, POLL_S) if failing and not urgent else SOON_S
+            pause_s = Backoff(SOON_S, POLL_S).after(pause_s) if failing and not urgent else SOON_S
 
     # --- Followers --------------------------------------------------------------------------------------
 

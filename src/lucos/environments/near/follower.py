@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
+from lucos.common.backoff import Backoff
 from lucos.common.errors import LucError
 from lucos.common.plain import lasted
 from lucos.environments.context import Luc, outcome_of
@@ -42,7 +43,7 @@ class _Retry(msgspec.Struct, frozen=True):
     wait_s: float = 0.0
 
     def failed(self, why: str, now_s: float) -> _Retry:
-        wait_s = min(WAIT_MAX_S, max(POLL_S, 2 * self.wait_s))
+        wait_s = Backoff(POLL_S, WAIT_MAX_S).after(self.wait_s)
         return _Retry(why, now_s + wait_s, wait_s)
 
 

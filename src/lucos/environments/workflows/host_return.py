@@ -11,6 +11,7 @@ from functools import partial
 
 from lucos.actors import Calls, World, perform
 from lucos.actors.ports import HYPERVISOR, Sample, Sampled
+from lucos.common.backoff import Backoff
 from lucos.common.errors import Refused
 from lucos.environments.context import ACTION_TIMEOUT_S, Luc, outcome_of
 from lucos.environments.machine_state import record_uuids
@@ -25,7 +26,7 @@ from lucos.resources.messages import HOST, AskTurn, Execute, Turn
 from lucos.resources.plan_execution import RESEND_S
 from lucos.resources.schedulers.queue.records import VJOBS
 
-WAIT_FIRST_S, WAIT_MAX_S = 0.5, 20.0
+BACKOFF = Backoff(0.5, 20.0)
 
 
 async def resume_own_vms(world: World, calls: Calls, *, in_turn: bool) -> None:
@@ -34,7 +35,7 @@ async def resume_own_vms(world: World, calls: Calls, *, in_turn: bool) -> None:
     said: dict[str, str] = {}
     while True:
         await calls.pause(wait_s)
-        wait_s = min(2 * wait_s or WAIT_FIRST_S, WAIT_MAX_S)
+        wait_s = BACKOFF.after(wait_s)
         reading: Sampled | None = await calls.reply(HYPERVISOR, Sample, TIMEOUT_S)
         if reading is None or reading.error:
             continue
@@ -43,7 +44,7 @@ async def resume_own_vms(world: World, calls: Calls, *, in_turn: bool) -> None:
         answers = await _wake_in_turn(calls, asleep) if in_turn else [*(await _wake(calls, asleep)).values()]
         for outcome in (outcome for answer in answers if answer for outcome in answer.outcomes):
             if outcome.state == WAITING and said.get(outcome.vm) != outcome.error:
-                said[outcome.vm], wait_s = outcome.error, WAIT_FIRST_S
+                said[outcome.vm], wait_s = outcome.error, BACKOFF.first_s
                 world.emit(EventKind.VE_WAITS, outcome.vm, outcome.error)
         if all(map(_is_done, answers)):
             return

@@ -10,6 +10,7 @@ from functools import partial
 from typing import TypeVar
 
 from lucos.actors.ports import DomainChanged, Perform
+from lucos.common.backoff import Backoff
 from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.hypervisors.common.machines import Call
 from lucos.hypervisors.disk_client import Disks, names_of
@@ -144,7 +145,7 @@ class Migrations:
         self, vm: str, what: str, bytes_left: Callable[[], int | None], abort: asyncio.Future[None]
     ) -> None:
         """Poll until `bytes_left` is None. `progress.ProgressMonitor` aborts a copy that stands still."""
-        total_bytes, pause_s = 0, _POLL_S / 16
+        total_bytes, pause_s, backoff = 0, 0.0, Backoff(_POLL_S / 16, _POLL_S)
         while not abort.done():
             try:
                 left_bytes = await self._ask(bytes_left)
@@ -156,8 +157,8 @@ class Migrations:
             except Unreachable:  # the disk service or libvirtd restarts
                 if vm not in self.waiting:
                     raise
+            pause_s = backoff.after(pause_s)
             await asyncio.wait({abort}, timeout=pause_s)
-            pause_s = min(2 * pause_s, _POLL_S)
         raise OperationFailed("aborted before it began; it is still here")
 
     async def inherit(self, vm: str) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -14,10 +13,12 @@ from lucos.actors.ports import (
     DomainChanged,
     Perform,
 )
+from lucos.common.backoff import Backoff
 from lucos.common.errors import (
     LucError,
     Unreachable,
 )
+from lucos.common.retries import Attempts
 from lucos.disks.service.qemu_user import QemuUser, admit
 from lucos.hypervisors.adapters import Deliver
 from lucos.hypervisors.common import kvm_probe
@@ -36,7 +37,7 @@ from lucos.hypervisors.libvirt.xml.domain import serial_pty
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.model import Migrate, VmSpec
 
-_RECONNECT_FIRST_S, _RECONNECT_MAX_S = 0.2, 5.0
+_RECONNECT = Backoff(0.2, 5.0)
 
 T = TypeVar("T")
 
@@ -112,18 +113,13 @@ class LibvirtHypervisor(Adapter[Domains]):
 
     async def _reconnect(self, old: Connection) -> None:
         await self._in(self._event_thread, old.close)
-        delay_s = _RECONNECT_FIRST_S
-        while True:
-            try:
+        async for _ in Attempts(_RECONNECT):
+            with suppress(LucError):
                 await self._in(self._quick, self._connect)
-            except LucError:
-                await asyncio.sleep(delay_s)
-                delay_s = min(2 * delay_s, _RECONNECT_MAX_S)
-            else:
-                self._publish(DomainChanged("", "connection-restored"))
-                with suppress(LucError):  # the connection was lost again
-                    await self._take_arrived_disks()
-                return
+                break
+        self._publish(DomainChanged("", "connection-restored"))
+        with suppress(LucError):  # the connection was lost again
+            await self._take_arrived_disks()
 
     async def _call(self, vm: str, call: Callable[[Domains], T], pool: ThreadPoolExecutor | None = None) -> T:
         """Run `call` on the domains in a worker thread, and translate libvirt's errors."""

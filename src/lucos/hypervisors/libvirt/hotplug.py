@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -15,6 +14,7 @@ import msgspec
 from lucos.actors.keeping import Attachment
 from lucos.actors.ports import RunCommand, SetSpec
 from lucos.common.errors import LucError, Refused
+from lucos.common.retries import Attempts
 from lucos.hypervisors.common.checkpoints import Checkpoints
 from lucos.hypervisors.common.guest.commands import Commands
 from lucos.hypervisors.common.spec_changes import SpecChanges
@@ -167,11 +167,12 @@ class Hotplug(SpecChanges):
             xml = ElementTree.tostring(device, "unicode")
             live = libvirt().VIR_DOMAIN_AFFECT_LIVE
             await self._call(vm, lambda d: d.find(vm).detachDeviceFlags(xml, live))
-        while disk.seen_as in await self._devices(vm):  # libvirt waits for a moment only
-            if time.monotonic() > until_s:
-                hint = f"unmount it in the guest, or luc stop {vm}"
-                raise Refused(f"the guest of {vm} does not release the disk {disk.name}", hint=hint)
-            await asyncio.sleep(_POLL_S)
+        async for _ in Attempts(_POLL_S, until_s - time.monotonic()):  # libvirt waits for a moment only
+            if disk.seen_as not in await self._devices(vm):
+                break
+        else:
+            hint = f"unmount it in the guest, or luc stop {vm}"
+            raise Refused(f"the guest of {vm} does not release the disk {disk.name}", hint=hint)
         await self._call(vm, lambda _: self._disks.unplug(disk))
 
     async def _grow(self, vm: str, disk: str, device: str, size_gib: int) -> None:

@@ -11,7 +11,6 @@ import fcntl
 import logging
 import os
 import sqlite3
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -20,6 +19,7 @@ from typing import Any, TypeVar
 from urllib.parse import quote
 
 from lucos.common.atomic_files import sync_folder
+from lucos.common.retries import Attempts
 from lucos.images.stores.packfile import Place
 
 KEPT = 8
@@ -359,16 +359,13 @@ def _locked(path: str, kind: int, wait_s: float, flags: int = 0) -> Iterator[Non
     """Hold a file lock. Raises EBUSY after `wait_s`, as the holder may be a suspended command."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | flags, 0o600)
     try:
-        began_s = time.monotonic()
-        while True:
-            try:
+        for _ in Attempts(lambda waited_s: min(0.0005 + waited_s / 10, 0.02), wait_s):
+            with suppress(BlockingIOError):
                 fcntl.flock(fd, kind | fcntl.LOCK_NB)
                 break
-            except BlockingIOError:
-                if (waited_s := time.monotonic() - began_s) > wait_s:
-                    why = "is being made again" if kind == fcntl.LOCK_SH else "is held by another process"
-                    raise OSError(errno.EBUSY, f"the index of its packs {why}") from None
-                time.sleep(min(0.0005 + waited_s / 10, 0.02))
+        else:
+            why = "is being made again" if kind == fcntl.LOCK_SH else "is held by another process"
+            raise OSError(errno.EBUSY, f"the index of its packs {why}")
         yield
     finally:
         os.close(fd)

@@ -10,6 +10,7 @@ from queue import LifoQueue
 from typing import TYPE_CHECKING
 
 from lucos.actors.ports import Record, RegistryDelete, RegistryGet, RegistryPut, RegistryReply
+from lucos.common.retries import Attempts
 from lucos.images.stores.base import Data, Entry, NoObject, RecordLister, StoreAway
 from lucos.registry.table import Table
 
@@ -115,20 +116,17 @@ class RegistryStore(RecordLister):
 
     def _try(self, request: Request) -> tuple[RegistryReply, bool]:
         """Send a request. Also returns whether an earlier attempt may have applied. Raises `StoreAway`."""
-        until_s = time.monotonic() + GIVE_UP_S
-        doubt = False
-        while True:
+        for attempt in Attempts(PAUSE_S, GIVE_UP_S):
             connection, thread = self._ways.get()
             try:
                 reply = thread.submit(connection.answer, request, time.monotonic() + ANSWER_S).result()
             finally:
                 self._ways.put((connection, thread))
             if not reply.error:
-                return reply, doubt
-            if isinstance(request, RegistryGet) or time.monotonic() > until_s:
-                raise StoreAway(f"store {self.name}: {reply.error}", hint="luc doctor says why")
-            doubt = True
-            time.sleep(PAUSE_S)
+                return reply, attempt > 0
+            if isinstance(request, RegistryGet):
+                break
+        raise StoreAway(f"store {self.name}: {reply.error}", hint="luc doctor says why")
 
 
 def _named(key: str) -> str:

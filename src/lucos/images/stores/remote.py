@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
+from lucos.common.backoff import Backoff
+from lucos.common.retries import Attempts, retry
 from lucos.images.stores.base import Data, Entry, StoreAway
 from lucos.images.stores.wire import Certificates, Connection, Dialler, Op, Timeouts
 from lucos.model.host_port import at_port
@@ -132,17 +133,14 @@ class RemoteStore(ChunkVerifier):
         return self._ask(exchange, tries, small=small)
 
     def _ask(self, question: Callable[[Connection], _T], tries: int = TRIES, *, small: bool = False) -> _T:
-        for attempt in range(tries):
-            try:
-                with self._dialler.connection(small=small) as connection:
-                    return question(connection)
-            except ConnectionError as error:  # timeouts are not retried
-                if attempt == tries - 1:
-                    raise self._failed(error) from error
-                time.sleep(PAUSE_S * 2**attempt)
-            except OSError as error:
-                raise self._failed(error) from error
-        raise AssertionError
+        def ask() -> _T:
+            with self._dialler.connection(small=small) as connection:
+                return question(connection)
+
+        try:  # timeouts are not retried
+            return retry(ask, ConnectionError, Attempts(Backoff(PAUSE_S), tries=tries))
+        except OSError as error:
+            raise self._failed(error) from error
 
     def _failed(self, error: OSError) -> StoreAway:
         return StoreAway(

@@ -6,7 +6,6 @@ import html
 import os
 import re
 import threading
-import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -16,7 +15,9 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import msgspec
 
+from lucos.common.backoff import Backoff
 from lucos.common.errors import EnvironmentMissing, InputError
+from lucos.common.retries import Attempts
 from lucos.images.stores.base import Data, Entry, NoObject, StoreFailed
 
 if TYPE_CHECKING:
@@ -152,11 +153,8 @@ class S3Store:
         from obstore.exceptions import AlreadyExistsError, BaseError, GenericError
 
         failure: Exception | None = None
-        until = time.monotonic() + self._settings.give_up_s
-        mark = uuid.uuid4().hex
-        for attempt in range(self._settings.tries):
-            if failure is not None:
-                time.sleep(self._settings.pause_s * 2**attempt)
+        settings, mark = self._settings, uuid.uuid4().hex
+        for _ in Attempts(Backoff(2 * settings.pause_s), settings.give_up_s, tries=settings.tries):
             try:
                 # No retries by the client: a failed try may have created the object.
                 self._upload(key, data, 0, mode="create", attributes={MARK: mark})
@@ -175,7 +173,7 @@ class S3Store:
                 failure = error
             except BaseError as error:
                 raise self._failed(key, error) from error
-            if time.monotonic() > until or _NOT_IMPLEMENTED.search(str(failure)):
+            if _NOT_IMPLEMENTED.search(str(failure)):
                 break
         raise self._failed(key, failure) from failure
 

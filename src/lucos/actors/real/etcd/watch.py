@@ -6,13 +6,14 @@ Source: https://etcd.io/docs/v3.4/dev-guide/api_grpc_gateway/
 from __future__ import annotations
 
 import asyncio
-import itertools
 import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from urllib.parse import urlsplit
 
 import msgspec
+
+from lucos.common.retries import Attempts
 
 CONNECT_S, RETRY_S = 5.0, 1.0
 # Reconnect after this much silence, as a member that hangs looks like one without changes.
@@ -29,7 +30,7 @@ async def watch(
 ) -> None:
     """Call `changed` whenever keys in `ranges` may have changed, until cancelled."""
     body = b"".join(msgspec.json.encode({"create_request": keys}) for keys in ranges)
-    for number in itertools.count():
+    async for number in Attempts(RETRY_S):
         url = urlsplit(endpoints[number % len(endpoints)])
         with suppress(OSError, ValueError, EOFError, asyncio.LimitOverrunError):
             async with asyncio.timeout(CONNECT_S) as deadline:
@@ -47,4 +48,3 @@ async def watch(
                 finally:
                     writer.transport.abort()
         changed()
-        await asyncio.sleep(RETRY_S)

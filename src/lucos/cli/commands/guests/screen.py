@@ -9,7 +9,6 @@ import socket as sockets
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 from typing import Annotated
 
@@ -21,6 +20,7 @@ from lucos.cli.output.render import say
 from lucos.cli.ve_files import user_of_sudo
 from lucos.common.errors import InputError, LucError, OperationFailed, Unreachable
 from lucos.common.plain import one_line
+from lucos.common.retries import Attempts, retry
 from lucos.screens.relay import Relay
 from lucos.screens.rfb import Screen
 
@@ -112,14 +112,7 @@ def _serve(client: Client, vm: str, server: sockets.socket) -> None:
 
 
 def _follow(client: Client, vm: str) -> Screen:
-    until_s = time.monotonic() + MIGRATION_GAP_S
-    while True:
-        try:
-            return _open(client, vm)
-        except LucError:
-            if time.monotonic() > until_s:
-                raise
-        time.sleep(RETRY_S)
+    return retry(lambda: _open(client, vm), LucError, Attempts(RETRY_S, MIGRATION_GAP_S))
 
 
 def _open(client: Client, vm: str) -> Screen:

@@ -24,6 +24,7 @@ from lucos.cli.output.render import Column, rows_for_people, say, show, show_row
 from lucos.cli.ve_files import packed, user_of_sudo
 from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
 from lucos.common.plain import counted, one_line
+from lucos.common.retries import Attempts
 from lucos.model import Event
 
 app = typer.Typer()
@@ -201,7 +202,7 @@ def wait(
     numbers = {row.number for row in rows or client.call(requests.Queue())}
     heard_s = time.monotonic()
     with working(f"waiting for {counted(len(numbers), 'job')}", goes_on=True) as tell:
-        while True:
+        for _ in Attempts(POLL_S, until_s - time.monotonic()):
             try:
                 client = Client(socket)
                 if not (left := [row for row in client.call(requests.Queue()) if row.number in numbers]):
@@ -212,11 +213,10 @@ def wait(
             except Unreachable:
                 if time.monotonic() > heard_s + PATIENCE_S:
                     raise
-            if time.monotonic() >= until_s:
-                raise Unreachable(
-                    f"not all jobs have ended within {timeout}", hint="the jobs continue: luc job ls"
-                )
-            time.sleep(POLL_S)
+        else:
+            raise Unreachable(
+                f"not all jobs have ended within {timeout}", hint="the jobs continue: luc job ls"
+            )
     show(rows, output, lambda: [_states(rows) or _EMPTY])
     _check_finished(rows)
     if len(rows) < len(numbers):

@@ -12,7 +12,9 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from lucos.actors.ports import FREEZE_S
+from lucos.common.backoff import Backoff
 from lucos.common.errors import LucError, Refused, UnknownObject
+from lucos.common.retries import Attempts
 from lucos.hypervisors.common.guest.agent import Guests, NoAgent, NoAnswer, Rejected
 
 NO_AGENT = "its guest runs no qemu-guest-agent"
@@ -98,8 +100,7 @@ class Freezes:
         return "" if count else "its guest ended the freeze early"
 
     async def _retry(self, vm: str) -> None:
-        pause_s = _POLL_S
-        while True:
+        async for _ in Attempts(Backoff(_POLL_S, _PAUSE_MAX_S)):
             try:
                 if not await self._agents.is_noted(vm):
                     break
@@ -111,6 +112,4 @@ class Freezes:
                 break
             except LucError:
                 pass
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _PAUSE_MAX_S)
         del self._retries[vm]
