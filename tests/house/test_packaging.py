@@ -34,14 +34,14 @@ DEPENDS = {
 # Only for luc image build mini and luc image serve --fuse, which name the package that they lack.
 RECOMMENDS = {"syslinux": "syslinux", "tcc": "tcc", "fuse3": "fusermount3"}
 RUNNER = re.compile(
-    r"(subprocess|shutil)\.(run|Popen|check_\w+|which)|.*subprocess_exec|os\.execvp|_?run|run_program|which"
+    r"(subprocess|shutil)\.(run|Popen|check_\w+|which)|.*subprocess_exec|os\.execvp|_?run|run_program.*|which"
 )
 
 
 def programs() -> Iterator[str]:
     """Those that the source starts or looks up by a literal name."""
     for path in SOURCE.rglob("*.py"):
-        if re.search(r"subprocess|execvp|which\(|\.programs", text := path.read_text()):
+        if re.search(r"subprocess|run_program|execvp|which\(|\.programs", text := path.read_text()):
             for call in ast.walk(ast.parse(text)):
                 if isinstance(call, ast.Call) and call.args and RUNNER.fullmatch(ast.unparse(call.func)):
                     yield from re.findall(r"^[*\[(]*'([a-z][\w-]+)'", ast.unparse(call.args[0]))

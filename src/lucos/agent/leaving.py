@@ -6,7 +6,6 @@ has stopped, `frozen CONFIG` ends the VMs that could not be asked; they boot aga
 
 from __future__ import annotations
 
-import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -16,6 +15,7 @@ from lucos.agent.config import AgentConfig, load_config
 from lucos.agent.disks import hypervisor_settings
 from lucos.api import requests
 from lucos.api.client import Client
+from lucos.common.child_processes import run_program
 from lucos.common.errors import LucError
 from lucos.common.plain import one_line
 from lucos.hypervisors.watchdog import RecordsWatchdog, Watchdog
@@ -30,9 +30,7 @@ PROGRESS_S = 10.0
 
 def shuts_down() -> bool:
     """Whether the whole system is shutting down, rather than one unit."""
-    command = ["systemctl", "is-system-running"]
-    said = subprocess.run(command, capture_output=True, text=True, check=False).stdout
-    return said.strip() == "stopping"
+    return run_program("systemctl", "is-system-running", check=False).stdout.strip() == "stopping"
 
 
 def progress_printer(say: Callable[[str], None]) -> Callable[[Event], None]:

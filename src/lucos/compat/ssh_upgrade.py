@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import shlex
 import shutil
-import subprocess
 
 from lucos.api.releases import HostRelease
 from lucos.cluster.upgrade.package import FILE, FOLDER, LOG, NAME, UNIT, Package, install_command, last_lines
+from lucos.common.child_processes import run_program
 from lucos.common.errors import OperationFailed
 
 # Never prompt, and trust only host keys that root already knows.
@@ -23,8 +23,8 @@ def install_by_ssh(host: HostRelease, package: Package) -> str:
         ssh = ["ssh", *(f"-o{option}" for option in _OPTIONS), f"root@{place}"]
         # Behind NAT an address may be that of another machine.
         is_it = f'dpkg -s {NAME} >/dev/null && [ "$(systemctl show -P MainPID luc-agent)" = {host.pid} ]'
-        if (tried := _run([*ssh, is_it], b"")).returncode:
-            refusals.append(_said(tried) or f"{place} does not run that agent from the package")
+        if (tried := run_program(*ssh, is_it, check=False)).returncode:
+            refusals.append(last_lines(tried.stderr) or f"{place} does not run that agent from the package")
             continue
         script = f"""set -e
             while systemctl is-active -q {UNIT}; do sleep 1; done
@@ -32,18 +32,10 @@ def install_by_ssh(host: HostRelease, package: Package) -> str:
             echo '{package.sha256}  {FILE}' | sha256sum --check --quiet >&2
             systemctl reset-failed {UNIT} 2>/dev/null || true
             {shlex.join(install_command(FOLDER, "--wait"))} || {{ cat {LOG} >&2; exit 1; }}"""
-        if (done := _run([*ssh, script], package.path.read_bytes())).returncode:
+        if (done := run_program(*ssh, script, input=package.path.read_bytes(), check=False)).returncode:
             raise OperationFailed(
-                f"{host.node} was not upgraded: {_said(done)}",
+                f"{host.node} was not upgraded: {last_lines(done.stderr)}",
                 hint=f"{FOLDER / LOG} there says more; the same command continues afterwards",
             )
         return ""
     return refusals[0]
-
-
-def _run(command: list[str], given: bytes) -> subprocess.CompletedProcess[bytes]:
-    return subprocess.run(command, input=given, capture_output=True, check=False)
-
-
-def _said(done: subprocess.CompletedProcess[bytes]) -> str:
-    return last_lines(done.stderr.decode(errors="replace"))

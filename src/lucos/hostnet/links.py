@@ -9,10 +9,8 @@ to VMs through `luc-NUMBERh`, which is attached to the bridge like a VM (through
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import re
-import subprocess
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -59,6 +57,7 @@ from lucos.hostnet.firewall.host_rules import (
 from lucos.hostnet.firewall.table_watch import TableWatch
 from lucos.hostnet.firewall.udp_flows import UdpFlows
 from lucos.hostnet.floating_ips import answer_place
+from lucos.hostnet.lan_bridges import ip
 from lucos.hostnet.programs import read, run
 from lucos.hostnet.qos import Queues, rate_rules
 from lucos.hostnet.taps import link_local
@@ -105,9 +104,7 @@ def host_device(network: int) -> str:
 
 def links_with(address: str) -> list[dict[str, Any]]:
     """The interfaces that have this address, as `ip -j` describes them."""
-    command = ["ip", "-j", "address", "show", "to", address]
-    links = json.loads(subprocess.run(command, capture_output=True, check=False).stdout or b"[]")
-    return [link for link in links if link]
+    return ip("address", "show", "to", address)
 
 
 def link_mtu(address: str) -> int:

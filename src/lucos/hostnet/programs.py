@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from typing import Any
 
-from lucos.common.errors import EnvironmentMissing, OperationFailed
+from lucos.common.child_processes import run_program_async
+from lucos.common.errors import OperationFailed
 
 _COMMAND_S = 10.0
 
@@ -21,21 +21,8 @@ async def read(program: str, *arguments: str) -> list[dict[str, Any]]:
 
 async def run(program: str, *arguments: str, given: str = "") -> tuple[str, str]:
     """Run the program with `given` as its input. Return its standard output and standard error."""
-    pipe = asyncio.subprocess.PIPE
-    try:
-        process = await asyncio.create_subprocess_exec(
-            program, *arguments, stdin=pipe, stdout=pipe, stderr=pipe
-        )
-    except FileNotFoundError:
-        raise EnvironmentMissing(
-            f"the program {program} is absent", hint="apt-get install iproute2 nftables"
-        ) from None
-    try:
-        async with asyncio.timeout(_COMMAND_S):
-            said, complaints = await process.communicate(given.encode())
-    except TimeoutError:
-        raise OperationFailed(f"{program} did not end within {_COMMAND_S:g} s") from None
-    finally:
-        if process.returncode is None:
-            process.kill()
-    return said.decode(), complaints.decode()
+    hint = "apt-get install iproute2 nftables"
+    done = await run_program_async(
+        program, *arguments, input=given, timeout_s=_COMMAND_S, check=False, install_hint=hint
+    )
+    return done.stdout, done.stderr

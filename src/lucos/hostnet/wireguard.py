@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import json
 import socket
-import subprocess
 from base64 import b64encode
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -26,6 +25,7 @@ from pathlib import Path
 from shutil import which
 
 from lucos.common.atomic_files import write_durably
+from lucos.common.child_processes import run_program
 from lucos.common.errors import EnvironmentMissing, OperationFailed
 from lucos.hostnet.firewall.host_rules import HOST_PORTS, VXLAN_PORT
 from lucos.hostnet.lan_bridges import ip
@@ -255,12 +255,12 @@ async def _must(program: str, *arguments: str, given: str = "") -> str:
 
 def hold_address(address: str) -> None:
     """Add the cluster address of a host behind NAT to loopback, so that it outlives the WireGuard device."""
-    subprocess.run(["ip", "address", "replace", address, "dev", "lo"], check=False)
+    run_program("ip", "address", "replace", address, "dev", "lo", check=False, stderr=None)
 
 
 def inside_address(relay: str) -> str:
     """The address, with its prefix length, from which this host reaches its relay; "" without a route."""
-    with suppress(OSError, ValueError), socket.socket(type=socket.SOCK_DGRAM) as probe:
+    with suppress(EnvironmentMissing, OSError, ValueError), socket.socket(type=socket.SOCK_DGRAM) as probe:
         probe.connect((relay, 1))  # this sends nothing
         own = probe.getsockname()[0]
         for link in ip("address", "show", "to", own):
@@ -276,5 +276,5 @@ def remove_all(held: str = "") -> None:
     lines += f"link del {DEVICE}\n" + (f"address del {held}/32 dev lo\n" if held else "")
     commands = {"ip -4 -force -batch -": lines, "ip -6 -force -batch -": lines, "nft -f -": _NO_RULES}
     for command, given in commands.items():
-        with suppress(FileNotFoundError):
-            subprocess.run(command.split(), input=given, text=True, capture_output=True, check=False)
+        with suppress(EnvironmentMissing):
+            run_program(*command.split(), input=given, check=False)

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from lucos.actors.ports import Curb, Guard
+from lucos.common.child_processes import run_program
 from lucos.hypervisors import watchdog
 
 
@@ -68,5 +69,4 @@ def _ensure(guard: Path, records: Path | None) -> None:
     finally:
         os.close(lock)
     quiet = subprocess.DEVNULL
-    command = ["setsid", "--fork", *watchdog_command(guard, records)]
-    subprocess.run(command, stdin=quiet, stdout=quiet, stderr=quiet, check=True)
+    run_program("setsid", "--fork", *watchdog_command(guard, records), stdout=quiet, stderr=quiet)

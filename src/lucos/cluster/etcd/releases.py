@@ -8,11 +8,11 @@ https://etcd.io/docs/v3.5/upgrades/upgrade_3_5/
 from __future__ import annotations
 
 import re
-import subprocess
 from collections.abc import Collection, Iterable, Mapping
 
 from lucos.cluster.etcd.member_plan import seats_wanted
-from lucos.common.errors import Refused
+from lucos.common.child_processes import run_program
+from lucos.common.errors import EnvironmentMissing, Refused
 from lucos.networks.encryption import RELAY_TAG
 from lucos.overlay import Member
 
@@ -24,8 +24,8 @@ UPGRADE = "Debian 13 has etcd 3.5"
 def installed_release() -> str:
     """The release of this host's etcd; "" without one."""
     try:
-        said = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=False).stdout
-    except OSError:
+        said = run_program("etcd", "--version", check=False).stdout
+    except (EnvironmentMissing, OSError):
         return ""
     return ".".join(map(str, numbers(said)))
 

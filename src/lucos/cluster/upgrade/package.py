@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import shlex
-import subprocess
 from collections.abc import Iterable
-from functools import reduce
+from functools import partial, reduce
 from pathlib import Path
 from typing import NamedTuple
 
-from lucos.common.errors import EnvironmentMissing, InputError
+from lucos.common.child_processes import run_program
+from lucos.common.errors import InputError
 
 NAME = "luc"
 UNIT = "luc-upgrade.service"
@@ -85,11 +85,4 @@ def last_lines(text: str) -> str:
     return " ".join(" ".join(text.strip().splitlines()[-4:]).split())[-600:]
 
 
-def run(*command: str) -> subprocess.CompletedProcess[str]:
-    try:
-        return subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False
-        )
-    except FileNotFoundError:
-        hint = "luc cluster upgrade is for hosts with Debian"
-        raise EnvironmentMissing(f"the command {command[0]} is absent", hint=hint) from None
+run = partial(run_program, check=False, install_hint="luc cluster upgrade is for hosts with Debian")

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 
-from lucos.images.programs import run_program
+from lucos.common.child_processes import run_program
 
 SEED = ".seed"
 """Suffix that turns the name of a guest's disk into the name of its cloud-init disk and file."""
@@ -22,8 +23,7 @@ def seed_disk(files: Mapping[str, str], folder: Path) -> bytes:
         work = Path(name)
         for file, text in files.items():
             (work / file).write_text(text, encoding="utf-8")
-        run_program(
-            "mformat", "-C", "-i", "disk", "-v", "cidata", "-f", "1440", "::", cwd=work, absent=absent
-        )
-        run_program("mcopy", "-i", "disk", *files, "::", cwd=work, absent=absent)
+        run = partial(run_program, cwd=work, timeout_s=300, install_hint=absent)
+        run("mformat", "-C", "-i", "disk", "-v", "cidata", "-f", "1440", "::")
+        run("mcopy", "-i", "disk", *files, "::")
         return (work / "disk").read_bytes()

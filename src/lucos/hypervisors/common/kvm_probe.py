@@ -4,7 +4,6 @@ fail. So the test runs a tiny guest with a few instructions that every kernel ne
 
 from __future__ import annotations
 
-import asyncio
 import os
 import platform
 import pwd
@@ -16,7 +15,7 @@ from typing import Any
 import msgspec
 
 from lucos.common.atomic_files import write_durably
-from lucos.common.errors import EnvironmentMissing
+from lucos.common.child_processes import ProgramTimedOut, run_program_async
 from lucos.disks.service.qemu_user import QemuUser
 
 QEMU = "qemu-system-x86_64"
@@ -47,12 +46,10 @@ class Verdict(msgspec.Struct, frozen=True):
 
 async def qemu_version() -> str:
     """First line of `qemu --version`; raises `EnvironmentMissing` without QEMU."""
-    try:
-        process = await asyncio.create_subprocess_exec(QEMU, "--version", stdout=asyncio.subprocess.PIPE)
-    except FileNotFoundError:
-        raise EnvironmentMissing(f"{QEMU} is absent", hint="apt-get install qemu-system-x86") from None
-    output, _ = await process.communicate()
-    return output.decode(errors="replace").partition("\n")[0]
+    done = await run_program_async(
+        QEMU, "--version", check=False, install_hint="apt-get install qemu-system-x86"
+    )
+    return done.stdout.partition("\n")[0]
 
 
 async def decide(wanted: str, cache: Path, user: QemuUser) -> Verdict:
@@ -89,28 +86,22 @@ async def run_firmware(accel: str, user: QemuUser) -> str:
     rom = os.memfd_create("luc-firmware")
     try:
         os.write(rom, FIRMWARE.ljust(_ROM_BYTES - len(_RESET), b"\0") + _RESET)
-        process = await asyncio.create_subprocess_exec(
+        done = await run_program_async(
             *(QEMU, "-machine", f"pc,accel={accel}", "-m", "16", "-nodefaults", "-no-reboot"),
             *("-display", "none", "-device", "isa-debug-exit,iobase=0xf4", "-bios", f"/dev/fd/{rom}"),
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.DEVNULL,
-            stderr=asyncio.subprocess.PIPE,
+            timeout_s=_TRY_S,
+            check=False,
             pass_fds=[rom],
             **_identity(user),
         )
+    except ProgramTimedOut:
+        return f"a test guest did not end within {_TRY_S:g} s"
     finally:
         os.close(rom)
-    try:
-        async with asyncio.timeout(_TRY_S):
-            _, said = await process.communicate()
-    except TimeoutError:
-        process.kill()
-        await process.communicate()
-        return f"a test guest did not end within {_TRY_S:g} s"
-    if process.returncode == _DONE:
+    if done.returncode == _DONE:
         return ""
     # QEMU prints its warnings before the fatal error.
-    lines = [line for line in said.decode(errors="replace").splitlines() if "warning:" not in line]
+    lines = [line for line in done.stderr.splitlines() if "warning:" not in line]
     return lines[-1] if lines else "a test guest crashed"
 
 

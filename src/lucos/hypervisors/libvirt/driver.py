@@ -5,7 +5,6 @@ from __future__ import annotations
 import platform
 import re
 import shutil
-import subprocess
 from collections.abc import Mapping
 from contextlib import closing, suppress
 from functools import partial
@@ -14,6 +13,7 @@ from uuid import uuid4
 
 from lucos.api.answers import Finding, Status
 from lucos.api.findings import Check, error, ok, warning
+from lucos.common.child_processes import run_program
 from lucos.common.errors import EnvironmentMissing
 from lucos.hypervisors.common.kvm_checks import check_kvm
 from lucos.hypervisors.common.kvm_probe import QEMU
@@ -84,8 +84,8 @@ def check_libvirt(uri: str) -> list[Finding]:
 
 def check_qemu() -> list[Finding]:
     try:
-        said = subprocess.run((QEMU, "--version"), capture_output=True, text=True, check=False).stdout
-    except FileNotFoundError:
+        said = run_program(QEMU, "--version", check=False).stdout
+    except EnvironmentMissing:
         return [error(f"{QEMU} is absent", f"apt install {PACKAGES}")]
     sources = [*Path("/etc/apt").glob("sources.list"), *Path("/etc/apt/sources.list.d").glob("*")]
     text = "\n".join(source.read_text(errors="replace") for source in sources)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shlex
-import subprocess
 import sys
 import tempfile
 from collections import Counter
@@ -21,6 +20,7 @@ from lucos.api.client import Client
 from lucos.cli.commands.guests.ssh_forward import ssh_command
 from lucos.cli.options import Format, Output, Socket, Tagged, TimeoutS, examples, tags_of
 from lucos.cli.output.render import say, show
+from lucos.common.child_processes import ProgramTimedOut, run_program
 from lucos.common.errors import InputError, OperationFailed, UnknownObject
 from lucos.common.plain import one_line, plain
 from lucos.model.names import matches
@@ -142,10 +142,8 @@ def _by_ssh(
         command = [*ssh_command(client, vm, user, "BatchMode=yes"), line]
         with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
             try:
-                ran = subprocess.run(
-                    command, stdin=subprocess.DEVNULL, stdout=out, stderr=err, timeout=timeout_s
-                )
-            except subprocess.TimeoutExpired:
+                ran = run_program(*command, timeout_s=timeout_s, check=False, stdout=out, stderr=err)
+            except ProgramTimedOut:
                 return GuestRan(vm, error=f"it has not ended within {timeout_s:g} s")
             cut = "more was printed than can be shown" if max(out.tell(), err.tell()) > SSH_BYTES_MAX else ""
             said = [os.pread(file.fileno(), SSH_BYTES_MAX, 0).decode(errors="replace") for file in (out, err)]

@@ -8,10 +8,10 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
-import subprocess
 
 from lucos.actors.links import Arrange, LanGuest, Neighbour, Passing, Rate, Segment
 from lucos.api.answers import Finding
+from lucos.common.child_processes import run_program
 from lucos.hostnet.firewall.host_rules import HOST_PORTS, Closed
 from lucos.hostnet.links import batches, commands, entries_of, tables_of
 from lucos.model import mac_of
@@ -64,9 +64,7 @@ def _apart(program: str, command: str, given: str, package: str, what: str) -> l
         return []  # another check says so
     if not shutil.which(program):
         return [error(f"{program} is absent: VMs with a network cannot start", f"apt install {package}")]
-    done = subprocess.run(
-        ["unshare", "--net", *command.split()], input=given, capture_output=True, text=True, check=False
-    )
+    done = run_program("unshare", "--net", *command.split(), input=given, check=False)
     if not done.returncode:
         return [ok(f"the kernel takes {what}")]
     said = done.stderr.strip().partition("\n")[0]

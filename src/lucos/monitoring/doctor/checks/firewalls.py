@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
 from collections.abc import Iterable, Iterator, Mapping
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -12,6 +11,7 @@ from shutil import which
 from typing import NamedTuple
 
 from lucos.api.answers import Finding
+from lucos.common.child_processes import run_program
 from lucos.hostnet.lan_bridges import ip
 from lucos.hostnet.taps import lan_bridge
 from lucos.monitoring.doctor.findings import ok, warning
@@ -119,4 +119,4 @@ def _lan_bridges() -> Iterator[str]:
 
 def _nft(*arguments: str) -> str:
     """The output of `nft`; "" if it fails."""
-    return subprocess.run(["nft", *arguments], capture_output=True, text=True, check=False).stdout
+    return run_program("nft", *arguments, check=False).stdout
