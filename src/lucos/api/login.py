@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 
+from lucos.common.atomic_files import write_atomically
 from lucos.common.errors import EnvironmentMissing, InputError
 from lucos.model.ready import ready
 
@@ -41,14 +42,10 @@ def read_login() -> SavedLogin | None:
 
 def save_login(login: SavedLogin) -> None:
     """Only the user can read the file."""
-    import tempfile
-
     path = login_file()
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as draft:
-            draft.write(msgspec.json.encode(login))
-        os.replace(draft.name, path)
+        write_atomically(path, msgspec.json.encode(login), 0o600)
     except OSError as error:
         hint = "LUC_LOGIN names another file"
         raise EnvironmentMissing(f"cannot write {path}: {error.strerror}", hint=hint) from None

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from lucos.agent.config import dump_config, load_config
 from lucos.api import requests
 from lucos.api.client import Client
+from lucos.common.atomic_files import write_atomically
 from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, UnknownObject
 from lucos.experiments.file import Run
 from lucos.experiments.testbeds import Repair, T, Testbed, check_described, check_hosts
@@ -28,7 +29,6 @@ from lucos.lab import lab, network
 from lucos.lab.host import STORE
 from lucos.lab.record import LabRecord, check_record, read_record, write_record
 from lucos.lab.requirements import check_machine
-from lucos.simulator.run import write_atomically
 from lucos.storage.library import Library
 from lucos.storage.mini import install_mini
 

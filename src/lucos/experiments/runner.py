@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from lucos.common.atomic_files import write_atomically
 from lucos.common.errors import InputError, LucError, OperationFailed, Refused
 from lucos.common.plain import listed
 from lucos.environments.vefile.options import ReadOptions
@@ -22,7 +23,7 @@ from lucos.experiments.real import Lab, RunningLuc, clean_up
 from lucos.experiments.results import HEADING, Failure, Heading, Results, failed, finished
 from lucos.experiments.steps import Steps
 from lucos.experiments.testbeds import Simulator, Testbed
-from lucos.simulator.run import SUMMARY, write_atomically
+from lucos.simulator.run import SUMMARY
 from lucos.simulator.sweep import FAILURE, RunState, SweepIndex
 
 

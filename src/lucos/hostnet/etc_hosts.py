@@ -11,6 +11,8 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
+from lucos.common.atomic_files import replacing
+
 HOSTS = Path("/etc/hosts")
 OURS = "# luc agent"
 """The marker at the end of our lines. The package's postrm uses it, too."""
@@ -32,17 +34,14 @@ def write_names(names: Mapping[str, str], hosts: Path = HOSTS) -> None:
 
 def _replace(path: Path, content: bytes) -> None:
     """Replace the file atomically. Write in place if it is a mount point, as in containers."""
-    draft = path.with_name(path.name + ".luc")
-    with draft.open("wb") as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
     try:
-        if path.exists():
-            shutil.copystat(path, draft)
-        draft.replace(path)
+        with replacing(path, f"{path.name}.luc") as temporary, temporary.open("wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+            if path.exists():
+                shutil.copystat(path, temporary)
     except OSError as error:
-        draft.unlink()
         if error.errno != errno.EBUSY:
             raise
         path.write_bytes(content)

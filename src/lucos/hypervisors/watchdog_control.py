@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from lucos.actors.ports import Curb, Guard
+from lucos.common.atomic_files import write_atomically
 from lucos.common.child_processes import run_program
 from lucos.hypervisors import watchdog
 
@@ -48,9 +49,7 @@ def _offset_s() -> float:
 
 def _write(guard: Path, until_s: float, vms: Iterable[str]) -> None:
     guard.parent.mkdir(parents=True, exist_ok=True)
-    draft = guard.with_suffix(".draft")
-    draft.write_text("\n".join((str(until_s), *vms)))
-    draft.rename(guard)
+    write_atomically(guard, "\n".join((str(until_s), *vms)).encode(), temporary_name=f"{guard.stem}.draft")
 
 
 def _lock(guard: Path, records: Path | None) -> Path:

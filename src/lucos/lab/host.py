@@ -26,6 +26,7 @@ from lucos.agent.config import (
 from lucos.agent.config import Host as Capacity
 from lucos.agent.disks import hypervisor_settings, service_command
 from lucos.cluster.pki import issue_certificate
+from lucos.common.atomic_files import replacing
 from lucos.common.errors import LucError, OperationFailed
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.base import FILE as MIRROR_STATE
@@ -185,9 +186,8 @@ def _copy_capabilities(source: Path, target: Path) -> None:
     target.mkdir(parents=True, exist_ok=True)
     for learnt in source.glob("*.xml"):
         # Another lab may be reading or writing the same file.
-        draft = target / f"{learnt.name}.{os.getpid()}"
-        shutil.copy(learnt, draft)
-        draft.rename(target / learnt.name)
+        with replacing(target / learnt.name) as temporary:
+            shutil.copy(learnt, temporary)
 
 
 def libvirt_uri(host: Host) -> str:

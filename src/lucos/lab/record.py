@@ -16,6 +16,7 @@ from pathlib import Path
 
 import msgspec
 
+from lucos.common.atomic_files import write_durably
 from lucos.common.errors import InputError, OperationFailed, Refused, UnknownObject
 from lucos.hypervisors.settings import LIBVIRT_DRIVER
 from lucos.lab.processes import wait_until
@@ -200,12 +201,7 @@ def data_dir(name: str) -> Path:
 def write_record(record: LabRecord) -> None:
     """Replace the record on disk in one step."""
     path = data_dir(record.name) / "lab.json"
-    draft = path.with_suffix(".new")
-    with draft.open("wb") as file:
-        file.write(msgspec.json.format(msgspec.json.encode(record)))
-        file.flush()
-        os.fsync(file.fileno())
-    draft.rename(path)
+    write_durably(path, msgspec.json.format(msgspec.json.encode(record)), 0o666)
 
 
 def read_record(name: str) -> LabRecord:

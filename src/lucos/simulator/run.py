@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import atexit
 import gc
-import os
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -15,6 +14,7 @@ import msgspec
 
 from lucos.actors.ports import SOLVER
 from lucos.actors.simulated.solver import SimulatedSolver
+from lucos.common.atomic_files import write_atomically
 from lucos.common.errors import InputError, OperationFailed
 from lucos.common.memory_usage import peak_rss_mb, use_huge_pages
 from lucos.common.tomlfile import to_toml
@@ -218,16 +218,6 @@ def run_one(
     if out_dir is not None:
         write_atomically(out_dir / SUMMARY, msgspec.json.format(msgspec.json.encode(summary), indent=2))
     return summary
-
-
-def write_atomically(path: Path, content: bytes) -> None:
-    """Replace a file atomically."""
-    fresh = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        fresh.write_bytes(content)
-        fresh.replace(path)
-    finally:
-        fresh.unlink(missing_ok=True)
 
 
 def _prepare(out_dir: Path, scenario: Scenario) -> None:

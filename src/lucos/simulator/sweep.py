@@ -21,10 +21,11 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
+from lucos.common.atomic_files import write_atomically
 from lucos.common.errors import EnvironmentMissing, InputError, LucError, OperationFailed, Unreachable
 from lucos.simulator.inputs.scenario_files import Run
 from lucos.simulator.reports.digest import INDEX as INDEX
-from lucos.simulator.run import SUMMARY, LawsMode, Progress, run_one, write_atomically
+from lucos.simulator.run import SUMMARY, LawsMode, Progress, run_one
 from lucos.simulator.scenario import Scenario, settings_of
 
 FAILURE = "failure.json"

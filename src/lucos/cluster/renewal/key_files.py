@@ -16,7 +16,7 @@ from lucos.agent.config import Security
 from lucos.cluster import pki
 from lucos.cluster.authorities import Authorities, read_authorities
 from lucos.cluster.join.config_files import PAIR
-from lucos.common.atomic_files import rename_durably, sync_folder, write_durably
+from lucos.common.atomic_files import replacing, sync_folder, write_durably
 from lucos.common.errors import EnvironmentMissing
 
 
@@ -112,10 +112,8 @@ def _switch(link: Path, files: dict[str, bytes]) -> None:
 
 
 def _link(path: Path, target: str) -> None:
-    draft = path.with_name(path.name + ".tmp")
-    draft.unlink(missing_ok=True)
-    draft.symlink_to(target)
-    rename_durably(draft, path)
+    with replacing(path, f"{path.name}.tmp", durable=True) as temporary:
+        temporary.symlink_to(target)
 
 
 def _read(path: Path, what: str) -> bytes:

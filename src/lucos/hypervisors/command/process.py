@@ -20,6 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.actors.ports import PANIC, SWITCHED_OFF
+from lucos.common.atomic_files import write_atomically
 from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.hypervisors.command import protocol
 from lucos.hypervisors.command.program import OUTPUT_BYTES_MAX, POLL_S, Program, opened, readable
@@ -112,10 +113,9 @@ class Process:
             self.record = replace(self.record, **fields)
             self._check_ours()
             try:
-                draft = self.file.with_suffix(".draft")
-                draft.touch(0o600)
-                draft.write_bytes(msgspec.json.encode(self.record))
-                draft.rename(self.file)
+                write_atomically(
+                    self.file, msgspec.json.encode(self.record), 0o600, f"{self.file.stem}.draft"
+                )
             except OSError as error:
                 raise OperationFailed(f"the record of {self.vm} cannot be written: {error}") from None
 

@@ -7,13 +7,14 @@ import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import IO
 
 import msgspec
 from msgspec.structs import replace
 
-from lucos.common.atomic_files import rename_durably
+from lucos.common.atomic_files import replacing
 from lucos.common.errors import OperationFailed, Refused
 from lucos.common.jsonlines import LINE_BYTES_MAX
 from lucos.disks.service.qemu_user import QemuUser, reserve
@@ -73,10 +74,14 @@ def renew(path: Path, disk: str, spec: VmSpec) -> None:
 
 def write(process: Process, head: Head, path: Path, user: QemuUser) -> None:
     """Have the program send the memory to `path`, which appears whole or not at all."""
-    place, draft = process.folder / "luc-out", path.with_name(path.name + DRAFT)
+    place = process.folder / "luc-out"
     try:
-        draft.touch(0o600)
-        with draft.open("wb") as file, socket.socket(socket.AF_UNIX) as door, ThreadPoolExecutor(1) as thread:
+        with (
+            replacing(path, path.name + DRAFT, durable=True) as temporary,
+            open(temporary, "wb", opener=partial(os.open, mode=0o600)) as file,
+            socket.socket(socket.AF_UNIX) as door,
+            ThreadPoolExecutor(1) as thread,
+        ):
             file.write(msgspec.json.encode(head) + b" " * _SPARE_BYTES + b"\n")
             door.bind(str(place))
             reserve(place, user)
@@ -95,13 +100,11 @@ def write(process: Process, head: Head, path: Path, user: QemuUser) -> None:
                 raise OperationFailed(f"the memory of {process.vm} was not received completely")
             file.flush()
             os.fdatasync(file.fileno())
-        rename_durably(draft, path)
     except OSError as error:
         hint = f"df -h {path.parent}"
         raise OperationFailed(f"the memory of {process.vm} cannot be saved: {error}", hint=hint) from None
     finally:
         place.unlink(missing_ok=True)
-        draft.unlink(missing_ok=True)
 
 
 def _keep(door: socket.socket, file: IO[bytes], process: Process) -> int:

@@ -22,6 +22,7 @@ from zipfile import BadZipFile, ZipFile, is_zipfile
 import numpy as np
 from numpy.typing import NDArray
 
+from lucos.common.atomic_files import replacing
 from lucos.common.errors import InputError
 from lucos.simulator.workload.recorded_loads import Changes, Stream
 
@@ -138,12 +139,9 @@ def write_trace(
     path: Path, vms: dict[str, NDArray[Any]], changes: dict[str, NDArray[Any]], notes: Sequence[str]
 ) -> None:
     """Write the columns of `VMS` and `CHANGES` atomically."""
-    fresh = path.with_name(f".{path.name}.new.npz")
     columns: dict[str, Any] = {**vms, **changes, "notes": np.array(notes, "U")}
     try:
-        np.savez_compressed(fresh, **columns)
-        fresh.replace(path)
+        with replacing(path, f".{path.name}.new.npz") as temporary:
+            np.savez_compressed(temporary, **columns)
     except OSError as error:
         raise InputError(f"cannot write {path}: {error.strerror}", hint="choose another -o FILE") from None
-    finally:
-        fresh.unlink(missing_ok=True)

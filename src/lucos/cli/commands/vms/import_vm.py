@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -18,6 +18,7 @@ from lucos.cli.options import Yes, confirm, examples
 from lucos.cli.output.columns import size
 from lucos.cli.output.render import byte_bar
 from lucos.cli.restart_option import RestartCommand, Restarts
+from lucos.common.atomic_files import replacing
 from lucos.common.errors import AlreadyExists, InputError, LucError
 from lucos.common.plain import one_line
 from lucos.model.names import VE_NAME_RULE
@@ -161,16 +162,12 @@ def _opened(file: Path, files: dict[Path, str], progress: Progress) -> list[Disk
 @contextmanager
 def _new_file(path: Path, text: str) -> Iterator[None]:
     """Create the file only if the block succeeds. It is written first, so a full disk fails early."""
-    partial = path.with_name(f".{path.name}.partial")
-    try:
+    with ExitStack() as stack:
         try:
-            partial.unlink(missing_ok=True)
-            with partial.open("x", encoding="utf-8") as file:
+            with stack.enter_context(replacing(path, f".{path.name}.partial")).open(
+                "x", encoding="utf-8"
+            ) as file:
                 file.write(text)
         except OSError as error:
             raise InputError(f"cannot write: {error.strerror}", file=str(path.absolute())) from None
         yield
-        partial.rename(path)
-    finally:
-        with suppress(OSError):
-            partial.unlink()
