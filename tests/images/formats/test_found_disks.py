@@ -52,9 +52,10 @@ def test_packed_files_are_unpacked(packer: str, raw: Path, tmp_path: Path) -> No
     path = tmp_path / f"disk.qcow2.{packer}"
     path.write_bytes(packed)
     assert is_read(path, raw)
-    path.write_bytes(packed[: len(packed) * 2 // 3])
-    with pytest.raises(InputError, match="damaged or truncated"):
-        open_disks(path)
+    for damaged in (packed[: len(packed) * 2 // 3], packed[:6] + bytes(64) + packed[70:]):
+        path.write_bytes(damaged)
+        with pytest.raises(InputError, match="damaged or truncated"):
+            open_disks(path)
 
 
 def test_what_is_packed_without_end_is_refused(tmp_path: Path) -> None:

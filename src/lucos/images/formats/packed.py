@@ -29,10 +29,6 @@ PACKERS = {
     b"BZh": "bzip2",
     b"PK\x03\x04": "zip",
 }
-_DAMAGED = (
-    *(EOFError, lzma.LZMAError, zlib.error),
-    *(zipfile.BadZipFile, gzip.BadGzipFile, tarfile.TarError),
-)
 _BLOCK_BYTES = 1024 * 1024
 _ZSTD_BYTES = 2048
 """Compressed bytes per read. Small, because they may expand to 64 MiB of zeros."""
@@ -91,11 +87,12 @@ def unpack(path: Path, packer: str, progress: Progress, member: Member | None = 
                 progress("unpacking", min(file.tell(), total), total)
             unpacked.truncate(unpacked.tell())
             return Unpacked(name, unpacked)
-    except _DAMAGED as error:
-        raise InputError(f"damaged or truncated: {error}", file=name, hint="fetch it again") from None
-    except OSError as error:
+    except (EOFError, lzma.LZMAError, zlib.error, zipfile.BadZipFile, tarfile.TarError, OSError) as error:
+        # bz2 and gzip report damage as an OSError without errno.
+        if not isinstance(error, OSError) or error.errno is None:
+            raise InputError(f"damaged or truncated: {error}", file=name, hint="fetch it again") from None
         hint = f"it is unpacked in {tempfile.gettempdir()}; TMPDIR names another folder"
-        raise OperationFailed(f"{name} cannot be unpacked: {error.strerror or error}", hint=hint) from None
+        raise OperationFailed(f"{name} cannot be unpacked: {error.strerror}", hint=hint) from None
 
 
 def _blocks(path: Path, file: IO[bytes], packer: str) -> Iterator[bytes]:
