@@ -21,6 +21,7 @@ from threading import Event, Thread
 from lucos.actors.private import private_folder
 from lucos.agent.config import AgentConfig, load_config
 from lucos.agent.file_permissions import keep_private
+from lucos.common.child_processes import run_program
 from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.disks.service import control
 from lucos.disks.service.succession import announce, replace_service
@@ -299,7 +300,7 @@ class DiskService:
 
     def _is_reloading(self) -> bool:
         command = ["systemctl", "is-active", self._unit]
-        return bool(self._unit) and b"reloading" in subprocess.run(command, capture_output=True).stdout
+        return bool(self._unit) and "reloading" in run_program(*command, check=False).stdout
 
     def _ensure(self) -> None:
         # systemd merges a start into a reload that runs, and then reloads once more.

@@ -15,10 +15,10 @@ from pathlib import Path
 
 from blake3 import blake3
 
+from lucos.common.child_processes import run_program
 from lucos.common.errors import EnvironmentMissing, InputError, OperationFailed
 from lucos.images.cpio import Cpio
 from lucos.images.formats.reader import DiskFile, open_disks
-from lucos.images.programs import run_program
 
 META_PACKAGE = "linux-image-cloud-amd64"
 BUSYBOX = Path("/bin/busybox")
@@ -150,7 +150,8 @@ def _download(work: Path, progress: Progress) -> Path:
 
 def _run(*command: str, cwd: Path) -> str:
     absent = "the mini image is built from Debian packages, on Debian"
-    return run_program(*command, cwd=cwd, absent=absent, failed="run apt-get update, then try again")
+    hint = "run apt-get update, then try again"
+    return run_program(*command, cwd=cwd, timeout_s=300, hint=hint, install_hint=absent).stdout
 
 
 def _initramfs(programs: list[Path], tree: Path) -> bytes:

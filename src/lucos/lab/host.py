@@ -7,7 +7,6 @@ import shlex
 import shutil
 import signal
 import socket
-import subprocess
 import uuid
 from contextlib import closing, suppress
 from pathlib import Path
@@ -27,6 +26,7 @@ from lucos.agent.config import Host as Capacity
 from lucos.agent.disks import hypervisor_settings, service_command
 from lucos.cluster.pki import issue_certificate
 from lucos.common.atomic_files import replacing
+from lucos.common.child_processes import run_program
 from lucos.common.errors import LucError, OperationFailed
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.base import FILE as MIRROR_STATE
@@ -221,7 +221,7 @@ def wait_for_etcd(host: Host) -> None:
             raise OperationFailed(
                 f"etcd of {host.name} exited; its log ends with:\n{_last_lines(host.etcd_log)}"
             )
-        return subprocess.run(probe, capture_output=True, check=False).returncode == 0
+        return run_program(*probe, check=False).returncode == 0
 
     wait_until(healthy, PATIENCE_S, f"etcd of {host.name} answering", poll_s=0.1)
 

@@ -13,7 +13,6 @@ import logging
 import os
 import re
 import stat
-import subprocess
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache
@@ -21,6 +20,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+from lucos.common.child_processes import run_program
 from lucos.common.errors import (
     EnvironmentMissing,
     InputError,
@@ -95,7 +95,7 @@ def _free(folder: Path) -> None:
     except OSError as error:
         if error.errno != errno.ENOTCONN:
             raise
-        if subprocess.run(["fusermount3", "-u", "-z", str(folder)]).returncode:
+        if run_program("fusermount3", "-u", "-z", str(folder), check=False, stderr=None).returncode:
             raise OperationFailed(f"{folder} is still mounted", hint=f"umount -l {folder}") from None
 
 
