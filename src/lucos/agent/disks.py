@@ -23,6 +23,7 @@ from lucos.agent.config import AgentConfig, load_config
 from lucos.agent.file_permissions import keep_private
 from lucos.common.child_processes import run_program
 from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
+from lucos.common.retries import Attempts, poll
 from lucos.disks.service import control
 from lucos.disks.service.succession import announce, replace_service
 from lucos.hypervisors.settings import HypervisorSettings
@@ -304,8 +305,7 @@ class DiskService:
 
     def _ensure(self) -> None:
         # systemd merges a start into a reload that runs, and then reloads once more.
-        while not control.answers(self._folder) and self._is_reloading():
-            time.sleep(RESTART_S / 5)
+        poll(lambda: control.answers(self._folder) or not self._is_reloading(), RESTART_S / 5)
         if control.answers(self._folder):
             return
         self._folder.mkdir(parents=True, exist_ok=True)
@@ -313,11 +313,12 @@ class DiskService:
             process = subprocess.Popen(
                 self._command, stdin=subprocess.DEVNULL, stdout=said, stderr=said, start_new_session=True
             )
-        deadline_s = time.monotonic() + START_TIMEOUT_S
-        while not control.answers(self._folder):
-            if process.poll() is not None or time.monotonic() > deadline_s:
-                raise OperationFailed("the host's disk service did not start", hint=self._hint)
-            time.sleep(0.05)
+        for _ in Attempts(0.05, START_TIMEOUT_S):
+            if control.answers(self._folder):
+                return
+            if process.poll() is not None:
+                break
+        raise OperationFailed("the host's disk service did not start", hint=self._hint)
 
     def _supervise(self) -> None:
         while not self._closing.is_set():

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from lucos.actors import Calls, World, address
 from lucos.actors.keeping import LocalDisk
+from lucos.common.backoff import Backoff
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.plain import listed
 from lucos.model.lifecycle import VolumeState
@@ -115,7 +116,7 @@ async def wait_stored(
         if (patience_s := patience_s - pause_s) < 0:
             raise StillCopying(f"{said(waiting[0].name)} is being uploaded", hint="try again later")
         await calls.pause(pause_s)
-        pause_s = min(1.5 * pause_s or PAUSE_FIRST_S, PAUSE_MAX_S)
+        pause_s = Backoff(PAUSE_FIRST_S, PAUSE_MAX_S, factor=1.5).after(pause_s)
         wanted_now = aside or [each.name for each in waiting if answers or not or_closed]
         answers = await check(calls, waiting, silent, wanted_now)
         silent |= {host for host, answer in answers.items() if answer is None}

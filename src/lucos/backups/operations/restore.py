@@ -33,6 +33,7 @@ from lucos.backups.repository import Damaged
 from lucos.backups.rows import rows_of, target_of
 from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, UnknownObject
 from lucos.common.plain import amount, listed
+from lucos.common.retries import Attempts
 from lucos.compat.older_hosts import older_hosts
 from lucos.environments.messages import ManageAside
 from lucos.environments.records.disk_claims import DISKS
@@ -169,8 +170,8 @@ async def restore(
 
 
 async def _wait_for(target: TargetRecord) -> None:
-    for _ in range(int(OUTAGE_S / ASK_S)):
-        await asyncio.sleep(ASK_S)
+    await asyncio.sleep(ASK_S)
+    async for _ in Attempts(ASK_S, tries=int(OUTAGE_S / ASK_S)):
         with suppress(LucError):
             await probe(target.access)
             return

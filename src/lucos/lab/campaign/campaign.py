@@ -16,6 +16,7 @@ from lucos.api.answers import VmRow
 from lucos.api.client import Client
 from lucos.api.requests import Request
 from lucos.common.errors import LucError, OperationFailed, Unreachable
+from lucos.common.retries import Attempts, poll
 from lucos.environments.durability import volumes_of
 from lucos.environments.vefile.reader import parse_ve
 from lucos.lab import lab
@@ -258,12 +259,7 @@ class Campaign:
 
     def _restarts(self, vm: str, before: Stamp) -> bool:
         """Wait until the guest has a new boot id. A hung guest keeps ticking until the hang is detected."""
-        deadline_s = time.monotonic() + RESTART_S
-        while (last := self._observer.last(vm)) and last.boot == before.boot:
-            if time.monotonic() > deadline_s:
-                return False
-            time.sleep(0.2)
-        return True
+        return poll(lambda: not (last := self._observer.last(vm)) or last.boot != before.boot, 0.2, RESTART_S)
 
     def _begin(self, fault: Fault) -> list[str]:
         """Start the operation that runs during the fault. Return the VMs that must run throughout."""
@@ -302,14 +298,13 @@ class Campaign:
 
     def _calm(self, after: str) -> None:
         """Wait until all VMs run, tick, write and keep their rules. On timeout, report that and raise."""
-        deadline_s = time.monotonic() + CALM_S
-        while wrong := self._wrong():
-            if time.monotonic() > deadline_s:
-                broken = [text for text in wrong if "spread" in text]
-                self.report.constraints_broken += [f"{text} after {after}" for text in broken]
-                self.report.lost += [f"{text} after {after}" for text in wrong if text not in broken]
-                raise OperationFailed(f"{wrong[0]} {CALM_S:g} s after {after}")
-            time.sleep(0.5)
+        for _ in Attempts(0.5, CALM_S):
+            if not (wrong := self._wrong()):
+                return
+        broken = [text for text in wrong if "spread" in text]
+        self.report.constraints_broken += [f"{text} after {after}" for text in broken]
+        self.report.lost += [f"{text} after {after}" for text in wrong if text not in broken]
+        raise OperationFailed(f"{wrong[0]} {CALM_S:g} s after {after}")
 
     def _wrong(self) -> list[str]:
         """List what is wrong now, and resume suspended VEs."""
