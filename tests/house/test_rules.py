@@ -195,6 +195,14 @@ def test_imports_go_one_way() -> None:
     assert run.returncode == 0, run.stdout
 
 
+def test_every_compat_module_has_a_layer() -> None:
+    """The layers do not restrict a module that they do not name."""
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+    layered = set(" ".join(contracts[0]["layers"]).split())
+    modules = {f"lucos.compat.{path.stem}" for path in SOURCES if path.parent.name == "compat"}
+    assert modules - layered == {"lucos.compat.__init__"}
+
+
 def test_no_module_imports_another_that_imports_it() -> None:
     graph = grimp.build_graph("lucos", cache_dir=None)
     imported = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}

@@ -1,4 +1,4 @@
-"""Keeps the module paths and names of earlier releases importable, with a `DeprecationWarning`."""
+"""Keeps the module paths and names of releases up to 0.3.0 importable, with a `DeprecationWarning`."""
 
 from __future__ import annotations
 

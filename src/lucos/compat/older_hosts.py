@@ -12,7 +12,7 @@ from lucos.actors.ports import Record
 from lucos.agent.context import AgentContext
 from lucos.common.errors import Refused, Unreachable
 from lucos.common.plain import listed
-from lucos.images.blobs.maintenance.hold import hold
+from lucos.compat.gc_hold import hold
 from lucos.model import VirtualEnvironment
 from lucos.model.ve.network import UDP, port_name
 from lucos.registry.table import Scope, Table

@@ -12,9 +12,9 @@ from threading import RLock
 from typing import IO
 
 from lucos.common.errors import InputError, Refused, UnknownObject
+from lucos.compat.gc_hold import check_hold
 from lucos.images.blobs import CHUNK_BYTES
 from lucos.images.blobs.maintenance.garbage_collection import collect
-from lucos.images.blobs.maintenance.hold import check_hold
 from lucos.storage.library import Library
 
 # An input is stored before its job is in the queue.

@@ -19,6 +19,7 @@ import msgspec
 
 from lucos.actors.private import private_folder
 from lucos.common.errors import AlreadyExists, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.compat.gc_hold import check_hold
 from lucos.disks.guest.generations import Generations
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.base import FILE as MIRROR_STATE
@@ -26,7 +27,6 @@ from lucos.disks.service import control
 from lucos.images.blobs import CHUNK_BYTES, Blobs, Snapshot, Version
 from lucos.images.blobs.catalogue import Catalogue, Named, Reference
 from lucos.images.blobs.maintenance.garbage_collection import Collected, collect
-from lucos.images.blobs.maintenance.hold import check_hold
 from lucos.images.boot_detection import CD, examine
 from lucos.images.formats.qemu import Progress
 from lucos.images.stores.files import FileStore

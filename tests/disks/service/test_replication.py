@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from lucos.actors.keeping import BEHIND, ImageTask, Verb
 from lucos.common.errors import OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.compat.disk_journals import CHANGE
 from lucos.disks.guest.generations import Journal
 from lucos.disks.guest.inventory import Inventory
 from lucos.disks.mirrors import Mirror
@@ -25,7 +26,6 @@ from lucos.disks.nbd.server import NbdServer
 from lucos.disks.replicas import primary
 from lucos.disks.replicas.choice import Policy, Rank, candidates
 from lucos.disks.replicas.resync import Resync
-from lucos.disks.replication.journals import CHANGE
 from lucos.disks.service import control
 from lucos.hypervisors.disk_client import Disks
 from lucos.images.blobs.catalogue import Catalogue

@@ -1,10 +1,10 @@
-"""Lists this host's disks, open or closed, and identifies the volumes of disks of earlier releases."""
+"""Lists this host's disks, open or closed."""
 
 from __future__ import annotations
 
 import os
 from array import array
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from math import inf
@@ -19,7 +19,8 @@ from msgspec.structs import replace
 from lucos.actors.boot import boot_id
 from lucos.actors.keeping import LocalDisk
 from lucos.common.errors import LucError, OperationFailed, UnknownObject
-from lucos.disks.guest.folders import BEGUN, ENDED, FRESH, REPLICATED, DiskFolder, Label
+from lucos.compat.disk_labels import Writers, guess_label
+from lucos.disks.guest.folders import BEGUN, ENDED, REPLICATED, DiskFolder, Label
 from lucos.disks.guest.generations import Generations
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.migration.incoming_disk import mirror_of
@@ -41,8 +42,6 @@ from lucos.images.blobs import Blobs, Version
 from lucos.images.drive import measure_drive
 from lucos.images.stores import StoreFailed
 from lucos.model.vm.volume import NAMELESS
-
-Writers = Callable[[], Mapping[str, Label] | StoreFailed]
 
 
 class _Content(NamedTuple):
@@ -129,7 +128,7 @@ class Inventory:
         if known is None or (told and known.volume == NAMELESS):
             if not (folder.exists or self._disks.served(name)):
                 return Label(NAMELESS)
-            known = told or _guess(folder, writers)
+            known = told or guess_label(folder, writers)
             with suppress(OSError):  # a full drive must be listed, too
                 self._disks.label(name, known)
         self._labels[name] = known
@@ -219,25 +218,6 @@ def _allocated_bytes(folder: DiskFolder) -> int:
     with suppress(OSError):
         return (folder.path / DISK).stat().st_blocks * 512
     return 0
-
-
-def _guess(folder: DiskFolder, writers: Writers) -> Label:
-    """The label of a disk of an earlier release that no VM has."""
-    vm, _, origin = folder.read(ENDED).partition("\n")
-    if begun := folder.read(BEGUN):
-        return Label(begun.removesuffix(FRESH), origin, begun.endswith(FRESH))
-    if owner := folder.read(REPLICATED):
-        vm, _, origin = owner.partition("\n")
-        return Label(vm, origin)
-    found = writers()
-    if not isinstance(found, StoreFailed):
-        stored = found.get(folder.name, Label(NAMELESS))
-        return Label(vm or stored.volume, origin, stored.fresh)
-    if vm:
-        return Label(vm, origin)
-    raise type(found)(
-        f"only the store knows whose the disk {folder.name} is: {found.message}", hint=found.hint
-    )
 
 
 def _progress(uploading: bool | None, mirror: Mirror | None) -> str:

@@ -16,12 +16,12 @@ from uuid import uuid4
 
 from lucos.actors.keeping import BEHIND
 from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject
+from lucos.compat.disk_journals import read_journal, replay
 from lucos.disks.guest.folders import Label
 from lucos.disks.guest.generations import Generations, Journal, said
 from lucos.disks.mirrors import Mirror, MirrorSettings
 from lucos.disks.replicas.protocol import RECOVERED_NOTE, Probe, Promotion, RemoteReplica
 from lucos.disks.replicas.records import taken
-from lucos.disks.replication.journals import read_journal, replay
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.stores.base import NoObject

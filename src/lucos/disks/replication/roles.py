@@ -8,6 +8,7 @@ from pathlib import Path
 from threading import Event, Thread
 
 from lucos.common.errors import LucError, Refused
+from lucos.compat.disk_journals import Journals
 from lucos.disks.guest.generations import Generations, Journal
 from lucos.disks.migration.disk_transfer import Frozen, Hosts
 from lucos.disks.mirrors import Mirror
@@ -19,7 +20,6 @@ from lucos.disks.replicas.records import Holder
 from lucos.disks.replicas.recovery import Recovery
 from lucos.disks.replicas.secondaries import Secondaries
 from lucos.disks.replicas.state import Known, State, forget_state, read_state
-from lucos.disks.replication.journals import Journals
 from lucos.images.blobs import Blobs
 from lucos.images.peers import Peer, Peers
 from lucos.images.stores.base import NoObject

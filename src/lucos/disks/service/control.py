@@ -17,6 +17,7 @@ import msgspec
 
 from lucos.common.errors import ErrorKind, LucError, OperationFailed, Refused, Unreachable, from_wire
 from lucos.common.jsonlines import LineReader, LineTooLong, defect, encode_line
+from lucos.compat.disk_service import is_too_new
 from lucos.model.ready import ready
 
 NAME = "control.sock"
@@ -26,16 +27,6 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 P = ParamSpec("P")
 R = TypeVar("R", bound="Request[Any]")
-
-_FIRST_OPERATIONS = {
-    *("attach", "cd", "commit", "describe", "detach", "empty_disk", "end", "forget", "hand_over", "hold"),
-    *("keep", "kept", "know", "last", "leave", "make", "mark", "names", "prefetch", "prepare"),
-    *("reach_registry", "recall", "recall_shared", "remember", "replicas", "replicate", "resize"),
-    *("restore_nvram", "revert", "room", "save", "save_nvram", "send", "share", "sizes", "status", "take"),
-    *("unsaved", "void"),
-}
-_LATER_ARGUMENTS = frozenset({"former", "force", "least", "source", "other_site", "group", "site", "leaves"})
-"""Arguments of `_FIRST_OPERATIONS` that 0.2.0 lacks. That release cannot report what it supports."""
 
 
 class NoAnswer(Unreachable):
@@ -143,17 +134,13 @@ def ask(folder: Path, request: Request[T], silence_s: float | None = None) -> T:
     except (OSError, EOFError, LineTooLong, msgspec.DecodeError):
         raise NoAnswer(f"no process serves the disk in {folder}") from None
     if failure := answer.error:
-        if answer.unsupported or (answer.unsupported is None and _is_too_new(call, failure)):
+        if answer.unsupported or (
+            answer.unsupported is None and is_too_new(call.op, call.args, failure.kind)
+        ):
             raise Unsupported(failure.message, hint=failure.hint)
         raise from_wire(*failure)
     result: T = request.answers.decode(answer.result)
     return result
-
-
-def _is_too_new(call: _Call, failure: _Failure) -> bool:
-    """A process of 0.2.0 answers what it does not know with an internal error."""
-    new = call.op not in _FIRST_OPERATIONS or not _LATER_ARGUMENTS.isdisjoint(call.args)
-    return new and failure.kind is ErrorKind.OTHER
 
 
 def answers(folder: Path) -> bool:

@@ -10,8 +10,8 @@ import sys
 from contextlib import closing
 
 from lucos.common.errors import LucError
+from lucos.compat.gc_hold import check_hold
 from lucos.images.blobs.maintenance.garbage_collection import collect
-from lucos.images.blobs.maintenance.hold import check_hold
 from lucos.images.blobs.maintenance.repair import take_in
 from lucos.storage.daemon import begin_background
 
