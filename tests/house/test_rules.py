@@ -33,6 +33,7 @@ SANS_IO = (
     "environments",
     "backups/environments",
     "access/quotas",
+    "compat/overlay_directory.py",
 )
 FORBIDDEN = {"time", "random", "socket", "asyncio", "threading", "subprocess"}
 # Time budgets and statistics of the solver; what is decided under a work budget never asks for the time.
