@@ -33,6 +33,7 @@ SANS_IO = (
     "environments",
     "backups/environments",
     "access/quotas",
+    "compat/checkpoint_volumes.py",
     "compat/overlay_directory.py",
 )
 FORBIDDEN = {"time", "random", "socket", "asyncio", "threading", "subprocess"}

@@ -84,18 +84,11 @@ async def located(calls: Calls, checkpoint: VeCheckpoint) -> dict[str, str]:
 async def with_ids(calls: Calls, checkpoint: VeCheckpoint) -> VeCheckpoint:
     """Fill in the checkpoint's missing volume ids from the volumes that currently have those names."""
     lineages = await read_named(calls, checkpoint.disks.keys() - checkpoint.volumes.keys())
-    return _with_ids({name: it.current.id for name, it in lineages.items() if it.current}, checkpoint)
+    return fill_ids({name: it.current.id for name, it in lineages.items() if it.current}, checkpoint)
 
 
-def _with_ids(ids: Mapping[str, str], checkpoint: VeCheckpoint) -> VeCheckpoint:
+def fill_ids(ids: Mapping[str, str], checkpoint: VeCheckpoint) -> VeCheckpoint:
     return replace(checkpoint, volumes={n: ids[n] for n in checkpoint.disks if n in ids} | checkpoint.volumes)
-
-
-async def identify(calls: Calls, ve: str, ids: Mapping[str, str]) -> None:
-    """Before volumes give up their names: write their ids into the checkpoints of earlier releases."""
-    for each in await read(calls, ve):
-        if _with_ids(ids, each) != each:
-            await update(calls, key_of(ve, each.number), VeCheckpoint, lambda c: c and _with_ids(ids, c))
 
 
 async def needed_volumes(calls: Calls) -> dict[str, VeCheckpoint]:

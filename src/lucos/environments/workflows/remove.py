@@ -12,11 +12,11 @@ from lucos.access.quotas.accounts import ACCOUNTS
 from lucos.actors.conversation import together
 from lucos.actors.keeping import ImageTask, Verb
 from lucos.common.errors import Refused
+from lucos.compat.checkpoint_volumes import record_volume_ids
 from lucos.environments.context import Luc
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, ve_of
 from lucos.environments.publishing.ports import unpublish
-from lucos.environments.records import checkpoints
 from lucos.environments.records.disk_claims import has_disks, let_go
 from lucos.environments.records.locks import COPY_S
 from lucos.environments.records.undo_log import park_checkpoints, undo_key_of
@@ -62,7 +62,7 @@ async def retire(luc: Luc, names: Collection[str], why: Why, undo: str = "") -> 
     ids = {name: volume.id for name, volume in current.items()}
     ids |= await together([partial(identify, name) for name in images if name not in {*empty, *ids}], AT_ONCE)
     for ve in sorted({ve_of(name) for name in ids if not name.endswith(OF_DISK)}):
-        await checkpoints.identify(calls, ve, {name: ids[name] for name in ids.keys() - empty})
+        await record_volume_ids(calls, ve, {name: ids[name] for name in ids.keys() - empty})
     await together([partial(one, name) for name in ids], AT_ONCE)
 
 
