@@ -18,8 +18,8 @@ from pathlib import Path
 import msgspec
 
 from lucos.access.cache import Cache
-from lucos.access.operations.trail import audited, note_refusal
 from lucos.access.records import Records, digest, read_records, session_name
+from lucos.access.trail import audited, note_refusal
 from lucos.agent.api_server import Api
 from lucos.agent.catalog import TABLE
 from lucos.agent.components import AgentComponents

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from lucos.access import audit, records, sessions, urls
 from lucos.access.cache import Cache
 from lucos.access.gate import BRIDGED_S
-from lucos.access.operations.trail import note_refusal, noted
 from lucos.access.records import NO_ROLE, Access, Records, SessionRecord, digest, session_name
+from lucos.access.trail import note_refusal, noted
 from lucos.agent.api_server import Api
 from lucos.agent.components import AgentComponents
 from lucos.agent.operations.context import Caller

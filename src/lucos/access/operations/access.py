@@ -8,7 +8,6 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from lucos.access.operations.trail import also_from_socket
 from lucos.access.owners.ledger import close_account
 from lucos.access.records import (
     TOKENS_MAX,
@@ -21,6 +20,7 @@ from lucos.access.records import (
     new_stamp,
     read_records,
 )
+from lucos.access.trail import also_from_socket
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.api import requests

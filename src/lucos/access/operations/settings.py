@@ -14,8 +14,8 @@ from cryptography import x509
 
 from lucos.access import urls
 from lucos.access.messages import WEB, AskAudit, AskWeb, WebTold
-from lucos.access.operations.trail import also_from_socket
 from lucos.access.records import SETTINGS, read_records
+from lucos.access.trail import also_from_socket
 from lucos.actors import Message, address
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation

@@ -8,7 +8,6 @@ from functools import partial
 
 from msgspec.structs import asdict, replace
 
-from lucos.access.operations.trail import also_from_socket
 from lucos.access.owners.ledger import (
     accounts_of,
     change_names,
@@ -20,6 +19,7 @@ from lucos.access.owners.stock import Stock, amounts_of, read_live, read_stock
 from lucos.access.quotas.accounts import ACCOUNTS, ACCOUNTS_MAX, Account, Quota, ports_in, stem_of
 from lucos.access.quotas.amounts import GIB, check_quota, total
 from lucos.access.records import read_records
+from lucos.access.trail import also_from_socket
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import managed
