@@ -2,32 +2,32 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any
 
 import pytest
 from msgspec import inspect
 from msgspec.structs import replace
 
-from lucos.access.owners.rules import PUBLIC, REFUSED, RULES
+from lucos.access.owners.rules import Rule
 from lucos.access.owners.scope import Scope
 from lucos.access.quotas import fields
 from lucos.agent.catalog import TABLE
 from lucos.agent.operations.context import Permission
+from lucos.agent.operations.table import operation
 from lucos.api import requests as r
 from lucos.api.web import Role
 from lucos.common.errors import AlreadyExists, Forbidden, InputError, Refused, UnknownObject
 from lucos.model import Kill, Plan, PlannedAction, VirtualEnvironment, Vjob, VmSpec
 from support.web.owners import OwnedLuc, add_image, ve_file
 
+RULES = {kind: entry.owners for kind, entry in TABLE.items() if isinstance(entry.owners, Rule)}
 DISK = '[[disk]]\nname = "data"\nvm = "db"\nsize_gib = 2\n'
 PORT = '[[publish]]\nport = 8080\nto = "db"\n'
 JOB = '[job]\nrun = "true"\n'
 
 
-def test_each_operation_and_each_of_its_arguments_has_a_rule() -> None:
-    for kind, entry in TABLE.items():
-        stated = [kind in RULES, kind in REFUSED, entry.open_to_owners or kind.__name__.lower() in PUBLIC]
-        assert sum(stated) == 1 or entry.needs is Permission.GOVERN, f"state {kind} in owners/rules.py"
+def test_each_argument_of_an_operation_for_owners_has_a_rule() -> None:
     for kind, rule in RULES.items():
         assert {*rule.arguments} == {*kind.__struct_fields__}, kind
 
@@ -48,7 +48,9 @@ def test_each_field_of_a_ve_or_a_job_has_a_rule() -> None:
 
 
 def test_what_has_no_rule_is_refused(luc: OwnedLuc, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(RULES, r.Ves)
+    handler = TABLE[r.Ves].handler
+    monkeypatch.delitem(TABLE, r.Ves)
+    operation(r.Ves, needs=Permission.LOOK)(handler)
     monkeypatch.delitem(RULES[r.Ps].arguments, "quick")
     monkeypatch.delitem(fields.RULES[VmSpec], "cpu")
     for request in (r.Ves(), r.Ps(quick=True), r.Launch("mini", "web", cpu=2)):
@@ -282,7 +284,9 @@ def test_a_name_that_is_deleted_meanwhile_does_not_mean_the_vm_of_another(
 
     luc.bob(r.Run(file=ve_file("vault")))
     luc.anna(r.Launch("mini", "db"))
-    monkeypatch.setitem(RULES, r.Kill, RULES[r.Kill]._replace(work=late))
+    monkeypatch.setitem(
+        TABLE, r.Kill, dataclasses.replace(TABLE[r.Kill], owners=RULES[r.Kill]._replace(work=late))
+    )
     with pytest.raises(UnknownObject, match="not of a VE of anna"):
         luc.anna(r.Kill("db"))
     assert [row.state for row in luc.bob(r.Ps())] == ["running"]

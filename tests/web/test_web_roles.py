@@ -13,7 +13,7 @@ import pytest
 from msgspec import inspect
 
 from lucos.access import audit, gate
-from lucos.access.owners.rules import RULES, Rule
+from lucos.access.owners.rules import Rule
 from lucos.access.records import ACCESS
 from lucos.access.service import offers
 from lucos.agent.catalog import TABLE
@@ -36,6 +36,7 @@ OF_LOOK = """
     showoperation showrules targets ves waitoperation whoami alerts receivers metrics scrapetargets
     webhosts overview vmwindow hostwindow loadhistory quotas usage usagecsv
 """.split()  # noqa: SIM905
+# No backups: a target holds the backups of all owners, and of other clusters, by VE name.
 OF_OPERATE = """
     apply attachdisk cancel canceloperation cdrom checkpoint checkpoints cloneimage connect console createdisk
     delete deletedisk deleteimage deploy detachdisk diffimages discard disks download events exec exportimage
@@ -87,9 +88,9 @@ def test_every_operation_with_every_role(
     operate = luc.token("operator", Role.OPERATE)
     luc.root.call(requests.SetQuota("token:operator"), answer_timeout_s=None)
     for kind, entry in TABLE.items():
-        monkeypatch.setitem(TABLE, kind, dataclasses.replace(entry, handler=handler))
-    for kind, rule in RULES.items():  # test_confinement.py has the names of objects
-        monkeypatch.setitem(RULES, kind, Rule(dict.fromkeys(rule.arguments, handler), handler))
+        if isinstance(owners := entry.owners, Rule):  # test_confinement.py has the names of objects
+            owners = Rule(dict.fromkeys(owners.arguments, handler), handler)
+        monkeypatch.setitem(TABLE, kind, dataclasses.replace(entry, handler=handler, owners=owners))
     endpoints = {each.offer.op: each for each in endpoints_of(offers())}
     paths = luc.http(look, "/openapi.json").body["paths"]
     assert {path for path in paths if path.startswith("/v1/")} == {each.path for each in endpoints.values()}

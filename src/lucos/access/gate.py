@@ -12,7 +12,7 @@ import socket
 import time
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from pathlib import Path
 
 import msgspec
@@ -24,9 +24,10 @@ from lucos.agent.api_server import Api
 from lucos.agent.catalog import TABLE
 from lucos.agent.components import AgentComponents
 from lucos.agent.operations.context import Caller, Context, Permission
+from lucos.agent.operations.table import check_permission
 from lucos.api.requests import Request
 from lucos.api.web import Credentials, Role
-from lucos.common.errors import Busy, InputError, Unauthenticated, Unreachable
+from lucos.common.errors import Busy, Forbidden, InputError, Unauthenticated, Unreachable
 from lucos.common.jsonlines import encode_line
 
 PERMISSIONS: dict[str, frozenset[Permission]] = {
@@ -99,7 +100,12 @@ class Gate(Api):
             credentials := self._unconfirmed.get(asyncio.current_task())
         ):
             context = dataclasses.replace(context, caller=_caller(await self.known.fresh(), credentials))
-        async with audited(context, request, entry.reads) as audited_context:
+        try:
+            check_permission(context, request)
+        except Forbidden as error:
+            await note_refusal(context.agent, context.caller, request.op, request.subject, error)
+            raise
+        async with nullcontext(context) if entry.reads else audited(context, request) as audited_context:
             yield audited_context
 
     async def _records_for(self, credentials: Credentials) -> tuple[Records, bool]:

@@ -15,10 +15,9 @@ from msgspec.structs import replace
 from lucos.access import audit
 from lucos.agent.context import AgentContext
 from lucos.agent.operations.context import Caller, Context, Receipt
-from lucos.agent.operations.table import check_permission
 from lucos.api.requests import Request
 from lucos.api.web import AuditRow
-from lucos.common.errors import Forbidden, LucError, Unreachable
+from lucos.common.errors import LucError, Unreachable
 
 SUBJECT_MAX = 200
 
@@ -41,17 +40,9 @@ async def note_refusal(agent: AgentContext, caller: Caller, op: str, subject: st
 
 
 @asynccontextmanager
-async def audited(context: Context, request: Request[object], reads: bool = False) -> AsyncIterator[Context]:
-    """Log a request before it starts, and then its result. A read is logged only if it is forbidden."""
+async def audited(context: Context, request: Request[object]) -> AsyncIterator[Context]:
+    """Log a request before it starts, and then its result."""
     agent, caller = context.agent, context.caller
-    try:
-        check_permission(context, request)
-    except Forbidden as error:
-        await note_refusal(agent, caller, request.op, request.subject, error)
-        raise
-    if reads:
-        yield context
-        return
     # Root must be able to revoke a token on a full drive.
     async with noted(
         agent, audit.ADMITTED, caller, request.op, request.subject, always=not caller.token
@@ -82,13 +73,3 @@ async def noted(
     finally:
         with suppress(OSError):
             await _append(agent, file, replace(row, operation=receipt.id, result=result))
-
-
-@asynccontextmanager
-async def also_from_socket(context: Context, request: Request[object]) -> AsyncIterator[None]:
-    """Audit a change of API access made on the local socket. HTTPS requests are already audited."""
-    if context.caller.token:
-        yield
-    else:
-        async with audited(context, request):
-            yield

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from lucos.access.owners.ledger import close_account
+from lucos.access.owners.rules import Owners
 from lucos.access.records import (
     TOKENS_MAX,
     Access,
@@ -20,7 +21,6 @@ from lucos.access.records import (
     new_stamp,
     read_records,
 )
-from lucos.access.trail import also_from_socket
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.api import requests
@@ -29,7 +29,7 @@ from lucos.common.errors import AlreadyExists, InputError, Refused, UnknownObjec
 from lucos.environments.name_lookup import unknown
 
 
-@operation(requests.WhoAmI, needs=Permission.LOOK)
+@operation(requests.WhoAmI, needs=Permission.LOOK, owners=Owners.PUBLIC)
 async def who_am_i(context: Context, _: requests.WhoAmI) -> Identity:
     caller = context.caller
     return Identity(caller.name, tuple(each for each in Permission if context.may(each)), caller.token)
@@ -40,7 +40,7 @@ async def users(context: Context, _: requests.Users) -> list[UserRow]:
     return _rows(await read_records(context.agent))
 
 
-@operation(requests.AddUser, needs=Permission.GOVERN)
+@operation(requests.AddUser, needs=Permission.GOVERN, always_audited=True)
 async def add_user(context: Context, request: requests.AddUser) -> UserRow:
     name = request.name
 
@@ -53,22 +53,22 @@ async def add_user(context: Context, request: requests.AddUser) -> UserRow:
             raise AlreadyExists(f"the user {name} exists", hint=f"luc user role {name} ROLE changes the role")
         return access.with_user(name, User(request.role))
 
-    await change_access(context, request, change)
+    await change_access(context, change)
     return UserRow(name, request.role)
 
 
-@operation(requests.SetRole, needs=Permission.GOVERN)
+@operation(requests.SetRole, needs=Permission.GOVERN, always_audited=True)
 async def set_role(context: Context, request: requests.SetRole) -> UserRow:
     name, before = request.name.lower(), await read_records(context.agent)
 
     def change(access: Access) -> Access:
         return access.with_user(name, replace(_local_user(access, name, "role"), role=request.role))
 
-    access = await change_access(context, request, change)
+    access = await change_access(context, change)
     return next(row for row in _rows(before._replace(access=access)) if row.name == name)
 
 
-@operation(requests.SetPassword, needs=Permission.GOVERN)
+@operation(requests.SetPassword, needs=Permission.GOVERN, always_audited=True)
 async def set_password(context: Context, request: requests.SetPassword) -> None:
     name, new = request.name.lower(), request.password_hash or ""
 
@@ -76,10 +76,10 @@ async def set_password(context: Context, request: requests.SetPassword) -> None:
         user = _local_user(access, name, "password")
         return access.with_user(name, replace(user, password_hash=new, stamp=new_stamp()))
 
-    await change_access(context, request, change)
+    await change_access(context, change)
 
 
-@operation(requests.RemoveUser, needs=Permission.GOVERN)
+@operation(requests.RemoveUser, needs=Permission.GOVERN, always_audited=True)
 async def remove_user(context: Context, request: requests.RemoveUser) -> None:
     name = request.name.lower()
 
@@ -93,7 +93,7 @@ async def remove_user(context: Context, request: requests.RemoveUser) -> None:
 
     _user((await read_records(context.agent)).access, name)
     await close_account(context.agent, name)
-    await change_access(context, request, change)
+    await change_access(context, change)
 
 
 @operation(requests.Tokens, needs=Permission.GOVERN, reads=True)
@@ -103,7 +103,7 @@ async def tokens(context: Context, _: requests.Tokens) -> list[TokenRow]:
 
 
 # Not recorded, as the result is a secret.
-@operation(requests.CreateToken, needs=Permission.GOVERN, recorded=False)
+@operation(requests.CreateToken, needs=Permission.GOVERN, recorded=False, always_audited=True)
 async def create_token(context: Context, request: requests.CreateToken) -> NewToken:
     secret, name, user, now_s = new_secret(context.agent), request.name, request.user.lower(), time.time()
     token = TokenRow(name, "", user, context.caller.name, now_s, now_s + request.valid_s)
@@ -124,11 +124,11 @@ async def create_token(context: Context, request: requests.CreateToken) -> NewTo
         token = replace(token, role=request.role or usual)
         return replace(access, tokens=access.tokens | {digest(secret): token})
 
-    await change_access(context, request, change)
+    await change_access(context, change)
     return NewToken(token, secret)
 
 
-@operation(requests.RemoveToken, needs=Permission.GOVERN)
+@operation(requests.RemoveToken, needs=Permission.GOVERN, always_audited=True)
 async def remove_token(context: Context, request: requests.RemoveToken) -> None:
     name = request.name.lower()
 
@@ -142,15 +142,12 @@ async def remove_token(context: Context, request: requests.RemoveToken) -> None:
             raise UnknownObject("there is no such token") if secret else unknown("token", name, names)
         return replace(access, tokens={key: it for key, it in access.tokens.items() if it.name != name})
 
-    await change_access(context, request, change)
+    await change_access(context, change)
 
 
-async def change_access(
-    context: Context, request: requests.Request[object], change: Callable[[Access], Access]
-) -> Access:
-    async with also_from_socket(context, request):
-        context.begin_step()
-        return await amend_access(context.agent, change)
+async def change_access(context: Context, change: Callable[[Access], Access]) -> Access:
+    context.begin_step()
+    return await amend_access(context.agent, change)
 
 
 def _user(access: Access, name: str) -> User:

@@ -13,6 +13,7 @@ from functools import partial
 
 import msgspec
 
+from lucos.access.owners.rules import own_event_page, rule
 from lucos.actors import address
 from lucos.agent.context import AgentContext
 from lucos.agent.event_log import EVENTS, Events, QueryEvents
@@ -41,7 +42,7 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True):
     places: dict[str, float] = {}
 
 
-@operation(requests.ReadEvents, needs=Permission.LOOK)
+@operation(requests.ReadEvents, needs=Permission.LOOK, owners=rule("cursor since_s wait_s", own_event_page))
 async def read_events(context: Context, request: requests.ReadEvents) -> EventPage:
     cursor = _decoded(request.cursor) if request.cursor else Cursor(request.since_s)
     log = context.agent.events

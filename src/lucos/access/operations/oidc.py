@@ -14,7 +14,7 @@ from lucos.api import requests
 from lucos.api.auth.sessions import OidcClient, OidcSettings
 
 
-@operation(requests.EnableOidc, needs=Permission.GOVERN)
+@operation(requests.EnableOidc, needs=Permission.GOVERN, always_audited=True)
 async def enable_oidc(context: Context, request: requests.EnableOidc) -> OidcSettings:
     from lucos.api.auth.oidc import discover
 
@@ -23,13 +23,13 @@ async def enable_oidc(context: Context, request: requests.EnableOidc) -> OidcSet
     )
     await asyncio.to_thread(discover, settings)
     client = OidcClient(settings, request.client_secret)
-    await change_access(context, request, lambda access: _with_client(access, client))
+    await change_access(context, lambda access: _with_client(access, client))
     return settings
 
 
-@operation(requests.DisableOidc, needs=Permission.GOVERN)
-async def disable_oidc(context: Context, request: requests.DisableOidc) -> None:
-    await change_access(context, request, lambda access: _with_client(access, None))
+@operation(requests.DisableOidc, needs=Permission.GOVERN, always_audited=True)
+async def disable_oidc(context: Context, _: requests.DisableOidc) -> None:
+    await change_access(context, lambda access: _with_client(access, None))
 
 
 @operation(requests.ShowOidc, needs=Permission.GOVERN, reads=True)

@@ -14,8 +14,8 @@ from cryptography import x509
 
 from lucos.access import urls
 from lucos.access.messages import WEB, AskAudit, AskWeb, WebTold
+from lucos.access.owners.rules import Owners
 from lucos.access.records import SETTINGS, read_records
-from lucos.access.trail import also_from_socket
 from lucos.actors import Message, address
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
@@ -34,7 +34,7 @@ ANSWER_S = 100.0
 AT_ONCE = 256
 
 
-@operation(requests.EnableWeb, needs=Permission.GOVERN)
+@operation(requests.EnableWeb, needs=Permission.GOVERN, always_audited=True)
 async def enable_web(context: Context, request: requests.EnableWeb) -> WebState:
     if (domain := request.domain.lower().strip(".")) and not re.match(DOMAIN_PATTERN, domain):
         raise InputError(f"{request.domain!r} is not a domain", hint="for h1.example.org, write example.org")
@@ -51,12 +51,12 @@ async def enable_web(context: Context, request: requests.EnableWeb) -> WebState:
             raise InputError("a certificate and its key need an absolute path each", hint=hint)
         await asyncio.to_thread(server_context, settings.certificate, settings.key)
         settings = await _with_names(context, settings)
-    return await _set(context, request, settings)
+    return await _set(context, settings)
 
 
-@operation(requests.DisableWeb, needs=Permission.GOVERN)
-async def disable_web(context: Context, request: requests.DisableWeb) -> WebState:
-    return await _set(context, request, None)
+@operation(requests.DisableWeb, needs=Permission.GOVERN, always_audited=True)
+async def disable_web(context: Context, _: requests.DisableWeb) -> WebState:
+    return await _set(context, None)
 
 
 @operation(requests.WebStatus, needs=Permission.GOVERN, reads=True)
@@ -82,7 +82,7 @@ async def web_ca(context: Context, _: requests.WebCa) -> str:
     ).decode()
 
 
-@operation(requests.WebHosts, needs=Permission.LOOK)
+@operation(requests.WebHosts, needs=Permission.LOOK, owners=Owners.PUBLIC)
 async def web_hosts(context: Context, _: requests.WebHosts) -> list[WebHost]:
     settings = (await read_records(context.agent, SETTINGS.prefix)).settings
     return urls.hosts_of(settings, await urls.read_addresses(context.agent)) if settings else []
@@ -120,10 +120,9 @@ async def _with_names(context: Context, settings: WebSettings) -> WebSettings:
     return msgspec.structs.replace(settings, domain=domain, names=tuple(it for it in names if "*" not in it))
 
 
-async def _set(context: Context, request: requests.Request[object], settings: WebSettings | None) -> WebState:
-    async with also_from_socket(context, request):
-        context.begin_step()
-        await SETTINGS.update(context.agent, "", lambda _: settings)
+async def _set(context: Context, settings: WebSettings | None) -> WebState:
+    context.begin_step()
+    await SETTINGS.update(context.agent, "", lambda _: settings)
     return await _state(context, settings)
 
 

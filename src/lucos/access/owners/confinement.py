@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from lucos.access.owners.admission import no_quota
 from lucos.access.owners.ledger import accounts_of
-from lucos.access.owners.rules import PUBLIC, RULES
+from lucos.access.owners.rules import Rule
 from lucos.access.owners.scope import Scope
 from lucos.access.owners.stock import read_live
 from lucos.access.owners.view import View
@@ -29,24 +29,18 @@ from lucos.model import Event
 from lucos.model.events import EventKind
 
 REGISTRY_WAIT_S = 0.3
-_ASK = "ask an admin"
 _last_read: WeakKeyDictionary[object, dict[str, Account]] = WeakKeyDictionary()
 
 
-def check_offered(context: Context, request: Request[Any]) -> None:
-    if type(request) not in RULES and request.op not in PUBLIC:
-        why = f"{context.caller.name} operates only its own VEs, and {request.op} concerns more"
-        raise Forbidden(why, hint=_ASK)
-
-
 async def confined(
-    context: Context, request: Request[Any], handler: Callable[[Context, Any], Awaitable[Any]], *, reads: bool
+    context: Context,
+    request: Request[Any],
+    handler: Callable[[Context, Any], Awaitable[Any]],
+    rule: Rule,
+    *,
+    reads: bool,
 ) -> Any:
-    if request.op in PUBLIC:
-        return await handler(context, request)
-    if type(request) not in RULES:
-        return await handler(await _without_namesakes(context), request)
-    agent, owner, rule = context.whole_agent, context.caller.name, RULES[type(request)]
+    agent, owner = context.whole_agent, context.caller.name
     account = (await accounts_of(agent, owner)).get(owner)
     if account is None and not reads:
         raise no_quota(owner)
@@ -69,7 +63,7 @@ async def confined(
         if (value := getattr(request, field)) not in (default, []):
             if (check := rule.arguments.get(field)) is None:
                 raise Forbidden(
-                    f"an owner cannot send {request.op} with `{field}`", hint=f"leave it out, or {_ASK}"
+                    f"an owner cannot send {request.op} with `{field}`", hint="leave it out, or ask an admin"
                 )
             checked[field] = await check(scope, value)
     try:
@@ -83,7 +77,7 @@ async def confined(
         raise
 
 
-async def _without_namesakes(context: Context) -> Context:
+async def with_account(context: Context) -> Context:
     """The context for a handler that filters by the caller's name. A caller without an account matches
     nothing.
 

@@ -15,11 +15,11 @@ from lucos.access.owners.ledger import (
     names_in,
     take_names,
 )
+from lucos.access.owners.rules import Owners
 from lucos.access.owners.stock import Stock, amounts_of, read_live, read_stock
 from lucos.access.quotas.accounts import ACCOUNTS, ACCOUNTS_MAX, Account, Quota, ports_in, stem_of
 from lucos.access.quotas.amounts import GIB, check_quota, total
 from lucos.access.records import read_records
-from lucos.access.trail import also_from_socket
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import managed
@@ -34,7 +34,7 @@ from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import may_be_volume
 
 
-@operation(requests.Quotas, needs=Permission.LOOK, open_to_owners=True)
+@operation(requests.Quotas, needs=Permission.LOOK, owners=Owners.FILTERED)
 async def quotas(context: Context, _: requests.Quotas) -> list[QuotaRow]:
     if not (accounts := await accounts_of(context.agent, context.caller.confined_to)):
         return []
@@ -46,7 +46,7 @@ async def quotas(context: Context, _: requests.Quotas) -> list[QuotaRow]:
     return rows
 
 
-@operation(requests.SetQuota, needs=Permission.GOVERN)
+@operation(requests.SetQuota, needs=Permission.GOVERN, always_audited=True)
 async def set_quota(context: Context, request: requests.SetQuota) -> None:
     owner, accounts = request.owner.lower(), await accounts_of(context.agent)
     _check_ports(request.ports or (), [each for each in accounts.values() if each.owner != owner])
@@ -61,9 +61,8 @@ async def set_quota(context: Context, request: requests.SetQuota) -> None:
             raise Refused(f"the quota of {owner} was removed meanwhile", hint="repeat the command")
         return replace(account, quota=replace(account.quota, **changes))
 
-    async with also_from_socket(context, request):
-        context.begin_step()
-        await ACCOUNTS.update(context.agent, owner, changed)
+    context.begin_step()
+    await ACCOUNTS.update(context.agent, owner, changed)
 
 
 def _check_ports(ports: Iterable[str], others: Collection[Account]) -> None:
@@ -88,17 +87,16 @@ async def _new_account(context: Context, owner: str, *, inherit: bool) -> Accoun
     return Account(owner, 0.0 if inherit else time.time(), names=dict.fromkeys(names, time.time()))
 
 
-@operation(requests.RemoveQuota, needs=Permission.GOVERN)
+@operation(requests.RemoveQuota, needs=Permission.GOVERN, always_audited=True)
 async def remove_quota(context: Context, request: requests.RemoveQuota) -> None:
     owner, accounts = request.owner.lower(), await accounts_of(context.agent)
     if owner not in accounts:
         raise unknown("owner with a quota", owner, accounts)
-    async with also_from_socket(context, request):
-        context.begin_step()
-        await close_account(context.agent, owner)
+    context.begin_step()
+    await close_account(context.agent, owner)
 
 
-@operation(requests.Give, needs=Permission.GOVERN)
+@operation(requests.Give, needs=Permission.GOVERN, always_audited=True)
 async def give(context: Context, request: requests.Give) -> None:
     """Transfer ownership. After an interruption, no owner can access the object until this is repeated."""
     agent, owner = context.agent, request.owner.lower()
@@ -114,10 +112,9 @@ async def give(context: Context, request: requests.Give) -> None:
         )
     disks = tuple(sorted(name.removesuffix(OF_DISK) for name in names & stock.live.disks.keys()))
     order = partial(GiveAway, owner=owner, ve=request.name if request.kind == "ve" else "", disks=disks)
-    async with also_from_socket(context, request):
-        await managed(context, order, {request.name})
-        await take_names(agent, names, but_from=owner)
-        await change_names(agent, owner, add=names)
+    await managed(context, order, {request.name})
+    await take_names(agent, names, but_from=owner)
+    await change_names(agent, owner, add=names)
     for account in (await accounts_of(agent, owner)).values():
         amounts = await amounts_of(agent, await read_stock(agent), account)
         try:

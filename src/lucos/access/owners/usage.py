@@ -8,6 +8,7 @@ import io
 from msgspec.structs import astuple
 
 from lucos.access.owners.ledger import accounts_of
+from lucos.access.owners.rules import Owners
 from lucos.access.quotas.hours import USAGE
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
@@ -17,7 +18,7 @@ from lucos.common.plain import one_line
 from lucos.model.ve.owners import UsageRow
 
 
-@operation(requests.Usage, needs=Permission.LOOK, open_to_owners=True)
+@operation(requests.Usage, needs=Permission.LOOK, owners=Owners.FILTERED)
 async def usage(context: Context, request: requests.Usage) -> list[UsageRow]:
     months = await documents_of(context.agent, USAGE, request.month)
     lines = sorted((each.month, line) for each in months for line in each.lines)
@@ -33,7 +34,7 @@ async def usage(context: Context, request: requests.Usage) -> list[UsageRow]:
     ]
 
 
-@operation(requests.UsageCsv, needs=Permission.LOOK, open_to_owners=True)
+@operation(requests.UsageCsv, needs=Permission.LOOK, owners=Owners.FILTERED)
 async def usage_csv(context: Context, request: requests.UsageCsv) -> str:
     text = io.StringIO()
     writer = csv.writer(text, quoting=csv.QUOTE_NONNUMERIC)

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
+from lucos.access.owners import growth
+from lucos.access.owners.rules import rule
+from lucos.access.owners.scope import Scope
 from lucos.actors.ports import Checkpoint
 from lucos.agent.operations.arguments.selection import for_each
 from lucos.agent.operations.context import Context, Permission
@@ -21,7 +24,11 @@ from lucos.model import VeCheckpoint
 from lucos.resources.host.orders import SILENCE_S
 
 
-@operation(requests.Checkpoint, needs=Permission.OPERATE)
+@operation(
+    requests.Checkpoint,
+    needs=Permission.OPERATE,
+    owners=rule("note memory tags", growth.keep, target=Scope.target),
+)
 async def checkpoint(context: Context, request: requests.Checkpoint) -> list[Outcome]:
     return await for_each(context, request.target, request.tags, partial(_checkpoint, context, request))
 
@@ -43,7 +50,7 @@ async def _checkpoint(context: Context, request: requests.Checkpoint, target: st
     )
 
 
-@operation(requests.Checkpoints, needs=Permission.LOOK)
+@operation(requests.Checkpoints, needs=Permission.LOOK, owners=rule(ve=Scope.ve))
 async def checkpoints(context: Context, request: requests.Checkpoints) -> list[CheckpointRow]:
     found = await _found(context, request.ve)
     lineages = await lineages_of(context.agent) if found else {}
@@ -52,7 +59,7 @@ async def checkpoints(context: Context, request: requests.Checkpoints) -> list[C
     ]
 
 
-@operation(requests.Forget, needs=Permission.OPERATE)
+@operation(requests.Forget, needs=Permission.OPERATE, owners=rule("checkpoint", ve=Scope.ve))
 async def forget(context: Context, request: requests.Forget) -> None:
     ve = request.ve
     await _found(context, ve)
@@ -60,7 +67,7 @@ async def forget(context: Context, request: requests.Forget) -> None:
     await managed(context, question, {ve})
 
 
-@operation(requests.Restore, needs=Permission.OPERATE)
+@operation(requests.Restore, needs=Permission.OPERATE, owners=rule("checkpoint", growth.restore, ve=Scope.ve))
 async def restore(context: Context, request: requests.Restore) -> list[Outcome]:
     """Stop the VMs of a VE and start them from a checkpoint."""
     ve = request.ve

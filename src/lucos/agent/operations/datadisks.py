@@ -7,6 +7,9 @@ from typing import Any
 
 from msgspec.structs import asdict
 
+from lucos.access.owners import growth
+from lucos.access.owners.rules import rule
+from lucos.access.owners.scope import Scope
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import answer, operation
 from lucos.agent.operations.trackers import managed
@@ -29,7 +32,11 @@ _BY_VERB: dict[str, type[requests.Request[Outcome]]] = {
 }
 
 
-@operation(requests.CreateDisk, needs=Permission.OPERATE)
+@operation(
+    requests.CreateDisk,
+    needs=Permission.OPERATE,
+    owners=rule("disk size_gib tags", growth.size_disk, image=Scope.base_image),
+)
 async def create_disk(context: Context, request: requests.CreateDisk) -> Outcome:
     if request.tags:
         await check_upgraded(context.agent, f"{request.disk} cannot have tags")
@@ -40,39 +47,47 @@ async def create_disk(context: Context, request: requests.CreateDisk) -> Outcome
     return await _manage(context, "create", new, tags=checked_tags(request.tags))
 
 
-@operation(requests.AttachDisk, needs=Permission.OPERATE)
+@operation(
+    requests.AttachDisk,
+    needs=Permission.OPERATE,
+    owners=rule("from_store", growth.start, disk=Scope.disk, vm=Scope.vm),
+)
 async def attach_disk(context: Context, request: requests.AttachDisk) -> Outcome:
     return await _manage(
         context, "attach", DataDisk(request.disk), vm=request.vm, from_store=request.from_store
     )
 
 
-@operation(requests.DetachDisk, needs=Permission.OPERATE)
+@operation(requests.DetachDisk, needs=Permission.OPERATE, owners=rule(disk=Scope.disk))
 async def detach_disk(context: Context, request: requests.DetachDisk) -> Outcome:
     return await _manage(context, "detach", DataDisk(request.disk))
 
 
-@operation(requests.ResizeDisk, needs=Permission.OPERATE)
+@operation(
+    requests.ResizeDisk, needs=Permission.OPERATE, owners=rule("size_gib", growth.size_disk, disk=Scope.disk)
+)
 async def resize_disk(context: Context, request: requests.ResizeDisk) -> Outcome:
     return await _manage(context, "resize", DataDisk(request.disk, request.size_gib))
 
 
-@operation(requests.SnapshotDisk, needs=Permission.OPERATE)
+@operation(requests.SnapshotDisk, needs=Permission.OPERATE, owners=rule("note", growth.keep, disk=Scope.disk))
 async def snapshot_disk(context: Context, request: requests.SnapshotDisk) -> Outcome:
     return await _manage(context, "snapshot", DataDisk(request.disk), note=request.note)
 
 
-@operation(requests.RevertDisk, needs=Permission.OPERATE)
+@operation(
+    requests.RevertDisk, needs=Permission.OPERATE, owners=rule("version", growth.keep, disk=Scope.disk)
+)
 async def revert_disk(context: Context, request: requests.RevertDisk) -> Outcome:
     return await _manage(context, "revert", DataDisk(request.disk), version=request.version)
 
 
-@operation(requests.DeleteDisk, needs=Permission.OPERATE)
+@operation(requests.DeleteDisk, needs=Permission.OPERATE, owners=rule(disk=Scope.disk))
 async def delete_disk(context: Context, request: requests.DeleteDisk) -> Outcome:
     return await _manage(context, "rm", DataDisk(request.disk))
 
 
-@operation(requests.TagDisk, needs=Permission.OPERATE)
+@operation(requests.TagDisk, needs=Permission.OPERATE, owners=rule("add remove", disk=Scope.disk))
 async def tag_disk(context: Context, request: requests.TagDisk) -> Outcome:
     if request.add:
         await check_upgraded(context.agent, f"{request.disk} cannot have tags")

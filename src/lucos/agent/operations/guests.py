@@ -9,6 +9,8 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from lucos.access.owners.rules import rule, while_owned
+from lucos.access.owners.scope import Scope
 from lucos.actors.ports import SetWorkload
 from lucos.agent.guests.commands import run_in_guests
 from lucos.agent.guests.console import serve_line
@@ -40,7 +42,13 @@ RETRY_S = 0.5
 LOADS_AT_ONCE = 8
 
 
-@operation(requests.Exec, needs=Permission.OPERATE, interruptible=True, recorded=False)
+@operation(
+    requests.Exec,
+    needs=Permission.OPERATE,
+    interruptible=True,
+    recorded=False,
+    owners=rule("line timeout_s parallel data binary shell piece tags", target=Scope.spelling, vms=Scope.vms),
+)
 async def execute(context: Context, request: requests.Exec) -> list[GuestRan]:
     if request.tags:
         ves = await selected(context, request.target, request.tags)
@@ -50,7 +58,13 @@ async def execute(context: Context, request: requests.Exec) -> list[GuestRan]:
     return await run_in_guests(context.agent, request)
 
 
-@operation(requests.Load, needs=Permission.OPERATE, interruptible=True, recorded=False)
+@operation(
+    requests.Load,
+    needs=Permission.OPERATE,
+    interruptible=True,
+    recorded=False,
+    owners=rule("workload wait_s", vm=Scope.vm),
+)
 async def load(context: Context, request: requests.Load) -> Outcome:
     workload, wait_s = request.workload, request.wait_s
     check_workload(workload)
@@ -76,7 +90,13 @@ async def load(context: Context, request: requests.Load) -> Outcome:
         await asyncio.sleep(RETRY_S)
 
 
-@operation(requests.Workload, needs=Permission.OPERATE, interruptible=True, recorded=False)
+@operation(
+    requests.Workload,
+    needs=Permission.OPERATE,
+    interruptible=True,
+    recorded=False,
+    owners=rule("workload wait_s", target=Scope.target),
+)
 async def set_workloads(context: Context, request: requests.Workload) -> list[Outcome]:
     check_workload(request.workload)
     target, where = request.target, locations(await survey_of(context.agent))
@@ -95,19 +115,25 @@ async def set_workloads(context: Context, request: requests.Workload) -> list[Ou
     return list(await with_progress(context, asyncio.gather(*map(one, sorted(vms))), set()))
 
 
-@operation(requests.Console, needs=Permission.OPERATE, recorded=False)
+@operation(
+    requests.Console, needs=Permission.OPERATE, recorded=False, owners=rule(work=while_owned, vm=Scope.vm)
+)
 async def console(context: Context, request: requests.Console) -> None:
     spec, node = await locate(context, request.vm)
     await serve_line(context.agent, request.op, spec.id, node, context.stream)
 
 
-@operation(requests.Screen, needs=Permission.OPERATE, recorded=False)
+@operation(
+    requests.Screen, needs=Permission.OPERATE, recorded=False, owners=rule(work=while_owned, vm=Scope.vm)
+)
 async def screen(context: Context, request: requests.Screen) -> None:
     spec, node = await locate(context, request.vm)
     await serve_line(context.agent, request.op, spec.id, node, context.stream)
 
 
-@operation(requests.Connect, needs=Permission.OPERATE, recorded=False)
+@operation(
+    requests.Connect, needs=Permission.OPERATE, recorded=False, owners=rule("port", while_owned, vm=Scope.vm)
+)
 async def connect(context: Context, request: requests.Connect) -> None:
     vm = await call_from(context.agent, *await _called(context, request))
     try:
@@ -131,7 +157,7 @@ async def _called(context: Context, request: requests.Connect) -> tuple[str, Cal
     return node, Called(full, link, request.port)
 
 
-@operation(requests.Login, needs=Permission.OPERATE, recorded=False)
+@operation(requests.Login, needs=Permission.OPERATE, recorded=False, owners=rule(vm=Scope.vm))
 async def login(context: Context, request: requests.Login) -> Login:
     survey = await survey_of(context.agent)
     vm = resolve_vm(survey, request.vm)

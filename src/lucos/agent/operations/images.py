@@ -7,6 +7,9 @@ from contextlib import AsyncExitStack, suppress
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
+from lucos.access.owners import growth
+from lucos.access.owners.rules import readable_images, rule, unless_in_use
+from lucos.access.owners.scope import Scope
 from lucos.agent.guests.streams import SocketStream
 from lucos.agent.image_worker import run_worker
 from lucos.agent.operations.context import Context, Permission
@@ -40,62 +43,85 @@ async def _in_worker(context: Context, request: requests.Request[T]) -> T:
         return await run_worker(context.agent.config, context.caller.name, request, context.emit, connection)
 
 
-@operation(requests.Images, needs=Permission.LOOK)
+@operation(requests.Images, needs=Permission.LOOK, owners=rule("everything room tags names", readable_images))
 async def images(context: Context, request: requests.Images) -> answers.ImageList:
     return await _in_worker(context, request)
 
 
-@operation(requests.ImageInfo, needs=Permission.LOOK)
+@operation(requests.ImageInfo, needs=Permission.LOOK, owners=rule(reference=Scope.image))
 async def image_info(context: Context, request: requests.ImageInfo) -> answers.ImageDetails:
     return await _in_worker(context, request)
 
 
-@operation(requests.FindImage, needs=Permission.LOOK)
+@operation(requests.FindImage, needs=Permission.LOOK, owners=rule("to_delete", reference=Scope.image))
 async def find_image(context: Context, request: requests.FindImage) -> answers.ImageVersion:
     return await _in_worker(context, request)
 
 
-@operation(requests.ImageVersions, needs=Permission.LOOK)
+@operation(requests.ImageVersions, needs=Permission.LOOK, owners=rule(image=Scope.image))
 async def image_versions(context: Context, request: requests.ImageVersions) -> list[answers.VersionRow]:
     return await _in_worker(context, request)
 
 
-@operation(requests.DiffImages, needs=Permission.LOOK)
+@operation(
+    requests.DiffImages, needs=Permission.LOOK, owners=rule("offset", before=Scope.image, after=Scope.image)
+)
 async def diff_images(context: Context, request: requests.DiffImages) -> answers.ImageDiff:
     return await _in_worker(context, request)
 
 
-@operation(requests.ImportImage, needs=Permission.OPERATE)
+# Owners cannot add a version: a larger version would grow the disks of VMs.
+@operation(
+    requests.ImportImage,
+    needs=Permission.OPERATE,
+    owners=rule(
+        "sizes_bytes codec note ready memory_min_mib",
+        growth.import_image,
+        image=Scope.new_image,
+        tags=Scope.image_tags,
+        as_version=None,
+    ),
+)
 async def import_image(context: Context, request: requests.ImportImage) -> None:
     await _in_worker(context, request)
 
 
-@operation(requests.ExportImage, needs=Permission.OPERATE)
+@operation(requests.ExportImage, needs=Permission.OPERATE, owners=rule("salvage", reference=Scope.image))
 async def export_image(context: Context, request: requests.ExportImage) -> answers.ImageVersion:
     return await _in_worker(context, request)
 
 
-@operation(requests.CloneImage, needs=Permission.OPERATE)
+@operation(
+    requests.CloneImage,
+    needs=Permission.OPERATE,
+    owners=rule("image", growth.clone_image, reference=Scope.image, tags=Scope.image_tags),
+)
 async def clone_image(context: Context, request: requests.CloneImage) -> answers.ImageVersion:
     return await _in_worker(context, request)
 
 
-@operation(requests.RevertImage, needs=Permission.OPERATE)
+@operation(requests.RevertImage, needs=Permission.OPERATE, owners=rule(reference=Scope.own_image))
 async def revert_image(context: Context, request: requests.RevertImage) -> answers.ImageVersion:
     return await _in_worker(context, request)
 
 
-@operation(requests.TagVersion, needs=Permission.OPERATE)
+@operation(requests.TagVersion, needs=Permission.OPERATE, owners=rule("tag", reference=Scope.own_image))
 async def tag_version(context: Context, request: requests.TagVersion) -> answers.ImageVersion:
     return await _in_worker(context, request)
 
 
-@operation(requests.TagImage, needs=Permission.OPERATE)
+@operation(
+    requests.TagImage,
+    needs=Permission.OPERATE,
+    owners=rule("remove", image=Scope.own_image, add=Scope.image_tags),
+)
 async def tag_image(context: Context, request: requests.TagImage) -> tuple[str, ...]:
     return await _in_worker(context, request)
 
 
-@operation(requests.DeleteImage, needs=Permission.OPERATE)
+@operation(
+    requests.DeleteImage, needs=Permission.OPERATE, owners=rule(work=unless_in_use, reference=Scope.own_image)
+)
 async def delete_image(context: Context, request: requests.DeleteImage) -> answers.ImageVersion:
     return await _in_worker(context, request)
 

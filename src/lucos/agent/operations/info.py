@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from lucos.access.owners.rules import rule
+from lucos.access.owners.scope import Scope
 from lucos.actors import address
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import vjobs_of
@@ -35,7 +37,7 @@ from lucos.model.vm.redundancy import AT_RISK
 from lucos.monitoring.data_at_risk import risk_facts
 
 
-@operation(requests.Info, needs=Permission.LOOK)
+@operation(requests.Info, needs=Permission.LOOK, owners=rule(name=Scope.spelling))
 async def info(context: Context, request: requests.Info) -> Info:
     """Describe an object. A data disk matches `NAME+disk`, or its plain name if no other object has it."""
     name = request.name.removesuffix(OF_DISK)

@@ -12,7 +12,9 @@ from itertools import islice
 
 from msgspec.structs import replace
 
+from lucos.access.owners import growth
 from lucos.access.owners.reuse import reusing_names
+from lucos.access.owners.rules import own_job, own_job_file, rule
 from lucos.actors import Message
 from lucos.agent.operations.arguments.ve_files import vjobs_from
 from lucos.agent.operations.context import Context, Permission
@@ -60,12 +62,12 @@ async def check_name(context: Context, ve: str) -> None:
         raise AlreadyExists(f"a vjob called {vjob} is in the queue", hint=hint)
 
 
-@operation(requests.Queue, needs=Permission.LOOK)
+@operation(requests.Queue, needs=Permission.LOOK, owners=rule())
 async def queue(context: Context, _: requests.Queue) -> list[VjobRow]:
     return await _ask(context, ListVjobs)
 
 
-@operation(requests.Submit, needs=Permission.OPERATE)
+@operation(requests.Submit, needs=Permission.OPERATE, owners=rule("files", growth.submit, vjobs=None))
 async def submit(context: Context, request: requests.Submit) -> list[VjobRow]:
     asked = await vjobs_from(context, request)
     if any(vjob.priority > 0 for vjob in asked):
@@ -132,7 +134,7 @@ async def _completed(context: Context, vjobs: Sequence[Vjob]) -> tuple[Vjob, ...
     )
 
 
-@operation(requests.History, needs=Permission.LOOK)
+@operation(requests.History, needs=Permission.LOOK, owners=rule("name"))
 async def history(context: Context, request: requests.History) -> list[VjobRow]:
     rows = await _ask(context, partial(ListVjobs, ended=True))
     if not request.name:
@@ -142,7 +144,7 @@ async def history(context: Context, request: requests.History) -> list[VjobRow]:
     raise unknown("vjob", request.name, {row.array or row.name for row in rows})
 
 
-@operation(requests.Cancel, needs=Permission.OPERATE)
+@operation(requests.Cancel, needs=Permission.OPERATE, owners=rule(name=own_job))
 async def cancel(context: Context, request: requests.Cancel) -> VjobRow:
     await _check_queued(context, request.name)
     context.begin_step()
@@ -158,7 +160,7 @@ async def prioritize(context: Context, request: requests.Prioritize) -> list[Vjo
     return await _ask(context, order)
 
 
-@operation(requests.Purge, needs=Permission.OPERATE)
+@operation(requests.Purge, needs=Permission.OPERATE, owners=rule(name=own_job))
 async def purge(context: Context, request: requests.Purge) -> list[VjobRow]:
     name = request.name
     if not all(row.ended for row in await history(context, requests.History(name))):
@@ -167,7 +169,7 @@ async def purge(context: Context, request: requests.Purge) -> list[VjobRow]:
     return await _ask(context, partial(ForgetVjob, name=name))
 
 
-@operation(requests.Upload, needs=Permission.OPERATE, recorded=False)
+@operation(requests.Upload, needs=Permission.OPERATE, recorded=False, owners=rule("data file", growth.upload))
 async def upload(context: Context, request: requests.Upload) -> str:
     _check_strategy(
         context,
@@ -180,7 +182,9 @@ async def upload(context: Context, request: requests.Upload) -> str:
     return name
 
 
-@operation(requests.Download, needs=Permission.OPERATE, recorded=False)
+@operation(
+    requests.Download, needs=Permission.OPERATE, recorded=False, owners=rule("offset", file=own_job_file)
+)
 async def download(context: Context, request: requests.Download) -> bytes:
     return await asyncio.to_thread(context.agent.jobs.files.read, request.file, request.offset, PIECE_BYTES)
 

@@ -13,6 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 
 import lucos
+from lucos.access.owners.rules import Owners, own_events, rule
 from lucos.actors.ports import HYPERVISOR, AbortMigration
 from lucos.agent.config import TRANSPORT_PORT
 from lucos.agent.disks import shares_images
@@ -73,7 +74,7 @@ DRAIN_IDLE_S = 300.0
 FINAL_CHECK_S = 2.0
 
 
-@operation(requests.Ping, needs=Permission.LOOK)
+@operation(requests.Ping, needs=Permission.LOOK, owners=Owners.PUBLIC)
 async def ping(context: Context, _: requests.Ping) -> dict[str, Any]:
     cpus = context.agent.config.host.cpus or os.cpu_count()
     return {"node": context.agent.node, "version": lucos.__version__, "pid": os.getpid(), "cpus": cpus}
@@ -104,7 +105,7 @@ async def nodes(context: Context, request: requests.Nodes) -> list[NodeRow]:
     )
 
 
-@operation(requests.Events, needs=Permission.LOOK)
+@operation(requests.Events, needs=Permission.LOOK, owners=rule("since_s limit follow near", own_events))
 async def events(context: Context, request: requests.Events) -> None:
     await tell_events(context.agent, request, context.emit)
 

@@ -10,6 +10,7 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from lucos.access.owners.rules import rule
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import answer, operation
 from lucos.agent.operations.trackers import QUIET_S, UNDER_WAY
@@ -27,7 +28,7 @@ _ABORTED = ("migrate", "drain")
 T = TypeVar("T")
 
 
-@operation(requests.Operations, needs=Permission.LOOK)
+@operation(requests.Operations, needs=Permission.LOOK, owners=rule("limit"))
 async def operations(context: Context, request: requests.Operations) -> list[OperationRow]:
     rows = await context.agent.journal.rows()
     newest = {row.id for row in [row for row in reversed(rows) if not _runs(row)][: request.limit]}
@@ -35,12 +36,12 @@ async def operations(context: Context, request: requests.Operations) -> list[Ope
     return [replace(row, result=None, has_result=False) for row in listed]
 
 
-@operation(requests.ShowOperation, needs=Permission.LOOK)
+@operation(requests.ShowOperation, needs=Permission.LOOK, owners=rule("id"))
 async def show(context: Context, request: requests.ShowOperation) -> OperationRow:
     return _seen(context, await context.agent.journal.find(request.id))
 
 
-@operation(requests.WaitOperation, needs=Permission.LOOK)
+@operation(requests.WaitOperation, needs=Permission.LOOK, owners=rule("id timeout_s"))
 async def wait(context: Context, request: requests.WaitOperation) -> OperationRow:
     row = await context.agent.journal.find(request.id)
     try:
@@ -56,7 +57,7 @@ async def wait(context: Context, request: requests.WaitOperation) -> OperationRo
     return row
 
 
-@operation(requests.CancelOperation, needs=Permission.OPERATE, recorded=False)
+@operation(requests.CancelOperation, needs=Permission.OPERATE, recorded=False, owners=rule("id"))
 async def cancel(context: Context, request: requests.CancelOperation) -> OperationRow:
     journal, caller = context.agent.journal, context.caller
     row = await journal.find(request.id)

@@ -1,11 +1,15 @@
-"""The one table of operations: for each request its handler, and the permission that it needs."""
+"""The one table of operations: the handler and the rights of each request."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from lucos.access.owners.confinement import confined, with_account
+from lucos.access.owners.rules import Owners, Rule
+from lucos.access.trail import audited
 from lucos.agent.operations.context import Context, Permission
 from lucos.api.requests import Request
 from lucos.common.errors import Forbidden
@@ -23,7 +27,8 @@ class Entry:
     `interruptible`: the handler stops as soon as it is cancelled, even in the middle of a step.
     `reads`: read-only, whatever permission it needs.
     `local`: a step of a command that runs on a host; not offered over HTTPS.
-    `open_to_owners`: the handler checks ownership itself. Otherwise owners need a rule in `owners/rules.py`.
+    `owners`: what the operation does for an operator, who is confined to own objects. Denied by default.
+    `always_audited`: audited on the local socket too. Over HTTPS, every change is audited.
     """
 
     handler: Callable[[Context, Any], Awaitable[Any]]
@@ -32,7 +37,8 @@ class Entry:
     interruptible: bool
     reads: bool = False
     local: bool = False
-    open_to_owners: bool = False
+    owners: Rule | Owners = Owners.DENIED
+    always_audited: bool = False
 
 
 TABLE: dict[type[Request[Any]], Entry] = {}
@@ -46,7 +52,8 @@ def operation(
     interruptible: bool = False,
     reads: bool = False,
     local: bool = False,
-    open_to_owners: bool = False,
+    owners: Rule | Owners = Owners.DENIED,
+    always_audited: bool = False,
 ) -> Callable[[Handler], Handler]:
     """Register a function as the handler of `request`. See `Entry`."""
     reads = reads or needs is Permission.LOOK
@@ -54,7 +61,7 @@ def operation(
     def enter(handler: Handler) -> Handler:
         assert request not in TABLE, f"{request.__name__} has two handlers"
         TABLE[request] = Entry(
-            handler, needs, recorded and not reads, interruptible, reads, local, open_to_owners
+            handler, needs, recorded and not reads, interruptible, reads, local, owners, always_audited
         )
         return handler
 
@@ -66,10 +73,9 @@ def check_permission(context: Context, request: Request[Any]) -> None:
     context.require(entry.needs, request.op)
     if entry.local and context.caller.token:
         raise Forbidden(f"{request.op} works only on a host itself", hint="type the command there, as root")
-    if context.caller.confined_to and not entry.open_to_owners:
-        from lucos.access.owners.confinement import check_offered
-
-        check_offered(context, request)
+    if context.caller.confined_to and entry.owners is Owners.DENIED:
+        why = f"{context.caller.name} operates only its own VEs, and {request.op} concerns more"
+        raise Forbidden(why, hint="ask an admin")
 
 
 async def answer(context: Context, request: Request[T]) -> T:
@@ -77,10 +83,14 @@ async def answer(context: Context, request: Request[T]) -> T:
     check_permission(context, request)
     entry = TABLE[type(request)]
     result: T
-    if context.caller.confined_to:
-        from lucos.access.owners.confinement import confined
-
-        result = await confined(context, request, entry.handler, reads=entry.reads)
-    else:
-        result = await entry.handler(context, request)
+    # The gate has already audited a request with a token.
+    async with (
+        audited(context, request) if entry.always_audited and not context.caller.token else nullcontext()
+    ):
+        if not context.caller.confined_to or entry.owners is Owners.PUBLIC:
+            result = await entry.handler(context, request)
+        elif isinstance(entry.owners, Rule):
+            result = await confined(context, request, entry.handler, entry.owners, reads=entry.reads)
+        else:
+            result = await entry.handler(await with_account(context), request)
     return result

@@ -11,6 +11,9 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from lucos.access.owners import growth
+from lucos.access.owners.rules import masked, rule
+from lucos.access.owners.scope import Scope
 from lucos.agent.operations.arguments.selection import for_each
 from lucos.agent.operations.arguments.ve_files import fleet_from, launched, ve_from
 from lucos.agent.operations.context import Context, Permission
@@ -59,7 +62,7 @@ from lucos.model.vm.durability import REPLICATED
 from lucos.monitoring.doctor.checks.replicas import examine_replicas
 
 
-@operation(requests.Ves, needs=Permission.LOOK)
+@operation(requests.Ves, needs=Permission.LOOK, owners=rule("tags"))
 async def ves(context: Context, request: requests.Ves) -> list[VeRow]:
     survey = await survey_of(context.agent)
     if request.tags:
@@ -71,12 +74,21 @@ async def ves(context: Context, request: requests.Ves) -> list[VeRow]:
     return ve_rows(survey, room)
 
 
-@operation(requests.Run, needs=Permission.OPERATE)
+# Owners must send a file: a raw record could set fields that a file cannot.
+@operation(requests.Run, needs=Permission.OPERATE, owners=rule("file timeout_s", growth.run, ve=None))
 async def run(context: Context, request: requests.Run) -> VeRow:
     return await _run(context, await ve_from(context, request.ve, request.file), request.timeout_s)
 
 
-@operation(requests.Launch, needs=Permission.OPERATE)
+@operation(
+    requests.Launch,
+    needs=Permission.OPERATE,
+    owners=rule(
+        "name cpu memory_mib disk_gib publish lan restart ssh_keys tags timeout_s ipv6",
+        growth.launch,
+        image=Scope.base_image,
+    ),
+)
 async def launch(context: Context, request: requests.Launch) -> VeRow:
     return await _run(context, await launched(context, request), request.timeout_s)
 
@@ -95,7 +107,12 @@ async def _run(context: Context, described: VirtualEnvironment, timeout_s: float
     return row
 
 
-@operation(requests.Deploy, needs=Permission.OPERATE, interruptible=True)
+@operation(
+    requests.Deploy,
+    needs=Permission.OPERATE,
+    interruptible=True,
+    owners=rule("file count", growth.deploy, fleet=None),
+)
 async def deploy(context: Context, request: requests.Deploy) -> list[Outcome]:
     fleet = await fleet_from(context, request.fleet, request.file, request.count)
     ve = await checked(context, with_host_seed(fleet.ve))
@@ -107,7 +124,7 @@ async def deploy(context: Context, request: requests.Deploy) -> list[Outcome]:
         raise
 
 
-@operation(requests.Plan, needs=Permission.OPERATE, reads=True)
+@operation(requests.Plan, needs=Permission.OPERATE, reads=True, owners=rule("file", growth.plan, ve=None))
 async def plan(context: Context, request: requests.Plan) -> Proposal:
     ve = (
         await ve_from(context, request.ve, request.file, dry_run=True) if request.ve or request.file else None
@@ -120,7 +137,11 @@ async def plan(context: Context, request: requests.Plan) -> Proposal:
     return answer.proposal
 
 
-@operation(requests.Apply, needs=Permission.OPERATE)
+@operation(
+    requests.Apply,
+    needs=Permission.OPERATE,
+    owners=rule("file plan timeout_s revision", growth.apply, ve=None),
+)
 async def apply(context: Context, request: requests.Apply) -> list[Outcome]:
     if (plan := request.plan) is None:
         raise InputError("apply needs a plan", hint="send the `plan` that the operation plan answers")
@@ -134,12 +155,12 @@ async def apply(context: Context, request: requests.Apply) -> list[Outcome]:
     return outcomes
 
 
-@operation(requests.Suspend, needs=Permission.OPERATE)
+@operation(requests.Suspend, needs=Permission.OPERATE, owners=rule("tags", growth.keep, ve=Scope.ve))
 async def suspend(context: Context, request: requests.Suspend) -> list[Outcome]:
     return await for_each(context, request.ve, request.tags, partial(switch, context, "suspend"))
 
 
-@operation(requests.TagVe, needs=Permission.OPERATE)
+@operation(requests.TagVe, needs=Permission.OPERATE, owners=rule("add remove", ve=Scope.ve))
 async def tag_ve(context: Context, request: requests.TagVe) -> Outcome:
     if request.add:
         await check_upgraded(context.agent, f"{request.ve} cannot have tags")
@@ -203,6 +224,6 @@ async def checked(context: Context, ve: VirtualEnvironment, *, warn: bool = True
     return replace(ve, vms=await with_hardware(context.agent, vms))
 
 
-@operation(requests.Near, needs=Permission.LOOK)
+@operation(requests.Near, needs=Permission.LOOK, owners=rule(work=masked, ve=Scope.ve))
 async def near(context: Context, request: requests.Near) -> Nearness:
     return await nearness_of(context.agent, request.ve)

@@ -8,6 +8,9 @@ from functools import partial
 
 import msgspec
 
+from lucos.access.owners import growth
+from lucos.access.owners.rules import rule
+from lucos.access.owners.scope import Scope
 from lucos.actors.ports import Reboot
 from lucos.agent.operations.arguments.selection import for_each
 from lucos.agent.operations.context import Context, Permission
@@ -47,7 +50,7 @@ from lucos.model import VeState, VmState
 from lucos.resources.host.orders import SILENCE_S
 
 
-@operation(requests.Ps, needs=Permission.LOOK)
+@operation(requests.Ps, needs=Permission.LOOK, owners=rule("stopped quick tags", ve=Scope.spelling))
 async def ps(context: Context, request: requests.Ps) -> list[VmRow]:
     ve = request.ve
     survey = await best_effort_survey(context.agent, context.emit, quick=request.quick)
@@ -86,13 +89,13 @@ async def _manage(
     return await managed(context, lambda c: ManageVms(c, verb, target, keep, shutdown_s, store, tags), about)
 
 
-@operation(requests.Pause, needs=Permission.OPERATE)
+@operation(requests.Pause, needs=Permission.OPERATE, owners=rule("tags", target=Scope.target))
 async def pause(context: Context, request: requests.Pause) -> list[Outcome]:
     act = partial(_manage, context, "pause", request.tags)
     return await for_each(context, request.target, request.tags, act)
 
 
-@operation(requests.Resume, needs=Permission.OPERATE)
+@operation(requests.Resume, needs=Permission.OPERATE, owners=rule("tags", target=Scope.target))
 async def resume(context: Context, request: requests.Resume) -> list[Outcome]:
     return await for_each(context, request.target, request.tags, partial(_resume, context, request.tags))
 
@@ -105,7 +108,7 @@ async def _resume(context: Context, tags: tuple[str, ...], target: str) -> list[
     return await _manage(context, "unpause", tags, target)
 
 
-@operation(requests.Stop, needs=Permission.OPERATE)
+@operation(requests.Stop, needs=Permission.OPERATE, owners=rule("tags timeout_s store", target=Scope.target))
 async def stop(context: Context, request: requests.Stop) -> list[Outcome]:
     act = partial(
         _manage, context, "shutdown", request.tags, shutdown_s=request.timeout_s, store=request.store
@@ -113,13 +116,17 @@ async def stop(context: Context, request: requests.Stop) -> list[Outcome]:
     return await for_each(context, request.target, request.tags, act)
 
 
-@operation(requests.Kill, needs=Permission.OPERATE)
+@operation(requests.Kill, needs=Permission.OPERATE, owners=rule("tags confirmed", target=Scope.target))
 async def kill(context: Context, request: requests.Kill) -> list[Outcome]:
     act = partial(_manage, context, "kill", request.tags)
     return await for_each(context, request.target, request.tags, act, request.confirmed)
 
 
-@operation(requests.Start, needs=Permission.OPERATE)
+@operation(
+    requests.Start,
+    needs=Permission.OPERATE,
+    owners=rule("tags from_store", growth.start, target=Scope.target),
+)
 async def start(context: Context, request: requests.Start) -> list[Outcome]:
     return await for_each(context, request.target, request.tags, partial(_start, context, request))
 
@@ -134,7 +141,11 @@ async def _start(context: Context, request: requests.Start, target: str) -> list
     return await placed(context, question, {ve, *vms})
 
 
-@operation(requests.Delete, needs=Permission.OPERATE)
+@operation(
+    requests.Delete,
+    needs=Permission.OPERATE,
+    owners=rule("tags confirmed keep_disks", growth.delete, target=Scope.target),
+)
 async def delete(context: Context, request: requests.Delete) -> list[Outcome]:
     act = partial(_delete, context, request)
     return await for_each(context, request.target, request.tags, act, request.confirmed)
@@ -148,7 +159,7 @@ async def _delete(context: Context, request: requests.Delete, target: str) -> li
     return await _manage(context, "remove", request.tags, target, keep=request.keep_disks)
 
 
-@operation(requests.Reboot, needs=Permission.OPERATE)
+@operation(requests.Reboot, needs=Permission.OPERATE, owners=rule("tags confirmed hard", target=Scope.target))
 async def reboot(context: Context, request: requests.Reboot) -> list[Outcome]:
     act = partial(_reboot, context, request)
     return await for_each(context, request.target, request.tags, act, request.confirmed)
@@ -205,7 +216,9 @@ async def migrate(context: Context, request: requests.Migrate) -> Outcome:
     raise asyncio.CancelledError
 
 
-@operation(requests.Cdrom, needs=Permission.OPERATE)
+@operation(
+    requests.Cdrom, needs=Permission.OPERATE, owners=rule("drive", vm=Scope.vm, image=Scope.base_image)
+)
 async def cdrom(context: Context, request: requests.Cdrom) -> Outcome:
     await check_cd(context.agent, request.image)
     question = partial(ChangeCd, vm=request.vm, image=request.image, drive=request.drive)

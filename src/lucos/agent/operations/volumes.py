@@ -9,6 +9,9 @@ from math import inf
 
 from msgspec.structs import replace
 
+from lucos.access.owners import growth
+from lucos.access.owners.rules import masked, rule
+from lucos.access.owners.scope import Scope
 from lucos.actors.keeping import LocalDisk
 from lucos.agent.components import AgentComponents
 from lucos.agent.operations.context import Context, Permission
@@ -79,7 +82,7 @@ class VolumeRows:
         )
 
 
-@operation(requests.Disks, needs=Permission.LOOK)
+@operation(requests.Disks, needs=Permission.LOOK, owners=rule("volumes set_aside tags", masked))
 async def disks(context: Context, request: requests.Disks) -> list[DiskRow]:
     if request.set_aside:
         if request.tags:
@@ -160,7 +163,9 @@ async def _unrecorded_rows(context: Context, vms: list[str]) -> list[DiskRow]:
     ]
 
 
-@operation(requests.Recover, needs=Permission.OPERATE)
+@operation(
+    requests.Recover, needs=Permission.OPERATE, owners=rule("disk restart", growth.recover, id=Scope.volume)
+)
 async def recover(context: Context, request: requests.Recover) -> Outcome:
     names = {name for name, it in (await lineages_of(context.agent)).items() if it.find(request.id.lower())}
     question = partial(
@@ -173,13 +178,13 @@ async def recover(context: Context, request: requests.Recover) -> Outcome:
     return (await managed(context, question, names or {request.id}))[0]
 
 
-@operation(requests.Discard, needs=Permission.OPERATE)
+@operation(requests.Discard, needs=Permission.OPERATE, owners=rule(id=Scope.volume))
 async def discard(context: Context, request: requests.Discard) -> list[Outcome]:
     question = partial(ManageAside, verb="rm" if request.id else "purge", id=request.id.lower())
     return await managed(context, question, {request.id})
 
 
-@operation(requests.Undo, needs=Permission.OPERATE)
+@operation(requests.Undo, needs=Permission.OPERATE, owners=rule(work=growth.undo, ve=Scope.ve_of_vm))
 async def undo(context: Context, request: requests.Undo) -> list[Outcome]:
     undos = await documents_of(context.agent, UNDO)
     name = ve_of(request.ve)
@@ -193,7 +198,7 @@ async def undo(context: Context, request: requests.Undo) -> list[Outcome]:
     return await placed(context, partial(UndoVe, ve=name), about)
 
 
-@operation(requests.Store, needs=Permission.OPERATE, recorded=False)
+@operation(requests.Store, needs=Permission.OPERATE, recorded=False, owners=rule(image=Scope.image))
 async def store(context: Context, request: requests.Store) -> None:
     await with_progress(context, update_images(context.agent, [request.image]), {request.image})
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from lucos.access.owners.rules import Owners
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.queries.trackers import NAMED_MAX
@@ -19,22 +20,22 @@ def _answers(context: Context) -> Answers:
     return context.whole_agent.overview.answers(context.caller.confined_to, context.own_names)
 
 
-@operation(requests.Overview, needs=Permission.LOOK, open_to_owners=True)
+@operation(requests.Overview, needs=Permission.LOOK, owners=Owners.FILTERED)
 async def overview(context: Context, request: requests.Overview) -> LucOverview:
     return await _answers(context).overview(request)
 
 
-@operation(requests.VmWindow, needs=Permission.LOOK, open_to_owners=True)
+@operation(requests.VmWindow, needs=Permission.LOOK, owners=Owners.FILTERED)
 async def vm_window(context: Context, request: requests.VmWindow) -> VmRows:
     return await _answers(context).vms(request)
 
 
-@operation(requests.HostWindow, needs=Permission.LOOK, open_to_owners=True)
+@operation(requests.HostWindow, needs=Permission.LOOK, owners=Owners.FILTERED)
 async def host_window(context: Context, request: requests.HostWindow) -> HostRows:
     return await _answers(context).hosts(request)
 
 
-@operation(requests.LoadHistory, needs=Permission.LOOK, open_to_owners=True)
+@operation(requests.LoadHistory, needs=Permission.LOOK, owners=Owners.FILTERED)
 async def load_history(context: Context, request: requests.LoadHistory) -> LoadSeries:
     series, lacking = await _answers(context).loads(request)
     if lacking:
