@@ -59,7 +59,9 @@ def test_a_ve_named_ls_still_gets_its_checkpoint(agent, luc):
     agent.answers["ps"] = [msgspec.structs.replace(WEB1, id="ls.web1")]
     assert luc("checkpoints").code == 0
     assert not agent.asked(requests.Checkpoint)
-    luc("checkpoint", "ls")
+    notice = luc("checkpoint", "ls").err
+    assert "creating a checkpoint" in notice
+    assert "no checkpoint" in luc(*notice.partition("instead: luc ")[2].splitlines()[0].split()).out
     assert [request.target for request in agent.asked(requests.Checkpoint)] == ["ls"]
 
 
@@ -82,5 +84,6 @@ def test_help_fits_a_screen_and_imports_no_command():
     code = "import sys\nfrom lucos.cli import main\ntry: main(['--help'])\n"
     code += "finally: assert not {'lucos.cli.commands', 'rich'} & set(sys.modules)"
     lines = subprocess.check_output([sys.executable, "-c", code], text=True).splitlines()
+    assert not any(line.startswith("More") for line in lines)
     assert 10 < len(lines) <= 24
     assert max(map(len, lines)) <= 80

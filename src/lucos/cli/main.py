@@ -19,6 +19,7 @@ from lucos.common.errors import InputError, LucError
 from lucos.compat.command_line import add_old_options, current_words
 
 # The headings of `luc --help`. Below each are its commands, with the module in `commands` that has each.
+# A command that a request declares has no module.
 SECTIONS: dict[str, dict[str, str]] = {
     "Everyday": {
         "launch": "vms.launch",
@@ -85,6 +86,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "audit": "hosts.web",
         "login": "hosts.logins",
         "logout": "hosts.logins",
+        "whoami": "",
     },
     "VMs from elsewhere": {
         "import": "vms.import_vm",
@@ -106,9 +108,9 @@ SECTIONS: dict[str, dict[str, str]] = {
         "trace": "simulation.trace",
     },
 }
-COMMANDS = {name: module for section in SECTIONS.values() for name, module in section.items()}
+COMMANDS = {name: module for section in SECTIONS.values() for name, module in section.items() if module}
 MORE = "More"
-"""The heading of the commands that requests declare outside a group."""
+"""The heading of the commands that requests declare outside a group, unless `SECTIONS` lists them."""
 
 HELP = """Usage: luc COMMAND [ARGS]... | --version | --install-completion
 {summary}
@@ -142,7 +144,8 @@ def _declared(*group: str) -> dict[str, Callable[[], Any]]:
 
 def sections() -> dict[str, list[str]]:
     """The names of all commands, by their headings."""
-    found = {title: list(names) for title, names in (SECTIONS | {MORE: _declared()}).items()}
+    more = {name: "" for name in _declared() if not any(name in names for names in SECTIONS.values())}
+    found = {title: list(names) for title, names in (SECTIONS | {MORE: more}).items()}
     return {title: names for title, names in found.items() if names}
 
 
@@ -153,7 +156,8 @@ def _is_target(name: str, socket: str) -> bool:
 
     found = any(name in row.id.split(".") for row in Client(socket).call(requests.Ps(stopped=True)))
     if found:
-        print(f"{name} names a VE or VM, which gets a checkpoint; luc checkpoints lists all", file=sys.stderr)
+        print(f"creating a checkpoint, because a VE or VM is named {name}", file=sys.stderr)
+        print("to list checkpoints instead: luc checkpoint ls --format table", file=sys.stderr)
     return found
 
 

@@ -47,6 +47,7 @@ RENAMED = {
 RESHAPED = {
     "COMMAND -o json": "COMMAND --format json",
     "COMMAND --output json": "COMMAND --format json",
+    "disk ls --set-aside": "trash ls",
     "check --json": "check --format json",
     "checkpoints VE --rm NUMBER": "checkpoint rm VE NUMBER",
     "COMMAND --role look": "COMMAND --role viewer",

@@ -12,7 +12,8 @@ from lucos.api.client import Client
 from lucos.cli.commands.hosts.exposed_secrets import say_exposed_secrets
 from lucos.cli.commands.hosts.keys import announce_ca_rotation, follow_change, say_client_steps
 from lucos.cli.commands.hosts.rules import DryRun, change_rules
-from lucos.cli.commands.vms.lifecycle import act
+from lucos.cli.commands.vms.lifecycle import act, rm, run
+from lucos.cli.commands.vms.status import find_info, show_info
 from lucos.cli.options import (
     AddedTags,
     Format,
@@ -42,6 +43,7 @@ app.add_typer(ve, name="ve")
 
 REMOVAL_TIMEOUT_S = 90.0
 
+Ve = Annotated[str, typer.Argument(help="The VE.")]
 Node = Annotated[str, typer.Argument(help="The host.")]
 
 
@@ -52,6 +54,12 @@ def node_ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
     show_rows(rows, NODE_COLUMNS, output, empty="no host")
 
 
+@node.command("show", epilog=examples("luc host show h2"))
+def host_show(name: Node, output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """Show the details of a host, and its VMs."""
+    show_info("host", name, output, socket)
+
+
 @ve.command("ls", epilog=examples("luc ve ls", "luc ve ls --tag prod"))
 def ve_ls(tag: Tagged = None, output: Output = Format.TABLE, socket: Socket = "") -> None:
     """List virtual environments, their running VMs, and the disk space of their stopped VMs."""
@@ -59,9 +67,24 @@ def ve_ls(tag: Tagged = None, output: Output = Format.TABLE, socket: Socket = ""
     show_rows(rows, VE_COLUMNS, output, empty="no VE; luc run FILE starts one")
 
 
+@ve.command("show", epilog=examples("luc ve show shop"))
+def ve_show(name: Ve, output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """Show the details of a VE, and its VMs."""
+    show_info("ve", name, output, socket)
+
+
+ve.command("create", epilog=examples("luc ve create shop.luc"))(run)
+
+
+@ve.command("rm", epilog=examples("luc ve rm shop"))
+def ve_rm(name: Ve, yes: Yes = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """Delete a VE with its disks and checkpoints. luc rm has more options."""
+    rm(find_info("ve", name, socket).name, yes=yes, output=output, socket=socket)
+
+
 @ve.command("tag", epilog=examples("luc ve tag shop prod team=web", "luc ve tag shop --remove prod"))
 def ve_tag(
-    name: Annotated[str, typer.Argument(help="The VE.")],
+    name: Ve,
     tags: AddedTags = None,
     remove: RemovedTags = None,
     output: Output = Format.TABLE,

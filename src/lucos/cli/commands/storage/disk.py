@@ -11,6 +11,7 @@ import typer
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.cli.commands.vms.lifecycle import Vm, act, confirm_known
+from lucos.cli.commands.vms.status import show_info
 from lucos.cli.options import (
     AddedTags,
     Format,
@@ -37,20 +38,19 @@ from lucos.model.vm.data_disk import DISK_NAME_RULE, OF_DISK, DiskName
 app = typer.Typer()
 trash = typer.Typer()
 from_trash = typer.Typer()
-disk = group("System disks of VMs, data disks, and the trash.", "luc disk ls")
+disk = group("System disks of VMs, and data disks.", "luc disk ls")
 app.add_typer(disk, name="disk")
 
 Name = Annotated[str, typer.Argument(help="The disk.")]
+Id = Annotated[str, typer.Argument(metavar="ID", help="As luc trash ls shows it.")]
 _ID = re.compile(r"[0-9a-fA-F]{12}")
 _SIZE = "Its size, such as 100g or 2t, rounded up to whole GiB. A plain number means GiB."
 Size = Annotated[str, typer.Argument(help=_SIZE)]
 
 
-@disk.command("ls", epilog=examples("luc disk ls", "luc disk ls --set-aside", "luc disk ls --format json"))
+@disk.command("ls", epilog=examples("luc disk ls", "luc disk ls --format json"))
 def disk_ls(
-    set_aside: Annotated[
-        bool, typer.Option("--set-aside", help="List the trash: disks that were deleted or superseded.")
-    ] = False,
+    set_aside: Annotated[bool, typer.Option("--set-aside", hidden=True)] = False,
     tag: Tagged = None,
     output: Output = Format.TABLE,
     socket: Socket = "",
@@ -63,12 +63,33 @@ def disk_ls(
         show_rows(rows, DISK_COLUMNS, output, empty="no disk; luc disk create makes a data disk")
 
 
+@disk.command("show", epilog=examples("luc disk show data"))
+def disk_show(name: Name, output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """Show the details of a data disk."""
+    show_info("disk", name, output, socket)
+
+
+@trash.command("ls", epilog=examples("luc trash ls"))
+def trash_ls(tag: Tagged = None, output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """List the disks that were deleted or superseded, including the disks of deleted VEs."""
+    disk_ls(True, tag, output, socket)
+
+
+@trash.command("rm", epilog=examples("luc trash rm 3f9c01d27ab4"))
+def trash_rm(volume: Id, yes: Yes = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """Permanently delete one disk in the trash. This cannot be undone."""
+    _check_id(volume)
+    confirm(f"permanently delete the disk {volume}?", yes)
+    (outcome,) = act(requests.Discard(volume), f"deleting {volume}", False, socket)
+    show(outcome, output, lambda: [f"deleted {outcome.vm}, once {outcome.note}"])
+
+
 @from_trash.command(
     "disk",
     epilog=examples("luc trash restore disk 3f9c01d27ab4", "luc trash restore disk 3f9c01d27ab4 --as orders"),
 )
 def recover(
-    volume: Annotated[str, typer.Argument(metavar="ID", help="As luc disk ls --set-aside shows it.")],
+    volume: Id,
     name: Annotated[
         str, typer.Option("--as", metavar="NAME", help="Make a new data disk of it.", show_default=False)
     ] = "",
@@ -80,8 +101,7 @@ def recover(
 
     The disk that it replaces goes to the trash. A VM that is using the replaced disk is restarted.
     """
-    if not _ID.fullmatch(volume):
-        raise InputError(f"{volume!r} is not the id of a disk", hint="luc disk ls --set-aside shows the ids")
+    _check_id(volume)
     if name:
         _check_name(name)
     if vm := "" if name else _user_of(volume.lower(), Client(socket)):
@@ -203,9 +223,7 @@ def rm(name: Name, yes: Yes = False, output: Output = Format.TABLE, socket: Sock
     Given the id of a disk in the trash, delete that disk permanently.
     """
     if _ID.fullmatch(name) and all(row.name != name for row in Client(socket).call(requests.Disks())):
-        confirm(f"permanently delete the disk {name}?", yes)
-        (outcome,) = act(requests.Discard(name), f"deleting {name}", False, socket)
-        show(outcome, output, lambda: [f"deleted {outcome.vm}, once {outcome.note}"])
+        trash_rm(name, yes, output, socket)
         return
     confirm_known(name + OF_DISK, socket, f"delete the disk {name} with all that was written to it?", yes)
     _do(requests.DeleteDisk(name), f"deleting {name}", f"deleted {name}", output, socket)
@@ -216,6 +234,11 @@ def _user_of(aside: str, client: Client) -> str:
     was = {(row.kind, row.name) for row in client.call(requests.Disks(set_aside=True)) if row.id == aside}
     rows = (row for row in client.call(requests.Disks(volumes=True)) if (row.kind, row.name) in was)
     return next((row.vm for row in rows if row.state == VolumeState.OPEN), "")
+
+
+def _check_id(volume: str) -> None:
+    if not _ID.fullmatch(volume):
+        raise InputError(f"{volume!r} is not the id of a disk", hint="luc trash ls shows the ids")
 
 
 def _check_name(name: str) -> None:

@@ -1,4 +1,4 @@
-"""luc trash: restore or purge deleted VEs and disks."""
+"""luc trash: list, restore or purge deleted VEs and disks."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from lucos.cli.commands.vms import checkpoints
 from lucos.cli.options import group
 
 app = typer.Typer()
-trash = group("Deleted VEs and disks. luc disk ls --set-aside lists the trash.", "luc trash restore ve shop")
+trash = group("Deleted VEs and disks.", "luc trash ls")
 restore = group("Restore a VE or a disk from the trash.", "luc trash restore ve shop")
 app.add_typer(trash, name="trash")
 trash.add_typer(restore, name="restore")

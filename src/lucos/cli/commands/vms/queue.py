@@ -261,6 +261,12 @@ def history(
             print(f"kept until {time.strftime('%Y-%m-%d %H:%M', time.localtime(time.time() + row.keep_s))}")
 
 
+@queue.command("show", epilog=examples("luc job show night"))
+def job_show(name: Job, output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """Show the state and the history of a job."""
+    history(name, output, socket)
+
+
 def _with_command(client: Client, name: str) -> list[VjobRow]:
     rows = client.call(requests.History(name))
     if not any(row.key for row in rows):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from contextlib import suppress
 from functools import partial
 from typing import Annotated
 
@@ -17,14 +18,21 @@ from lucos.cli.commands.guests.exec import named
 from lucos.cli.options import Format, Output, Socket, Tagged, examples, tags_of
 from lucos.cli.output.columns import COLUMNS, VM_COLUMNS, workload_word
 from lucos.cli.output.render import event_line, fact_lines, rows_for_people, show, show_rows, warn
-from lucos.common.errors import InputError
+from lucos.common.errors import InputError, UnknownObject
 from lucos.common.plain import one_line, plain
 from lucos.model import Event
 from lucos.model.events import EventKind
+from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.limits import NO_LIMITS
 
 app = typer.Typer()
 
+# For each noun: `Info.kind`, the word in messages, and the form of the name in the request.
+_NOUNS = {
+    "host": ("node", "host", "@{}"),
+    "ve": ("ve", "VE", "{}"),
+    "disk": ("disk", "data disk", "{}" + OF_DISK),
+}
 _SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
@@ -95,6 +103,20 @@ def info(
             raise InputError(f"{found.name} is not a VE with a file", hint="luc ve ls lists VEs")
         print(plain(found.file.rstrip("\n")))
         return
+    show(found, output, lambda: _info_lines(found))
+
+
+def find_info(noun: str, name: str, socket: str) -> Info:
+    """The details of an object that `luc NOUN ls` lists. Objects of other kinds do not match."""
+    kind, label, pattern = _NOUNS[noun]
+    with suppress(UnknownObject):
+        if (found := Client(socket).call(requests.Info(pattern.format(name)))).kind == kind:
+            return found
+    raise UnknownObject(f"there is no {label} {name!r}", hint=f"luc {noun} ls lists them")
+
+
+def show_info(noun: str, name: str, output: Format, socket: str) -> None:
+    found = find_info(noun, name, socket)
     show(found, output, lambda: _info_lines(found))
 
 
