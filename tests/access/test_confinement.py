@@ -215,7 +215,7 @@ def test_a_ve_file_reaches_nothing_of_others_or_of_hosts(luc: OwnedLuc) -> None:
         with pytest.raises(InputError):
             luc.anna(r.Run(file=ve_file("shop", text)))
     for_all = replace(ve_file("shop", '[constraints]\nplasma = "drain(@h2);"'), rules_for_all=True)
-    with pytest.raises(Refused, match="permission to govern"):
+    with pytest.raises(Refused, match="lacks the admin role"):
         luc.anna(r.Run(file=for_all))
     assert luc.anna(r.Ves()) == []
     luc.anna(r.Run(file=ve_file("shop", PORT + '[reliability]\nrestart = "always"')))

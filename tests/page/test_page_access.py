@@ -20,6 +20,7 @@ def test_a_user_is_let_in_limited_traced_and_removed(lab: PageLab, visit: Visito
     dialog.get_by_label("Role", exact=True).select_option("operate")
     button(dialog, "Set role").click()
     expect(row).to_contain_text("Needs a quota")
+    expect(row).to_contain_text("operator")
     check(page, "users")
 
     row.get_by_text("Needs a quota").click()

@@ -257,8 +257,11 @@ def test_luc_works_from_a_laptop(luc: WebLuc, govern: str, typed: Typed, tmp_pat
     assert "dora" in typed("user ls")[1]
     token = typed("token create dora-laptop --user dora --expires 2h")[1].split()[0]
     assert "cannot expire" in typed("token create forever --expires 30")[1]
-    assert "as dora" in typed(f"login {luc.url}", token)[1]
+    assert "as dora, with the role admin" in typed(f"login {luc.url}", token)[1]
     assert "dora-laptop" in typed("whoami")[1]
+    for command in ("whoami", "user ls", "token ls"):
+        assert {"admin", "govern"} & {*typed(command)[1].split()} == {"admin"}
+        assert '"govern"' in typed(f"{command} --format json")[1]
 
     (tmp_path / "far.luc").write_text('[ve]\nname = "far"\nimage = "mini"\n[[vm]]\nname = "db"\n')
     assert typed(f"run {tmp_path / 'far.luc'}")[0] == 0

@@ -159,8 +159,12 @@ def test_a_token_may_do_no_more_than_its_user_and_goes_with_the_user(luc: WebLuc
     assert luc.http(full, "/v1/whoami").body["result"]["name"] == "anna"
     luc.root.call(requests.SetRole("Anna", Role.LOOK))
     assert may(full) == ["look"]
-    with pytest.raises(Refused, match="anna may only look"):
+    with pytest.raises(Refused, match="anna has the role viewer"):
         luc.token("anna-more", Role.GOVERN, user="anna")
+    luc.root.call(requests.SetRole("anna", Role.OPERATE))
+    with pytest.raises(Refused, match="anna has the role operator") as refused:
+        luc.token("anna-sees-all", Role.LOOK, user="anna")
+    assert "luc user role" not in refused.value.hint
     luc.root.call(requests.RemoveUser("anna"))
     luc.root.call(requests.AddUser("anna", Role.GOVERN))
     assert luc.http(full, "/v1/whoami", source="127.0.2.3").status == 401

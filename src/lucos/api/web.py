@@ -42,6 +42,15 @@ class Role(StrEnum):
     GOVERN = "govern"
 
 
+ROLES = {"viewer": Role.LOOK, "operator": Role.OPERATE, "admin": Role.GOVERN}
+"""The stored value of each role, by the name that people see."""
+
+
+def role_name(*values: str) -> str:
+    """The display name of a stored role, or of the role with these permissions."""
+    return next((name for name in reversed(ROLES) if ROLES[name] in values), "none")
+
+
 def authority_mark(certificate_der: bytes) -> str:
     """The CA's fingerprint. Tokens embed it, so that `luc login` can recognise the cluster CA."""
     return sha256(certificate_der).hexdigest()[:32]

@@ -13,8 +13,8 @@ import typer
 from typer.main import get_group
 
 from lucos.api.requests import REQUESTS, Request
-from lucos.api.web import Role
-from lucos.cli.options import ROLES, Format, Output, Socket, examples, role_of
+from lucos.api.web import Role, role_name
+from lucos.cli.options import Format, Output, Socket, examples, role_of
 from lucos.common.errors import InputError
 from lucos.model import Outcome
 
@@ -40,7 +40,7 @@ def make_command(name: str, kind: type[Request[Any]]) -> Any:
         given = typer.Argument(help=told) if field.required else typer.Option(_spelled(field), help=told)
         if types[field.name] is Role:
             given.parser, given.metavar = role_of, "ROLE"
-            given.show_default = next((name for name in ROLES if ROLES[name] == field.default), False)
+            given.show_default = not field.required and role_name(field.default)
         default = inspect.Parameter.empty if field.required else field.default
         parameters.append(
             parameter(field.name, default=default, annotation=Annotated[types[field.name], given])

@@ -17,8 +17,6 @@ from lucos.model.tags import checked_tags
 
 DIRECTORY = Path("/etc/luc")
 CONFIG = DIRECTORY / "agent.toml"
-ROLES = {"viewer": "look", "operator": "operate", "admin": "govern"}
-"""The stored value of each role."""
 _MIB = {"m": 1, "g": 1024, "t": 1024 * 1024}
 
 
@@ -107,9 +105,11 @@ def memory_option(
 
 def role_of(text: str) -> str:
     """The stored value of a role, given by name or by that value."""
+    from lucos.api.web import ROLES
+
     if (stored := ROLES.get(text, text)) not in ROLES.values():
         raise typer.BadParameter(f"{text!r} is not one of {', '.join(ROLES)}")
-    return stored
+    return str(stored)
 
 
 def confirm(question: str, yes: bool) -> None:

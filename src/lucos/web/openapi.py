@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 import lucos
+from lucos.api.web import role_name
 from lucos.web import arguments
 from lucos.web.endpoints import Endpoint
 from lucos.web.logins.routes import LoginRoute
@@ -106,7 +107,7 @@ def _operation(endpoint: Endpoint, result: Json) -> Json:
     return {
         "operationId": offer.op,
         "tags": [endpoint.kind.__module__.rpartition(".")[2]],
-        "description": f"{about}\n\nIt needs the permission to {offer.needs}.".strip(),
+        "description": f"{about}\n\nRequired role: {role_name(offer.needs)}.".strip(),
         "x-needs": offer.needs,
         "parameters": parameters,
         "responses": responses | _REFUSALS,

@@ -27,7 +27,7 @@ INTERNAL = {
     "connect": ("forward", "api/client.py"),
     "console": ("console", "api/client.py"),
     "load": ("experiment run", "experiments/**/*.py"),
-    "store": ("image", "images/**/*.py"),
+    "store": ("image", "storage/*.py"),
     "screen": ("screen", "api/client.py"),
     "depart": ("leave", "cluster/**/*.py"),
     **dict.fromkeys(
@@ -93,5 +93,5 @@ def test_who_may_only_look_changes_nothing() -> None:
     guest = Caller("ada", permissions=frozenset({Permission.LOOK}))
     nothing: Any = None
     for request in (requests.Kill("shop"), requests.Drain("h1"), requests.Console("shop.db")):
-        with pytest.raises(Refused, match=f"ada lacks the permission to .*, which {request.op} needs"):
+        with pytest.raises(Refused, match=f"ada lacks the (operator|admin) role, which {request.op} needs"):
             asyncio.run(answer(Context(nothing, guest, nothing), request))

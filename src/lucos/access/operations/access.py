@@ -24,7 +24,7 @@ from lucos.access.records import (
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.api import requests
-from lucos.api.web import TOKEN_PREFIX, Identity, NewToken, Role, TokenRow, UserRow
+from lucos.api.web import TOKEN_PREFIX, Identity, NewToken, Role, TokenRow, UserRow, role_name
 from lucos.common.errors import AlreadyExists, InputError, Refused, UnknownObject
 from lucos.environments.name_lookup import unknown
 
@@ -113,7 +113,8 @@ async def create_token(context: Context, request: requests.CreateToken) -> NewTo
         usual = _user(access, user).role if user else Role.LOOK
         if user and request.role and usual not in (Role.GOVERN, request.role):
             raise Refused(
-                f"{user} may only {usual}", hint=f"luc user role {user} {request.role} changes that"
+                f"{user} has the role {role_name(usual)}, and only an admin's tokens can have another role",
+                hint="leave out --role, or leave out --user to create a token that belongs to no user",
             )
         if any(each.name == name for each in access.tokens.values()):
             raise AlreadyExists(

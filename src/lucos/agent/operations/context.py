@@ -12,6 +12,7 @@ from lucos.agent.components import AgentComponents
 from lucos.agent.guests.streams import ByteStream
 from lucos.agent.operations.journal import Cancellation
 from lucos.agent.queries.trackers import Emit
+from lucos.api.web import role_name
 from lucos.common.errors import Forbidden, InputError
 from lucos.model import Event
 from lucos.model.events import EventKind
@@ -94,7 +95,7 @@ class Context:
 
     def require(self, permission: Permission, what: str) -> None:
         if not self.may(permission):
-            why = f"{self.caller.name} lacks the permission to {permission}, which {what} needs"
+            why = f"{self.caller.name} lacks the {role_name(permission)} role, which {what} needs"
             raise Forbidden(why, hint="ask an admin of this cluster")
 
     def begin_step(self) -> None:

@@ -76,7 +76,7 @@ class ShowOidc(Request[OidcSettings | None], frozen=True):
 
 
 class WhoAmI(Request[Identity], frozen=True):
-    """Show your user name and permissions in the cluster."""
+    """Show your user name and role in the cluster."""
 
     command: ClassVar = Command("whoami")
 
@@ -91,7 +91,7 @@ class AddUser(Request[UserRow], frozen=True):
     """Add a user, who then needs a password or a token: luc user password, luc token create.
 
     `name`: up to 32 lower-case letters, digits, dots and hyphens.
-    `role`: viewer (look) sees the cluster; operator (operate) manages own VEs; admin (govern) equals root.
+    `role`: viewer sees the cluster; operator manages own VEs; admin equals root.
     """
 
     command: ClassVar = Command("user add", example="anna --role admin")

@@ -7,6 +7,7 @@ import time
 from lucos.api.alerts import AlertRow, ReceiverRow
 from lucos.api.answers import CheckpointRow, DiskRow, NodeRow, OperationRow, Outcome, VeRow, VjobRow, VmRow
 from lucos.api.networks import NetworkStatus
+from lucos.api.web import Identity, UserRow, role_name
 from lucos.cli.output.render import Column
 from lucos.common.plain import amount, lasted, listed
 from lucos.model.migration_cost import LARGE_MIB
@@ -266,6 +267,18 @@ NETWORK_COLUMNS = (
     Column("ALLOWED", lambda row: ", ".join(row.allowed)),
     Column("PENDING", lambda row: f"{listed(row.pending)}: rules not loaded yet" if row.pending else ""),
 )
+USER_COLUMNS = (
+    Column("NAME", lambda row: row.name),
+    Column("ROLE", lambda row: role_name(row.role)),
+    Column("TOKENS", lambda row: str(row.tokens)),
+    Column("LOGIN", lambda row: row.login),
+    Column("SESSIONS", lambda row: str(row.sessions)),
+)
+IDENTITY_COLUMNS = (
+    Column("NAME", lambda row: row.name),
+    Column("ROLE", lambda row: role_name(*row.permissions)),
+    Column("TOKEN", lambda row: row.token),
+)
 COLUMNS: dict[type, tuple[Column, ...]] = {
     VmRow: VM_COLUMNS,
     NodeRow: NODE_COLUMNS,
@@ -278,6 +291,8 @@ COLUMNS: dict[type, tuple[Column, ...]] = {
     AlertRow: ALERT_COLUMNS,
     NetworkStatus: NETWORK_COLUMNS,
     ReceiverRow: RECEIVER_COLUMNS,
+    UserRow: USER_COLUMNS,
+    Identity: IDENTITY_COLUMNS,
 }
 
 

@@ -72,7 +72,7 @@ class LoginRoutes:
         await self._ask(api.EndSession(credentials_of(http)))
 
     async def give_password(self, http: HttpRequest, form: api.NewPassword, link: AgentLink) -> None:
-        """As `setpassword`, for a client that cannot hash. It needs the permission to govern."""
+        """As `setpassword`, for a client that cannot hash. It needs the admin role."""
         await link.ask(SetPassword(form.user, await self._hashed(http, form.password)))
 
     async def start_oidc(self, http: HttpRequest, form: api.OidcStart) -> api.OidcRedirection:

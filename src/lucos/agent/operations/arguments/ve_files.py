@@ -228,5 +228,5 @@ def _check_reach(context: Context, rules: Iterable[Constraint], vms: Iterable[Vm
     ids = [vm.id for vm in vms]
     for rule in rules:
         if own_rules([rule], ids, []) != [rule]:
-            why = f"{rule} binds the VMs of all VEs, and {context.caller.name} lacks the permission to govern"
+            why = f"{rule} binds the VMs of all VEs, and {context.caller.name} lacks the admin role"
             raise Refused(why, hint="leave --rules-for-all out")

@@ -12,10 +12,11 @@ from lucos.api import requests
 from lucos.api.auth.sessions import PasswordLogin
 from lucos.api.client import Client, find_login
 from lucos.api.login import SavedLogin, login_file, read_login, save_login
+from lucos.api.web import role_name
 from lucos.cli.options import Socket, examples, group
 from lucos.cli.output.render import say
 from lucos.common.errors import InputError, LucError
-from lucos.common.plain import listed, one_line
+from lucos.common.plain import one_line
 from lucos.common.texts import read_text
 
 app = typer.Typer()
@@ -65,7 +66,7 @@ def login(
     else:
         save_login(log_in(url, _typed("token").strip(), authority, fingerprint))
     me = Client(url).call(requests.WhoAmI())
-    print(one_line(f"logged in to {url} as {me.name}, who may {listed(me.permissions) or 'nothing'}"))
+    print(one_line(f"logged in to {url} as {me.name}, with the role {role_name(*me.permissions)}"))
     if find_login() != url:
         say(f"luc still asks an agent of this machine; export LUC_SOCKET={url} changes that")
 

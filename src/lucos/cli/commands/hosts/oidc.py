@@ -10,10 +10,10 @@ import typer
 from lucos.api import requests
 from lucos.api.auth.sessions import OidcSettings
 from lucos.api.client import Client
-from lucos.api.web import Role
+from lucos.api.web import ROLES, Role, role_name
 from lucos.cli.commands.hosts.alert import read_secret
 from lucos.cli.commands.vms.lifecycle import act
-from lucos.cli.options import ROLES, Format, Output, Socket, examples, group
+from lucos.cli.options import Format, Output, Socket, examples, group
 from lucos.cli.output.render import show
 from lucos.common.errors import InputError
 from lucos.common.plain import listed, one_line
@@ -81,7 +81,10 @@ def _lines(settings: OidcSettings, socket: str) -> list[str]:
         f"provider: {settings.issuer}",
         f"client: {settings.client_id}",
         f"scopes: {' '.join(('openid', *settings.scopes))}",
-        *(f"may {role}: who has {name} in {settings.groups_claim}" for name, role in settings.roles.items()),
+        *(
+            f"{role_name(role)}: users with {name} in {settings.groups_claim}"
+            for name, role in settings.roles.items()
+        ),
         *(f"redirect URI: {uri}" for uri in uris or ["none until luc web enable"]),
     ]
     return [*map(one_line, lines)]

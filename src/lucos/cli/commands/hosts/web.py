@@ -12,7 +12,7 @@ import typer
 
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.api.web import INSTALL_UI, NAME_PATTERN, WEB_PORT, Role, WebHost, WebState
+from lucos.api.web import INSTALL_UI, NAME_PATTERN, WEB_PORT, Role, WebHost, WebState, role_name
 from lucos.cli.commands.hosts.oidc import oidc
 from lucos.cli.commands.vms.lifecycle import act
 from lucos.cli.commands.vms.status import duration_s
@@ -48,7 +48,7 @@ def _serves(host: WebHost) -> str:
 _HOSTS = (Column("HOST", lambda r: r.node), Column("SERVES", _serves))
 _TOKENS = (
     Column("NAME", lambda r: r.name),
-    Column("ROLE", lambda r: r.role),
+    Column("ROLE", lambda r: role_name(r.role)),
     Column("USER", lambda r: r.user),
     Column("BY", lambda r: r.by),
     Column("EXPIRES", lambda r: moment(r.expires_s) + " (expired)" * (r.expires_s <= time.time())),
@@ -180,9 +180,8 @@ def create(
         raise InputError(f"a token cannot expire after {expires}", hint="write 12h or 30d, and at most 3650d")
     made = Client(socket).call(requests.CreateToken(name, role, user, valid_s))
     show(made, output, lambda: [made.secret])
-    say(
-        f"the token {made.token.name} may {made.token.role} until {moment(made.token.expires_s)}; copy it now"
-    )
+    until = moment(made.token.expires_s)
+    say(f"the {role_name(made.token.role)} token {made.token.name} is valid until {until}; copy it now")
 
 
 @token.command("ls", epilog=examples("luc token ls"))

@@ -1,14 +1,14 @@
 // Who you are, and your own password.
 
 import { Action, Card, Command, Facts, Page, auth, html, identity, logIn, luc, useStore } from "../../kit.js";
-import { NEW_PASSWORD, newPassword } from "./fields.js";
+import { NEW_PASSWORD, newPassword, roleName } from "./fields.js";
 
 export default function Account() {
   const me = useStore(identity);
   if (!me) return null;
   const facts = [
     ["Name", me.name],
-    ["May", me.permissions.join(", ")],
+    ["Role", roleName(...me.permissions)],
     ["Logged in by", me.token.startsWith("session:") ? "a session" : `the token ${me.token}`],
   ];
   const program = me.name.startsWith("token:");

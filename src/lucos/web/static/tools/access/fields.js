@@ -1,10 +1,16 @@
 // Fields that the forms for users and tokens share.
 
 export const ROLES = [
-  ["look", "look (viewer): sees the cluster, changes nothing"],
-  ["operate", "operate (operator): its own VEs, within a quota"],
-  ["govern", "govern (admin): the same rights as root on a host"],
+  ["look", "viewer: sees the cluster, changes nothing"],
+  ["operate", "operator: its own VEs, within a quota"],
+  ["govern", "admin: the same rights as root on a host"],
 ];
+
+/** The display name of a stored role, or of the role with these permissions. @param {string[]} values */
+export const roleName = (...values) =>
+  ROLES.filter(([value]) => values.includes(value))
+    .map(([, label]) => label.split(":")[0])
+    .pop() ?? "none";
 
 export const NAME = {
   name: "name",

@@ -15,14 +15,14 @@ import {
 } from "../../kit.js";
 import { option } from "../forms.js";
 import { Listing, rowActions } from "../listing.js";
-import { NAME, ROLES } from "./fields.js";
+import { NAME, ROLES, roleName } from "./fields.js";
 
 const DAY_S = 86_400;
 
 /** @type {Tools.Column<Luc.TokenRow>[]} */
 const COLUMNS = [
   { title: "Token", cell: ({ name }) => html`<strong>${name}</strong>` },
-  { title: "Role", cell: (token) => token.role },
+  { title: "Role", cell: (token) => roleName(token.role) },
   { title: "For", cell: (token) => token.user || "a program", wide: true },
   { title: "Made by", cell: (token) => token.by, wide: true },
   {
@@ -81,7 +81,7 @@ const creation = (users) => ({
     {
       name: "role",
       label: "Role",
-      options: [["", "that of its user; look for a program"], ...ROLES],
+      options: [["", "that of its user; viewer for a program"], ...ROLES],
       value: "",
     },
     {
@@ -100,7 +100,7 @@ const creation = (users) => ({
       "create",
       name || "NAME",
       ...option("--user", user),
-      ...option("--role", role),
+      ...option("--role", role && roleName(role)),
       "--expires",
       `${days}d`,
     ),

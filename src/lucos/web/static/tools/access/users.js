@@ -2,7 +2,7 @@
 
 import { Action, Badge, Page, auth, href, html, identity, luc, post, useQuery } from "../../kit.js";
 import { Listing, rowActions } from "../listing.js";
-import { NAME, NEW_PASSWORD, ROLES, newPassword } from "./fields.js";
+import { NAME, NEW_PASSWORD, ROLES, newPassword, roleName } from "./fields.js";
 
 /** @type {Record<string, string>} */
 const LOGINS = { password: "password", oidc: "OpenID Connect" };
@@ -20,7 +20,7 @@ export default function Users() {
       title: "Role",
       cell: (user) =>
         html`<div class="row">
-          ${user.role}
+          ${roleName(user.role)}
           ${lacksQuota(user) && html`<a class="button small" href=${href("quotas", "", { for: user.name })}>Needs a quota</a>`}
         </div>`,
     },
@@ -63,7 +63,7 @@ const ADDITION = {
   needs: "govern",
   text: "Afterwards give the user a password or a token.",
   fields: [NAME, { name: "role", label: "Role", options: ROLES, value: "look" }],
-  command: ({ name, role }) => luc("user", "add", name || "NAME", "--role", role),
+  command: ({ name, role }) => luc("user", "add", name || "NAME", "--role", roleName(role)),
   run: ({ name, role }, options) => post("adduser", { name, role }, options),
 };
 
@@ -83,7 +83,7 @@ const roleChange = ({ name, role: value }) => ({
   title: `Set the role of ${name}`,
   text: `No token of the user may do more than that.${ownWarning(name)}`,
   fields: [{ name: "role", label: "Role", options: ROLES, value }],
-  command: ({ role }) => luc("user", "role", name, role),
+  command: ({ role }) => luc("user", "role", name, roleName(role)),
   run: ({ role }, options) => post("setrole", { name, role }, options),
 });
 
