@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -11,6 +10,7 @@ import pytest
 
 from lucos.cluster.join import host_detection, setup, systemd
 from lucos.cluster.join.host_detection import candidates
+from lucos.common.child_processes import ProgramResult
 from lucos.common.errors import InputError
 
 
@@ -91,11 +91,11 @@ def test_units_that_no_package_brought_start_this_installation(
     monkeypatch.setattr(systemd, "_OWN", own)
     asked: list[list[str]] = []
 
-    def run(command: list[str], **_: Any) -> subprocess.CompletedProcess[str]:
-        asked.append(command)
-        return subprocess.CompletedProcess(command, 0, "", "")
+    def run(*command: str, **_: Any) -> ProgramResult:
+        asked.append([*command])
+        return ProgramResult(0, "", "")
 
-    monkeypatch.setattr(systemd.subprocess, "run", run)
+    monkeypatch.setattr(systemd, "run_program", run)
     systemd.install()
     written = {unit.name for unit in own.iterdir()}
     assert written >= {"luc-agent.service", "luc-disks.service"}

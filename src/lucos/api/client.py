@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import socket
-import subprocess
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -17,7 +16,15 @@ from lucos.api.errors import UnknownOperation, read_ending
 from lucos.api.login import SCHEME, read_login
 from lucos.api.protocol import API_VERSION, REQUEST_BYTES_MAX
 from lucos.api.requests import Connect, Console, Request, Screen
-from lucos.common.errors import ErrorKind, InputError, OperationFailed, Unreachable, cause_of
+from lucos.common.child_processes import run_program
+from lucos.common.errors import (
+    EnvironmentMissing,
+    ErrorKind,
+    InputError,
+    OperationFailed,
+    Unreachable,
+    cause_of,
+)
 from lucos.common.jsonlines import Failure, LineReader, LineTooLong, encode_line
 from lucos.common.retries import Attempts
 from lucos.model import Event
@@ -329,10 +336,10 @@ def _is_started() -> bool:
     """Whether luc-agent is active, or has a start job that waits for other services during boot."""
     jobs = ["systemctl", "list-jobs", "--no-legend", "luc-agent.service"]
     try:
-        if b"start" in subprocess.run(jobs, capture_output=True, check=False).stdout:
+        if "start" in run_program(*jobs, check=False).stdout:
             return True
-        return not subprocess.run(["systemctl", "is-active", "--quiet", "luc-agent"], check=False).returncode
-    except OSError:
+        return not run_program("systemctl", "is-active", "--quiet", "luc-agent", check=False).returncode
+    except (EnvironmentMissing, OSError):
         return False
 
 

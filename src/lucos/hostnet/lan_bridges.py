@@ -11,12 +11,12 @@ from __future__ import annotations
 import json
 import re
 import signal
-import subprocess
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from lucos.common.child_processes import run_program
 from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject
 from lucos.common.retries import poll
 from lucos.hostnet.taps import LAN_TAP, lan_bridge
@@ -41,15 +41,13 @@ class Presence(NamedTuple):
 
 def ip(*arguments: str) -> list[Entry]:
     """Run `ip -j` and return its entries."""
-    done = subprocess.run(["ip", "-j", *arguments], capture_output=True, text=True, check=False)
+    done = run_program("ip", "-j", *arguments, check=False, install_hint="apt install iproute2")
     return [entry for entry in json.loads(done.stdout or "[]") if entry]
 
 
 def change(lines: Iterable[str]) -> str:
     """Run all lines as `ip` commands, even if some fail. Return the error output."""
-    command = ["ip", "-force", "-batch", "-"]
-    done = subprocess.run(command, input="\n".join(lines), capture_output=True, text=True, check=False)
-    return done.stderr.strip()
+    return run_program("ip", "-force", "-batch", "-", input="\n".join(lines), check=False).stderr.strip()
 
 
 def presence(device: str) -> Presence:

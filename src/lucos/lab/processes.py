@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import lucos
+from lucos.common.child_processes import ProgramTimedOut, run_program
 from lucos.common.errors import OperationFailed
 from lucos.common.retries import poll
 
@@ -41,18 +42,10 @@ def run(argv: Sequence[str], text: str = "") -> str:
     Returns what it wrote; raises `OperationFailed` with that when it failed or hung.
     """
     try:
-        done = subprocess.run(
-            argv,
-            input=text,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            errors="replace",
-            check=False,
-            timeout=PATIENCE_S,
-            env=environment(),
+        done = run_program(
+            *argv, input=text, timeout_s=PATIENCE_S, check=False, stderr=subprocess.STDOUT, env=environment()
         )
-    except subprocess.TimeoutExpired:
+    except ProgramTimedOut:
         raise OperationFailed(f"{' '.join(argv)}: no end within {PATIENCE_S:g} s") from None
     if done.returncode:
         raise OperationFailed(f"{' '.join(argv)}: {done.stdout.strip()}")

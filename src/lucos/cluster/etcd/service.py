@@ -6,11 +6,11 @@ import fcntl
 import os
 import shutil
 import signal
-import subprocess
 import time
 from contextlib import suppress
 from pathlib import Path
 
+from lucos.common.child_processes import run_program
 from lucos.common.errors import EnvironmentMissing, OperationFailed
 from lucos.common.retries import Attempts
 
@@ -75,7 +75,7 @@ class Service:
 
     def runs(self) -> bool:
         if self._systemd:
-            return subprocess.run(["systemctl", "is-active", "--quiet", UNIT], check=False).returncode == 0
+            return run_program("systemctl", "is-active", "--quiet", UNIT, check=False).returncode == 0
         if not self._lock.exists():
             return False
         with self._lock.open("rb") as lock:
@@ -90,19 +90,17 @@ class Service:
         # etcd holds the lock while it lives, so a reused pid is never mistaken for it.
         with self._lock.open("w") as lock, self._log.open("ab") as log:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            subprocess.run(
-                ["setsid", "--fork", "sh", "-c", 'echo $$ >"$0"; exec etcd', self._lock],
+            run_program(
+                *("setsid", "--fork", "sh", "-c", 'echo $$ >"$0"; exec etcd', str(self._lock)),
                 env={"PATH": os.environ.get("PATH", os.defpath)} | variables,
-                stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 pass_fds=[lock.fileno()],
-                check=True,
             )
 
 
 def _systemctl(*words: str) -> None:
-    done = subprocess.run(["systemctl", *words], capture_output=True, text=True, check=False)
+    done = run_program("systemctl", *words, check=False)
     if done.returncode:
         raise EnvironmentMissing(
             f"systemctl {' '.join(words)}: {done.stderr.strip()}", hint=f"systemctl status {UNIT} says why"

@@ -33,8 +33,8 @@ def find_name() -> str:
 
 def find_address() -> tuple[str, list[str]]:
     """The address at which other hosts reach this one, and the alternatives."""
-    routes = [*_ip("-4", "route", "show", "default"), *_ip("-6", "route", "show", "default")]
-    found = candidates(routes, _ip("address", "show"))
+    routes = [*ip("-4", "route", "show", "default"), *ip("-6", "route", "show", "default")]
+    found = candidates(routes, ip("address", "show"))
     if not found:
         raise InputError(
             "this host has no address that other hosts reach", hint="pass --listen ADDRESS; see ip address"
@@ -87,16 +87,9 @@ def _version(address: str | None) -> int:
     return ipaddress.ip_address(address).version if address else 0
 
 
-def _ip(*words: str) -> list[Any]:
-    try:
-        return ip(*words)
-    except FileNotFoundError:
-        raise EnvironmentMissing("the command ip is absent", hint="apt install iproute2") from None
-
-
 def check_interfaces(wanted: Iterable[str]) -> None:
     """Raise `InputError` for an interface that neither exists nor is a VLAN of one that does."""
-    links = _ip("link", "show") if (names := [*wanted]) else []
+    links = ip("link", "show") if (names := [*wanted]) else []
     known = {name for link in links if link for name in (link["ifname"], *link.get("altnames", ()))}
     for name in names:
         if name not in known and re.sub(r"\.\d+$", "", name) not in known:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import subprocess
 import sys
 from contextlib import suppress
 from importlib.resources import files
@@ -12,7 +11,8 @@ from pathlib import Path
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.api.errors import read_ending
-from lucos.common.errors import EnvironmentMissing, OperationFailed, Unreachable
+from lucos.common.child_processes import run_program
+from lucos.common.errors import OperationFailed, Unreachable
 from lucos.common.retries import Attempts
 from lucos.hypervisors.libvirt.apparmor import install_guest_rules
 
@@ -83,10 +83,7 @@ def _failed() -> bool:
 
 
 def _systemctl(*words: str, check: bool = True) -> str:
-    try:
-        done = subprocess.run(["systemctl", *words], capture_output=True, text=True, check=False)
-    except FileNotFoundError:
-        raise EnvironmentMissing("the command systemctl is absent", hint="apt install systemd") from None
+    done = run_program("systemctl", *words, check=False, install_hint="apt install systemd")
     if check and done.returncode:
         raise OperationFailed(
             f"systemctl {' '.join(words)}: {done.stderr.strip()}", hint="systemctl status luc-agent"
