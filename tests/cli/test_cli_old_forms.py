@@ -46,6 +46,10 @@ def parsed(line):
         ("upgrade f --timeout 9", "cluster upgrade f --health-timeout 9"),
         ("checkpoint rm --note x", "checkpoint create rm --note x"),
         ("checkpoint --tag a", "checkpoint create --tag a"),
+        ("backup run --luc", "backup create --cluster"),
+        ("sim run f --laws", "sim run f --invariants"),
+        ("init --node h1", "cluster create --host h1"),
+        ("lab up --nodes 2", "lab up --hosts 2"),
         ("restore shop", "checkpoint restore shop"),
     ],
 )

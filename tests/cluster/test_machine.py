@@ -77,7 +77,7 @@ def test_a_host_without_a_name_needs_one(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(host_detection.socket, "gethostname", lambda: "localhost.localdomain")
     with pytest.raises(InputError) as caught:
         host_detection.find_name()
-    assert "--node h1" in caught.value.hint
+    assert "--host h1" in caught.value.hint
 
 
 def test_units_that_no_package_brought_start_this_installation(

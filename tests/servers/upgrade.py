@@ -146,7 +146,7 @@ def upgrade(luc: Servers, host: str) -> None:
     boots, machine = luc.boots(), luc.machines[host]
     shutil.copy(newest_package(), machine.root / "root/new.deb")
     machine.sh("apt-get install -qqy --no-install-recommends --reinstall ./new.deb")
-    assert "--set-aside" in luc.luc(host, "disk", "ls", "--help")
+    assert "luc trash ls" in luc.luc(host, "trash", "ls", "--help")
     luc.wait_calm(host)
     wait_flushed(luc, *RUNNING)
     assert luc.boots() == boots

@@ -41,6 +41,13 @@ RENAMED = {
     "stop --timeout": "stop --shutdown-timeout",
     "backup verify --timeout": "backup verify --boot-timeout",
     "cluster upgrade --timeout": "cluster upgrade --health-timeout",
+    "backup create --luc": "backup create --cluster",
+    "sim run --laws": "sim run --invariants",
+    "sim replay --node": "sim replay --host",
+    "cluster create --node": "cluster create --host",
+    "cluster join --node": "cluster join --host",
+    "adopt --node": "adopt --host",
+    "lab up --nodes": "lab up --hosts",
     "solve --json": "solve --summary",
 }
 # Old forms that are more than a new name. Hidden options and `cli.options.role_of` accept these forms.

@@ -360,7 +360,7 @@ class Library:
 
 def _check_not_aside(name: str) -> None:
     if name.endswith(OF_ASIDE):
-        hint = f"luc disk rm {name.removesuffix(OF_ASIDE)} deletes it; luc disk ls --set-aside lists them"
+        hint = f"luc disk rm {name.removesuffix(OF_ASIDE)} deletes it; luc trash ls lists them"
         raise Refused(f"{name} is the name of a disk that is in the trash", hint=hint)
 
 

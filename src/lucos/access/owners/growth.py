@@ -161,7 +161,7 @@ async def undo(scope: Scope, request: requests.Undo) -> Any:
     undos = [each for each in (await scope.stock()).undos if each.ve.name == request.ve]
     known = _record_of(scope, request.ve)
     if not undos or undos[-1].ve.owner != scope.view.account.owner:
-        hint = "luc disk ls --set-aside lists your disks that are kept"
+        hint = "luc trash ls lists your disks that are kept"
         raise UnknownObject(
             f"{request.ve} has no luc rm or luc checkpoint restore of yours to take back", hint=hint
         )

@@ -108,7 +108,7 @@ async def give(context: Context, request: requests.Give) -> None:
     if account and not request.inherit and (left := _left_under(stock, names - stock.live.names_of(account))):
         raise Refused(
             f"deleted disks of {listed(left, 3)} are still kept, and may be of another owner",
-            hint=f"--inherit gives them to {owner}, too; luc disk ls --set-aside lists them",
+            hint=f"--inherit gives them to {owner}, too; luc trash ls lists them",
         )
     disks = tuple(sorted(name.removesuffix(OF_DISK) for name in names & stock.live.disks.keys()))
     order = partial(GiveAway, owner=owner, ve=request.name if request.kind == "ve" else "", disks=disks)

@@ -26,7 +26,7 @@ def find_name() -> str:
     name = socket.gethostname().partition(".")[0].lower()
     if name in ("", "localhost"):
         raise InputError(
-            "this host has no name of its own", hint="choose one: --node h1, or hostnamectl hostname h1"
+            "this host has no name of its own", hint="choose one: --host h1, or hostnamectl hostname h1"
         )
     return name
 

@@ -144,7 +144,7 @@ def _stranger(survey: Surveyed, name: str, node: str) -> tuple[str, VmSpec]:
     found = [(n, vm.spec) for n, strangers in here.items() for vm in strangers if vm.spec.id == name]
     if len(found) > 1:
         nodes = [n for n, _ in found]
-        raise InputError(f"{' and '.join(nodes)} each have a VM {name}", hint=f"--node {nodes[0]} names one")
+        raise InputError(f"{' and '.join(nodes)} each have a VM {name}", hint=f"--host {nodes[0]} names one")
     if not found:
         names = sorted({vm.spec.id for strangers in here.values() for vm in strangers})
         if not names:

@@ -33,7 +33,7 @@ from lucos.model.vm.data_disk import OF_DISK
 from lucos.volumes.lineage import Volume, Why, said
 from lucos.volumes.records import read_named
 
-_BY_HAND = "luc disk ls --set-aside lists its disks, and luc trash restore disk brings one back"
+_BY_HAND = "luc trash ls lists its disks, and luc trash restore disk brings one back"
 
 
 async def undo_command(luc: Luc, request: UndoVe) -> tuple[Outcome, ...]:

@@ -96,7 +96,7 @@ def _judge_drive(drive: Space, had: int) -> Condition | None:
     if free >= low_bytes(drive.size_bytes) * (RECOVERED if had else 1):
         return None
     text = f"only {amount(free)} of {amount(drive.size_bytes)} are free in {folder}"
-    fix = "luc image gc; luc disk ls --set-aside and du -x on that drive show what else can go"
+    fix = "luc image gc; luc trash ls and du -x on that drive show what else can go"
     evicts = drive.guests and free < (spare if had >= 3 else spare / 2)
     return Condition(ConditionKind.DISK, text, fix, closes, evicts)
 

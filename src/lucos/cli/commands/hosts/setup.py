@@ -26,7 +26,9 @@ cluster = group("Create, join, leave, upgrade or recover a cluster.", "luc clust
 app.add_typer(cluster, name="cluster")
 
 
-Node = Annotated[str, typer.Option(help="This host's name in the cluster.", show_default="its host name")]
+Node = Annotated[
+    str, typer.Option("--host", help="This host's name in the cluster.", show_default="its host name")
+]
 Listen = Annotated[
     str,
     typer.Option(

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from lucos.resources.schedulers.strategies import SchedulerSettings
 
 app = typer.Typer()
-lab = group("Labs: several hosts on this one machine, with real guests. Root only.", "luc lab up --nodes 4")
+lab = group("Labs: several hosts on this one machine, with real guests. Root only.", "luc lab up --hosts 4")
 app.add_typer(lab, name="lab")
 
 Name = Annotated[str, typer.Option("--name", envvar="LUC_LAB", help="The lab.")]
@@ -68,9 +68,9 @@ def _show(state: LabState, output: Format) -> None:
     show(state, output, lambda: [head, "", *rows_for_people(state.hosts, _HOST_COLUMNS)])
 
 
-@lab.command(epilog=examples("luc lab up --nodes 4 --sites 2 --rtt-ms 10", "luc lab up --scheduler queue"))
+@lab.command(epilog=examples("luc lab up --hosts 4 --sites 2 --rtt-ms 10", "luc lab up --scheduler queue"))
 def up(
-    nodes: Annotated[int, typer.Option(help="The number of hosts.")] = 4,
+    nodes: Annotated[int, typer.Option("--hosts", help="The number of hosts.")] = 4,
     sites: Annotated[int, typer.Option(help="The number of sites.")] = 1,
     rtt_ms: Annotated[float, typer.Option(help="Round trip between two sites, in milliseconds.")] = 0.0,
     cpus: Annotated[float, typer.Option(help="Cores that the VMs of one host share.")] = 0.5,

@@ -66,7 +66,9 @@ def run(
     ] = "",
     laws: Annotated[
         bool,
-        typer.Option("--laws", help="Check the invariants after every event; stop at the first violation."),
+        typer.Option(
+            "--invariants", help="Check the invariants after every event; stop at the first violation."
+        ),
     ] = False,
     directory: Annotated[
         Path | None, typer.Option("-o", help="Write summary and traces here.", show_default=False)
@@ -91,7 +93,7 @@ def run(
         say(one_line(note))
     if web:
         if directory or dask or jobs or laws or output is not Format.TABLE:
-            hint = "leave out -o, --format, --jobs, --dask and --laws, or --web"
+            hint = "leave out -o, --format, --jobs, --dask and --invariants, or --web"
             raise InputError("a run with --web measures nothing, as you may steer it", hint=hint)
         _serve(runs, speed, port)
         return
@@ -493,7 +495,7 @@ def compare(
 @sim.command(
     epilog=examples(
         "luc sim replay results/demo --at 120",
-        "luc sim replay results/vmplaces/hosts=128,strategy=dvms --seed 2 --at 300 --for 4 --node h7",
+        "luc sim replay results/vmplaces/hosts=128,strategy=dvms --seed 2 --at 300 --for 4 --host h7",
     )
 )
 def replay(
@@ -503,7 +505,9 @@ def replay(
     span: Annotated[
         float, typer.Option("--for", min=0.001, help="Seconds to show, around that instant.")
     ] = 10.0,
-    node: Annotated[str, typer.Option(help="Show only what concerns this host.", show_default=False)] = "",
+    node: Annotated[
+        str, typer.Option("--host", help="Show only what concerns this host.", show_default=False)
+    ] = "",
     everything: Annotated[
         bool, typer.Option("--all", help="Show all messages, not only those of schedulers.")
     ] = False,

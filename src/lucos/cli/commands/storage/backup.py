@@ -135,7 +135,7 @@ def run(
     ve: Ve = "",
     tag: Tagged = None,
     luc: Annotated[
-        bool, typer.Option("--luc", help="Back up the cluster's configuration, not a VE.")
+        bool, typer.Option("--cluster", help="Back up the cluster's configuration, not a VE.")
     ] = False,
     note: Annotated[str, typer.Option(help="A note. Backups with a note are never pruned.")] = "",
     target: Named = "",
@@ -145,7 +145,7 @@ def run(
 ) -> None:
     """Make a point-in-time backup of a VE. Backups are incremental and deduplicated."""
     if luc and (ve or tag):
-        raise InputError("--luc backs up no VE", hint="give one of them")
+        raise InputError("--cluster backs up no VE", hint="give one of them")
     tags, what = ((), "the cluster") if luc else selection(ve, tag)
     request = requests.RunBackup(OF_LUC if luc else ve, _name(target), note, tags)
     outcomes = act(request, f"backing up {what}", watch, socket)

@@ -20,7 +20,7 @@ app = typer.Typer()
 def adopt(
     vm: Annotated[str, typer.Argument(help="The VM's name in libvirt (virsh list --all).")],
     ve: Annotated[str, typer.Option(help="Name of its VE. Default: the VM's name.")] = "",
-    node: Annotated[str, typer.Option(help="Its host, when several have a VM of that name.")] = "",
+    node: Annotated[str, typer.Option("--host", help="Its host, when several have a VM of that name.")] = "",
     watch: Watch = False,
     output: Output = Format.TABLE,
     socket: Socket = "",

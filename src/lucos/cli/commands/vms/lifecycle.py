@@ -217,8 +217,7 @@ def rm(
 def say_undo(target: str, output: Format) -> None:
     if output is Format.TABLE and sys.stderr.isatty():
         say(
-            f"luc trash restore ve {target.partition('.')[0]} takes this back; luc disk ls "
-            "--set-aside says for how long"
+            f"luc trash restore ve {target.partition('.')[0]} takes this back; luc trash ls says for how long"
         )
 
 

@@ -65,7 +65,7 @@ async def manage_aside(luc: Luc, request: ManageAside) -> tuple[Outcome, ...]:
             await change_image(luc.calls, ImageTask(Verb.REMOVE, image))  # an earlier cluster's trash
             return (Outcome(request.id, True, note="a disk of an earlier cluster"),)
         error = unknown("disk", request.id, [*await read_disks(luc), *kept])
-        raise UnknownObject(error.message, hint=f"{error.hint}; luc disk ls --set-aside lists the trash")
+        raise UnknownObject(error.message, hint=f"{error.hint}; luc trash ls lists the trash")
     name, volume = kept[request.id]
     if request.verb == "rm":
         if not volume.why:
@@ -75,7 +75,7 @@ async def manage_aside(luc: Luc, request: ManageAside) -> tuple[Outcome, ...]:
             await delete_volumes(luc, {name: [volume.id]})
         return (Outcome(volume.id, True, note=said(name)),)
     if not volume.why:
-        raise Refused(f"{volume.id} is {said(name)}, and is not in the trash", hint="luc disk ls --set-aside")
+        raise Refused(f"{volume.id} is {said(name)}, and is not in the trash", hint="luc trash ls")
     return (await _recover(luc, name, volume, request),)
 
 
@@ -215,7 +215,7 @@ def _stored(lineage: Lineage, volume_id: str) -> Volume:
     why = (
         f"was only on {listed(volume.removed)}, which was removed" if volume and volume.removed else "is gone"
     )
-    raise Refused(f"{volume_id}, once {said(lineage.name)}, {why}", hint="luc disk ls --set-aside")
+    raise Refused(f"{volume_id}, once {said(lineage.name)}, {why}", hint="luc trash ls")
 
 
 async def recover_volume(luc: Luc, name: str, volume_id: str, *, replaces: bool) -> None:
