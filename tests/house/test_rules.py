@@ -165,6 +165,13 @@ def test_what_decides_does_no_io(folder: str) -> None:
         assert not (_imported(path) & FORBIDDEN) - allowed, _name(path)
 
 
+def test_only_the_registry_and_fencing_send_lease_requests() -> None:
+    request = re.compile(r"\bRegistryLease\b|\blease\.(release_)?request\b")
+    senders = {_name(path).removeprefix("src/lucos/") for path in SOURCES if request.search(path.read_text())}
+    fencing = {"resources/leases.py", "environments/publishing/floating_ips.py"}
+    assert {name for name in senders if not name.startswith(("registry/", "actors/"))} == fencing
+
+
 def test_what_threads_decode_is_ready() -> None:
     """See `lucos.model.ready`."""
     structs, prepared, decoded = set(), set(), set()

@@ -4,15 +4,18 @@ import asyncio
 import re
 from importlib import import_module
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 import lucos
 from lucos.actors.simulated.registry import SimulatedRegistryStore
+from lucos.cli.commands.hosts.exposed_secrets import say_exposed_secrets
 from lucos.cluster.tables import BACKED_UP, TABLES
 from lucos.common.errors import Refused, Unreachable
-from lucos.registry.client import put
+from lucos.registry.client import NO_WRITE, compare_and_swap, overwrite, put
 from lucos.registry.encoding import write
+from lucos.registry.renewal import renewing
 from lucos.registry.table import Table
 
 RESTORED = """rules/luc removed/ network/last network/settings reserved-name/ web/access owner/ usage/
@@ -25,7 +28,7 @@ ADVICE = {
     "backup/target/": "backup targets",
     "alert/receivers": "SMTP passwords and webhook URLs",
     "web/access": "OIDC client secret",
-    "web/sessions": "password hash and sessions",
+    "web/sessions": "passwords of users",
     **dict.fromkeys(("ve/", "checkpoint/", "undo/", "undo-checkpoint/", "queue/vjob/"), "all user_data"),
 }
 ROOT = Path(lucos.__file__).parent
@@ -59,10 +62,14 @@ def test_every_table_is_listed_and_no_key_has_two_tables():
         assert [other for other in TABLES if other.owns(table.prefix)] == [table]
 
 
-def test_the_removal_of_a_host_gives_advice_for_every_secret_table():
-    assert {table.prefix for table in TABLES if table.secret} == ADVICE.keys()
-    source = next(ROOT.rglob("exposed_secrets.py")).read_text()
-    assert [advice for advice in ADVICE.values() if advice not in source] == []
+def test_the_removal_of_a_host_gives_advice_for_every_secret_table(capsys):
+    secrets = {table.prefix: " ".join(table.secrets) for table in TABLES if table.secrets}
+    assert secrets.keys() == ADVICE.keys()
+    say_exposed_secrets(Mock(call=Mock(side_effect=Unreachable("no quorum"))), "h2")
+    printed = capsys.readouterr().err
+    for prefix, advice in ADVICE.items():
+        assert advice in secrets[prefix]
+        assert printed.count(advice) == 1
 
 
 def test_an_update_keeps_concurrent_changes_and_gives_up_under_constant_contention():
@@ -80,6 +87,52 @@ def test_an_update_keeps_concurrent_changes_and_gives_up_under_constant_contenti
     rival_values.extend(range(100))
     with pytest.raises(Refused, match="count/a"):
         asyncio.run(COUNTS.update(host, "a", increment))
+
+
+def test_a_swap_tries_five_times_and_can_decline_to_write():
+    host, seen = Host(), []
+
+    def lose_race(count):
+        host.answer(write("count/a", len(seen), len(seen)))
+        seen.append(count)
+        return -1
+
+    with pytest.raises(Refused, match="crowded"):
+        asyncio.run(compare_and_swap(host, "count/a", int, lose_race, contended=Refused("crowded")))
+    assert seen == [None, 0, 1, 2, 3]
+    asyncio.run(compare_and_swap(host, "count/a", int, lambda _: NO_WRITE))
+    assert asyncio.run(overwrite(host, "count/a", 9, version=0)) == 6
+
+
+def test_a_write_whose_answer_is_lost_is_not_repeated():
+    host = Host()
+
+    async def lossy(request):
+        reply = host.answer(request)
+        if hasattr(request(1), "value"):
+            raise Unreachable("no answer")
+        return reply
+
+    with pytest.raises(Unreachable):
+        asyncio.run(COUNTS.update(lossy, "a", lambda count: (count or 0) + 1))
+    assert asyncio.run(COUNTS.get(host, "a")) == 1
+
+
+def test_renewals_outlast_an_outage_and_end_with_a_release():
+    ttls_s, renewed_twice = [], asyncio.Event()
+
+    async def outage(request):
+        ttls_s.append(request(1).ttl_s)
+        if len(ttls_s) == 2:
+            renewed_twice.set()
+        raise Unreachable("no answer")
+
+    async def story():
+        async with renewing(outage, COUNTS.lease("h1", 0.001, "a")):
+            await asyncio.wait_for(renewed_twice.wait(), 30)
+
+    asyncio.run(story())
+    assert (ttls_s[:2], ttls_s[-1]) == ([0.001, 0.001], 0.0)
 
 
 def test_a_damaged_record_is_named_and_can_be_deleted():

@@ -23,6 +23,7 @@ from lucos.cluster.authorities import read_authorities
 from lucos.common.errors import EnvironmentMissing, Refused
 from lucos.registry.client import records
 from lucos.registry.encoding import value_of
+from lucos.registry.secrets import Secret
 from lucos.registry.table import Scope, Table
 
 PREFIX = "web/"
@@ -57,7 +58,7 @@ class _SessionTable(msgspec.Struct, frozen=True):
     sessions: Sessions = {}
 
 
-SESSIONS = Table(f"{PREFIX}sessions", _SessionTable, secret=True)
+SESSIONS = Table(f"{PREFIX}sessions", _SessionTable, secrets=(Secret.LOGINS,))
 
 
 class Access(msgspec.Struct, frozen=True):
@@ -87,7 +88,13 @@ class Access(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(token, role=role if token.role == Role.GOVERN else NO_ROLE)
 
 
-ACCESS = Table(f"{PREFIX}access", Access, scope=Scope.CLUSTER, backed_up=True, secret=True)
+ACCESS = Table(
+    f"{PREFIX}access",
+    Access,
+    scope=Scope.CLUSTER,
+    backed_up=True,
+    secrets=(Secret.OIDC_CLIENT, Secret.LOGINS),
+)
 
 
 class Records(NamedTuple):

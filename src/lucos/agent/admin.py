@@ -6,11 +6,13 @@ function imports what it needs, so `luc` starts quickly, and `luc --help` works 
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, TypedDict
 
 from lucos.common.errors import LucError
+from lucos.registry.secrets import Secret
 
 if TYPE_CHECKING:
     from lucos.api.answers import Finding
@@ -127,6 +129,15 @@ def leave(directory: Path, say: Say, *, force: bool, images: bool) -> None:
     from lucos.cluster.join import leave as leaving
 
     leaving.leave(directory, say, force=force, images=images)
+
+
+def stored_secrets() -> tuple[Secret, ...]:
+    """The credentials in the registry's tables. The tables need Linux, so other clients assume all kinds."""
+    if sys.platform != "linux":
+        return tuple(Secret)
+    from lucos.cluster.tables import SECRETS
+
+    return SECRETS
 
 
 def recover_registry(config: Path, confirm: Callable[[], None]) -> None:

@@ -25,6 +25,7 @@ from lucos.environments.records.ves import VES
 from lucos.images.stores.registry import IMAGE_RECORDS
 from lucos.monitoring.alerts.receivers import RECEIVERS
 from lucos.networks.settings import HOST_NETWORKS, NETWORK_SETTINGS
+from lucos.registry.secrets import Secret
 from lucos.registry.table import Scope, Table
 from lucos.resources.cpu_models import PLATFORMS
 from lucos.resources.ownership import HOSTS, VMS
@@ -78,6 +79,9 @@ TABLES: tuple[Table[Any], ...] = (
     VOLUMES,
     UPGRADE_LEADER,
 )
+
+SECRETS = tuple(secret for secret in Secret if any(secret in table.secrets for table in TABLES))
+"""The credentials that every host can read from the registry."""
 
 BACKED_UP = tuple(sorted((table for table in TABLES if table.backed_up), key=lambda table: table is TARGETS))
 """In restore order. Targets come last, because scheduled backups start once a target exists."""

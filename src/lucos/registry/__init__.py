@@ -1,1 +1,1 @@
-"""The cluster database: typed tables, compare-and-swap updates and leases. Sans-IO."""
+"""The cluster database: typed tables, compare-and-swap updates and leases. Sans-IO, except `renewal`."""

@@ -6,18 +6,26 @@ A failure raises `Unreachable`. A failed write may still take effect, even later
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
+from enum import Enum
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from lucos.actors import Calls, Message, Reply
 from lucos.actors.ports import REGISTRY, Record, RegistryGet, RegistryReply
-from lucos.common.errors import Refused, RegistryFailed, Unreachable
+from lucos.common.errors import LucError, Refused, RegistryFailed, Unreachable
 from lucos.registry.encoding import failure, record_of, value_of, write
 
 T = TypeVar("T")
 
 TIMEOUT_S = 5.0
 TRIES_MAX = 5
+
+
+class NoWrite(Enum):
+    NO_WRITE = 0
+
+
+NO_WRITE: Final = NoWrite.NO_WRITE
 
 
 class Runtime(Protocol):
@@ -59,23 +67,79 @@ async def put(caller: Caller, key: str, value: object, version: int = 0) -> bool
     return (await ask(caller, write(key, value, version))).ok
 
 
+async def retry_conflicts(attempt: Callable[[], Awaitable[bool]], tries: float = TRIES_MAX) -> bool:
+    """Repeat a read and its conditional write until `attempt` returns True. Returns False after `tries`.
+
+    A failure is never retried, because the failed write may have taken effect.
+    """
+    while tries > 0:
+        if await attempt():
+            return True
+        tries -= 1
+    return False
+
+
+async def compare_and_swap(
+    caller: Caller,
+    key: str,
+    kind: type[T],
+    change: Callable[[T | None], T | NoWrite | None],
+    *,
+    tries: float = TRIES_MAX,
+    contended: LucError | None = None,
+) -> None:
+    """Write the result of `change`, unless the result is `NO_WRITE`. None stands for no record.
+
+    Raises `contended`, or a general error, after `tries` conflicts.
+    """
+
+    async def attempt() -> bool:
+        record = await find_record(caller, key)
+        after = change(value_of(record, kind) if record else None)
+        return after is NO_WRITE or await put(caller, key, after, record.version if record else 0)
+
+    if await retry_conflicts(attempt, tries):
+        return
+    if isinstance(caller, Calls):
+        raise contended or RegistryFailed(f"registry: others kept changing {key}")
+    raise contended or Refused(f"others keep changing the record {key}", hint="try again")
+
+
 async def update(caller: Caller, key: str, kind: type[T], change: Callable[[T | None], T | None]) -> T | None:
-    """Replace a record with the result of `change`, by compare-and-swap. None stands for no record.
+    """A `compare_and_swap` that skips needless writes.
 
     An actor writes even an unchanged value: the new version invalidates any delayed write.
     """
-    is_actor = isinstance(caller, Calls)
-    for _ in range(TRIES_MAX):
-        record = await find_record(caller, key)
-        before = value_of(record, kind) if record else None
+    after: T | None = None
+
+    def changed(before: T | None) -> T | NoWrite | None:
+        nonlocal after
         after = change(before)
-        if (record is None or not is_actor) and after == before:
-            return after
-        if await put(caller, key, after, record.version if record else 0):
-            return after
-    if is_actor:
-        raise RegistryFailed(f"registry: others kept changing {key}")
-    raise Refused(f"others keep changing the record {key}", hint="try again")
+        return NO_WRITE if (before is None or not isinstance(caller, Calls)) and after == before else after
+
+    await compare_and_swap(caller, key, kind, changed)
+    return after
+
+
+async def overwrite(caller: Caller, key: str, value: object, version: int) -> int:
+    """Write a record that has only one writer, guessing its `version`. Returns the new version.
+
+    The guess is wrong if an earlier write took effect without an answer.
+    """
+    while not (reply := await ask(caller, write(key, value, version))).ok:
+        version = _version(reply)
+    return _version(reply)
+
+
+def overwrite_blocking(send: Callable[[int], RegistryReply], version: int) -> None:
+    """Write with a guessed `version`, then with the actual one. A second conflict counts as overwritten."""
+    reply = send(version)
+    if not reply.ok and _version(reply) != version:
+        send(_version(reply))
+
+
+def _version(reply: RegistryReply) -> int:
+    return reply.records[0].version if reply.records else 0
 
 
 async def delete(caller: Caller, key: str) -> None:

@@ -14,6 +14,7 @@ from lucos.registry import client
 from lucos.registry.client import Caller
 from lucos.registry.encoding import value_of
 from lucos.registry.lease import Lease
+from lucos.registry.secrets import Secret
 
 T = TypeVar("T")
 
@@ -29,7 +30,7 @@ class Scope(StrEnum):
 class Table(Generic[T]):
     """The records under one key prefix. A prefix without a final slash is the key of a single record.
 
-    The cluster backup includes the tables that are `backed_up`. A `secret` table holds credentials.
+    The cluster backup includes the tables that are `backed_up`. `secrets` are the credentials in a table.
     """
 
     prefix: str
@@ -37,7 +38,7 @@ class Table(Generic[T]):
     _: KW_ONLY
     scope: Scope = Scope.SITE
     backed_up: bool = False
-    secret: bool = False
+    secrets: tuple[Secret, ...] = ()
 
     def key(self, name: str = "") -> str:
         return self.prefix + name

@@ -14,9 +14,9 @@ from lucos.actors import Calls
 from lucos.actors.conversation import together
 from lucos.actors.keeping import ChangeImage, ImagesFound, ImageTask, LookUpImages, Verb
 from lucos.actors.ports import HYPERVISOR, Performed
-from lucos.common.errors import RegistryFailed, UnknownObject, Unreachable, from_wire
+from lucos.common.errors import UnknownObject, Unreachable, from_wire
 from lucos.model.lifecycle import VolumeState
-from lucos.registry.client import TRIES_MAX, put, records
+from lucos.registry.client import NO_WRITE, NoWrite, compare_and_swap
 from lucos.registry.table import Table
 from lucos.volumes.lineage import Lineage
 
@@ -49,20 +49,22 @@ async def change(calls: Calls, name: str, step: Callable[[Lineage], Lineage]) ->
 
     It writes nothing if nothing changes. Raises the error of `step` or of the registry.
     """
-    key = key_of(name)
-    for _ in range(TRIES_MAX):
-        record = next(iter(await records(calls, key)), None)
-        before = VOLUMES.value(record) if record else Lineage(name, _seed(name, calls.number()))
+    after = Lineage(name, "")
+
+    def changed(stored: Lineage | None) -> Lineage | NoWrite | None:
+        nonlocal after
+        before = Lineage(name, _seed(name, calls.number())) if stored is None else stored
         after = step(before).tidy()
         if after == before:
-            return after
+            return NO_WRITE
         ended = not (after.volumes or after.tasks)
         fenced = before.aside or before.tasks
         if ended and fenced and not any(task.verb is Verb.FORGET for task in before.tasks):
             after, ended = after.queue(Verb.FORGET, name), False
-        if await put(calls, key, None if ended else after, record.version if record else 0):
-            return after
-    raise RegistryFailed(f"registry: others kept changing {key}")
+        return None if ended else after
+
+    await compare_and_swap(calls, key_of(name), Lineage, changed)
+    return after
 
 
 def _seed(name: str, number: int) -> str:

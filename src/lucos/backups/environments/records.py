@@ -6,6 +6,7 @@ import msgspec
 
 from lucos.api.backups import TargetAccess
 from lucos.model.ve.backup import Schedule
+from lucos.registry.secrets import Secret
 from lucos.registry.table import Scope, Table
 
 LUC_ID = Table("backup/luc", str, scope=Scope.CLUSTER)
@@ -28,7 +29,7 @@ class TargetRecord(msgspec.Struct, frozen=True):
         return TARGETS.key(self.name)
 
 
-TARGETS = Table("backup/target/", TargetRecord, backed_up=True, secret=True)
+TARGETS = Table("backup/target/", TargetRecord, backed_up=True, secrets=(Secret.BACKUP_TARGETS,))
 """The host that has the lease of a target's record makes the scheduled backups."""
 
 

@@ -17,7 +17,7 @@ from lucos.environments.publishing.ports import NUMBERS, Numbers
 from lucos.model.ready import ready
 from lucos.networks.settings import HOST_NETWORKS
 from lucos.overlay.members import Member, Status
-from lucos.registry.client import Ask, find_record, put
+from lucos.registry.client import NO_WRITE, Ask, NoWrite, compare_and_swap, find_record, put
 from lucos.registry.table import Scope, Table
 from lucos.resources.cpu_models import PLATFORMS
 from lucos.resources.ownership import HOSTS
@@ -26,7 +26,6 @@ KEPT_S = 24 * 3600.0
 """How long an expired invitation is kept, so that the error can say that it expired."""
 SERIALS_MAX = 32
 """Serial numbers kept per host name. Older certificates have expired, or their CA is retired."""
-_TRIES = 5
 
 
 @ready
@@ -113,18 +112,20 @@ class Roster:
 
     async def claim(self, node: str, named: Named) -> None:
         """Reserve a host name for a public key. Raises `AlreadyExists` if another key owns the name."""
-        for _ in range(_TRIES):
-            record = await NAMES.record(self._ask, node)
-            if record is not None and (old := NAMES.value(record)).key != named.key:
+
+        def claimed(old: Named | None) -> Named:
+            if old is not None and old.key != named.key:
                 raise taken(node, old.address)
-            if await self.put(NAMES.key(node), _with_serials_of(record, named), record):
-                return
-        raise Refused(f"several hosts join as {node} at this moment", hint="give each a name: --node NAME")
+            return _with_serials_of(old, named)
+
+        busy = Refused(f"several hosts join as {node} at this moment", hint="give each a name: --node NAME")
+        await compare_and_swap(self._ask, NAMES.key(node), Named, claimed, contended=busy)
 
     async def hold(self, node: str, named: Named) -> None:
         """Record the owner of a name. This also covers hosts whose certificate was made by hand."""
         record = await NAMES.record(self._ask, node)
-        old, named = NAMES.value(record) if record else None, _with_serials_of(record, named)
+        old = NAMES.value(record) if record else None
+        named = _with_serials_of(old, named)
         if old is None or (old != named and old.progress is None):  # else the host itself will `report`
             await self.put(NAMES.key(node), named, record)
 
@@ -133,7 +134,7 @@ class Roster:
         record = await NAMES.record(self._ask, node)
         if record is None:
             return False
-        named = _with_serials_of(record, named)
+        named = _with_serials_of(NAMES.value(record), named)
         return NAMES.value(record) == named or await self.put(record.key, named, record)
 
     async def progress(self) -> dict[str, Progress | None]:
@@ -158,16 +159,17 @@ class Roster:
             await self.put(note.key, b"", note)
         name = await NAMES.record(self._ask, node)
         owner = NAMES.value(name) if name else Named("", "")
-        for _ in range(_TRIES):
-            before = await REMOVED.record(self._ask, node)
-            earlier = REMOVED.value(before) if before else Removal(0.0, "")
+
+        def revoked(before: Removal | None) -> Removal | NoWrite:
+            earlier = before or Removal(0.0, "")
             if earlier.notice and name is None:  # the host could not verify a notice with newer keys
-                return False
+                return NO_WRITE
             serials, address = _joined(earlier.serials, owner.serials), owner.address or earlier.address
-            removal = Removal(now_s, by, 0.0, serials, address, notice)
-            if await self.put(REMOVED.key(node), removal, before):
-                return name is not None and await self.put(name.key, None, name)
-        raise Refused(f"{node} is being removed by others, too", hint="luc host ls shows whether it is gone")
+            return Removal(now_s, by, 0.0, serials, address, notice)
+
+        busy = Refused(f"{node} is being removed by others, too", hint="luc host ls shows whether it is gone")
+        await compare_and_swap(self._ask, REMOVED.key(node), Removal, revoked, contended=busy)
+        return name is not None and await self.put(name.key, None, name)
 
     async def knows(self, node: str) -> bool:
         return await NAMES.record(self._ask, node) is not None
@@ -213,8 +215,8 @@ def taken(node: str, address: str) -> AlreadyExists:
     )
 
 
-def _with_serials_of(record: Record | None, named: Named) -> Named:
-    earlier = NAMES.value(record).serials if record else ()
+def _with_serials_of(old: Named | None, named: Named) -> Named:
+    earlier = old.serials if old else ()
     return msgspec.structs.replace(named, serials=_joined(earlier, named.serials))
 
 

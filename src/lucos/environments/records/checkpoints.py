@@ -15,12 +15,13 @@ from lucos.actors.ports import HYPERVISOR
 from lucos.common.errors import LucError, OperationFailed, UnknownObject, Unreachable
 from lucos.model import VeCheckpoint, VeState, VirtualEnvironment, VmSpec
 from lucos.model.lifecycle import VolumeState
-from lucos.registry.client import TRIES_MAX, put, update
+from lucos.registry.client import put, retry_conflicts, update
+from lucos.registry.secrets import Secret
 from lucos.registry.table import Table
 from lucos.volumes.lineage import Lineage
 from lucos.volumes.records import finish_tasks, read_named
 
-CHECKPOINTS = Table("checkpoint/", VeCheckpoint, secret=True)
+CHECKPOINTS = Table("checkpoint/", VeCheckpoint, secrets=(Secret.GUESTS,))
 FORGET_TIMEOUT_S = 60.0
 FOR_BACKUP = "for the backup to "
 """Prefix of the note of a checkpoint made by a backup. The backup target's name follows."""
@@ -142,28 +143,29 @@ async def newest(calls: Calls, ve: VirtualEnvironment) -> Origins:
     VMs without a checkpoint are left out. This takes the next checkpoint number, so a checkpoint in progress
     fails: it would hold the state from before the restart.
     """
-    for _ in range(TRIES_MAX):
+    found: tuple[VeCheckpoint, ...] = ()
+
+    async def take_number() -> bool:
+        nonlocal found
         found = await read(calls, ve.name)
-        if await write(calls, VeCheckpoint(next_number(found), ve, void=True)):
-            perform(_drop(calls, [each for each in found if each.void]))
-            last = last_with_each(found, ve)
-            lineages = await read_named(calls, {name for each in last.values() for name in each.volumes})
-            now = {
-                each.number: locate(each, lineages) for each in {c.number: c for c in last.values()}.values()
-            }
-            # A VM that was removed and added again has another volume.
-            last = {vm: each for vm, each in last.items() if now[each.number].get(vm) == each.disks[vm]}
-            images = {vm: checkpoint.disks[vm] for vm, checkpoint in last.items()}
-            whole = {vm.id: last[vm.id] for vm in ve.vms if vm.id in last and can_resume(last[vm.id], vm)}
-            memory = frozenset(vm for vm, checkpoint in whole.items() if checkpoint.memory)
-            asleep = frozenset(vm for vm, checkpoint in whole.items() if of_sleep(checkpoint, ve))
-            had = (
-                (disk.kept, now[last[vm.id].number]) for vm in ve.vms if vm.id in last for disk in vm.disks
-            )
-            data = {image: versions[image] for image, versions in had if image in versions}
-            saved = {vm.id: vm for each in found for vm in each.ve.vms if last.get(vm.id) is each}
-            return Origins(images, memory | asleep, asleep, data, saved)
-    raise Unreachable(f"other checkpoints of {ve.name} keep getting in the way", hint="try again")
+        return await write(calls, VeCheckpoint(next_number(found), ve, void=True))
+
+    if not await retry_conflicts(take_number):
+        raise Unreachable(f"other checkpoints of {ve.name} keep getting in the way", hint="try again")
+    perform(_drop(calls, [each for each in found if each.void]))
+    last = last_with_each(found, ve)
+    lineages = await read_named(calls, {name for each in last.values() for name in each.volumes})
+    now = {each.number: locate(each, lineages) for each in {c.number: c for c in last.values()}.values()}
+    # A VM that was removed and added again has another volume.
+    last = {vm: each for vm, each in last.items() if now[each.number].get(vm) == each.disks[vm]}
+    images = {vm: checkpoint.disks[vm] for vm, checkpoint in last.items()}
+    whole = {vm.id: last[vm.id] for vm in ve.vms if vm.id in last and can_resume(last[vm.id], vm)}
+    memory = frozenset(vm for vm, checkpoint in whole.items() if checkpoint.memory)
+    asleep = frozenset(vm for vm, checkpoint in whole.items() if of_sleep(checkpoint, ve))
+    had = ((disk.kept, now[last[vm.id].number]) for vm in ve.vms if vm.id in last for disk in vm.disks)
+    data = {image: versions[image] for image, versions in had if image in versions}
+    saved = {vm.id: vm for each in found for vm in each.ve.vms if last.get(vm.id) is each}
+    return Origins(images, memory | asleep, asleep, data, saved)
 
 
 def can_resume(checkpoint: VeCheckpoint, vm: VmSpec) -> bool:

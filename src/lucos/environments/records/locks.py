@@ -12,11 +12,10 @@ from types import TracebackType
 from typing import Self, TypeVar
 
 from lucos.actors import Calls, Reminder, Reply, World, perform
-from lucos.actors.ports import REGISTRY, RegistryReply
 from lucos.common.errors import Refused, RegistryFailed
 from lucos.environments.records.ves import VES
-from lucos.registry.client import TIMEOUT_S
 from lucos.registry.encoding import failure
+from lucos.registry.lease import HeldLeases, Lease
 
 # At most a host's lease, so that a dead host's locks do not delay the restart of its VMs.
 LOCK_S = 10.0
@@ -39,8 +38,7 @@ class Locks:
 
     def __init__(self, world: World, calls: Calls) -> None:
         self._world = world
-        self._calls = calls
-        self._held: dict[str, float] = {}  # VE -> time of the next renewal
+        self._held = HeldLeases(world, calls)
         self._waiting: list[Callable[[None], None]] = []
         self._beating = False
 
@@ -57,45 +55,39 @@ class Locks:
             await Reply(self._wait)
 
     def release(self, ve: str) -> None:
-        if self._held.pop(ve, None) is not None:
-            self._lease(ve, 0.0, lambda _reply: None)
+        self._held.release(self._lease(ve))
 
     def beat(self) -> None:
         self._beating = False
-        now_s = self._world.now_s()
-        for ve, due_s in self._held.items():
-            if due_s <= now_s:
-                self._held[ve] = now_s + LOCK_S / 3
-                self._lease(ve, LOCK_S, lambda _reply: None)
+        self._held.renew_due()
         waiting, self._waiting = self._waiting, []
         for go_on in waiting:
             go_on(None)
-        self._go_on()
+        if self._held or self._waiting:
+            self._schedule_beat()
 
     async def _holder(self, ve: str) -> str | None:
         """Try to take the lock: None on success, else its holder."""
-        if ve in self._held:
+        if (lease := self._lease(ve)) in self._held:
             return self._world.node
-        self._held[ve] = self._world.now_s() + LOCK_S / 3
-        self._go_on()
-        reply = await Reply(partial(self._lease, ve, LOCK_S))
+        self._schedule_beat()
+        reply = await Reply(partial(self._held.acquire, lease))
         if reply is not None and (reply.ok or not (reply.error or reply.records)):
             return None
-        del self._held[ve]
+        self._held.forget(lease)
         if why := failure(reply):
             raise RegistryFailed(why, hint="try again in a moment")
         return reply.records[0].holder if reply else ""
 
     def _wait(self, then: Callable[[None], None]) -> None:
         self._waiting.append(then)
-        self._go_on()
+        self._schedule_beat()
 
-    def _lease(self, ve: str, ttl_s: float, then: Callable[[RegistryReply | None], None]) -> None:
-        lease = VES.lease(self._world.node, ttl_s, ve)
-        self._calls.ask(REGISTRY, lease.request, TIMEOUT_S, then)
+    def _lease(self, ve: str) -> Lease:
+        return VES.lease(self._world.node, LOCK_S, ve)
 
-    def _go_on(self) -> None:
-        if not self._beating and (self._held or self._waiting):
+    def _schedule_beat(self) -> None:
+        if not self._beating:
             self._beating = True
             self._world.after(BEAT_S, LocksBeat())
 

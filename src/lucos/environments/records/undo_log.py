@@ -10,10 +10,11 @@ from lucos.actors import Calls
 from lucos.environments.records import checkpoints
 from lucos.model import VeCheckpoint, VirtualEnvironment
 from lucos.registry.client import put, records, update
+from lucos.registry.secrets import Secret
 from lucos.registry.table import Table
 from lucos.volumes.lineage import Why
 
-PARKED = Table("undo-checkpoint/", VeCheckpoint, secret=True)
+PARKED = Table("undo-checkpoint/", VeCheckpoint, secrets=(Secret.GUESTS,))
 
 
 class Undo(msgspec.Struct, frozen=True):
@@ -28,7 +29,7 @@ class Undo(msgspec.Struct, frozen=True):
     kept_s: float = 0.0
 
 
-UNDO = Table("undo/", Undo, secret=True)
+UNDO = Table("undo/", Undo, secrets=(Secret.GUESTS,))
 
 
 async def read_undos(calls: Calls, ve: str = "") -> dict[str, Undo]:

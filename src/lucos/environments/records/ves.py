@@ -10,9 +10,10 @@ from lucos.actors.ports import RegistryReply
 from lucos.common.errors import AlreadyExists, RegistryFailed, UnknownObject
 from lucos.model import VirtualEnvironment, to_json
 from lucos.registry import encoding
+from lucos.registry.secrets import Secret
 from lucos.registry.table import Table
 
-VES = Table("ve/", VirtualEnvironment, secret=True)
+VES = Table("ve/", VirtualEnvironment, secrets=(Secret.GUESTS,))
 
 
 class Gone(UnknownObject):

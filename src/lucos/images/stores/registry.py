@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from lucos.actors.ports import Record, RegistryDelete, RegistryGet, RegistryPut, RegistryReply
 from lucos.common.retries import Attempts
 from lucos.images.stores.base import Data, Entry, NoObject, RecordLister, StoreAway
+from lucos.registry.client import overwrite_blocking
 from lucos.registry.table import Table
 
 if TYPE_CHECKING:
@@ -108,11 +109,7 @@ class RegistryStore(RecordLister):
         return self._try(RegistryGet(0, _named(key), keys_only))[0].records
 
     def _write(self, request: Callable[[int], Write], version: int) -> None:
-        """Run a compare-and-swap, guessing the record's `version`, and retry once with the actual one."""
-        reply, _ = self._try(request(version))
-        now = reply.records[0].version if reply.records else 0
-        if not reply.ok and now != version:
-            self._try(request(now))
+        overwrite_blocking(lambda guess: self._try(request(guess))[0], version)
 
     def _try(self, request: Request) -> tuple[RegistryReply, bool]:
         """Send a request. Also returns whether an earlier attempt may have applied. Raises `StoreAway`."""

@@ -10,6 +10,7 @@ import msgspec
 from lucos.api.alerts import Mail, ReceiverRow
 from lucos.common.errors import InputError
 from lucos.model.host_port import at_port, is_address
+from lucos.registry.secrets import Secret
 from lucos.registry.table import Scope, Table
 
 RECEIVERS_MAX, ADDRESSES_MAX = 16, 20
@@ -62,7 +63,9 @@ class Receivers(msgspec.Struct, frozen=True):
     all: tuple[Receiver, ...] = ()
 
 
-RECEIVERS = Table("alert/receivers", Receivers, scope=Scope.CLUSTER, backed_up=True, secret=True)
+RECEIVERS = Table(
+    "alert/receivers", Receivers, scope=Scope.CLUSTER, backed_up=True, secrets=(Secret.ALERT_RECEIVERS,)
+)
 """The record is never deleted, so its version tells hosts whether they have the latest."""
 
 

@@ -3,41 +3,46 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
+from lucos.agent import admin
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.cli.output.render import say
 from lucos.common.errors import LucError
 from lucos.common.plain import one_line
+from lucos.registry.secrets import Secret
 
-_UNLISTED = (
+_HTTPS_KEY = "key of your own HTTPS certificate"
+_OTHER_SECRETS = (
+    _HTTPS_KEY,
     "API tokens that clients have sent to the host: luc token ls, then luc token rm and luc token create",
     "image stores on S3: revoke the credentials, set new ones on each host, "
     "then systemctl restart luc-agent luc-disks",
-    "passwords and keys in all user_data, and in the disks, TPMs and saved memory on the host: "
-    "change them in the guests",
     "SSH host keys that the cluster has generated for VMs: only a new VE gets new ones (luc rm, luc run)",
 )
 
 
 def say_exposed_secrets(client: Client, host: str) -> None:
     say(f"{host} has secrets that the cluster cannot rotate. If others can read its drives, replace these:")
-    for what, command, lines in (
-        ("backup targets", "luc backup target ls", _backup_targets),
-        ("SMTP passwords and webhook URLs", "luc alert receivers", _receivers),
-        ("OIDC client secret", "luc web oidc show", _oidc),
-        ("passwords of users", "luc user ls", _passwords),
-        ("key of your own HTTPS certificate", "luc web show", _https_key),
-    ):
+    listings: dict[str, tuple[str, Callable[[Client], Iterator[str]]]] = {
+        Secret.BACKUP_TARGETS: ("luc backup target ls", _backup_targets),
+        Secret.ALERT_RECEIVERS: ("luc alert receivers", _receivers),
+        Secret.OIDC_CLIENT: ("luc web oidc show", _oidc),
+        Secret.LOGINS: ("luc user ls", _passwords),
+        _HTTPS_KEY: ("luc web show", _https_key),
+    }
+    for what in (*admin.stored_secrets(), *_OTHER_SECRETS):
+        if what not in listings:
+            say(f"  {what}")
+            continue
+        command, lines = listings[what]
         try:
             found = list(lines(client))
         except LucError as error:
             found = [f"{what}: not listed ({error.message}); see {command}"]
         for line in found:
             say(f"  {one_line(line)}")
-    for line in _UNLISTED:
-        say(f"  {line}")
 
 
 def _backup_targets(client: Client) -> Iterator[str]:

@@ -15,12 +15,13 @@ from lucos.common.errors import RegistryFailed
 from lucos.model import VjobRow
 from lucos.registry.client import ask, records
 from lucos.registry.encoding import write
+from lucos.registry.secrets import Secret
 from lucos.registry.table import Table
 from lucos.resources.schedulers.queue.vjob import Ended, Head, VjobRecord
 
 PREFIX = "queue/"
 HEAD = Table("queue/head", Head)
-VJOBS = Table("queue/vjob/", VjobRecord, secret=True)
+VJOBS = Table("queue/vjob/", VjobRecord, secrets=(Secret.GUESTS,))
 ENDED = Table("queue-history/", Ended)
 HISTORY_MAX = 5000
 

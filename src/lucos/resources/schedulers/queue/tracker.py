@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from lucos.actors import Actor, Calls, Message, Reminder, World, perform
 from lucos.actors.jobs import TaskChanged
-from lucos.actors.ports import HYPERVISOR, REGISTRY, DomainChanged, RegistryReply, Subscribe
+from lucos.actors.ports import HYPERVISOR, DomainChanged, RegistryReply, Subscribe
 from lucos.actors.world import Timer
 from lucos.model.events import EventKind
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
@@ -103,11 +103,8 @@ class Queue(Actor):
         if self._beating or not (self.leads or self.world.node in self.alive[:CANDIDATES]):
             return
         self._beating = True
-        lease_s = self.settings.lease_s
-        self.world.after(lease_s / 3, _Beat())
-        lease = HEAD.lease(self.world.node, lease_s)
-        asked_s = self.world.now_s()
-        self.calls.ask(REGISTRY, lease.request, lease_s / 3, lambda reply: self._leased(asked_s, reply))
+        lease, asked_s = HEAD.lease(self.world.node, self.settings.lease_s), self.world.now_s()
+        lease.renew(self.world, self.calls, _Beat(), lambda reply: self._leased(asked_s, reply))
 
     def _leased(self, asked_s: float, reply: RegistryReply | None) -> None:
         if reply is None or reply.error:
