@@ -17,16 +17,10 @@ from lucos.api.login import SCHEME, read_login
 from lucos.api.protocol import API_VERSION, REQUEST_BYTES_MAX
 from lucos.api.requests import Connect, Console, Request, Screen
 from lucos.common.child_processes import run_program
-from lucos.common.errors import (
-    EnvironmentMissing,
-    ErrorKind,
-    InputError,
-    OperationFailed,
-    Unreachable,
-    cause_of,
-)
+from lucos.common.errors import EnvironmentMissing, ErrorKind, InputError, OperationFailed, Unreachable
 from lucos.common.jsonlines import Failure, LineReader, LineTooLong, encode_line
 from lucos.common.retries import Attempts
+from lucos.compat.error_causes import cause_of
 from lucos.model import Event
 from lucos.model.ready import ready
 

@@ -165,20 +165,3 @@ _BY_NAME: dict[str, type[LucError]] = {
 def from_wire(kind: str, message: str, hint: str = "") -> LucError:
     """Rebuild an error that crossed a socket; an unknown kind becomes the base class."""
     return _BY_NAME.get(kind, Stale if kind == ErrorKind.STALE else LucError)(message, hint=hint)
-
-
-def cause_of(told: object, text: str, op: str = "") -> ErrorKind:
-    """The error cause that a host reported in `told`.
-
-    Hosts of 0.2.0 report none. This function is the only place that derives the cause from their `text`. `op`
-    is the operation that `text` answers, if any.
-    """
-    if isinstance(told, ErrorKind):
-        return told
-    beginnings = {
-        "registry: ": ErrorKind.REGISTRY_FAILED,
-        "paused for its disk: ": ErrorKind.DISK_FAILED,
-        f"no operation {op!r}": ErrorKind.UNKNOWN_OPERATION,
-        f"{op}: Object contains unknown field": ErrorKind.UNKNOWN_ARGUMENT,
-    }
-    return next((kind for words, kind in beginnings.items() if text.startswith(words)), ErrorKind.NONE)

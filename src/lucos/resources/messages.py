@@ -11,7 +11,8 @@ from lucos.actors import Message, Reminder
 from lucos.actors.attribution import By
 from lucos.actors.keeping import Attachment
 from lucos.actors.ports import Performed
-from lucos.common.errors import ErrorKind, cause_of
+from lucos.common.errors import ErrorKind
+from lucos.compat.error_causes import cause_of
 from lucos.model import AnyAction, Boot, Instance, Node, Resources, Resume, VmSpec
 from lucos.model.rules.terms import Terms
 from lucos.model.vm.redundancy import Redundancy
