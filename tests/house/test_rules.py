@@ -33,6 +33,7 @@ SANS_IO = (
     "environments",
     "backups/environments",
     "access/quotas",
+    "compat/smbios_uuids.py",
     "compat/error_causes.py",
     "compat/checkpoint_volumes.py",
     "compat/overlay_directory.py",

@@ -3,19 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterable
-from contextlib import suppress
-from uuid import NAMESPACE_OID, UUID, uuid5
+from uuid import NAMESPACE_OID, uuid5
 
 from msgspec.structs import replace
 
-from lucos.actors import Calls
-from lucos.common.errors import RegistryFailed
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, instances_of, locations
-from lucos.environments.records.ves import VES, Gone, amend
 from lucos.model import Boot, Resume, VirtualEnvironment, VmSpec
-
-_WAITS_S = (1.0, 4.0, 15.0, 60.0, 240.0, 0.0)
 
 
 def with_board(vm: VmSpec, seed: int) -> VmSpec:
@@ -93,43 +87,6 @@ def for_drivers(
         for vm in ve.vms
     )
     return replace(ve, vms=tuple(vms))
-
-
-async def record_uuids(calls: Calls, here: Iterable[VmSpec]) -> None:
-    """Write the UUIDs of VMs that an earlier release started into their records, which have none."""
-    boards: dict[str, dict[str, str]] = {}
-    for vm in here:
-        if vm.uuid and UUID(vm.uuid).version != 5:  # else `with_board` made it
-            boards.setdefault(vm.ve, {})[vm.id] = vm.uuid
-    for wait_s in _WAITS_S:
-        for name in list(boards):
-            with suppress(RegistryFailed):
-                await _record(calls, name, boards[name])
-                del boards[name]
-        if not boards:
-            return
-        await calls.pause(wait_s)
-
-
-async def keep_uuids(calls: Calls, survey: Surveyed, ve: VirtualEnvironment) -> None:
-    """Record the UUIDs of VMs that are about to stop. `luc apply` on an earlier release drops them."""
-    running = _running(survey, ve)
-    boards = {vm.id: running[vm.id].uuid for vm in ve.vms if vm.id in running and not vm.uuid}
-    if any(boards.values()):
-        with suppress(RegistryFailed):  # stop the VMs anyway
-            await _record(calls, ve.name, boards)
-
-
-async def _record(calls: Calls, name: str, boards: dict[str, str]) -> None:
-    """Record missing UUIDs. No lock is needed: a lock holder gets the same UUIDs from its survey."""
-
-    def filled(ve: VirtualEnvironment) -> VirtualEnvironment:
-        return replace(ve, vms=tuple(replace(vm, uuid=vm.uuid or boards.get(vm.id, "")) for vm in ve.vms))
-
-    record = await VES.record(calls, name)
-    if record and filled(ve := VES.value(record)) != ve:
-        with suppress(Gone):
-            await amend(calls, name, filled)
 
 
 def _running(survey: Surveyed, ve: VirtualEnvironment) -> dict[str, VmSpec]:

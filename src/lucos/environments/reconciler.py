@@ -33,8 +33,8 @@ from lucos.actors.ports import (
 )
 from lucos.common.backoff import Backoff
 from lucos.common.errors import RegistryFailed
+from lucos.compat.smbios_uuids import record_uuids
 from lucos.environments.context import ACTION_TIMEOUT_S
-from lucos.environments.machine_state import record_uuids
 from lucos.environments.messages import (
     ENVIRONMENTS,
     CheckpointVe,

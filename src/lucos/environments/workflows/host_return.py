@@ -13,8 +13,8 @@ from lucos.actors import Calls, World, perform
 from lucos.actors.ports import HYPERVISOR, Sample, Sampled
 from lucos.common.backoff import Backoff
 from lucos.common.errors import Refused
+from lucos.compat.smbios_uuids import record_uuids
 from lucos.environments.context import ACTION_TIMEOUT_S, Luc, outcome_of
-from lucos.environments.machine_state import record_uuids
 from lucos.environments.messages import ENVIRONMENTS, Managed, WakeVms
 from lucos.environments.name_lookup import find_ve
 from lucos.environments.workflows.boot_order import held_back

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from lucos.actors.ports import CutPower
 from lucos.common.errors import ErrorKind, InputError, LucError, Refused
+from lucos.compat.smbios_uuids import keep_uuids
 from lucos.environments.context import ACTION_TIMEOUT_S, LOST, Luc, outcome_of
 from lucos.environments.durability import may_roll_back
-from lucos.environments.machine_state import keep_uuids
 from lucos.environments.messages import ManageVms, MoveVm, StoreImages, Surveyed
 from lucos.environments.name_lookup import (
     check_move,
