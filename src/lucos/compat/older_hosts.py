@@ -10,7 +10,8 @@ from pathlib import Path
 
 from lucos.actors.ports import Record
 from lucos.agent.context import AgentContext
-from lucos.common.errors import Refused, Unreachable
+from lucos.agent.operations.context import Context
+from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.plain import listed
 from lucos.compat.gc_hold import hold
 from lucos.model import VirtualEnvironment
@@ -89,3 +90,10 @@ async def note_upgraded(agent: AgentContext) -> None:
 
 async def _records(agent: AgentContext) -> dict[str, Record]:
     return {UPGRADED.name(record.key): record for record in await UPGRADED.records(agent)}
+
+
+async def warn_of_older_hosts(context: Context, ve: VirtualEnvironment) -> None:
+    with suppress(LucError):
+        if older := await older_hosts(context.agent):
+            text = f"LUC OS on {listed(older, 3)} is older, and may drop the owner and newer settings"
+            await context.warn(ve.name, f"{text} of {ve.name}; repeat luc apply after luc cluster upgrade")

@@ -5,8 +5,6 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from msgspec.structs import asdict
-
 from lucos.access.owners import growth
 from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
@@ -15,21 +13,11 @@ from lucos.agent.operations.table import answer, operation
 from lucos.agent.operations.trackers import managed
 from lucos.agent.operations.volumes import store
 from lucos.api import requests
-from lucos.common.errors import InputError
+from lucos.compat.disk_operations import current_request
 from lucos.compat.older_hosts import check_upgraded
 from lucos.environments.messages import ManageDisk, TagDisk
 from lucos.model import DataDisk, Outcome
 from lucos.model.tags import checked_tags
-
-_BY_VERB: dict[str, type[requests.Request[Outcome]]] = {
-    "create": requests.CreateDisk,
-    "attach": requests.AttachDisk,
-    "detach": requests.DetachDisk,
-    "resize": requests.ResizeDisk,
-    "snapshot": requests.SnapshotDisk,
-    "revert": requests.RevertDisk,
-    "rm": requests.DeleteDisk,
-}
 
 
 @operation(
@@ -97,12 +85,7 @@ async def tag_disk(context: Context, request: requests.TagDisk) -> Outcome:
 
 @operation(requests.Disk, needs=Permission.OPERATE)
 async def disk(context: Context, request: requests.Disk) -> Outcome:
-    if request.verb not in _BY_VERB:
-        raise InputError(f"no such action: {request.verb}", hint=f"there are: {', '.join(_BY_VERB)}")
-    kind, given = _BY_VERB[request.verb], asdict(request)
-    return await answer(
-        context, kind(**{field: given[field] for field in kind.__struct_fields__ if field in given})
-    )
+    return await answer(context, current_request(request))
 
 
 async def _manage(context: Context, verb: str, disk: DataDisk, vm: str = "", **more: Any) -> Outcome:

@@ -34,7 +34,7 @@ from lucos.api import requests
 from lucos.api.answers import Outcome, VeRow
 from lucos.common.errors import InputError, LucError
 from lucos.common.plain import listed
-from lucos.compat.older_hosts import check_upgraded, lost_on_older_hosts, older_hosts
+from lucos.compat.older_hosts import check_upgraded, lost_on_older_hosts, warn_of_older_hosts
 from lucos.environments.durability import has_kept_disks
 from lucos.environments.messages import (
     ENVIRONMENTS,
@@ -179,13 +179,6 @@ async def _warn_of_cpus(context: Context, ve: VirtualEnvironment) -> None:
             await context.warn(largest.id, f"{text}; it runs more slowly than with cpu = {most}")
 
 
-async def _warn_of_older_hosts(context: Context, ve: VirtualEnvironment) -> None:
-    with suppress(LucError):
-        if older := await older_hosts(context.agent):
-            text = f"LUC OS on {listed(older, 3)} is older, and may drop the owner and newer settings"
-            await context.warn(ve.name, f"{text} of {ve.name}; repeat luc apply after luc cluster upgrade")
-
-
 async def _warn_of_waiting(context: Context, ve: VirtualEnvironment) -> None:
     """Warn about VMs with a `restart` policy that are not replicated for lack of hosts."""
     if not any(vm.waits_for_host for vm in ve.vms):
@@ -216,7 +209,7 @@ async def checked(context: Context, ve: VirtualEnvironment, *, warn: bool = True
     await check_name(context, ve.name)
     if warn:
         await _warn_of_cpus(context, ve)
-        await _warn_of_older_hosts(context, ve)
+        await warn_of_older_hosts(context, ve)
         await warn_of_firmware(context.agent, ve.vms, context.emit)
         for lack in examine_replicas(context.agent, ve.vms):
             await context.warn(ve.name, f"{lack.text} ({lack.fix})")

@@ -23,6 +23,7 @@ from lucos.agent.storage.image_checks import update_images
 from lucos.api import requests
 from lucos.api.answers import DiskRow, Outcome
 from lucos.common.errors import InputError, LucError
+from lucos.compat.disk_operations import unrecorded_rows
 from lucos.environments.durability import volumes_of
 from lucos.environments.messages import ListLosses, ManageAside, UndoVe
 from lucos.environments.name_lookup import locations, ve_of
@@ -135,7 +136,7 @@ async def _volume_rows(context: Context, *, aside: bool) -> list[DiskRow]:
         known = {*volumes_of(vm for ve in survey.ves for vm in ve.vms)}
         found = ((name, rows.row(name, volume)) for name, volume in volumes)
         kept = {vm.id for ve in survey.ves for vm in ve.vms if not (vm.fresh or vm.adopted)}
-        earlier = await _unrecorded_rows(context, sorted(kept - {name for name, _ in volumes}))
+        earlier = await unrecorded_rows(context, sorted(kept - {name for name, _ in volumes}))
         return [*(row if name in known else replace(row, vm="") for name, row in found), *earlier]
     needed = checkpoints.naming(await documents_of(context.agent, checkpoints.CHECKPOINTS))
     settings = context.agent.config.volumes
@@ -149,18 +150,6 @@ async def _volume_rows(context: Context, *, aside: bool) -> list[DiskRow]:
         )
 
     return [timed(replace(rows.row(name, volume), vm=""), volume) for name, volume in volumes]
-
-
-async def _unrecorded_rows(context: Context, vms: list[str]) -> list[DiskRow]:
-    """The disks of VMs that an earlier release has stopped. They get a record at their next start."""
-    sizes: dict[str, int] = {}
-    with suppress(LucError):  # the store is unreachable
-        sizes = await context.agent.image_sizes(vms) if vms else {}
-    return [
-        DiskRow(vm, 0, vm, size_mib=sizes[vm] / 2**20, kind="vm", safety=UNTRACKED)
-        for vm in vms
-        if vm in sizes
-    ]
 
 
 @operation(
