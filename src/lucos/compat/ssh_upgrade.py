@@ -1,4 +1,4 @@
-"""Installs the package by ssh, on a host whose agent is too old to do that."""
+"""Installs the package by ssh, on a host of 0.2.0 or earlier, whose agent cannot install packages."""
 
 from __future__ import annotations
 
