@@ -118,7 +118,7 @@ class Roster:
                 raise taken(node, old.address)
             return _with_serials_of(old, named)
 
-        busy = Refused(f"several hosts join as {node} at this moment", hint="give each a name: --node NAME")
+        busy = Refused(f"several hosts join as {node} at this moment", hint="give each a name: --host NAME")
         await compare_and_swap(self._ask, NAMES.key(node), Named, claimed, contended=busy)
 
     async def hold(self, node: str, named: Named) -> None:
@@ -211,7 +211,7 @@ def forgotten(names: Iterable[Record], met: Container[str]) -> tuple[Member, ...
 def taken(node: str, address: str) -> AlreadyExists:
     return AlreadyExists(
         f"another host is called {node} already: the one at {address}",
-        hint=f"choose a name with --node NAME; if that host is permanently lost: luc host rm {node}",
+        hint=f"choose a name with --host NAME; if that host is permanently lost: luc host rm {node}",
     )
 
 
