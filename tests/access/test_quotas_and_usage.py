@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from contextlib import closing
 
 import msgspec
@@ -115,7 +114,7 @@ def test_hours_outlast_moves_and_deletion_and_count_once(luc: OwnedLuc) -> None:
     assert len(luc.root(r.Usage())) == hours.MONTHS_KEPT
 
 
-def test_one_host_meters_and_another_takes_over(queue: OwnedLuc, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_host_meters_and_another_takes_over(queue: OwnedLuc) -> None:
     async def story() -> None:
         first, second = queue.agents["h2"], queue.agent
         first.controllers.start(UsageMeter(first, lambda: True))
@@ -125,7 +124,6 @@ def test_one_host_meters_and_another_takes_over(queue: OwnedLuc, monkeypatch: py
         await asyncio.sleep(245)
         second.controllers.close()
 
-    monkeypatch.setattr(time, "time", lambda: JANUARY_S + queue.luc.simulation.now_s)
     queue.root(r.Submit(files=(r.JobFile(ve_file("sums"), user="=1+1;@x"),)))
     queue.run(story())
     (row,) = queue.root(r.Usage())

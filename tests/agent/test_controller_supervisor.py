@@ -5,8 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from lucos.agent.controllers.controller import Controller, now_s
+from lucos.agent.controllers.controller import Controller
 from lucos.agent.controllers.supervisor import ControllerSupervisor
+from lucos.common.clock import now_s
 from lucos.common.errors import Unreachable
 from support.virtual_time import in_virtual_time
 
@@ -57,6 +58,23 @@ def test_a_healthy_or_waiting_controller_is_not_reported(error):
     in_virtual_time(story())
 
 
+def test_a_failed_task_of_a_controller_is_an_event_and_delays_no_step():
+    async def fail():
+        raise KeyError("x")
+
+    async def story():
+        sweeper = Sweeper()
+        sweeper.spawn(fail())
+        sleeping = sweeper.spawn(asyncio.sleep(999))
+        await asyncio.sleep(16)
+        await sweeper.close()
+        assert sweeper.events == [("actor.restart", "KeyError: 'x'", "sweeper")]
+        assert sweeper.steps_s == [0, 5, 10, 15]
+        assert sleeping.cancelled()
+
+    in_virtual_time(story())
+
+
 def test_a_hung_controller_is_reported():
     async def story():
         (text,) = await Sweeper(takes_s=9999).findings_after(700)
@@ -71,7 +89,7 @@ def test_a_controller_woken_during_a_step_runs_again_at_once_and_a_stopped_one_n
         await asyncio.sleep(1)
         sweeper.wake()
         await asyncio.sleep(9)
-        await sweeper.supervisor.stop(sweeper)
+        await sweeper.close()
         assert await sweeper.findings_after(999) == []
         assert sweeper.steps_s == [0, 2, 9]
 

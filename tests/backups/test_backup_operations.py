@@ -91,7 +91,6 @@ class Host:
             agent.controllers.start(backups)
             await asyncio.sleep(for_s)
             agent.controllers.close()
-            backups.close()
 
         self.run(work)
 

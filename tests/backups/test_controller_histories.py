@@ -3,7 +3,6 @@
 import asyncio
 import random
 import shutil
-import time
 from functools import partial
 from itertools import permutations
 
@@ -19,8 +18,9 @@ from lucos.cluster import pki
 from lucos.cluster.join.roster import named
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.record import read_renewal
-from lucos.cluster.renewal.renewer import Renewer
+from lucos.common.clock import unix_s
 from lucos.model.ve.backup import Schedule
+from lucos.monitoring.alerts.messages import COURIER, AlertsSent
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.laws.cluster import Laws
@@ -37,6 +37,9 @@ class History:
         self.agents = {name: SimulatedAgent(self.luc, name) for name in self.luc.names}
         self.first = self.agents["h1"]
         self.tasks, self.keyrings, self.events, self.security = {}, {}, [], {}
+        self.notifications, self.possible = [], set()
+
+    def create_keys(self, folder):
         ca, keyring = pki.create_authority(folder)[0], pki.create_keyring(folder / "keyring")
         for name in self.luc.names:
             pair = pki.issue_certificate(folder, name, ["192.0.2.1"])
@@ -47,10 +50,10 @@ class History:
         name = agent.node
         agent.share_loop(self.first)
         identity = replace(agent.config.agent, state_dir=str(self.folder / name))
-        agent.config = replace(agent.config, agent=identity, security=self.security[name])
+        agent.config = replace(agent.config, agent=identity)
         agent.events.record = self.events.append
-        agent.renewer = Renewer(agent, agent.keeper, partial(self.use_keys, name), lambda: True, agent.note)
-        agent.renewer.start()
+        agent.use_key_files(self.security[name], partial(self.use_keys, name))
+        agent.register_port(COURIER, partial(self.notify, agent))
         self.agents[name], self.tasks[name] = agent, asyncio.create_task(agent.run_controllers())
 
     def use_keys(self, name, _secrets, keyring):
@@ -58,8 +61,23 @@ class History:
         self.keyrings[name] = keyring
         assert all(sender[0] in receiver for sender, receiver in permutations(self.keyrings.values(), 2))
 
-    async def inject(self, fault):
+    def notify(self, agent, message, sender):
+        """Invariant: each alert has a cause, and alternates between firing and resolved."""
+        for row in message.rows:
+            alert = row.kind, row.subject
+            assert alert in self.possible
+            assert (row.state == "over") == (alert in self.firing()), (row, self.notifications)
+            self.notifications.append((alert, row.state))
+        agent.deliver(sender, AlertsSent(message.call_id), COURIER)
+
+    def firing(self):
+        return {alert for alert, state in dict(self.notifications).items() if state == "firing"}
+
+    async def inject(self, fault, lasting):
         luc, name = self.luc, self.random.choice(self.luc.names)
+        lost, no_quorum = ("host-lost", name), ("registry", "registry")
+        alerts = {"crash": {lost}, "partition": {lost, no_quorum}, "no quorum": {no_quorum}}[fault]
+        self.possible |= alerts
         if fault == "crash":
             self.tasks[name].cancel()
             luc.simulation.nodes[name].crash()
@@ -69,6 +87,9 @@ class History:
         else:
             luc.registry.unavailable = True
         await asyncio.sleep(self.random.uniform(5, 70))
+        if lasting:
+            await asyncio.sleep(150)
+            assert alerts <= self.firing(), luc.simulation.failures
         luc.heal()
         luc.registry.unavailable = False
         if fault == "crash":
@@ -77,11 +98,14 @@ class History:
         await asyncio.sleep(self.random.uniform(0, 10))
 
     async def play(self):
+        self.create_keys(self.folder)
         for name, agent in self.agents.items():
             self.start(agent)
             certificate = KeyFiles(self.security[name]).certificate()
             await agent.roster.hold(name, named(certificate.public_key(), "192.0.2.1", certificate))
-        agent, started_s = self.first, time.time()
+        agent, started_s = self.first, unix_s()
+        await agent.call(requests.AddReceiver("ops", "http://127.0.0.1/hook", test=False))
+        await asyncio.sleep(5)
         await agent.call(requests.Run(file=FILE))
         await agent.call(requests.AddTarget("nas", str(self.folder / "nas")))
         await agent.call(requests.AddSchedule("prod", Schedule(keep_last=9)))
@@ -89,12 +113,14 @@ class History:
         agent.renewer.step = partial(raise_once, agent.renewer)
         await agent.renewer.ask(authority=False)
         await asyncio.sleep(self.random.uniform(0.1, 12))
+        lasting = self.random.choice(FAULTS)
         for fault in self.random.sample(FAULTS, len(FAULTS)):
-            await self.inject(fault)
+            await self.inject(fault, fault == lasting)
         await asyncio.sleep(250)
 
         agent = self.agents["h1"]
         assert not self.luc.simulation.failures
+        assert not self.firing()
         restarts = [(event.subject, event.text) for event in self.events if event.kind == "actor.restart"]
         assert restarts == [("key-renewal", "RuntimeError: injected")]
         assert sorted(row.name for row in await agent.call(requests.Backups())) == [OF_LUC, "shop"]
@@ -102,7 +128,7 @@ class History:
         (new_key,) = {key for keyring in self.keyrings.values() for key in keyring}
         assert new_key != old_key
         metered_s = sum(row.vm_hours for row in await agent.call(requests.Usage())) * 3600
-        assert 100 < metered_s <= time.time() - started_s + 5
+        assert 100 < metered_s <= unix_s() - started_s + 5
         assert {f"upgraded/{name}" for name in self.agents} <= self.luc.registry.records.keys()
 
 
@@ -111,10 +137,24 @@ async def raise_once(controller):
     raise RuntimeError("injected")
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=pytest.mark.slow) for n in range(2, 12))])
-def test_controllers_finish_their_work_once_despite_faults(seed, tmp_path, monkeypatch):
-    history, noon_s = History(seed, tmp_path), (time.time() // 86400 + 1.5) * 86400
-    monkeypatch.setattr(time, "time", lambda: noon_s + history.luc.simulation.now_s)
+@pytest.fixture(autouse=True)
+def disks(monkeypatch):
     monkeypatch.setattr(service, "in_thread", at_once)
     monkeypatch.setattr(service, "ask_service", partial(disk_service, []))
+
+
+def trace_of(seed, folder):
+    history = History(seed, folder)
     history.first.run(history.play())
+    events = [(event.time_s, event.node, event.kind, event.subject) for event in history.events]
+    return events, history.luc.simulation.events_processed
+
+
+@pytest.mark.parametrize("seed", range(1, 12))
+@pytest.mark.slow
+def test_controllers_finish_their_work_once_despite_faults(seed, tmp_path):
+    trace_of(seed, tmp_path)
+
+
+def test_the_same_seed_gives_the_same_history(tmp_path_factory):
+    assert trace_of(0, tmp_path_factory.mktemp("first")) == trace_of(0, tmp_path_factory.mktemp("again"))

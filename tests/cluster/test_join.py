@@ -21,6 +21,7 @@ from lucos.actors import Message
 from lucos.actors.ports import RegistryGet, RegistryPut, RegistryReply
 from lucos.actors.real import SqliteRegistry
 from lucos.agent.config import AgentConfig, Relay, load_config
+from lucos.agent.controllers.supervisor import ControllerSupervisor
 from lucos.agent.disks import GUESTS
 from lucos.cluster import pki
 from lucos.cluster.etcd import KnownRegistry, known, use
@@ -323,8 +324,8 @@ def test_a_host_that_was_removed_needs_a_new_certificate(tmp_path: Path) -> None
 
             h2 = Watching(h1, tmp_path / "h2", "h2")
             with pytest.raises(Removed, match="h2 was removed from its cluster") as caught:
-                await h2.exclusion.start()
-            h2.exclusion.close()
+                await h2.exclusion.check_this_host()
+            h2.exclusion.cancel()
             assert caught.value.hint == "luc cluster leave, then luc cluster join again"
             assert h2.refusals == [caught.value]
             async with watching(h1, tmp_path / "h1", "h1") as after:
@@ -372,16 +373,17 @@ class Watching:
             lambda kind, *_: self.events.append(kind),
             lambda _, addresses: self.asked.extend(addresses),
         )
+        ControllerSupervisor(self, lambda kind, *_: self.events.append(kind)).start(self.exclusion)
 
 
 @asynccontextmanager
 async def watching(h1: Inviter, directory: Path, node: str) -> AsyncIterator[Watching]:
     watcher = Watching(h1, directory, node)
-    await watcher.exclusion.start()
+    await watcher.exclusion.check_this_host()
     try:
         yield watcher
     finally:
-        watcher.exclusion.close()
+        watcher.exclusion.cancel()
 
 
 def test_a_host_whose_registry_answers_still_asks_those_that_it_does_not_see(tmp_path: Path) -> None:

@@ -19,6 +19,7 @@ from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster
 from lucos.actors.real.etcd.registry import RECORD
 from lucos.agent.config import AgentConfig, Identity, RegistryConfig, Security
+from lucos.agent.controllers.supervisor import ControllerSupervisor
 from lucos.cluster import etcd
 from lucos.cluster.etcd.connection import open_registry
 from lucos.cluster.etcd.keeper import RegistrySupervisor
@@ -104,7 +105,7 @@ class Host:
             self.config, self.keeper.endpoints, lambda to, reply: self.runtime.deliver(to, reply, REGISTRY)
         )
         self.runtime.register_port(REGISTRY, self._registry.receive)
-        self.keeper.start()
+        ControllerSupervisor(self, lambda _kind, text, _name: self.news.append(text)).start(self.keeper)
 
     async def stop_agent(self) -> None:
         if self.up:

@@ -18,6 +18,7 @@ from lucos.actors import Message
 from lucos.actors.links import Arrange, Arranged, Neighbour, Segment
 from lucos.actors.real import GrpcTransport, Secrets
 from lucos.agent.config import AgentConfig, Identity, NetworkConfig
+from lucos.agent.controllers.supervisor import ControllerSupervisor
 from lucos.cluster import pki
 from lucos.cluster.key_exchange import KeyExchange
 from lucos.hostnet.links import LinuxLinks
@@ -141,7 +142,7 @@ async def _agent(folder: Path, me: Member, orders: Connection) -> None:
     links = LinuxLinks(lambda _, message: answers.put_nowait(message), cover=keys.cover if me.tags else None)
     if me.tags:
         await transport.start(me.address, me.transport_port, lambda *_: None)
-        keys.start()
+        ControllerSupervisor(me, print).start(keys)
     while order := await asyncio.to_thread(orders.recv):
         members[:] = order.members
         others = tuple(

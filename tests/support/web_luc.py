@@ -67,7 +67,7 @@ class WebLuc(SimulatedAgent):
             **{address(host, EVENTS): log.receive for host, log in self.logs.items()},
         }
         self._asked: dict[int, asyncio.Future[Message]] = {}
-        self._loop.call_soon_threadsafe(self.web.start)
+        self._loop.call_soon_threadsafe(self.controllers.start, self.web)
 
     @property
     def url(self) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from lucos.cluster import pki
 from lucos.cluster.renewal.exchange import request_web_certificate
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.common.atomic_files import write_durably
+from lucos.common.clock import unix_s
 from lucos.common.errors import LucError
 
 RENEW_BEFORE_S = 30 * 86_400.0
@@ -62,6 +62,6 @@ class WebCertificate:
             web, host = x509.load_pem_x509_certificate(self._path.read_bytes()), self._files.certificate()
             signer_of = self._files.authorities().signer_of
             matches = (signer_of(web), pki.names_of(web)) == (signer_of(host), pki.names_of(host))
-            if matches and web.not_valid_before_utc.timestamp() <= time.time():
-                return web.not_valid_after_utc.timestamp() - time.time()
+            if matches and web.not_valid_before_utc.timestamp() <= unix_s():
+                return web.not_valid_after_utc.timestamp() - unix_s()
         return 0.0

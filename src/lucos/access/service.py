@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -27,6 +26,7 @@ from lucos.agent.context import AgentContext
 from lucos.agent.controllers.controller import Controller
 from lucos.api.requests import Audit
 from lucos.api.web import Offer, ServerTask, WebHost, WebSettings, has_web_ui
+from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, Unreachable
 from lucos.common.jsonlines import encode_line
 from lucos.compat.older_hosts import older_hosts
@@ -69,13 +69,17 @@ class UsageMeter(Controller):
     async def step(self) -> None:
         from lucos.access.owners.meter import sample
 
-        await sample(self._agent, int(time.time()), int(self.period_s))
+        await sample(self._agent, int(unix_s()), int(self.period_s))
 
 
-class WebService:
+class WebService(Controller):
     """Supervises the HTTPS server, and handles the messages to the actor port `web`."""
 
+    name = "https"
+    period_s = RETRY_S
+
     def __init__(self, agent: AgentComponents) -> None:
+        super().__init__()
         self._agent = agent
         self._certificate = WebCertificate(agent)
         self._pair = "", ""
@@ -86,25 +90,18 @@ class WebService:
         self._trouble = ""
         self._is_spare = True
         self._changing = asyncio.Lock()
-        self._ended = asyncio.Event()
-        self._tasks: set[asyncio.Task[None]] = set()
 
     @property
-    def enabled(self) -> bool:
+    def configured(self) -> bool:
         return self._settings is not None
 
-    def start(self) -> None:
-        self._spawn(self._supervise())
-
     async def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await super().close()
         await self._stop()
 
     def keys_changed(self) -> None:
         """The host certificate may have a new CA, which the web certificate must follow."""
-        self._spawn(self._renew())
+        self.spawn(self._renew())
 
     async def _renew(self) -> None:
         """Needs no registry. The server reloads a changed file itself, and restarts only for other files."""
@@ -116,10 +113,10 @@ class WebService:
 
     def receive(self, message: Message, sender: str) -> None:
         if isinstance(message, AskWeb | AskAudit):
-            self._spawn(self._answer(message, sender))
+            self.spawn(self._answer(message, sender))
         elif isinstance(message, AccessChanged) and self._gate:
             self._gate.known.note_change()
-            self._spawn(self._warm_caches(spreads=message.spreads))
+            self.spawn(self._warm_caches(spreads=message.spreads))
 
     async def _warm_caches(self, *, spreads: bool = False) -> None:
         """Warm the caches for a web UI that fails over to here: the failed host may be the etcd leader."""
@@ -131,10 +128,6 @@ class WebService:
                     for host in (await logins.spares()).keys() - {agent.node, *await older_hosts(agent)}:
                         agent.runtime.deliver(address(host, WEB), AccessChanged(), WEB)
                 await gate.known.fresh()
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        self._tasks.add(task := asyncio.create_task(work))
-        task.add_done_callback(self._tasks.discard)
 
     async def _answer(self, message: AskWeb | AskAudit, sender: str) -> None:
         found: object
@@ -163,21 +156,13 @@ class WebService:
     def serves(self) -> bool:
         return self._server is not None and self._server.returncode is None
 
-    async def _supervise(self) -> None:
-        pause_s = RETRY_S
-        while True:
-            self._ended.clear()
-            await self._renew()
-            try:
-                await self._follow()
-                if self._is_spare:
-                    self._spawn(self._warm_caches())
-                pause_s = POLL_S
-            except Unreachable:  # as at the start of a host
-                pause_s = min(2 * pause_s, POLL_S)
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._ended.wait(), pause_s)
-                await asyncio.sleep(RETRY_S)
+    async def step(self) -> None:
+        self.period_s = min(2 * self.period_s, POLL_S)  # backs off while a starting host has no registry
+        await self._renew()
+        await self._follow()
+        if self._is_spare:
+            self.spawn(self._warm_caches())
+        self.period_s = POLL_S
 
     async def _follow(self) -> None:
         """Apply the stored settings. Without the registry, raises `Unreachable` and changes nothing."""
@@ -221,7 +206,7 @@ class WebService:
             logins = Logins(self._agent, task.socket, settings, gate.known)
             await logins.start()
             self._logins = logins
-            self._spawn(self._warm_caches())
+            self.spawn(self._warm_caches())
             # The server exits at EOF on its stdin, so it also exits when the agent is killed.
             server = self._server = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-P", "-m", "lucos.web"),
@@ -239,14 +224,15 @@ class WebService:
         if not line:
             return f"its server ended with {await server.wait()}; journalctl -u luc-agent says why"
         if not (trouble := msgspec.json.decode(line, type=str)):
-            self._spawn(self._await_end(server))
+            self.spawn(self._await_end(server))
         return trouble
 
     async def _await_end(self, server: asyncio.subprocess.Process) -> None:
         code = await server.wait()
         if server is self._server:
             log.warning("the HTTPS server ended with %s, and starts again", code)
-            self._ended.set()
+            await asyncio.sleep(RETRY_S)
+            self.wake()
 
     async def _stop(self) -> None:
         server, gate, self._server, self._gate = self._server, self._gate, None, None

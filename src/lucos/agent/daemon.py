@@ -73,6 +73,7 @@ from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.renewer import Renewer
 from lucos.cluster.upgrade.installer import Installer
 from lucos.cluster.upgrade.messages import INSTALLER
+from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError, UnknownObject, Unreachable
 from lucos.environments.luc_rules.keeper import RulesWatcher
 from lucos.environments.messages import ENVIRONMENTS
@@ -88,15 +89,15 @@ from lucos.hypervisors.adapters import check_platform, open_hypervisor
 from lucos.model import Detail, Event
 from lucos.model.events import EventKind
 from lucos.model.host_port import at_port, is_address
-from lucos.monitoring.alerts.alerter import Alerter
 from lucos.monitoring.alerts.courier import Courier
-from lucos.monitoring.alerts.messages import ALERTER, COURIER
+from lucos.monitoring.alerts.messages import COURIER
 from lucos.monitoring.data_at_risk import AskRisk, risk_of
 from lucos.monitoring.doctor.connectivity import Doctor
 from lucos.monitoring.doctor.messages import DOCTOR
 from lucos.monitoring.doctor.probes import HealthProbes
 from lucos.monitoring.ganglia import GangliaReader
 from lucos.monitoring.migration_progress import AskProgress, progress_of
+from lucos.monitoring.overview.recorder import Recorder
 from lucos.monitoring.overview.service import OverviewService
 from lucos.networks.messages import NETWORKS, PORTS
 from lucos.networks.tracker import Networks
@@ -234,6 +235,7 @@ class Agent:
         self._installer = Installer(self)
         self._backups = BackupRunner(self)
         self._web = WebService(self)
+        self._recorder = Recorder(self, state_dir / "loads.msgpack", lambda: self._web.configured)
         self.overview = OverviewService(self)
         self._api = Api(self, Path(config.agent.socket))
 
@@ -265,9 +267,10 @@ class Agent:
         runtime.register_port(BACKUPS, self._backups.receive)
         runtime.register_port(JOURNAL, self.journal.receive)
         runtime.register_port(WEB, self._web.receive)
-        self._encryption.start()
-        self.keeper.start()
-        await self.exclusion.start()
+        if self._encryption.enabled:
+            self._controllers.start(self._encryption)
+        self._controllers.start(self.keeper, self.exclusion)
+        await self.exclusion.check_this_host()
         uplinks = UplinkSync(self, self._links)
         await uplinks.restore()
         self._controllers.start(uplinks)
@@ -281,24 +284,21 @@ class Agent:
         runtime.spawn(ENVIRONMENTS, lambda world: Environments(world, self.config.volumes))
         runtime.spawn(NEAR, NearTracker)
         runtime.spawn(RECONCILER, partial(Reconciler, in_turn=True, clock=time.time))
-        runtime.spawn(ALERTER, partial(Alerter, clock=time.time))
         self._controllers.start(*self._host_controllers())
         await self._api.start()
-        self._web.start()
+        self._controllers.start(self._web)
         self._note(EventKind.AGENT_STARTED, f"luc {lucos.__version__}")
         self._policy.start(partial(self._note, EventKind.POLICY_FAILED))
         self.join_server.start()
-        self.renewer.start()
         self._controllers.start(*cluster_controllers(self, self._backups, self._web.serves))
         if self._installer.enabled:
             self._controllers.start(self._installer)
 
     def _host_controllers(self) -> Iterator[Controller]:
         config = self.config
-        yield MemberSync(self, self._links, lambda: self._web.enabled)
-        yield HealthProbes(
-            config, lambda: self._datagrams.heard.ahead_s(time.monotonic()), self.members, self._probed
-        )
+        yield MemberSync(self, self._links)
+        yield self._recorder
+        yield HealthProbes(config, lambda: self._datagrams.heard.ahead_s(now_s()), self.members, self._probed)
         if config.ganglia.address:
             yield GangliaReader(config.ganglia, partial(self.runtime.deliver, HOST, sender=AGENT))
         if any(url.startswith("luc://") for url in config.images.stores):
@@ -347,19 +347,17 @@ class Agent:
 
     async def close(self) -> None:
         """Leave the membership and stop. The guests keep running."""
-        self._controllers.cancel(self._backups)
-        self._backups.close()
+        self._backups.cancel()
         await self._web.close()
         await self._api.close()
         await self.overview.close()
+        await self._recorder.close()
         self.jobs.close()
-        self._controllers.cancel(self._installer)
-        self._installer.close()
+        self._installer.cancel()
         self.join_server.close()
-        self.exclusion.close()
-        await self._controllers.stop(self.renewer)
+        self.exclusion.cancel()
         await self.renewer.close()
-        self._controllers.close()
+        self._controllers.close(keep=(self.keeper, self._encryption))
         if self.failure is None:
             # A refused host does not own its VMs, so it takes no long lease.
             self._note(EventKind.AGENT_STOPPED, str(self.refusal or await self._step_aside()))
@@ -494,7 +492,7 @@ class Agent:
             self.events.copy(event, self.present())
 
     def _note(self, kind: EventKind, text: str, subject: str = "") -> None:
-        self._on_event(Event(time.time(), self.node, kind, subject or self.node, text))
+        self._on_event(Event(unix_s(), self.node, kind, subject or self.node, text))
 
     def _on_fatal(self, actor: str, error: BaseException) -> None:
         log.critical("actor %s failed permanently: %r", actor, error)

@@ -53,7 +53,7 @@ class EventLog:
     """Port `events`: records this host's events, answers queries, pushes to local and remote subscribers."""
 
     def __init__(
-        self, node: str, file: Path, send: Callable[[str, Message], None], now_s: Callable[[], float]
+        self, node: str, file: Path | None, send: Callable[[str, Message], None], now_s: Callable[[], float]
     ) -> None:
         self._node = node
         self._file = file
@@ -63,11 +63,12 @@ class EventLog:
         self._followers: dict[str, float] = {}
         self._queues: set[asyncio.Queue[Event]] = set()
         self._unwritten: deque[Event] = deque(maxlen=EVENTS_KEPT)
-        self._load()
+        if file:
+            self._load(file)
 
-    def _load(self) -> None:
+    def _load(self, file: Path) -> None:
         """Load the events of earlier agent runs. Skips lines truncated by a crash."""
-        for path in (self._file.with_suffix(".1"), self._file):
+        for path in (file.with_suffix(".1"), file):
             if path.exists():
                 for line in path.read_bytes().splitlines()[-EVENTS_KEPT:]:
                     try:
@@ -91,6 +92,8 @@ class EventLog:
 
     def _write(self, event: Event) -> None:
         """Append to the log file. If the drive is full or read-only, the next event retries the write."""
+        if self._file is None:
+            return
         self._unwritten.append(event)
         with suppress(OSError):
             if self._file.exists() and self._file.stat().st_size > FILE_BYTES_MAX:

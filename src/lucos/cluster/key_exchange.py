@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from ipaddress import ip_address
@@ -16,7 +15,9 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from lucos.actors.real import GrpcTransport, Secrets
 from lucos.agent.config import AgentConfig
+from lucos.agent.controllers.controller import Controller
 from lucos.common.atomic_files import write_durably
+from lucos.common.clock import now_s
 from lucos.common.errors import LucError, Refused
 from lucos.hostnet.firewall.table_watch import TableWatch
 from lucos.hostnet.links import link_mtu
@@ -56,13 +57,16 @@ def own_endpoint(config: AgentConfig) -> Endpoint:
     )
 
 
-class KeyExchange:
+class KeyExchange(Controller):
     """Negotiates WireGuard keys with peers, and configures the device.
 
     `exchange(node, where, question)` calls another agent's `answer` over mutual TLS. `members` lists the
     known hosts, and `removals` is `Exclusion.voided`. `trouble` is the device's current error, and `complain`
     is called with each new error.
     """
+
+    name = "key-exchange"
+    period_s = POLL_S
 
     def __init__(
         self,
@@ -72,6 +76,7 @@ class KeyExchange:
         removals: Callable[[], Mapping[str, float] | None],
         complain: Callable[[str], None],
     ) -> None:
+        super().__init__()
         self._exchange, self._members, self._removals, self._complain = exchange, members, removals, complain
         self._file = keys_file(config)
         self.keys = _load(self._file, own_endpoint(config))
@@ -88,8 +93,8 @@ class KeyExchange:
         self._watch: TableWatch | None = None
         self._turn = asyncio.Lock()
         self._few = asyncio.Semaphore(EXCHANGES_MAX)
-        self._asking: dict[str, asyncio.Task[None]] = {}
-        self._following: asyncio.Task[None] | None = None
+        self._asking: set[str] = set()
+        self._repaired_s = now_s()
 
     def link_mtu(self) -> int:
         """The MTU of the link to the other hosts."""
@@ -98,16 +103,13 @@ class KeyExchange:
             return link_mtu(me.inside.partition("/")[0]) if me.inside else MTU_USUAL
         return link_mtu(me.address)
 
-    def start(self) -> None:
-        if self.keys.me.encrypt:
-            self._following = asyncio.create_task(self._follow())
+    @property
+    def enabled(self) -> bool:
+        return bool(self.keys.me.encrypt)
 
     async def close(self) -> None:
         """Stop; the device and its peers stay as they are."""
-        tasks = [*filter(None, (self._following, *self._asking.values()))]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await super().close()
         if self._watch:
             self._watch.close()
 
@@ -146,7 +148,7 @@ class KeyExchange:
             await self._exchange_with(host)
             await asyncio.sleep(ASK_RELAY_S if self.keys.relay else 0 if self.keys.agreed(host) else RETRY_S)
         finally:
-            del self._asking[host.node]
+            self._asking.remove(host.node)
 
     async def _agree(self, node: str, ours: Offer, said: bytes) -> None:
         try:
@@ -158,20 +160,18 @@ class KeyExchange:
         self.keys.agree(ours, theirs, (self._removals() or {}).get(node, 0.0))
         await self._arrange()
 
-    async def _follow(self) -> None:
-        repaired_s = time.monotonic()
-        while True:
-            now_s = time.monotonic()
-            if now_s > self.keys.renewed_s + RENEW_S:
-                self.keys.renew(os.urandom(KEY_BYTES), now_s)
-            if now_s > repaired_s + REPAIR_S and self._guarded != Plan():
-                self._guarded, self._connected, repaired_s = None, None, now_s
-            await self._arrange()
-            relay = [Endpoint(self.keys.me.relay, *self.keys.relay)] if self.keys.relay else []
-            for host in (*relay, *self.keys.due(self._members())):
-                if host.node not in self._asking:
-                    self._asking[host.node] = asyncio.create_task(self._ask(host))
-            await asyncio.sleep(RETRY_S if self.trouble else POLL_S)
+    async def step(self) -> None:
+        if now_s() > self.keys.renewed_s + RENEW_S:
+            self.keys.renew(os.urandom(KEY_BYTES), now_s())
+        if now_s() > self._repaired_s + REPAIR_S and self._guarded != Plan():
+            self._guarded, self._connected, self._repaired_s = None, None, now_s()
+        await self._arrange()
+        relay = [Endpoint(self.keys.me.relay, *self.keys.relay)] if self.keys.relay else []
+        for host in (*relay, *self.keys.due(self._members())):
+            if host.node not in self._asking:
+                self._asking.add(host.node)
+                self.spawn(self._ask(host))
+        self.period_s = RETRY_S if self.trouble else POLL_S
 
     async def _arrange(self) -> None:
         async with self._turn:
@@ -196,7 +196,7 @@ class KeyExchange:
         self.trouble = error
 
     async def _guard(self) -> Plan:
-        self.keys.learn(self._members(), self._in_use, time.monotonic())
+        self.keys.learn(self._members(), self._in_use, now_s())
         self.keys.revoke(self._removals() or {})
         plan = self.keys.plan()
         if (plan != Plan() or self._guarded != Plan()) and (
@@ -245,4 +245,4 @@ def _load(file: Path, me: Endpoint) -> Keys:
             return msgspec.structs.replace(keys, me=me)
     key = X25519PrivateKey.generate()
     pair = key.private_bytes_raw(), key.public_key().public_bytes_raw()
-    return Keys(me, *pair, os.urandom(KEY_BYTES), time.monotonic())
+    return Keys(me, *pair, os.urandom(KEY_BYTES), now_s())

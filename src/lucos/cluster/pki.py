@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from lucos.common.clock import unix_s
 from lucos.common.errors import AlreadyExists, InputError
 
 AUTHORITY_DAYS = 3650
@@ -277,7 +278,7 @@ def _name(common_name: str) -> x509.Name:
 
 
 def _validity(days: int, from_s: float = 0.0) -> _Validity:
-    now = max(datetime.datetime.now(datetime.UTC), datetime.datetime.fromtimestamp(from_s, datetime.UTC))
+    now = datetime.datetime.fromtimestamp(max(unix_s(), from_s), datetime.UTC)
     # Peers whose clocks are behind must accept a certificate issued a moment ago.
     return now - CLOCK_SKEW, now + datetime.timedelta(days=days)
 

@@ -1,38 +1,18 @@
-"""The components of a simulated agent. Simulated hosts run no etcd member and have no certificates."""
+"""What a simulated agent has in place of key files, a disk service and a state folder."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from lucos.agent.controllers.controller import Controller
 from lucos.api.answers import KeyState
-from lucos.model import Event
 
 
-class SimulatedVoters:
-    """As `RegistrySupervisor` with an external registry: no host is a voter."""
+class NoKeys(Controller):
+    """In place of `Renewer` and `Exclusion`, until `SimulatedAgent.use_key_files` is called."""
 
-    async def keepers(self) -> set[str]:
-        return set()
-
-    async def leave(self) -> None:
-        pass
-
-    async def remove(self, _node: str) -> None:
-        pass
-
-
-class SimulatedExclusion:
-    def close(self) -> None:
-        pass
-
-
-class SimulatedRenewer(Controller):
-    """For a host without key files. A host with key files can run the real `Renewer`."""
-
-    name = "key-renewal"
+    name = "no-keys"
     period_s = 3600.0
 
     async def step(self) -> None:
@@ -54,12 +34,6 @@ class SimulatedDiskService:
 
 
 @dataclass
-class SimulatedEventLog:
-    """Passes events to `record`. By default, subscribers receive no events."""
-
-    record: Callable[[Event], None]
-    follow: Callable[[], asyncio.Queue[Event]] = asyncio.Queue
-    unfollow: Callable[[asyncio.Queue[Event]], None] = lambda _: None
-
-    def ask_peers(self, _nodes: Iterable[str]) -> None:
-        pass
+class SimulatedActorStore:
+    load: Callable[[str], bytes | None]
+    save: Callable[[str, bytes], None]

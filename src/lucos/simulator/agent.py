@@ -7,36 +7,42 @@ import selectors
 from collections.abc import Callable, Coroutine
 from functools import partial
 from itertools import count
+from random import Random
 from typing import Any, TypeVar
+
+from msgspec.structs import replace
 
 from lucos.actors import Actor, Message, UnderWay, World
 from lucos.actors.ports import REGISTRY
+from lucos.actors.real import Secrets
 from lucos.actors.simulated import Simulation
 from lucos.agent import catalog
-from lucos.agent.config import AgentConfig, Host, Identity, RegistryConfig
+from lucos.agent.config import AgentConfig, Host, Identity, RegistryConfig, Security
 from lucos.agent.controllers.catalog import cluster_controllers
 from lucos.agent.controllers.supervisor import ControllerSupervisor
+from lucos.agent.event_log import EVENTS_KEPT, EventLog
 from lucos.agent.operations.context import Caller, Context
 from lucos.agent.operations.journal import Journal
 from lucos.api.requests import Request
 from lucos.backups.control.messages import BACKUPS
 from lucos.backups.control.runner import BackupRunner
+from lucos.cluster.etcd.keeper import RegistrySupervisor
+from lucos.cluster.join.revocation import Exclusion
 from lucos.cluster.join.roster import Roster
-from lucos.common.errors import Unreachable
-from lucos.model import Event
+from lucos.cluster.renewal.key_files import KeyFiles
+from lucos.cluster.renewal.renewer import Renewer
+from lucos.common.clock import VirtualLoop, now_s, unix_s
+from lucos.common.errors import LucError, Unreachable
+from lucos.model import Detail, Event
 from lucos.model.events import EventKind
 from lucos.monitoring.overview.service import OverviewService
 from lucos.overlay import Member
 from lucos.registry.client import TIMEOUT_S
-from lucos.simulator.adapters import (
-    SimulatedDiskService,
-    SimulatedEventLog,
-    SimulatedExclusion,
-    SimulatedRenewer,
-    SimulatedVoters,
-)
+from lucos.simulator.adapters import NoKeys, SimulatedActorStore, SimulatedDiskService
 from lucos.simulator.cluster import MEMBERSHIP_PORT, SimulatedLuc
 
+EPOCH_S = 1_800_000_000.0
+"""The Unix time at which every simulation starts."""
 _SLICE_S = 10.0
 T = TypeVar("T")
 
@@ -57,10 +63,13 @@ class _Selector(selectors.SelectSelector):
         return []
 
 
-class _Loop(asyncio.SelectorEventLoop):
+class _Loop(VirtualLoop):
+    epoch_s = EPOCH_S
+
     def __init__(self, selector: _Selector) -> None:
         super().__init__(selector)
         self._simulation = selector.simulation
+        self.random = Random(f"{self._simulation.seed}/agents/{self.time()}")
 
     def time(self) -> float:
         return self._simulation.now_s
@@ -93,12 +102,13 @@ class SimulatedAgent:
         me, registry = Identity(node, "192.0.2.1"), RegistryConfig(path="")
         self.config = AgentConfig(me, host=Host(cpus), registry=registry, scheduler=luc.scheduler)
         self.roster = Roster(partial(self.ask, REGISTRY, timeout_s=TIMEOUT_S))
-        self.keeper = SimulatedVoters()
-        self.exclusion = SimulatedExclusion()
-        self.renewer = SimulatedRenewer()
+        self.keeper = RegistrySupervisor(self, self.note)  # type: ignore[arg-type]
+        self.exclusion: Exclusion | NoKeys = NoKeys()
+        self.renewer: Renewer | NoKeys = NoKeys()
+        durable = luc.simulation.nodes[node].durable
+        self.store = SimulatedActorStore(durable.get, durable.__setitem__)
         self.disk_service = SimulatedDiskService(luc.fleet.store.forget_host)
-        self.recorded: list[Event] = []
-        self.events = SimulatedEventLog(self.recorded.append)
+        self.events = EventLog(node, None, lambda *_: None, now_s)
         self.controllers = ControllerSupervisor(self, self.note)  # type: ignore[arg-type]
         self.journal = Journal(self)  # type: ignore[arg-type]
         self.overview = OverviewService(self, simulated=True)  # type: ignore[arg-type]
@@ -114,8 +124,27 @@ class SimulatedAgent:
         self._actor = f"api-{luc.simulation.events_processed}"
         luc.simulation.nodes[node].spawn(self._actor, lambda world: _Receiver(world, self._received))
 
+    @property
+    def recorded(self) -> list[Event]:
+        return self.events.since(0.0, EVENTS_KEPT)
+
+    def use_key_files(self, security: Security, on_change: Callable[[Secrets, list[bytes]], None]) -> None:
+        """Renew these keys and track host removals, as a real host does. Call before `run_controllers`."""
+        self.config = replace(self.config, security=security)
+        listen, certificate = self.config.agent.listen, KeyFiles(security).secrets().certificate
+        self.exclusion = Exclusion(self.node, listen, certificate, self.roster, self.refuse, self.note)
+        self.renewer = Renewer(self, self.keeper, on_change, lambda: True, self.note)  # type: ignore[arg-type]
+
+    def refuse(self, error: LucError) -> None:
+        self.note(EventKind.AGENT_STOPPED, error.message)
+        self.controllers.close()
+        self.luc.simulation.nodes[self.node].crash()
+
+    def runner(self) -> asyncio.Runner:
+        return asyncio.Runner(loop_factory=lambda: _Loop(self._selector))
+
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        with asyncio.Runner(loop_factory=lambda: _Loop(self._selector)) as runner:
+        with self.runner() as runner:
             return runner.run(work)
 
     def share_loop(self, other: SimulatedAgent) -> None:
@@ -126,12 +155,12 @@ class SimulatedAgent:
         """Run the daemon's cluster controllers until cancelled. Scenarios do not call this."""
         backups = BackupRunner(self)  # type: ignore[arg-type]
         self.register_port(BACKUPS, backups.receive)
+        self.controllers.start(self.keeper, self.exclusion)
         self.controllers.start(*cluster_controllers(self, backups, lambda: True))  # type: ignore[arg-type]
         try:
             await asyncio.Event().wait()
         finally:
             self.controllers.close()
-            backups.close()
 
     def register_port(self, name: str, handler: Callable[[Message, str], None]) -> None:
         def received(message: Message, sender: str) -> None:
@@ -141,7 +170,10 @@ class SimulatedAgent:
         self.luc.simulation.nodes[self.node].spawn(name, lambda world: _Receiver(world, received))
 
     def note(self, kind: EventKind, text: str, subject: str = "") -> None:
-        self.events.record(Event(self.luc.simulation.now_s, self.node, kind, subject or self.node, text))
+        self.emit(kind, subject or self.node, text, {})
+
+    def emit(self, kind: EventKind, subject: str, text: str, data: dict[str, Detail]) -> None:
+        self.events.record(Event(unix_s(), self.node, kind, subject, text, data))
 
     async def call(self, request: Request[T], on_event: Callable[[Event], None] | None = None) -> T:
         """As `Client.call`, by root."""

@@ -224,6 +224,9 @@ class BackupJobs:
             except (LucError, OSError) as error:
                 log.debug("restores continue later: %s", error)
                 pause_s = RETRY_S
+            except Exception:
+                log.exception("cannot follow the restores")
+                pause_s = POLL_S
 
     def _scrub_if_due(self) -> None:
         def ended(outcome: Future[None]) -> None:

@@ -41,10 +41,8 @@ async def renewing(host: Any, stack: AsyncExitStack, events: list[str]) -> Renew
     await host.roster.hold(host.name, named(own.public_key(), host.config.agent.listen, own))
     part = Renewer(host, host.keeper, lambda *_: None, lambda: True, lambda kind, _: events.append(kind))
     stack.push_async_callback(part.close)
-    part.start()
     controllers = ControllerSupervisor(host, lambda kind, *_: events.append(kind))
     controllers.start(part)
-    stack.push_async_callback(controllers.stop, part)
     return part
 
 

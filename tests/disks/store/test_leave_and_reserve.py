@@ -40,7 +40,6 @@ from lucos.images.serving.backup import perform
 from lucos.images.stores.base import StoreFailed, StoreFull, keys_in
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.monitoring.alerts.alerter import Alerter
-from lucos.monitoring.alerts.messages import ALERTER
 from lucos.monitoring.doctor.redundancy import RedundancyProbe
 from lucos.resources.host.symptoms import Probed
 from lucos.resources.messages import HOST
@@ -369,7 +368,6 @@ def agent_of(host: Host) -> SimulatedAgent:
     """A simulated agent that has just probed this real disk service."""
     node, cluster = host.settings.node, SimulatedLuc.small(1, 1)
     name, simulation = cluster.names[0], cluster.simulation
-    simulation.nodes[name].spawn(ALERTER, lambda world: Alerter(world, lambda: simulation.now_s))
     cluster.settle()
     identity = Identity(node, "127.0.0.1", state_dir=str(host.folder))
     report = RedundancyProbe(AgentConfig(agent=identity, images=Images(host.settings.stores))).measure()
@@ -383,7 +381,12 @@ def test_damage_that_a_scrub_finds_is_an_alert_and_a_metric(start: Start) -> Non
     flip_a_bit(h1)
     scrub(h1)
     agent = agent_of(h1)
-    (alert,) = agent.run(agent.call(requests.Alerts()))
+
+    async def alerts():
+        agent.controllers.start(Alerter(agent))
+        return await agent.call(requests.Alerts())
+
+    (alert,) = agent.run(alerts())
     assert alert.kind == "degraded"
     assert "1 damaged chunk" in alert.text
     agent = agent_of(h1)

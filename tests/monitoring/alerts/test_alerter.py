@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import ExitStack
+
 import msgspec
 import pytest
 
@@ -30,9 +33,9 @@ from lucos.overlay.ring import Ring
 from lucos.resources.host.symptoms import PROBE_S, Probed, Space
 from lucos.resources.messages import HOST
 from lucos.simulator import SimulatedLuc
-from lucos.simulator.agent import SimulatedAgent
+from lucos.simulator.agent import EPOCH_S, SimulatedAgent
 
-EPOCH_S, GIB = 1_800_000_000.0, 1 << 30
+GIB = 1 << 30
 URL = "http://127.0.0.1/T0KEN"
 # Fewer pings, which would take most of the tests' time.
 CALM = MembershipSettings(period_s=4.0, suspicion_s=8.0, forget_s=200.0)
@@ -52,6 +55,12 @@ class _Courier(Actor):
         self.world.send(sender, AlertsSent(message.call_id, "no route" * fails))
 
 
+@pytest.fixture(autouse=True)
+def loops():
+    with ExitStack() as Luc.loops:
+        yield
+
+
 class Luc(SimulatedLuc):
     """`offline` are hosts that reach no receiver, and receivers that are down. `line[0]` sends."""
 
@@ -62,6 +71,9 @@ class Luc(SimulatedLuc):
         for name in luc.names:
             luc.put(NAMES.key(name), {})
         luc.settle(120.0)
+        luc.agents, luc.first = {}, SimulatedAgent(luc, "h1")
+        luc.runner = cls.loops.enter_context(luc.first.runner())
+        luc.wait(PROBE_S)
         if receiver:
             luc.add("ops")
             luc.wait(20)
@@ -70,7 +82,18 @@ class Luc(SimulatedLuc):
     def _boot(self, node):
         super()._boot(node)
         node.spawn(COURIER, lambda world: _Courier(world, self))
-        node.spawn(ALERTER, lambda world: Alerter(world, self.clock))
+
+    async def _run_alerters(self, seconds):
+        for name, node in self.simulation.nodes.items():
+            if name in self.agents and not self.agents[name]._is_alive():
+                self.agents.pop(name).controllers.close()
+            if node.up and name not in self.agents:
+                agent = self.agents[name] = SimulatedAgent(self, name)
+                agent.share_loop(self.first)
+                agent.events.record = self.simulation.record
+                agent.alerter = Alerter(agent)
+                agent.controllers.start(agent.alerter)
+        await asyncio.sleep(seconds)
 
     def clock(self):
         return EPOCH_S + self.simulation.now_s
@@ -79,21 +102,20 @@ class Luc(SimulatedLuc):
         self.registry.records[key] = Record(key, msgspec.json.encode(value), 1)
 
     def do(self, request):
-        agent = SimulatedAgent(self, self.line[-1])
-        return agent.run(agent.call(request))
+        agent = next(self.agents[name] for name in reversed(self.line) if name in self.agents)
+        return self.runner.run(agent.call(request))
 
     def add(self, name, url=URL, **more):
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("time.time", self.clock)
-            self.do(requests.AddReceiver(name, url, test=False, **more))
+        self.do(requests.AddReceiver(name, url, test=False, **more))
 
     def wait(self, seconds, **free_gib):
         for _ in range(round(seconds / PROBE_S)):
             for host, free in free_gib.items():
                 probed = Probed((Space("/guests", free * GIB, 1000 * GIB, guests=True),))
                 self.simulation.transmit(host, "test", address(host, HOST), probed)
-            self.simulation.run(self.simulation.now_s + PROBE_S)
+            self.runner.run(self._run_alerters(PROBE_S))
         assert not self.simulation.failures
+        assert not [event for event in self.simulation.events if event.kind == "actor.restart"]
 
     def news(self, seconds, to="ops", **free_gib):
         """What the receiver has got since the last time, and gets in so many seconds."""
@@ -108,17 +130,19 @@ class Luc(SimulatedLuc):
         )
 
 
-def test_without_a_receiver_the_alerter_gets_no_message_and_saves_nothing(monkeypatch):
+def test_without_a_receiver_the_alerter_gets_no_message_and_saves_nothing():
     luc, heard = Luc.of(3, receiver=False), []
-    receive = Alerter.receive
-    monkeypatch.setattr(
-        Alerter, "receive", lambda *given: heard.append(type(given[1]).__name__) or receive(*given)
-    )
+
+    def observe(_time_s, to, _sender, message):
+        if to.endswith(f"/{ALERTER}") or "/api-" in to:
+            heard.append(type(message).__name__)
+
+    luc.simulation.observers.append(observe)
     for _ in range(2):
         heard.clear()
         luc.wait(60)
         assert {*heard} <= {"MembersChanged"}
-        assert all(luc.simulation.nodes[name].actor(ALERTER)._saved.receivers == () for name in luc.names)
+        assert all(luc.agents[name].alerter._saved.receivers == () for name in luc.names)
         assert luc.do(requests.Alerts()) == []
         luc.add("ops")
         luc.wait(30)
@@ -334,8 +358,8 @@ def test_all_views_agree_about_a_stopped_vm_and_unknown_is_not_safe():
     luc.do(requests.Stop("shop"))
 
     def views():
-        agent = SimulatedAgent(luc, "h1")
-        survey = agent.run(survey_of(agent))
+        agent = luc.agents["h1"]
+        survey = luc.runner.run(survey_of(agent))
         return [
             luc.do(requests.Ps(stopped=True))[0].at_risk,
             luc.do(requests.Disks(volumes=True))[0].safety.partition("at risk: ")[2],

@@ -9,10 +9,11 @@ from lucos.agent.components import AgentComponents
 from lucos.agent.controllers.controller import Controller
 from lucos.backups.control.runner import BackupRunner
 from lucos.cluster.upgrade.installer import UpgradeTracker
+from lucos.monitoring.alerts.alerter import Alerter
 
 
 def cluster_controllers(
     agent: AgentComponents, backups: BackupRunner, serves_web: Callable[[], bool]
 ) -> list[Controller]:
     """In start order. The daemon adds the controllers that need a real host's devices and services."""
-    return [UsageMeter(agent, serves_web), backups, agent.renewer, UpgradeTracker(agent)]
+    return [Alerter(agent), UsageMeter(agent, serves_web), backups, agent.renewer, UpgradeTracker(agent)]

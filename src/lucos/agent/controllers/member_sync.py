@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 
 from lucos.agent.components import AgentComponents
-from lucos.agent.controllers.controller import Controller, now_s
+from lucos.agent.controllers.controller import Controller
 from lucos.agent.event_log import FOLLOW_LEASE_S
 from lucos.agent.queries.description import AGENT
 from lucos.agent.queries.trackers import all_hosts
 from lucos.agent.storage.replica_handover import stay_if_undrained
+from lucos.common.clock import now_s
 from lucos.common.errors import Unreachable
 from lucos.hostnet.links import LinuxLinks
 from lucos.resources.messages import KEEPER, VolumesChanged
@@ -27,15 +27,14 @@ class MemberSync(Controller):
     name = "member-sync"
     period_s = initial_delay_s = FOLLOW_LEASE_S / 3
 
-    def __init__(self, agent: AgentComponents, links: LinuxLinks, web_enabled: Callable[[], bool]) -> None:
+    def __init__(self, agent: AgentComponents, links: LinuxLinks) -> None:
         super().__init__()
-        self._agent, self._links, self._web_enabled = agent, links, web_enabled
+        self._agent, self._links = agent, links
         self._met_s = self._changed_s = -inf
         self._present: list[str] = []
 
     async def step(self) -> None:
         agent = self._agent
-        agent.overview.record_while(self._web_enabled)
         if not agent.whole and now_s() > self._met_s + MEET_S:
             with suppress(Unreachable):
                 self._links.know((await agent.roster.addresses()).values())

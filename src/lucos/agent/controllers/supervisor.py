@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 
 from lucos.agent.context import AgentContext
-from lucos.agent.controllers.controller import Controller, now_s
+from lucos.agent.controllers.controller import Controller
 from lucos.api.answers import Finding, Status
+from lucos.common.clock import now_s
 from lucos.common.errors import LucError, Unreachable
 from lucos.common.plain import lasted
 from lucos.model.events import EventKind
@@ -41,32 +43,24 @@ class ControllerSupervisor:
     def __init__(self, agent: AgentContext, note: Callable[[EventKind, str, str], None]) -> None:
         self._agent, self._note = agent, note
         self._health: dict[Controller, _Health] = {}
-        self._tasks: dict[Controller, asyncio.Task[None]] = {}
 
     def start(self, *controllers: Controller) -> None:
         for controller in controllers:
             health = self._health[controller] = _Health(now_s())
-            self._tasks[controller] = asyncio.create_task(self._run(controller, health), name=controller.name)
+            controller.report = partial(self._report, controller, health)
+            controller.start()
+            controller.spawn(self._run(controller, health))
 
-    def cancel(self, controller: Controller) -> None:
-        if self._health.pop(controller, None):
-            self._tasks[controller].cancel()
-
-    async def stop(self, controller: Controller) -> None:
-        """Cancel a controller, and wait for its step to end."""
-        self.cancel(controller)
-        if task := self._tasks.get(controller):
-            await asyncio.wait([task])
-
-    def close(self) -> None:
-        for controller in self._tasks:
-            self.cancel(controller)
+    def close(self, keep: Collection[Controller] = ()) -> None:
+        for controller in self._health:
+            if controller not in keep:
+                controller.cancel()
 
     def findings(self) -> list[Finding]:
         """A warning for each controller that keeps failing or hangs."""
         node, found = self._agent.node, []
         for controller, health in self._health.items():
-            if (age_s := now_s() - health.healthy_s) > controller.period_s + OVERDUE_S:
+            if controller.running and (age_s := now_s() - health.healthy_s) > controller.period_s + OVERDUE_S:
                 why = health.error or "a step hangs"
                 text = f"the controller {controller.name} has not succeeded for {lasted(age_s)}: {why}"
                 fix = f"journalctl -u luc-agent on {node} has details; systemctl restart luc-agent"
@@ -78,7 +72,7 @@ class ControllerSupervisor:
             await controller.pause(controller.initial_delay_s)
         while True:
             await self._attempt(controller, health)
-            if self._health.get(controller) is not health:  # the step has swallowed a cancellation
+            if not controller.running:  # the step has swallowed a cancellation
                 return
             await (asyncio.sleep(health.backoff_s) if health.error else controller.pause(controller.period_s))
 
@@ -102,6 +96,9 @@ class ControllerSupervisor:
         health.backoff_s = max(min(2 * health.backoff_s, BACKOFF_MAX_S), controller.period_s)
         is_defect = not isinstance(error, LucError | OSError)
         log.warning("controller %s failed: %s", controller.name, health.error, exc_info=is_defect)
+        controller.report(error)
+
+    def _report(self, controller: Controller, health: _Health, error: BaseException) -> None:
         if now_s() >= health.reported_s + REPORT_S:
             health.reported_s = now_s()
-            self._note(EventKind.ACTOR_RESTART, health.error, controller.name)
+            self._note(EventKind.ACTOR_RESTART, f"{type(error).__name__}: {error}", controller.name)

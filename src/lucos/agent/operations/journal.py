@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
 import secrets
 import time
 from collections.abc import Callable, Coroutine
@@ -27,6 +26,7 @@ from lucos.agent.context import AgentContext
 from lucos.agent.queries.trackers import explained
 from lucos.api.answers import DrainReport, OperationRow, OperationState
 from lucos.api.requests import Request
+from lucos.common.clock import rng
 from lucos.common.errors import (
     ErrorKind,
     InputError,
@@ -275,7 +275,7 @@ class Journal:
         await self._record(run)
         del self._runs[run.row.id]
         # Prune at random, since no host knows how many operations the others have run.
-        if random.randrange(PRUNE_EVERY) == 0 and not self._pruning:
+        if rng().randrange(PRUNE_EVERY) == 0 and not self._pruning:
             self._pruning.add(task := asyncio.create_task(self._prune()))
             task.add_done_callback(self._pruning.discard)
 

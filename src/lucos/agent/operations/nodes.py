@@ -44,6 +44,7 @@ from lucos.backups.control.registry import targets
 from lucos.backups.control.targets import hosts_without
 from lucos.cluster.etcd import known
 from lucos.cluster.join.server import VALID_S
+from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.plain import counted
 from lucos.environments.messages import (
@@ -181,8 +182,8 @@ async def depart(context: Context, request: requests.Depart) -> None:
             await asyncio.to_thread(images.forget_host, me)
     # Drop the published ports now: their rules would otherwise outlive the agent.
     context.agent.runtime.deliver(NETWORKS, TakePorts((), {}), PORTS)
-    context.agent.exclusion.close()
-    await context.agent.roster.remove(me, me, time.time())
+    context.agent.exclusion.cancel()
+    await context.agent.roster.remove(me, me, unix_s())
 
 
 async def _warn_of_targets(context: Context, others: list[str]) -> None:
@@ -241,7 +242,7 @@ async def remove(context: Context, request: requests.Remove) -> None:
             )
     await context.agent.keeper.remove(node)
     await managed(context, partial(ForgetHost, node=node), {node})
-    now_s = time.time()
+    now_s = unix_s()
     await context.agent.roster.remove(
         node, context.agent.node, now_s, context.agent.renewer.notice(node, now_s)
     )

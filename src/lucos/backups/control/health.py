@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
@@ -17,6 +16,7 @@ from lucos.backups.environments.records import DAMAGE, PRUNE, SCRUB, UPKEEP, Sta
 from lucos.backups.environments.retention import said
 from lucos.backups.environments.schedules import Duty, duties
 from lucos.backups.store.restores import Following
+from lucos.common.clock import unix_s
 from lucos.common.errors import LucError
 from lucos.common.plain import amount, counted
 from lucos.environments.records.ves import VES
@@ -75,7 +75,7 @@ async def troubles_of(agent: AgentContext, ves: Iterable[VirtualEnvironment]) ->
     """By VE, any overdue or failed backup or unfinished restore. Empty if the registry is unreachable."""
     found: dict[str, list[str]] = {}
     with suppress(LucError):
-        seen, now_s = await overview(agent, ves), time.time()
+        seen, now_s = await overview(agent, ves), unix_s()
         found = {ve: [text] for ve, (_, text) in (await _restoring(agent, seen)).items()}
         for duty in seen.duties:
             if why := seen.trouble(duty, now_s):
@@ -93,7 +93,7 @@ async def examine_backups(agent: AgentContext) -> list[Finding]:
         Finding(agent.node, CHECK, status, f"{ve}: {text}", "keep the target, and let all hosts reach it")
         for ve, (status, text) in (await _restoring(agent, seen)).items()
     ]
-    found += [Finding(agent.node, CHECK, *each) for each in _judge(seen, time.time())]
+    found += [Finding(agent.node, CHECK, *each) for each in _judge(seen, unix_s())]
     if rest := found[NAMED_MAX:]:
         more = Finding(agent.node, CHECK, Status.WARNING, f"{len(rest)} more", "luc backup schedule ls")
         found[NAMED_MAX:] = [more]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
@@ -22,6 +21,7 @@ from lucos.backups.environments.records import (
     TargetRecord,
 )
 from lucos.backups.repository.sessions import new_id
+from lucos.common.clock import unix_s
 from lucos.common.errors import InputError, LucError, Refused, Unreachable
 from lucos.common.plain import listed
 from lucos.environments.name_lookup import unknown
@@ -63,7 +63,7 @@ async def leased(agent: AgentContext, key: str, what: str) -> AsyncIterator[None
 @asynccontextmanager
 async def attempt(agent: AgentContext, target: str, name: str, what: str) -> AsyncIterator[str]:
     """Record a backup, prune or scrub attempt, and yield its id. It counts as failed until it succeeds."""
-    new, began_s, own = State(target, name), time.time(), new_id()
+    new, began_s, own = State(target, name), unix_s(), new_id()
 
     async def note(change: Callable[[State], State]) -> None:
         await update(agent, new.key, State, lambda state: change(state or new))
@@ -84,7 +84,7 @@ async def attempt(agent: AgentContext, target: str, name: str, what: str) -> Asy
         except LucError as error:
             why = error.message[:ERROR_MAX]
             with suppress(LucError):
-                await note(lambda state: replace(state, error=why, tried_s=time.time()))
+                await note(lambda state: replace(state, error=why, tried_s=unix_s()))
             raise
         with suppress(LucError):  # the work on the target has succeeded anyway
             await note(

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Coroutine
 from dataclasses import replace
 from math import inf
@@ -19,7 +18,7 @@ import msgspec
 from lucos.actors import Message, UnderWay
 from lucos.agent import catalog
 from lucos.agent.components import AgentComponents
-from lucos.agent.controllers.controller import Controller, now_s
+from lucos.agent.controllers.controller import Controller
 from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.agent.operations.journal import Run
 from lucos.api import requests
@@ -34,6 +33,7 @@ from lucos.backups.environments.schedules import Duty, due
 from lucos.backups.operations.boot_test import discard_test
 from lucos.backups.operations.relay import RELAYED, UNDER_WAY_S
 from lucos.backups.operations.upkeep import prune_by_schedules, scrub_target
+from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError, Refused
 from lucos.common.jsonlines import Failure, defect
 from lucos.model import Event
@@ -70,10 +70,6 @@ class BackupRunner(Controller):
         self._defect: Exception | None = None
         self._tidied_s: dict[str, float] = {}
 
-    def close(self) -> None:
-        for task in [*self._tasks.values()]:
-            task.cancel()
-
     def receive(self, message: Message, sender: str) -> None:
         match message:
             case ProbeTarget():
@@ -91,7 +87,7 @@ class BackupRunner(Controller):
         if key in self._tasks:
             work.close()
             return
-        self._tasks[key] = asyncio.create_task(self._guard(work))
+        self._tasks[key] = self.spawn(self._guard(work))
         self._tasks[key].add_done_callback(lambda _: self._tasks.pop(key))
 
     async def _guard(self, work: Coroutine[Any, Any, None]) -> None:
@@ -132,7 +128,7 @@ class BackupRunner(Controller):
             return
         seen = await overview(agent)
         waiting = [
-            duty for duty in due(seen.duties, name, time.time()) if (name, duty.state.name) not in self._tasks
+            duty for duty in due(seen.duties, name, unix_s()) if (name, duty.state.name) not in self._tasks
         ]
         room = max(AT_ONCE - sum(target == name and ve not in _BESIDE for target, ve in self._tasks), 0)
         if waiting:  # probe even if all slots are taken: the running backups may be hung

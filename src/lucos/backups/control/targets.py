@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -22,6 +21,7 @@ from lucos.backups.control import service
 from lucos.backups.control.messages import BACKUPS, BackupsTold, ProbeTarget
 from lucos.backups.repository import Repository
 from lucos.backups.rows import target_of
+from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, OperationFailed, Unreachable
 from lucos.common.plain import amount
 from lucos.disks.service import control
@@ -113,4 +113,4 @@ async def job(agent: AgentComponents, subject: str, request: Callable[[str], con
 
 
 def note(agent: AgentComponents, kind: EventKind, subject: str, text: str, **data: Detail) -> None:
-    agent.events.record(Event(time.time(), agent.node, kind, subject, text, data))
+    agent.events.record(Event(unix_s(), agent.node, kind, subject, text, data))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from contextlib import suppress
 from functools import partial
 
@@ -22,6 +21,7 @@ from lucos.backups.environments.retention import boards_of, said
 from lucos.backups.operations.relay import at_target, quiet, rows_at
 from lucos.backups.repository import Backup
 from lucos.backups.rows import BOARDS, HOST, LUC, NOTE, NUMBER, target_of
+from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, Refused, UnknownObject
 from lucos.common.plain import amount
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
@@ -128,7 +128,7 @@ async def _checkpoint(context: Context, ve: VirtualEnvironment, mark: str) -> Ve
     # A suspended VE does not change, and another checkpoint would store its memory again.
     if ve.state is VeState.SLEEPING and (same := [c for c in await found() if checkpoints.of_sleep(c, ve)]):
         return same[-1]
-    question = partial(CheckpointVe, ve=ve.name, note=mark, time_s=time.time())
+    question = partial(CheckpointVe, ve=ve.name, note=mark, time_s=unix_s())
     for outcome in await managed(quiet(context), question, {ve.name}):
         if outcome.note.startswith("not frozen"):
             await context.warn(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -32,6 +31,7 @@ from lucos.backups.environments.records import (
 )
 from lucos.backups.repository import Repository, check_key, new_key
 from lucos.backups.rows import target_of
+from lucos.common.clock import unix_s
 from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
 from lucos.common.plain import listed
 from lucos.environments.messages import RemoveCheckpoint
@@ -196,7 +196,7 @@ async def remove_schedule(context: Context, request: requests.RemoveSchedule) ->
 
 @operation(requests.Schedules, needs=Permission.LOOK)
 async def schedules(context: Context, _: requests.Schedules) -> list[ScheduleRow]:
-    seen, now_s = await overview(context.agent), time.time()
+    seen, now_s = await overview(context.agent), unix_s()
     rows = [
         ScheduleRow(
             state.name,

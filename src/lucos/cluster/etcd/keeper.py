@@ -6,10 +6,7 @@ Stops the agent if the other hosts use a different registry (split brain).
 from __future__ import annotations
 
 import asyncio
-import itertools
 import logging
-import random
-import time
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from typing import TypeVar
@@ -21,6 +18,7 @@ from lucos.actors.ports import Record
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster, EtcdMember
 from lucos.agent.context import AgentContext
+from lucos.agent.controllers.controller import Controller
 from lucos.cluster.etcd import identity, member
 from lucos.cluster.etcd.connection import place_of
 from lucos.cluster.etcd.defragmentation import Note
@@ -29,6 +27,7 @@ from lucos.cluster.etcd.member_changes import MemberManager
 from lucos.cluster.etcd.messages import KEEPER, Keeping, KeepRegistry, ThisRegistry, WhichRegistry
 from lucos.cluster.etcd.state_file import KnownRegistry, endpoints_of, known, nearest_first, remember
 from lucos.cluster.etcd.survey import survey
+from lucos.common.clock import now_s, rng, unix_s
 from lucos.common.errors import LucError, Refused, Unreachable
 
 T = TypeVar("T")
@@ -50,14 +49,18 @@ SETTLE_S = 10.0
 log = logging.getLogger("lucos.registry")
 
 
-class RegistrySupervisor:
+class RegistrySupervisor(Controller):
     """Manages this host's part in etcd membership.
 
     `endpoints` lists etcd's URLs, nearest first, and changes in place. `note` emits an event. Hold `changing`
     to modify the local member or the CA key.
     """
 
+    name = "etcd-members"
+    period_s = HURRY_S
+
     def __init__(self, agent: AgentContext, note: Note) -> None:
+        super().__init__()
         self._agent = agent
         self._config = agent.config
         self._node = agent.config.agent.node
@@ -68,10 +71,8 @@ class RegistrySupervisor:
         self._tries = 0
         self._here = False
         self._followed_s = 0.0
-        self._task: asyncio.Task[None] | None = None
-        self._answers: set[asyncio.Task[None]] = set()
+        self._rounds = 0
         self.changing = asyncio.Lock()
-        self._closing = False
         self.endpoints = endpoints_of(self._config)
         if self._managed:
             tls = member.tls(self._config)
@@ -79,17 +80,8 @@ class RegistrySupervisor:
             self._member_manager = MemberManager(agent, self.endpoints, tls, note)
 
     def start(self) -> None:
+        super().start()
         self._agent.runtime.register_port(KEEPER, self._receive)
-        self._task = asyncio.create_task(self._run())
-
-    async def close(self) -> None:
-        """Stop the background tasks. The local etcd member keeps running."""
-        # Python 3.11 can lose a cancellation that comes together with an answer (CPython issue 86296).
-        self._closing = True
-        tasks = [*self._answers, *([self._task] if self._task else [])]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
 
     # --- leaving ------------------------------------------------------------------------------------------
 
@@ -122,8 +114,8 @@ class RegistrySupervisor:
         self, wanted: Callable[[tuple[EtcdMember, ...]], bool], timeout_s: float
     ) -> bool:
         """Poll etcd's member list until it satisfies `wanted`. Returns False on timeout."""
-        deadline_s = time.monotonic() + timeout_s
-        while time.monotonic() < deadline_s:
+        deadline_s = now_s() + timeout_s
+        while now_s() < deadline_s:
             with suppress(Unreachable):  # the members that stay may have to elect a leader
                 if wanted(await self._members()):
                     return True
@@ -135,7 +127,7 @@ class RegistrySupervisor:
 
         Call it periodically: it does nothing while the member is starting or stopping.
         """
-        if self._managed and not self._closing and not self.changing.locked():
+        if self._managed and self.running and not self.changing.locked():
             async with self.changing:
                 await self._attempt(asyncio.to_thread(member.revoke, self._config, serials))
 
@@ -174,14 +166,12 @@ class RegistrySupervisor:
 
     # --- rounds -------------------------------------------------------------------------------------------
 
-    async def _run(self) -> None:
-        if self._managed and member.keeps(self._config):
+    async def step(self) -> None:
+        if not self._rounds and self._managed and member.keeps(self._config):
             await self._attempt(asyncio.to_thread(member.service(self._config).start))
-        for number in itertools.count():
-            if self._closing:
-                return
-            busy = await self._attempt(self._round())
-            await asyncio.sleep(HURRY_S if busy or number < HURRIES else ROUND_S * random.uniform(0.8, 1.2))
+        self._rounds += 1
+        busy = await self._attempt(self._round())
+        self.period_s = HURRY_S if busy or self._rounds <= HURRIES else ROUND_S * rng().uniform(0.8, 1.2)
 
     async def _attempt(self, work: Awaitable[T]) -> T | None:
         try:
@@ -195,7 +185,7 @@ class RegistrySupervisor:
     async def _round(self) -> bool:
         """Run one round. Returns whether the next should follow soon."""
         keeps = self._managed and member.keeps(self._config)
-        if keeps or (self._managed and time.monotonic() > self._followed_s + FOLLOW_S):
+        if keeps or (self._managed and now_s() > self._followed_s + FOLLOW_S):
             await self._follow(keeps)
         if self._tries < TRIES_MAX:
             await self._compare()
@@ -223,7 +213,7 @@ class RegistrySupervisor:
         except EtcdFailed:
             await self._discover_members()
             raise
-        self._followed_s = time.monotonic()
+        self._followed_s = now_s()
         urls = {one.name: one.client_urls[0] for one in members if one.client_urls and not one.learns}
         self.endpoints[:] = nearest_first(self._config, urls)
         now = known(self._config)
@@ -295,7 +285,7 @@ class RegistrySupervisor:
     async def _ask_hosts(self) -> dict[str, ThisRegistry]:
         """Ask a few random hosts which registry they use."""
         others = [other.node for other in self._agent.members() if other.present and other.node != self._node]
-        asked = random.sample(others, min(ASKED_MAX, len(others)))
+        asked = rng().sample(others, min(ASKED_MAX, len(others)))
         self._tries += bool(asked)
         questions = [
             self._agent.runtime.ask(address(host, KEEPER), WhichRegistry, ASK_TIMEOUT_S) for host in asked
@@ -309,7 +299,7 @@ class RegistrySupervisor:
             if record := await self._read_identity():
                 self._id = identity.decode(record.value).id
             else:
-                new = identity.new_identity(time.time())
+                new = identity.new_identity(unix_s())
                 await identity.IDENTITY.put(self._agent, "", new)
         return self._id
 
@@ -332,9 +322,7 @@ class RegistrySupervisor:
 
     def _receive(self, message: Message, sender: str) -> None:
         if isinstance(message, WhichRegistry | KeepRegistry):
-            answer = asyncio.create_task(self._answer(message, sender))
-            self._answers.add(answer)
-            answer.add_done_callback(self._answers.discard)
+            self.spawn(self._answer(message, sender))
 
     async def _answer(self, message: WhichRegistry | KeepRegistry, sender: str) -> None:
         reply: Message

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Mapping
 from ssl import SSLContext
 
@@ -18,6 +17,7 @@ from lucos.cluster.etcd.member_plan import Do, MemberChange, next_step
 from lucos.cluster.etcd.messages import KEEPER, Keeping, KeepRegistry
 from lucos.cluster.etcd.releases import releases_of, too_old
 from lucos.cluster.etcd.survey import MemberState, survey
+from lucos.common import clock
 from lucos.common.errors import Unreachable
 from lucos.model.events import EventKind
 from lucos.networks.encryption import RELAY_TAG
@@ -50,7 +50,7 @@ class MemberManager:
         """
         peers = {peer_url(at): host for host, at in hosts.items()}
         states = await asyncio.to_thread(survey, self._cluster, peers)
-        now_s = time.monotonic()
+        now_s = clock.now_s()
         old = too_old(releases_of(self._agent.members()), [s.host for s in states if s.member.name])
         able = {host for host in hosts if host not in old and self._unable_until_s.get(host, 0.0) < now_s}
         # With a member behind NAT, the loss of its relay could take two members at once.
@@ -95,7 +95,7 @@ class MemberManager:
                     await asyncio.to_thread(self._cluster.promote, member.id)
                 except EtcdFailed as error:
                     log.info("the learner %s has not caught up yet: %s", host, error)
-                    self._watch_learner(states, time.monotonic(), refused=True)
+                    self._watch_learner(states, clock.now_s(), refused=True)
                     return False
                 self._note(EventKind.REGISTRY_JOINED, f"{host} is now a registry voter")
             case Do.REMOVE:
@@ -141,5 +141,5 @@ class MemberManager:
                 self._give_up(host, f"{why}; journalctl -u luc-registry there says more")
 
     def _give_up(self, host: str, why: str) -> None:
-        self._unable_until_s[host] = time.monotonic() + UNABLE_S
+        self._unable_until_s[host] = clock.now_s() + UNABLE_S
         self._note(EventKind.REGISTRY_REFUSED, f"{host} cannot be a registry member: {why}")

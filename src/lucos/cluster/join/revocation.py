@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
-import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
 import msgspec
 from cryptography import x509
 
+from lucos.agent.controllers.controller import Controller
 from lucos.api.errors import Removed
 from lucos.cluster.authorities import read_authorities
 from lucos.cluster.join import removal_notice
 from lucos.cluster.join.removal_notice import Notice, Question
 from lucos.cluster.join.roster import Removal, Roster, named
 from lucos.cluster.pki import CLOCK_SKEW, issued_s, name_of
+from lucos.common.clock import now_s, rng, unix_s
 from lucos.common.errors import LucError
 from lucos.model.events import EventKind
 
@@ -33,13 +33,17 @@ RETURN = "luc cluster leave there, then luc cluster join again"
 log = logging.getLogger("lucos.joining")
 
 
-class Exclusion:
+class Exclusion(Controller):
     """Tracks host removals. `refuse(error)` stops this agent; `note(kind, text, subject)` emits an event.
 
     `inquire(datagram, addresses)` asks other hosts whether this host was removed. Hosts that are not
     `present()` are asked even while the registry answers: a registry recovery may have split them off. While
     the registry is unreachable, `addresses` is empty and the configured hosts are asked.
     """
+
+    name = "host-removals"
+    # Until the first read: a removed host must stop before it starts VMs from a stale registry.
+    period_s = RETRY_S
 
     def __init__(
         self,
@@ -52,6 +56,7 @@ class Exclusion:
         inquire: Callable[[bytes, Sequence[str]], None] = lambda *_: None,
         present: Callable[[], Collection[str]] = tuple,
     ) -> None:
+        super().__init__()
         self._node = node
         read = x509.load_pem_x509_certificate(certificate)
         self._issued_s = issued_s(read)
@@ -66,19 +71,13 @@ class Exclusion:
         self._told_s: dict[str, float] = {}
         self._excluded: Removed | None = None
         self._looked = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
 
-    async def start(self) -> None:
-        """Read the removals before this host takes part, if the registry answers in time; then poll."""
-        self._task = asyncio.create_task(self._follow())
+    async def check_this_host(self) -> None:
+        """Wait briefly for the first step. Raises `Removed` if this host was removed."""
         with suppress(TimeoutError):
             await asyncio.wait_for(self._looked.wait(), FIRST_READ_S)
         if self._excluded is not None:
             raise self._excluded
-
-    def close(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
 
     def objection(self, certificate: bytes) -> str:
         """The reason to reject a peer's certificate (PEM), or "" to accept it."""
@@ -103,7 +102,7 @@ class Exclusion:
 
     def told(self, why: str) -> None:
         """Stop because another host reports this one as removed. The local registry may be outdated."""
-        if self._task is not None and not self._task.cancelling():
+        if self.running:
             log.warning("another host rejects this host: %s", why)
             self._refuse(self._removal())
 
@@ -116,8 +115,8 @@ class Exclusion:
                     self._tell(node)
                     return removal.notice
             case Notice(node, time_s) as notice if node == self._node and self._issued_s <= time_s:
-                if time.monotonic() > self._noticed_s + NOTICE_PAUSE_S:
-                    self._noticed_s = time.monotonic()
+                if now_s() > self._noticed_s + NOTICE_PAUSE_S:
+                    self._noticed_s = now_s()
                     signer = removal_notice.signer_of(notice, read_authorities(ca))
                     if signer and not self.objection(signer):
                         self.told(f"{source} has the notice of its removal")
@@ -131,29 +130,26 @@ class Exclusion:
             hint="luc cluster leave, then luc cluster join again",
         )
 
-    async def _follow(self) -> None:
+    async def step(self) -> None:
         question = msgspec.msgpack.encode(Question(self._node, self._issued_s))
-        while True:
-            try:
-                if not self._looked.is_set():
-                    self._addresses = await self._roster.addresses()
-                away = self._addresses.keys() - {self._node, *self._present()}
-                if asked := random.sample(sorted(away), min(len(away), ASKED_MAX)):
-                    self._inquire(question, [self._addresses[host] for host in asked])
-                await self._look()
-                self._looked.set()
-            except LucError as error:
-                log.info("cannot read the list of removed hosts: %s", error)
-                self._inquire(question, ())
-            # Retry the first read quickly: a removed host must stop before it starts VMs from a stale
-            # registry.
-            await asyncio.sleep(LOOK_S if self._looked.is_set() else min(LOOK_S, RETRY_S))
+        try:
+            if not self._looked.is_set():
+                self._addresses = await self._roster.addresses()
+            away = self._addresses.keys() - {self._node, *self._present()}
+            if asked := rng().sample(sorted(away), min(len(away), ASKED_MAX)):
+                self._inquire(question, [self._addresses[host] for host in asked])
+            await self._look()
+            self._looked.set()
+            self.period_s = LOOK_S
+        except LucError as error:
+            log.info("cannot read the list of removed hosts: %s", error)
+            self._inquire(question, ())
 
     async def _look(self) -> None:
         before, self._removed = self._removed, await self._roster.removals()
         mine = self._removed.get(self._node)
         if mine is not None and self._issued_s <= mine.time_s:
-            await self._roster.came_back(self._node, time.time())
+            await self._roster.came_back(self._node, unix_s())
             self._excluded = self._removal()
             self._refuse(self._excluded)
         elif not self._looked.is_set():
@@ -165,6 +161,6 @@ class Exclusion:
                 self._tell(node)
 
     def _tell(self, node: str) -> None:
-        if time.monotonic() > self._told_s.get(node, float("-inf")) + REPEAT_S:
-            self._told_s[node] = time.monotonic()
+        if now_s() > self._told_s.get(node, float("-inf")) + REPEAT_S:
+            self._told_s[node] = now_s()
             self._note(EventKind.NODE_REFUSED, f"was removed from the cluster and came back: {RETURN}", node)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Collection, Iterable
 
 from cryptography import x509
@@ -21,6 +20,7 @@ from lucos.cluster.renewal.messages import (
     RenewCertificate,
     SignWebCa,
 )
+from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, Refused, Unreachable
 
 ASK_TIMEOUT_S = 5.0
@@ -61,7 +61,7 @@ class Exchange:
         new = x509.load_pem_x509_certificate(text)
         if self._files.authorities().signer_of(new) != authority or new.public_key() != key.public_key():
             raise Refused("the new certificate is not from the expected CA, or not for this host's key")
-        if new.not_valid_after_utc.timestamp() < time.time() + pki.HOST_DAYS * 0.9 * 24 * 3600:
+        if new.not_valid_after_utc.timestamp() < unix_s() + pki.HOST_DAYS * 0.9 * 24 * 3600:
             raise Refused(
                 f"its new certificate would end on {new.not_valid_after_utc:%Y-%m-%d}: a clock is wrong"
             )
@@ -128,7 +128,7 @@ async def request_web_certificate(agent: AgentContext, files: KeyFiles) -> bytes
     new = x509.load_pem_x509_certificate(text)
     if (new.not_valid_after_utc - new.not_valid_before_utc).days > pki.WEB_DAYS:
         raise Refused("the host with the CA's key runs an earlier release")
-    if not 0 <= time.time() - new.not_valid_before_utc.timestamp() < 86_400:
+    if not 0 <= unix_s() - new.not_valid_before_utc.timestamp() < 86_400:
         raise Refused("the clocks of this host and of the host with the CA's key differ")
     return text + key_text
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from typing import NamedTuple
 
 from lucos.actors.ports import Record
@@ -14,6 +13,7 @@ from lucos.cluster.join.removal_notice import Notice, decode, signer_of
 from lucos.cluster.join.roster import Removal, Roster
 from lucos.cluster.renewal import plan
 from lucos.cluster.renewal.plan import Renewal
+from lucos.common.clock import unix_s
 from lucos.registry.table import Scope, Table
 
 RENEWAL = Table("renewal", Renewal, scope=Scope.CLUSTER)
@@ -39,7 +39,7 @@ async def read_renewal(agent: AgentContext) -> Read:
         return Read(RENEWAL.value(record), record, roster)
     removals = await roster.removals() if agent.config.registry.managed else {}
     earlier = {host: removal.time_s for host, removal in removals.items() if not removal.notice}
-    return Read(Renewal(removals=earlier, membership_s=time.time()), None, roster)
+    return Read(Renewal(removals=earlier, membership_s=unix_s()), None, roster)
 
 
 async def with_due(agent: AgentContext, read: Read) -> Renewal:
@@ -54,7 +54,7 @@ async def with_due(agent: AgentContext, read: Read) -> Renewal:
         if removal.by != host and not is_settled(removal, authorities, began_s)
     }
     ends_s = max(one.not_valid_after_utc.timestamp() for one in authorities.certificates.values())
-    return plan.ask_what_is_due(read.renewal, removals, ends_s, time.time())
+    return plan.ask_what_is_due(read.renewal, removals, ends_s, unix_s())
 
 
 def is_settled(removal: Removal, authorities: Authorities, registry_began_s: float) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
@@ -15,7 +14,7 @@ from lucos.actors import Message, address
 from lucos.actors.real import Secrets
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.agent.context import AgentContext
-from lucos.agent.controllers.controller import Controller, now_s
+from lucos.agent.controllers.controller import Controller
 from lucos.api.answers import KeyState
 from lucos.cluster import pki
 from lucos.cluster.authorities import parse_authorities
@@ -37,6 +36,7 @@ from lucos.cluster.renewal.messages import (
 from lucos.cluster.renewal.plan import Change, Duty, HostKeys, Kind, Renewal
 from lucos.cluster.renewal.record import Read, read_renewal, with_due
 from lucos.cluster.renewal.status import key_state
+from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.model.events import EventKind
 
@@ -82,15 +82,10 @@ class Renewer(Controller):
         self._hurried_s = now_s() + HURRIED_S
         self._failing_s: float | None = None
         self._retry_s, self._tried_s = 0.0, 0.0
-        self._tasks: set[asyncio.Task[None]] = set()
 
     def start(self) -> None:
+        super().start()
         self._agent.runtime.register_port(RENEWER, self._receive)
-
-    async def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def hurry(self) -> None:
         """Tell all hosts to read the rotation record now."""
@@ -114,7 +109,7 @@ class Renewer(Controller):
         while True:
             read = await read_renewal(self._agent)
             asked = plan.ask(read.renewal, Kind.AUTHORITY if authority else Kind.MEMBERSHIP)
-            if await read.write(replace(asked, membership_s=time.time())):
+            if await read.write(replace(asked, membership_s=unix_s())):
                 return self.hurry()
 
     def _receive(self, message: Message, sender: str) -> None:
@@ -122,11 +117,7 @@ class Renewer(Controller):
             self._hurried_s = now_s() + HURRIED_S
             self.wake()
         elif isinstance(message, FetchSecret | RenewCertificate | SignWebCa):
-            self._keep(asyncio.create_task(self._exchange.answer(message, sender)))
-
-    def _keep(self, task: asyncio.Task[None]) -> None:
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+            self.spawn(self._exchange.answer(message, sender))
 
     # --- rounds -------------------------------------------------------------------------------------------
 
@@ -152,7 +143,7 @@ class Renewer(Controller):
     async def _keep_certificate(self) -> bool:
         """Renew the certificate if it is due. Returns True if no renewal was due."""
         self._load()
-        left_s = self._files.certificate().not_valid_after_utc.timestamp() - time.time()
+        left_s = self._files.certificate().not_valid_after_utc.timestamp() - unix_s()
         if left_s > plan.CERTIFICATE_LEFT_S:
             self._retry_s = 0.0
             return True

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from contextlib import suppress
 
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -19,6 +18,7 @@ from lucos.cluster.join.roster import Progress
 from lucos.cluster.renewal import plan
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.record import read_renewal, with_due
+from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, Unreachable
 
 NAMED_MAX = 20
@@ -69,7 +69,7 @@ async def examine_keys(agent: AgentContext) -> list[Finding]:
         state = await key_state(agent)
     except (LucError, OSError, ValueError):
         return []
-    days = (state.authority_until_s - plan.AUTHORITY_LEFT_S - time.time()) / plan.DAY_S
+    days = (state.authority_until_s - plan.AUTHORITY_LEFT_S - unix_s()) / plan.DAY_S
     if state.affects_clients and not state.changing and days < pki.LOW_DAYS:
         text = f"the CA rotates in {days:.0f} days, and HTTPS clients must then trust the new CA"
         fix = "luc keys renew --authority rotates it at a time of your choice"

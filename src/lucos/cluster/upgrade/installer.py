@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Coroutine
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -112,20 +111,15 @@ class Installer(Controller):
         self._record = self._folder / "reboot.json"
         self._unhealthy = ""
         self._turn = asyncio.Lock()
-        self._tasks: set[asyncio.Task[None]] = set()
         self._last_reboot = self._read_reboot()
 
     @property
     def enabled(self) -> bool:
         return not self._last_reboot.done and self._last_reboot.boot not in ("", boot_id())
 
-    def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-
     def receive(self, message: Message, sender: str) -> None:
         if isinstance(message, AskInstaller | PackagePiece | BeginInstall | PlanReboot):
-            self._begin(self._answer(message, sender))
+            self.spawn(self._answer(message, sender))
 
     async def _answer(self, order: AskInstaller | PackagePiece | BeginInstall | PlanReboot, to: str) -> None:
         answer = InstallerState(order.call_id)
@@ -261,11 +255,6 @@ class Installer(Controller):
     def _write_reboot(self, reboot: _Reboot) -> None:
         self._folder.mkdir(mode=0o700, exist_ok=True)
         write_durably(self._record, msgspec.json.encode(reboot))
-
-    def _begin(self, work: Coroutine[object, object, None]) -> None:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
 
 def _installed() -> tuple[str, str]:

@@ -1,4 +1,4 @@
-"""The alerter actor. It runs on every host, and one host, the sender, evaluates and sends alerts.
+"""The alert controller runs on every host. One host, the sender, evaluates and sends alerts.
 
 Alerting works without the registry. Each host saves the receiver list, and gossips its version as a tag. A
 host that sees another version reads the registry, so a cluster without receivers needs no polling. The sender
@@ -7,21 +7,24 @@ is the first tagged host on the ring. It replicates its ledger to the next hosts
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
-from lucos.actors import Actor, Calls, Message, World, address, perform
+from lucos.actors import Message, address
+from lucos.actors.ports import REGISTRY, RegistryGet
+from lucos.agent.context import AgentContext
+from lucos.agent.controllers.controller import Controller
 from lucos.api.alerts import AlertRow
-from lucos.backups.control.health import Overview
-from lucos.backups.control.registry import Known
-from lucos.backups.environments.records import SCHEDULES, STATES, TARGETS
-from lucos.backups.environments.schedules import duties
+from lucos.backups.control.health import overview
 from lucos.cluster.join.roster import NAMES
-from lucos.common.errors import RegistryFailed
+from lucos.common.clock import unix_s
+from lucos.common.errors import Unreachable
 from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
 from lucos.model.events import EventKind
 from lucos.monitoring.alerts.ledger import Entry, Ledger
@@ -43,7 +46,7 @@ from lucos.monitoring.alerts.rules import Sight
 from lucos.monitoring.alerts.webhooks import batch_size
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, SetTags, Watch
 from lucos.overlay.ring import Ring
-from lucos.registry.client import read_keys, records
+from lucos.registry.client import TIMEOUT_S
 
 TAG = "alerts"
 STANDBYS = 8
@@ -65,29 +68,33 @@ class _Saved(msgspec.Struct, frozen=True):
     unshared: bool = False
 
 
-class Alerter(Actor):
-    """Evaluates and sends alerts, or stands by to do so. `clock` gives Unix time."""
+class Alerter(Controller):
+    """Evaluates and sends alerts, or stands by to do so."""
 
-    def __init__(self, world: World, clock: Callable[[], float]) -> None:
-        super().__init__(world)
-        self._clock = clock
-        self._calls = Calls(world)
-        state = world.load()
+    name = "alerts"
+    period_s = ROUND_S
+
+    def __init__(self, agent: AgentContext) -> None:
+        super().__init__()
+        self._agent, self._runtime, self._node = agent, agent.runtime, agent.node
+        state = self._runtime.store.load(ALERTER)
         self._saved = msgspec.json.decode(state, type=_Saved) if state else _Saved()
         self._version, self._unshared = self._saved.version, self._saved.unshared
         self._receivers = {each.name: each for each in self._saved.receivers}
         self._ledger = Ledger(self._saved.entries)
         self._tags: dict[str, str] = {}  # of the hosts that are present
         self._failing: dict[str, str] = {}
-        self._telling: set[str] = set()
-        self._reading = self._stale = self._watching = self._sends = False
-        world.send(MEMBERSHIP, Watch())
-        self._read()
-        self._watch()
+        self._deliveries: dict[str, asyncio.Task[None]] = {}  # by receiver
+        self._reading: asyncio.Task[None] | None = None
+        self._stale = True
+        self._watching = self._sends = False
+
+    def start(self) -> None:
+        super().start()
+        self._runtime.register_port(ALERTER, self.receive)
+        self._runtime.deliver(MEMBERSHIP, Watch(), ALERTER)
 
     def receive(self, message: Message, sender: str) -> None:
-        if self._calls.settle(message):
-            return
         match message:
             case MembersChanged():
                 self._members_changed(message)
@@ -96,23 +103,29 @@ class Alerter(Actor):
             case ShareLedger() if self._receivers:
                 self._unshared |= message.pass_on
                 self._merge(message.entries)
-                self.world.send(sender, LedgerShared(message.call_id, self._saved.entries))
+                self._runtime.deliver(sender, LedgerShared(message.call_id, self._saved.entries), ALERTER)
             case AskAlerts():
-                perform(self._answer(message, sender))
+                self.spawn(self._answer(message, sender))
             case SendAlerts():
-                perform(self._send(message, sender))
+                self.spawn(self._send(message, sender))
             case _:
                 pass
+
+    async def _ask(self, to: str, question: Callable[[int], Message], timeout_s: float) -> Any:
+        """The answer, or None after a timeout."""
+        with suppress(Unreachable):
+            return await self._runtime.ask(to, question, timeout_s)
+        return None
 
     def _save(self) -> None:
         entries = tuple(self._ledger.entries.values())
         saved = _Saved(self._version, tuple(self._receivers.values()), entries, self._unshared)
         if saved != self._saved:
             self._saved = saved
-            self.world.save(msgspec.json.encode(saved))
+            self._runtime.store.save(ALERTER, msgspec.json.encode(saved))
 
     def _merge(self, entries: tuple[Entry, ...]) -> None:
-        self._ledger.merge(entries if self._receivers else (), self._clock())
+        self._ledger.merge(entries if self._receivers else (), unix_s())
         self._save()
 
     # --- Receivers --------------------------------------------------------------------------------------
@@ -130,28 +143,29 @@ class Alerter(Actor):
             self._show_tag()
 
     def _show_tag(self) -> None:
-        if self._tags.get(self.world.node, self._tag) != self._tag:
-            self._tags[self.world.node] = self._tag
-            self.world.send(MEMBERSHIP, SetTags({TAG: self._tag}))
+        if self._tags.get(self._node, self._tag) != self._tag:
+            self._tags[self._node] = self._tag
+            self._runtime.deliver(MEMBERSHIP, SetTags({TAG: self._tag}), ALERTER)
 
     def _read(self) -> None:
         self._stale = True
-        if not self._reading:
-            perform(self._keep_reading())
+        if self._reading is None or self._reading.done():
+            self._reading = self.spawn(self._keep_reading())
 
     async def _keep_reading(self) -> None:
-        self._reading = True
         while self._stale:
             self._stale = False
             try:
                 await self._read_receivers()
-            except RegistryFailed:
+            except Unreachable:
                 self._stale = True
-                await self._calls.pause(READ_RETRY_S)
-        self._reading = False
+                await asyncio.sleep(READ_RETRY_S)
+            except Exception:
+                self._stale = True  # the next step reads again
+                raise
 
     async def _read_receivers(self) -> None:
-        found = await RECEIVERS.records(self._calls)
+        found = await RECEIVERS.records(self._agent)
         receivers = RECEIVERS.value(found[0]).all if found else ()
         self._version, self._receivers = found[0].version if found else 0, {it.name: it for it in receivers}
         self._failing = {name: why for name, why in self._failing.items() if name in self._receivers}
@@ -159,31 +173,29 @@ class Alerter(Actor):
             self._ledger, self._unshared, self._sends = Ledger(), False, False
         self._save()
         self._show_tag()
-        self._watch()
+        if receivers and not self._watching:
+            self.wake()
 
     # --- Rounds -----------------------------------------------------------------------------------------
 
     def _line(self) -> list[str]:
         """The sender and its standbys in this host's view, which always includes its ring predecessors."""
-        ring = Ring([self.world.node, *(node for node, tag in self._tags.items() if tag)])
+        ring = Ring([self._node, *(node for node, tag in self._tags.items() if tag)])
         return ring.after(0, STANDBYS + 1)
 
-    def _watch(self) -> None:
-        if self._receivers and not self._watching:
-            perform(self._keep_watching())
-
-    async def _keep_watching(self) -> None:
-        self._watching, objects = True, 0
-        while self._receivers:
-            # Sleep first, so that a newly started host has discovered its peers.
-            await self._calls.pause(ROUND_S + objects * ROUND_PER_OBJECT_S)
-            objects = 0
-            if self._line()[0] != self.world.node:
-                await self._stand_by()
-            elif sight := await self._look():
-                objects = sum(1 + len(snapshot.vms) for snapshot in sight.survey.snapshots.values())
-                await self._round(sight)
-        self._watching = False
+    async def step(self) -> None:
+        self.period_s = ROUND_S
+        if self._stale:
+            self._read()
+        if not (self._receivers and self._watching):
+            # Skip the first round, so that this host has discovered its peers and their tags.
+            self._watching = bool(self._receivers)
+        elif self._line()[0] != self._node:
+            await self._stand_by()
+        elif sight := await self._look():
+            objects = sum(1 + len(snapshot.vms) for snapshot in sight.survey.snapshots.values())
+            self.period_s += objects * ROUND_PER_OBJECT_S
+            await self._round(sight)
 
     async def _stand_by(self) -> None:
         self._sends = False
@@ -192,33 +204,28 @@ class Alerter(Actor):
         if self._unshared:
             entries = self._saved.entries
             question = partial(ShareLedger, entries=entries, pass_on=True)
-            if answer := await self._calls.reply(address(self._line()[0], ALERTER), question, ANSWER_S):
+            if answer := await self._ask(address(self._line()[0], ALERTER), question, ANSWER_S):
                 self._unshared = entries != self._saved.entries
                 self._merge(answer.entries)
 
     async def _look(self) -> Sight | None:
-        survey: Surveyed | None = await self._calls.reply(ENVIRONMENTS, Survey, SURVEY_S)
-        reply = await read_keys(self._calls, NAMES.prefix)
+        survey: Surveyed | None = await self._ask(ENVIRONMENTS, Survey, SURVEY_S)
+        reply = await self._ask(
+            REGISTRY, partial(RegistryGet, prefix=NAMES.prefix, keys_only=True), TIMEOUT_S
+        )
         roster = {NAMES.name(it.key) for it in reply.records} if reply and not reply.error else None
         if survey is None:
             return None
         backups = None
         if roster is not None and not survey.error:
             self._read()
-            with suppress(RegistryFailed):
-                backups = await self._backups(survey)
-        return Sight(self.world.node, self._clock(), survey, roster, backups, self._failing)
-
-    async def _backups(self, survey: Surveyed) -> Overview:
-        read = partial(records, self._calls)
-        targets = [Known(TARGETS.value(it), it.holder) for it in await read(TARGETS.prefix)]
-        tagged = [SCHEDULES.value(it) for it in await read(SCHEDULES.prefix)]
-        states = [(STATES.value(it), bool(it.holder)) for it in await read(STATES.prefix)]
-        return Overview(targets, duties(survey.ves, [it.record for it in targets], tagged, states), [])
+            with suppress(Unreachable):
+                backups = await overview(self._agent, survey.ves)
+        return Sight(self._node, unix_s(), survey, roster, backups, self._failing)
 
     async def _round(self, sight: Sight) -> None:
         await self._share()
-        self._sends = bool(self._receivers) and self._line()[0] == self.world.node
+        self._sends = bool(self._receivers) and self._line()[0] == self._node
         if not self._sends:
             return
         before = self._saved.entries
@@ -227,70 +234,72 @@ class Alerter(Actor):
         self._save()
         if self._saved.entries != before:
             await self._share()
-        for name in sorted(self._receivers.keys() - self._telling):
-            perform(self._tell(name))
+        self._deliveries = {name: task for name, task in self._deliveries.items() if not task.done()}
+        for name in sorted(self._receivers.keys() - self._deliveries.keys()):
+            self._deliveries[name] = self.spawn(self._tell(name))
 
     async def _share(self) -> None:
         question = partial(ShareLedger, entries=self._saved.entries)
-        standbys = {
-            node: (address(node, ALERTER), question) for node in self._line() if node != self.world.node
-        }
-        answers = await self._calls.replies(standbys, ANSWER_S) if standbys else {}
-        self._merge(tuple(entry for answer in answers.values() if answer for entry in answer.entries))
+        standbys = [address(node, ALERTER) for node in self._line() if node != self._node]
+        answers = await asyncio.gather(*(self._ask(to, question, ANSWER_S) for to in standbys))
+        self._merge(tuple(entry for answer in answers if answer for entry in answer.entries))
 
     # --- Delivery ---------------------------------------------------------------------------------------
 
     async def _tell(self, name: str) -> None:
         """Send a receiver its due alerts. On failure the standbys try in turn: another site may reach it."""
-        self._telling.add(name)
         failures = 0
         while self._sends and name in self._receivers:
             owed = self._ledger.owed(self._receivers[name])[:ROWS_MAX]
-            if not owed or (line := self._line())[0] != self.world.node:
+            if not owed or (line := self._line())[0] != self._node:
                 break
             node = line[failures % len(line)]
             del owed[batch_size(self._receivers[name], [entry.row() for entry in owed]) :]
             rows = tuple(entry.row() for entry in owed)
             if not (error := await self._deliver_from(node, name, rows)):
                 self._failing.pop(name, None)
-                self._ledger.mark_sent(name, owed, self._clock())
+                self._ledger.mark_sent(name, owed, unix_s())
                 self._unshared = True
                 self._merge(())
                 for row in rows:
-                    self.world.emit(EventKind.ALERT_SENT, row.subject, f"to {name}: {row.state}: {row.text}")
+                    self._runtime.emit(
+                        EventKind.ALERT_SENT, row.subject, f"to {name}: {row.state}: {row.text}", {}
+                    )
                 await self._share()
                 continue
             why = f"from {node}: {error}"
             if name not in self._failing:
-                self.world.emit(EventKind.ALERT_FAILED, name, f"{why}; hosts keep trying")
+                self._runtime.emit(EventKind.ALERT_FAILED, name, f"{why}; hosts keep trying", {})
             self._failing[name], failures = why, failures + 1
-            await self._calls.pause(min(RETRY_FIRST_S * 2.0 ** min(failures // len(line), 8), RETRY_MAX_S))
+            await asyncio.sleep(min(RETRY_FIRST_S * 2.0 ** min(failures // len(line), 8), RETRY_MAX_S))
             await self._share()  # another host may have been the sender meanwhile
-        self._telling.discard(name)
 
     async def _deliver_from(self, node: str, name: str, rows: tuple[AlertRow, ...]) -> str:
         """Deliver alerts through the host `node`. Returns an error text, or ""."""
-        if node != self.world.node:
+        if node != self._node:
             question = partial(SendAlerts, receiver=name, rows=rows)
-            sent = await self._calls.reply(address(node, ALERTER), question, DELIVERY_S + 2 * ANSWER_S)
+            sent = await self._ask(address(node, ALERTER), question, DELIVERY_S + 2 * ANSWER_S)
             return sent.error if sent else "that host does not answer"
         if name not in self._receivers:
             return "it does not know this receiver yet"
         order = partial(Deliver, receiver=self._receivers[name], rows=rows)
-        sent = await self._calls.reply(COURIER, order, DELIVERY_S + ANSWER_S)
+        sent = await self._ask(COURIER, order, DELIVERY_S + ANSWER_S)
         return sent.error if sent else "the delivery did not end in time"
 
     async def _send(self, request: SendAlerts, asker: str) -> None:
-        error = await self._deliver_from(self.world.node, request.receiver, request.rows)
-        self.world.send(asker, AlertsSent(request.call_id, error))
+        error = await self._deliver_from(self._node, request.receiver, request.rows)
+        self._runtime.deliver(asker, AlertsSent(request.call_id, error), ALERTER)
 
     async def _answer(self, request: AskAlerts, asker: str) -> None:
+        self._runtime.deliver(asker, await self.status(request), ALERTER)
+
+    async def status(self, request: AskAlerts) -> AlertsTold:
         if not self._receivers:
             told = AlertsTold(0)
-        elif (first := self._line()[0]) == self.world.node:
+        elif (first := self._line()[0]) == self._node:
             told = AlertsTold(0, first, tuple(self._ledger.rows()), dict(self._failing))
         else:  # cannot loop: each hop goes to an earlier host on the ring
-            told = await self._calls.reply(address(first, ALERTER), AskAlerts, ANSWER_S) or AlertsTold(0)
+            told = await self._ask(address(first, ALERTER), AskAlerts, ANSWER_S) or AlertsTold(0)
         if request.look and not told.node and (sight := await self._look()):
-            told = AlertsTold(0, self.world.node, tuple(Ledger().glance(sight)))
-        self.world.send(asker, replace(told, call_id=request.call_id))
+            told = AlertsTold(0, self._node, tuple(Ledger().glance(sight)))
+        return replace(told, call_id=request.call_id)

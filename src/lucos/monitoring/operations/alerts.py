@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ssl
-import time
 from collections.abc import Callable
 from functools import partial
 
@@ -15,6 +14,7 @@ from lucos.agent.queries.description import AGENT
 from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.alerts import AlertRow, ReceiverRow
+from lucos.common.clock import unix_s
 from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
 from lucos.environments.name_lookup import unknown
 from lucos.model import Event
@@ -49,7 +49,7 @@ async def _change(context: Context, change: Callable[[ByName], None], name: str,
     finally:  # a write without an answer may have happened
         agent.runtime.deliver(ALERTER, ReadReceivers(), AGENT)
     by = {BY: context.caller.name}
-    agent.events.record(Event(time.time(), agent.node, EventKind.ALERT_SETTINGS, name, text, {**by}))
+    agent.events.record(Event(unix_s(), agent.node, EventKind.ALERT_SETTINGS, name, text, {**by}))
 
 
 async def _try(context: Context, receiver: Receiver, hint: str) -> None:
@@ -69,7 +69,7 @@ async def alerts(context: Context, request: requests.Alerts) -> list[AlertRow]:
 @operation(requests.AddReceiver, needs=Permission.GOVERN, recorded=False)
 async def add_receiver(context: Context, request: requests.AddReceiver) -> ReceiverRow:
     skip = tuple(sorted({str(kind) for kind in request.skip}))
-    receiver = Receiver(request.name, request.secret, request.mail, request.ca, skip, time.time())
+    receiver = Receiver(request.name, request.secret, request.mail, request.ca, skip, unix_s())
     receiver.check()
     try:
         if receiver.ca:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 from lucos.agent.context import AgentContext
 from lucos.agent.operations.context import Context, Permission
@@ -12,6 +11,7 @@ from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.metrics import ScrapeTarget
 from lucos.backups.control.health import overview
+from lucos.common.clock import unix_s
 from lucos.common.errors import LucError
 from lucos.environments.records.ves import VES
 from lucos.model.host_port import at_port
@@ -41,7 +41,7 @@ async def _of_registry(agent: AgentContext) -> list[Series]:
             backups = await overview(agent, ves)
     except (LucError, TimeoutError):
         return [Series("registry_up", {}, 0)]
-    return [Series("registry_up", {}, 1), *of_records(ves, backups, time.time())]
+    return [Series("registry_up", {}, 1), *of_records(ves, backups, unix_s())]
 
 
 @operation(requests.ScrapeTargets, needs=Permission.LOOK)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -12,6 +11,8 @@ import msgspec
 
 from lucos.actors import Message, address
 from lucos.agent.context import AgentContext
+from lucos.agent.controllers.controller import Controller
+from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import Unreachable
 from lucos.monitoring.overview.history import SPANS, History
 from lucos.monitoring.overview.messages import LOADS, AskLoads, Loads
@@ -21,35 +22,49 @@ from lucos.resources.messages import HOST
 SAMPLE_S, SAVE_S, LAST_SAVE_S = 5.0, 600.0, 2.0
 
 
-class Recorder:
+class Recorder(Controller):
     """Samples the load, and serves its history on the port `loads`."""
 
-    def __init__(self, agent: AgentContext, file: Path) -> None:
-        self._agent, self._file = agent, file
+    name = "load-history"
+    period_s = initial_delay_s = SAMPLE_S
+
+    def __init__(self, agent: AgentContext, file: Path, wanted: Callable[[], bool]) -> None:
+        super().__init__()
+        self._agent, self._file, self._wanted = agent, file, wanted
         self._history = History()
+        self._saved_s: float | None = None  # None until the file is loaded
+
+    @property
+    def enabled(self) -> bool:
+        return self._wanted()
+
+    def start(self) -> None:
+        super().start()
+        self._agent.runtime.register_port(LOADS, self.receive)
+
+    async def close(self) -> None:
+        await super().close()
+        if self._saved_s is not None:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(asyncio.to_thread(self._save), LAST_SAVE_S)
 
     def receive(self, message: Message, sender: str) -> None:
         if isinstance(message, AskLoads):
             steps = self._history.read(message.vm, message.span, message.until_s)
             self._agent.runtime.deliver(sender, Loads(message.call_id, steps), LOADS)
 
-    async def record(self, wanted: Callable[[], bool]) -> None:
-        with suppress(OSError, ValueError):
-            saved = await asyncio.to_thread(self._file.read_bytes)
-            self._history = History(msgspec.msgpack.decode(saved, type=dict[str, bytearray]))
-        saved_s = time.monotonic()
-        try:
-            while True:
-                if wanted():
-                    sample = await sample_of(self._agent, self._agent.node)
-                    if sample and sample.age_s < SPANS["hour"].step_s:
-                        self._history.add_sample(time.time(), sample)
-                    if time.monotonic() > saved_s + SAVE_S:
-                        await asyncio.to_thread(self._save)
-                        saved_s = time.monotonic()
-                await asyncio.sleep(SAMPLE_S)
-        finally:
-            await asyncio.wait_for(asyncio.to_thread(self._save), LAST_SAVE_S)
+    async def step(self) -> None:
+        if self._saved_s is None:
+            with suppress(OSError, ValueError):
+                saved = await asyncio.to_thread(self._file.read_bytes)
+                self._history = History(msgspec.msgpack.decode(saved, type=dict[str, bytearray]))
+            self._saved_s = now_s()
+        sample = await sample_of(self._agent, self._agent.node)
+        if sample and sample.age_s < SPANS["hour"].step_s:
+            self._history.add_sample(unix_s(), sample)
+        if now_s() > self._saved_s + SAVE_S:
+            await asyncio.to_thread(self._save)
+            self._saved_s = now_s()
 
     def _save(self) -> None:
         fresh = self._file.with_suffix(".new")

@@ -15,7 +15,7 @@ from lucos.access.messages import WEB, AskAudit, AskWeb, WebTold
 from lucos.access.service import WebService
 from lucos.actors import Message
 from lucos.agent.config import Security
-from lucos.agent.event_log import EVENTS, EventLog, Events, EventsPushed, QueryEvents
+from lucos.agent.event_log import EVENTS, Events, EventsPushed, QueryEvents
 from lucos.agent.queries.description import Describe, Description
 from lucos.cluster import pki
 from lucos.common.errors import Unreachable
@@ -50,8 +50,7 @@ class ServedAgent(SimulatedAgent):
         self.config = replace(self.config, agent=me, security=security)
         self.whole = len(self.members()) == len(luc.names)
         self.web = WebService(self)  # type: ignore[arg-type]
-        self._followed = log = EventLog(self.node, folder / "events", lambda *_: None, time.monotonic)
-        self.events.follow, self.events.unfollow, self.events.record = log.follow, log.unfollow, self._record
+        self.events.record = self._record  # type: ignore[method-assign]
         kept = min(2000, EVENTS_KEPT // len(luc.names))
         self._logs = defaultdict[str, deque[Event]](lambda: deque(maxlen=kept))
         self._histories = {name: History() for name in luc.names[:HISTORIES_MAX]}
@@ -84,7 +83,7 @@ class ServedAgent(SimulatedAgent):
         event = replace(event, time_s=time.time())
         if event.kind not in PROGRESS_KINDS:
             self._logs[event.node].append(event)
-        self._followed.receive(EventsPushed((event,)), EVENTS)
+        self.events.receive(EventsPushed((event,)), EVENTS)
 
     async def ask(self, to: str, question: Callable[[int], Message], timeout_s: float) -> Message:
         node, call = to.rpartition("/")[0] or self.node, next(self._calls)

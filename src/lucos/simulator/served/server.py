@@ -70,8 +70,7 @@ async def _serve(run: LucRun, folder: Path, speed: float, port: int, tell: Calla
         host = (await agent.call(requests.WebStatus())).hosts[0]
         if not host.url:
             raise Refused(f"the web UI cannot be served: {host.trouble}")
-        agent.web.start()
-        agent.controllers.start(UsageMeter(agent, agent.web.serves))  # type: ignore[arg-type]
+        agent.controllers.start(agent.web, UsageMeter(agent, agent.web.serves))  # type: ignore[arg-type]
         tell(login_link(host.url, token.secret))
         await agent.record_loads()
 

@@ -14,6 +14,8 @@ from support.simulated_agent import SimulatedAgent
 
 class Delivering(SimulatedAgent):
     async def ask(self, to, question, timeout_s):
+        if to == ALERTER:
+            return await self.alerter.status(question(0))
         if to != COURIER:
             return await super().ask(to, question, timeout_s)
         return AlertsSent(0, deliver(question(0).receiver, self.node, (), 60.0))
@@ -22,10 +24,11 @@ class Delivering(SimulatedAgent):
 @pytest.fixture
 def host(tmp_path, monkeypatch):
     agent = Delivering(tmp_path / "agent.sock", SchedulerSettings(), nodes=1)
-    node = agent.luc.simulation.nodes[agent.node]
-    node.spawn(ALERTER, lambda world: Alerter(world, world.now_s))
+    agent.alerter = Alerter(agent)
+    agent._loop.call_soon_threadsafe(agent.controllers.start, agent.alerter)
     monkeypatch.setenv("LUC_SOCKET", str(tmp_path / "agent.sock"))
     yield agent
+    agent._in_loop(agent.alerter.close())
     agent.close()
 
 
