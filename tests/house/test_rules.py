@@ -194,6 +194,32 @@ def test_what_threads_decode_is_ready() -> None:
     assert decoded & structs <= prepared
 
 
+def _modules_with(pattern: str) -> set[str]:
+    found = (path for path in SOURCES if re.search(pattern, path.read_text()))
+    return {_name(path).removeprefix("src/lucos/").removesuffix(".py") for path in found}
+
+
+def test_one_helper_runs_child_processes() -> None:
+    direct_call = r"subprocess(\.| import .*)(run|call|check_\w+)\b|os\.system\(| = .*\.communicate\("
+    assert _modules_with(direct_call) == {
+        "common/child_processes",
+        "hostnet/lans",  # the child must survive cancellation
+        "hypervisors/command/plain_qemu",  # runs without lucos
+    }
+
+
+def test_one_helper_replaces_files() -> None:
+    temporary = r"\b(draft|fresh|made|new|partial|temporary|tmp)"
+    assert _modules_with(rf"\bos\.(rename|replace)\b|{temporary}\.(rename|replace)\([^,\n]*\)") == {
+        "common/atomic_files",
+        "backups/files",  # restores a whole folder
+        "cluster/join/config_files",  # commits several files, and resumes after a crash
+        "images/formats/writer",  # must not overwrite a file that appeared meanwhile
+        "images/stores/files",  # batches the flushes of many chunks
+        "images/stores/packindex",  # replaces an SQLite database and its journals
+    }
+
+
 def test_imports_go_one_way() -> None:
     program = Path(sys.executable).with_name("lint-imports")
     run = subprocess.run(

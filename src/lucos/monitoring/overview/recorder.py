@@ -12,6 +12,7 @@ import msgspec
 from lucos.actors import Message, address
 from lucos.agent.context import AgentContext
 from lucos.agent.controllers.controller import Controller
+from lucos.common.atomic_files import write_atomically
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import Unreachable
 from lucos.monitoring.overview.history import SPANS, History
@@ -67,13 +68,12 @@ class Recorder(Controller):
             self._saved_s = now_s()
 
     def _save(self) -> None:
-        fresh = self._file.with_suffix(".new")
         with suppress(OSError):  # a full drive is reported as a host condition
-            try:
-                fresh.write_bytes(msgspec.msgpack.encode(self._history.rings))
-                fresh.replace(self._file)
-            finally:
-                fresh.unlink(missing_ok=True)
+            write_atomically(
+                self._file,
+                msgspec.msgpack.encode(self._history.rings),
+                temporary_name=f"{self._file.stem}.new",
+            )
 
 
 async def sample_of(agent: AgentContext, node: str) -> LastSample | None:
