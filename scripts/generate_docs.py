@@ -5,12 +5,16 @@ With --check it writes nothing and exits 1 when a page is outdated.
 
 from __future__ import annotations
 
+import ast
 import inspect
 import re
 import sys
+import tomllib
+import warnings
 from collections.abc import Iterable, Iterator
+from importlib import import_module
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any, get_args, get_origin
 
 import msgspec
 import typer
@@ -24,17 +28,24 @@ from lucos.cli.main import app, sections
 from lucos.common import errors
 from lucos.compat.command_line import RENAMED, RESHAPED
 from lucos.compat.moved_modules import MOVED
+from lucos.hypervisors.adapters import Driver
 from lucos.hypervisors.command import protocol as program
-from lucos.model import VE_LIFE, VM_LIFE, Event, mermaid
+from lucos.model import VE_LIFE, VM_LIFE, Event
 from lucos.model.conditions import Condition
 from lucos.model.lifecycle import VOLUME_LIFE
 from lucos.model.ve.backup import Keep, Schedule
 from lucos.model.ve.vjob import Exit
 from lucos.monitoring.metrics import MEANINGS
 from lucos.overlay import MembershipSettings
+from lucos.placement import Budget
 from lucos.policies import Decision, Host, Job, State, Vm
+from lucos.simulator import scenario
+from lucos.simulator.inputs import platform_table, vms_table
+from lucos.simulator.outputs import trace_rows
+from lucos.simulator.traces import columns
 
-DOCS = Path(__file__).resolve().parents[1] / "docs"
+ROOT = Path(__file__).resolve().parents[1]
+DOCS = ROOT / "docs"
 NEXT = "\n\n"
 _MEANING = re.compile(r"^`(\w+)`: (.+(?:\n(?!`\w+`: |\n).+)*)\n?", re.MULTILINE)
 _BLOCK = re.compile(r"(<!-- generated: (\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -230,12 +241,113 @@ def moved_modules() -> str:
     return table([["deprecated path", "its names are in"], *rows])
 
 
+def transitions(life: dict[tuple[Any, str], Any]) -> str:
+    starts: dict[tuple[str, str], list[str]] = {}
+    for (start, event), end in life.items():
+        starts.setdefault((event, end), []).append(f"`{start}`")
+    rows = [[event, ", ".join(states), f"`{end}`"] for (event, end), states in starts.items()]
+    return table([["event", "from", "to"], *rows])
+
+
+def file_docstring(path: Path) -> str:
+    return ast.get_docstring(ast.parse(path.read_text())) or ""
+
+
+def summary(path: Path) -> str:
+    """The first line of a file's docstring, without a sentence that refers to the manual."""
+    return re.sub(r" (See )?docs/.*", "", file_docstring(path).partition("\n")[0])
+
+
+def source_folders(layers: list[str]) -> str:
+    """The layers of lint-imports, the lowest first, each package with the first line of its docstring."""
+    rows = [["layer", "package", "contents"]]
+    for number, layer in enumerate(reversed(layers), 1):
+        for name in re.findall(r"lucos\.([\w.]+)", layer):
+            path = ROOT / "src/lucos" / name.replace(".", "/")
+            text = summary(path / "__init__.py" if path.is_dir() else path.with_suffix(".py"))
+            rows.append([str(number), f"`{name}`", text])
+    return table(rows)
+
+
+def named_table(head: str, texts: Iterable[Iterable[str]]) -> str:
+    """A table of pairs of a name and its description."""
+    return table([[head, "description"], *([f"`{name}`", text] for name, text in texts)])
+
+
+def shipped_files(kind: str, folder: str) -> str:
+    """The scenarios or experiments in a folder."""
+    files = (tomllib.loads(path.read_text()) for path in sorted((ROOT / folder).glob("*.toml")))
+    heads = (file.get(kind, file) for file in files)
+    return named_table(kind, ((head["name"], head["description"]) for head in heads))
+
+
+def scenario_tables() -> str:
+    """A section for each struct of the scenario's modules whose docstring begins with `[table]: `."""
+    parts = []
+    for module in (platform_table, vms_table, scenario):
+        structs = [each for each in vars(module).values() if isinstance(each, type)]
+        for struct in sorted(structs, key=lambda each: str(each.__doc__).startswith("[[")):  # subtables last
+            name, _, text = inspect.cleandoc(struct.__doc__ or "").partition(": ")
+            if struct.__module__ != module.__name__ or not name.startswith("["):
+                continue
+            rows = [["field", "default", "choices"]]
+            for field in msgspec.structs.fields(struct):
+                value = default_of(field)
+                omitted = value is None or isinstance(value, msgspec.Struct)
+                kind = get_args(field.type)[0] if get_origin(field.type) is tuple else field.type
+                choices = ", ".join(f"`{each}`" for each in get_args(kind) if isinstance(each, str))
+                rows.append([f"`{field.name}`", shown(msgspec.UNSET if omitted else value), choices])
+            parts.append(f"### {name}\n\n{text[0].upper()}{text[1:]}\n\n{table(rows)}")
+    return "\n".join(parts)
+
+
+def driver_functions() -> str:
+    rows = []
+    for name, function in vars(Driver).items():
+        if not name.startswith("_"):
+            _, *arguments = inspect.signature(function).parameters
+            rows.append((f"{name}({', '.join(arguments)})", " ".join(function.__doc__.split())))
+    return named_table("function", rows)
+
+
+def is_deprecated(module: object, name: str) -> bool:
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        getattr(module, name)
+    return any(f".{name} is deprecated" in str(warning.message) for warning in caught)
+
+
+def public_names() -> str:
+    rows = [["package", "what for", "names"]]
+    for path in sorted((ROOT / "src").rglob("__init__.py")):
+        if "\n__all__" in path.read_text():
+            package = import_module(".".join(path.parent.relative_to(ROOT / "src").parts))
+            names = [f"`{name}`" for name in sorted(package.__all__) if not is_deprecated(package, name)]
+            if names:
+                rows.append([f"`{package.__name__}`", summary(path), ", ".join(names)])
+    return table(rows)
+
+
 def blocks() -> dict[str, str]:
     """Every generated block by its name in the pages."""
+    tools = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]
+    targets = re.findall(r"^([\w-]+):.*## (.+)", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    markers = (marker.split(": ", 1) for marker in tools["pytest"]["ini_options"]["markers"])
     return {
-        "vm-life": f"```mermaid\n{mermaid(VM_LIFE)}```\n",
-        "ve-life": f"```mermaid\n{mermaid(VE_LIFE)}```\n",
-        "volume-life": f"```mermaid\n{mermaid(VOLUME_LIFE)}```\n",
+        "source-folders": source_folders(tools["importlinter"]["contracts"][0]["layers"]),
+        "make-targets": named_table("command", ((f"make {name}", text) for name, text in targets)),
+        "test-markers": named_table("pytest marker", markers),
+        "invariant-options": file_docstring(ROOT / "tests/laws/conftest.py") + "\n",
+        "scenarios": shipped_files("scenario", "src/lucos/simulator/scenarios"),
+        "scenario-tables": scenario_tables(),
+        "experiments": shipped_files("experiment", "experiments"),
+        "trace-rows": module_text(trace_rows),
+        "trace-columns": module_text(columns),
+        "driver-functions": driver_functions(),
+        "public-names": public_names(),
+        "budget": parse_doc(Budget)[0] + "\n",
+        "vm-life": transitions(VM_LIFE),
+        "ve-life": transitions(VE_LIFE),
+        "volume-life": transitions(VOLUME_LIFE),
         "agent-config": agent_config(),
         "commands": commands(),
         "metrics": table(
