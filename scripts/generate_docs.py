@@ -358,7 +358,7 @@ def blocks() -> dict[str, str]:
         "disk-stream": module_text(diskstream),
         "api": f"{module_text(protocol)}\n{operations()}",
         "api-structs": api_structs(),
-        "policy-types": "\n".join(map(section, (State, Host, Vm, Job, Decision))),
+        "policy-types": "\n".join(section(struct) for struct in (State, Host, Vm, Job, Decision)),
         "program-describe": meanings_table(program.Described),
         "program-board": meanings_table(program.Board),
         "program-started": meanings_table(program.Started),
