@@ -10,6 +10,7 @@ from pathlib import Path
 
 from lucos.actors.ports import Record
 from lucos.agent.context import AgentContext
+from lucos.agent.controllers.controller import Controller
 from lucos.agent.operations.context import Context
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.plain import listed
@@ -18,6 +19,9 @@ from lucos.model import VirtualEnvironment
 from lucos.model.ve.network import UDP, port_name
 from lucos.registry.table import Scope, Table
 from lucos.volumes.keeper import VOLUMES_TAG
+
+RETRY_S = 3.0
+OLDER_HOSTS_S = 30.0
 
 UPGRADED = Table("upgraded/", bytes, scope=Scope.CLUSTER)
 """Key prefix that marks upgraded hosts, so their status is known while they are off or outside the view."""
@@ -97,3 +101,26 @@ async def warn_of_older_hosts(context: Context, ve: VirtualEnvironment) -> None:
         if older := await older_hosts(context.agent):
             text = f"LUC OS on {listed(older, 3)} is older, and may drop the owner and newer settings"
             await context.warn(ve.name, f"{text} of {ve.name}; repeat luc apply after luc cluster upgrade")
+
+
+class UpgradeTracker(Controller):
+    """Marks this host as upgraded, and blocks garbage collection while any host runs an earlier release.
+
+    Polling is fast enough: collection starts minutes after a disk service starts or a disk is freed.
+    """
+
+    name = "upgrades"
+    period_s = initial_delay_s = RETRY_S
+
+    def __init__(self, agent: AgentContext) -> None:
+        super().__init__()
+        self._agent = agent
+        self._noted, self._has_older = False, True
+        self._present: list[str] = []
+
+    async def step(self) -> None:
+        if not self._noted:
+            await note_upgraded(self._agent)
+            self._noted, self.period_s = True, OLDER_HOSTS_S
+        if (present := self._agent.present()) != self._present or self._has_older:
+            self._has_older, self._present = bool(await hold_collections(self._agent)), present

@@ -8,7 +8,7 @@ from lucos.access.service import UsageMeter
 from lucos.agent.components import AgentComponents
 from lucos.agent.controllers.controller import Controller
 from lucos.backups.control.runner import BackupRunner
-from lucos.cluster.upgrade.installer import UpgradeTracker
+from lucos.compat.older_hosts import UpgradeTracker
 from lucos.monitoring.alerts.alerter import Alerter
 
 

@@ -43,7 +43,6 @@ from lucos.cluster.upgrade.package import (
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import InputError, LucError, OperationFailed, Refused
 from lucos.common.jsonlines import Failure
-from lucos.compat.older_hosts import hold_collections, note_upgraded
 from lucos.disks.service import control
 from lucos.monitoring.doctor.connectivity import EXAMINE_S
 from lucos.monitoring.doctor.messages import DOCTOR, Examine, Examined
@@ -53,7 +52,6 @@ from lucos.storage import protocol
 PACKAGE_BYTES_MAX = 1 << 30
 ASK_S = 5.0
 RETRY_S, RETRY_MAX_S = 3.0, 120.0
-OLDER_HOSTS_S = 30.0
 _PACKAGED = "/opt/luc"
 
 
@@ -73,29 +71,6 @@ class _Reboot(msgspec.Struct, frozen=True):
 def is_packaged() -> bool:
     """Whether this agent runs as the package's service. A lab agent must never upgrade or reboot a host."""
     return Path(lucos.__file__).is_relative_to(_PACKAGED) and UNIT_VARIABLE in os.environ
-
-
-class UpgradeTracker(Controller):
-    """Marks this host as upgraded, and blocks garbage collection while any host runs an earlier release.
-
-    Polling is fast enough: collection starts minutes after a disk service starts or a disk is freed.
-    """
-
-    name = "upgrades"
-    period_s = initial_delay_s = RETRY_S
-
-    def __init__(self, agent: AgentContext) -> None:
-        super().__init__()
-        self._agent = agent
-        self._noted, self._has_older = False, True
-        self._present: list[str] = []
-
-    async def step(self) -> None:
-        if not self._noted:
-            await note_upgraded(self._agent)
-            self._noted, self.period_s = True, OLDER_HOSTS_S
-        if (present := self._agent.present()) != self._present or self._has_older:
-            self._has_older, self._present = bool(await hold_collections(self._agent)), present
 
 
 class Installer(Controller):
