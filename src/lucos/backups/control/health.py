@@ -133,6 +133,6 @@ def _judge(seen: Overview, now_s: float) -> Iterator[tuple[Status, str, str]]:
         elif name == SCRUB:
             yield Status.WARNING, why, f"it is retried within an hour; luc backup verify --target {target}"
         elif name == OF_LUC:
-            yield status, f"{said(name)}: {why}", f"luc backup create --luc --target {target}"
+            yield status, f"{said(name)}: {why}", f"luc backup create --cluster --target {target}"
         else:
             yield status, f"{name}: {why}", f"luc backup create {name} --target {target}"
