@@ -1,14 +1,14 @@
-"""`--law-seed N` replays one seed of the law tests, `--law-seeds N` says how many there are.
-`--campaigns N` says that of the simulated campaigns.
+"""These pytest options set the number of seeds, or replay one seed.
 
-`--explore-path CASE:choices` replays a path that exploration printed; `--explore-long` explores the cases
-that take minutes too.
-
-`--history-seed N` replays one history of commands. `--histories N` says how many there are, and
-`--history-first N` which is the first. `--store-histories N` says how many run on the real store, and
-`--storage-histories N` how many on real disk services with failing drives.
-
-`--rules-seeds N` says how many lives there are under the administrator's rules, `--rules-seed N` replays one.
+| test | number of seeds | replay |
+| --- | --- | --- |
+| random runs | `--law-seeds` | `--law-seed` |
+| simulated campaigns | `--campaigns` | `--law-seed` |
+| runs with changing rules | `--rules-seeds` | `--rules-seed` |
+| histories of commands | `--histories`, starting at `--history-first` | `--history-seed` |
+| histories on the real store | `--store-histories` | `--history-seed` |
+| storage histories | `--storage-histories` | `--history-seed` |
+| exploration | `--explore-long` adds the long cases | `--explore-path CASE:choices` |
 """
 
 from __future__ import annotations

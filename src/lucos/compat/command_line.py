@@ -46,6 +46,7 @@ RENAMED = {
     "sim replay --node": "sim replay --host",
     "cluster create --node": "cluster create --host",
     "cluster join --node": "cluster join --host",
+    "image ls --room": "image ls --usage",
     "adopt --node": "adopt --host",
     "lab up --nodes": "lab up --hosts",
     "solve --json": "solve --summary",

@@ -60,13 +60,15 @@ After = Literal["last", "idle", "repeat"]
 class LoadTable(Table, frozen=True):
     """[load]: how the demand of VMs changes, in percent of their virtual CPUs.
 
-    gaussian: one Poisson stream of (VMs / `interval_s`) changes a second, as in VMPlaceS. Each sets a
-    uniformly chosen VM to N(`mean_pct`, `sigma_pct`) within 0..100, rounded to `slots` equal steps.
-    planetlab: a folder or tar of one file per VM, a sample in percent each `interval_s`.
-    csv: `time_s,vm,cpu_pct`. constant: `mean_pct` from the start. trace: VMs with their own times, sizes and
-    loads (`traces.columns`); the seed draws `vms.count` of them.
-    `trace` is relative to the scenario's folder or to LUC_DATA. `after` says what a VM does after its last
-    sample: keep that load, idle, or repeat its samples.
+    - `gaussian` is one Poisson stream of (VMs / `interval_s`) changes a second, as in VMPlaceS. Each change
+      sets a random VM to N(`mean_pct`, `sigma_pct`) within 0..100, rounded to `slots` equal steps.
+    - `planetlab` reads a folder or tar with one file per VM, and one sample in percent per `interval_s`.
+    - `csv` reads the columns `time_s,vm,cpu_pct`.
+    - `constant` holds `mean_pct` from the start.
+    - `trace` replays VMs with their own lifetimes, sizes and loads. The seed selects `vms.count` VMs.
+
+    The path `trace` is relative to the scenario's folder or to LUC_DATA. `after` says what a VM does after
+    its last sample: keep that load, idle, or repeat its samples.
     """
 
     kind: Literal["gaussian", "planetlab", "csv", "constant", "trace"] = "gaussian"

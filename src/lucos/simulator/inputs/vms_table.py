@@ -37,13 +37,14 @@ class VmKind(Table, frozen=True):
 
 
 class VmsTable(Table, frozen=True):
-    """[vms]: VMs sim.vm1, sim.vm2, ...: equal ones, `per_host` x hosts or `count`, or as [[vms.kind]] says.
+    """[vms]: the VMs sim.vm1, sim.vm2 and so on. Their number is `count`, or `per_host` times the hosts.
 
-    `placement`: round-robin over hosts; concentrated (a host is filled before the next); random; n-by-host
-    (`n` on each host until all are placed). These look at memory only. first-fit and best-fit (the host with
-    the least CPU left) promise each VM all its virtual CPUs, and the CPU of a host `overcommit` times.
-    VMs want `cpu_pct` of their virtual CPUs until the load says otherwise. `dirty_intensity`: see
-    `platform.VmPlan`.
+    The placements `round-robin`, `concentrated` (fills one host after another), `random` and `n-by-host`
+    (`n` VMs per host) consider only memory. `first-fit` and `best-fit` (the host with the least free CPU)
+    also reserve each VM's virtual CPUs, up to `overcommit` times the host's CPU.
+
+    VMs demand `cpu_pct` of their virtual CPUs until the load changes. They have equal sizes, unless
+    [[vms.kind]] lists several. For `dirty_intensity`, see `platform.VmPlan`.
     """
 
     per_host: NotNegative = 10.0

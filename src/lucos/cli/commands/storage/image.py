@@ -228,7 +228,7 @@ def export(
 @image.command(
     "ls",
     epilog=examples(
-        "luc image ls", "luc image ls --all --room", "luc image ls --tag prod", "luc image ls --format json"
+        "luc image ls", "luc image ls --all --usage", "luc image ls --tag prod", "luc image ls --format json"
     ),
 )
 def image_ls(
@@ -236,7 +236,7 @@ def image_ls(
         bool, typer.Option("--all", "-a", help="Also list the disks and memory of VMs.")
     ] = False,
     room: Annotated[
-        bool, typer.Option("--room", help="Measure exclusive and shared space. This takes a while.")
+        bool, typer.Option("--usage", help="Measure exclusive and shared space. This takes a while.")
     ] = False,
     tags: Annotated[
         list[str] | None, typer.Option("--tag", help="Only images with this tag; all, if you give several.")
