@@ -12,6 +12,7 @@ from math import inf
 from lucos.agent.context import AgentContext
 from lucos.agent.controllers.controller import Controller
 from lucos.api.answers import Finding, Status
+from lucos.common.backoff import Backoff
 from lucos.common.clock import now_s
 from lucos.common.errors import LucError, Unreachable
 from lucos.common.plain import lasted
@@ -93,7 +94,8 @@ class ControllerSupervisor:
 
     def _failed(self, controller: Controller, health: _Health, error: Exception) -> None:
         health.error = f"{type(error).__name__}: {error}"
-        health.backoff_s = max(min(2 * health.backoff_s, BACKOFF_MAX_S), controller.period_s)
+        backoff = Backoff(controller.period_s, max(controller.period_s, BACKOFF_MAX_S))
+        health.backoff_s = backoff.after(health.backoff_s)
         is_defect = not isinstance(error, LucError | OSError)
         log.warning("controller %s failed: %s", controller.name, health.error, exc_info=is_defect)
         controller.report(error)

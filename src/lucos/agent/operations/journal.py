@@ -38,7 +38,7 @@ from lucos.common.errors import (
 )
 from lucos.common.jsonlines import Failure, defect
 from lucos.model import Event, Outcome
-from lucos.registry.client import ask, put
+from lucos.registry.client import ask, overwrite, put
 from lucos.registry.encoding import write
 from lucos.registry.table import Table
 
@@ -285,16 +285,11 @@ class Journal:
             async with self._writing:
                 stored = _Stored(replace(run.row, progress=None), run.digest)
                 try:
-                    reply = await ask(
-                        self._agent, write(OPERATION_RECORDS.key(run.row.id), stored, run.version)
-                    )
+                    key = OPERATION_RECORDS.key(run.row.id)
+                    run.version = await overwrite(self._agent, key, stored, run.version)
+                    return
                 except Unreachable:
                     await asyncio.sleep(RETRY_S)
-                    continue
-            # After a conflict, too: a write that got no answer may have taken effect.
-            run.version = reply.records[0].version if reply.records else 0
-            if reply.ok:
-                return
 
     async def _prune(self) -> None:
         with suppress(Unreachable):  # a later operation prunes again

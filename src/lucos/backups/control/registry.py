@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
@@ -22,11 +21,12 @@ from lucos.backups.environments.records import (
 )
 from lucos.backups.repository.sessions import new_id
 from lucos.common.clock import unix_s
-from lucos.common.errors import InputError, LucError, Refused, Unreachable
+from lucos.common.errors import InputError, LucError, Refused
 from lucos.common.plain import listed
 from lucos.environments.name_lookup import unknown
 from lucos.registry.client import put, update
 from lucos.registry.lease import Lease
+from lucos.registry.renewal import renewing
 
 LEASE_S = 30.0
 ERROR_MAX = 500
@@ -44,20 +44,8 @@ async def leased(agent: AgentContext, key: str, what: str) -> AsyncIterator[None
     if not (reply := await lease.acquire(agent)).ok:
         where = "".join(f" on {record.holder.partition(' ')[0]}" for record in reply.records)
         raise Refused(f"{what} is under way{where}", hint="luc operation ls shows it")
-
-    async def renew() -> None:
-        while True:
-            await asyncio.sleep(LEASE_S / 3)
-            with suppress(Unreachable):
-                await lease.acquire(agent)
-
-    renewing = asyncio.create_task(renew())
-    try:
+    async with renewing(agent, lease):
         yield
-    finally:
-        renewing.cancel()
-        with suppress(Unreachable):
-            await lease.release(agent)
 
 
 @asynccontextmanager

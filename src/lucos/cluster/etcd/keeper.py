@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
+from math import inf
 from typing import TypeVar
 
 import msgspec
@@ -29,6 +30,8 @@ from lucos.cluster.etcd.state_file import KnownRegistry, endpoints_of, known, ne
 from lucos.cluster.etcd.survey import survey
 from lucos.common.clock import now_s, rng, unix_s
 from lucos.common.errors import LucError, Refused, Unreachable
+from lucos.common.retries import Attempts
+from lucos.registry.client import retry_conflicts
 
 T = TypeVar("T")
 
@@ -114,12 +117,10 @@ class RegistrySupervisor(Controller):
         self, wanted: Callable[[tuple[EtcdMember, ...]], bool], timeout_s: float
     ) -> bool:
         """Poll etcd's member list until it satisfies `wanted`. Returns False on timeout."""
-        deadline_s = now_s() + timeout_s
-        while now_s() < deadline_s:
+        async for _ in Attempts(HURRY_S, timeout_s):
             with suppress(Unreachable):  # the members that stay may have to elect a leader
                 if wanted(await self._members()):
                     return True
-            await asyncio.sleep(HURRY_S)
         return False
 
     async def revoke(self, serials: Collection[str]) -> None:
@@ -155,14 +156,16 @@ class RegistrySupervisor(Controller):
 
     async def _mark(self, node: str, *, gone: bool) -> None:
         """Record whether `node` has left the cluster."""
-        while True:
+
+        async def mark() -> bool:
             record = await self._record()
             old = identity.decode(record.value)
             if (node in old.gone) == gone:
-                return
+                return True
             new = msgspec.structs.replace(old, gone=tuple(sorted({*old.gone} ^ {node})))
-            if await identity.IDENTITY.put(self._agent, "", new, record.version):
-                return
+            return await identity.IDENTITY.put(self._agent, "", new, record.version)
+
+        await retry_conflicts(mark, tries=inf)
 
     # --- rounds -------------------------------------------------------------------------------------------
 
@@ -295,12 +298,12 @@ class RegistrySupervisor(Controller):
 
     async def _identify(self) -> str:
         """The registry's id, which is created if it has none."""
-        while not self._id:
-            if record := await self._read_identity():
-                self._id = identity.decode(record.value).id
-            else:
-                new = identity.new_identity(unix_s())
-                await identity.IDENTITY.put(self._agent, "", new)
+        if not self._id:
+            found = await identity.IDENTITY.update(
+                self._agent, "", lambda old: old or identity.new_identity(unix_s())
+            )
+            assert found is not None
+            self._id = found.id
         return self._id
 
     async def _read_identity(self) -> Record | None:
