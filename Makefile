@@ -7,7 +7,7 @@ export TMPDIR ?= /var/tmp
 # Container images set this. Each of the tests' many processes would then compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup image demo deb check test test-quick test-all test-python313 test-release test-servers-readme test-laws fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-upgrade-command test-keys test-backups histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images test-openapi test-page test-integrations test-network-boot clean
+.PHONY: help setup image demo deb check test test-quick test-all test-python313 test-release test-servers-readme test-invariants fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-upgrade-command test-keys test-backups histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images test-openapi test-page test-integrations test-network-boot clean
 
 help:  ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile
@@ -38,9 +38,9 @@ test-all: image  ## the same with long stories and all seeds
 test-python313:  ## the quick tests on a fresh Debian 13, which has Python 3.13 (as root)
 	@python3 tests/servers/readme.py --debian 13 'make test-quick'
 
-test-laws: setup  ## the laws with many more seeds than make test-all; run it when you change what decides
-	@$(BIN)/pytest -q -n auto --maxprocesses 8 --dist worksteal tests/laws \
-		--law-seeds 200 --campaigns 1000 --histories 200 --store-histories 40 --storage-histories 500 \
+test-invariants: setup  ## the invariants with many more seeds than make test-all; run it when you change what decides
+	@$(BIN)/pytest -q -n auto --maxprocesses 8 --dist worksteal tests/invariants \
+		--run-seeds 200 --campaigns 1000 --histories 200 --store-histories 40 --storage-histories 500 \
 		--rules-seeds 12 </dev/null
 
 fuzz: setup  ## random input for what reads other hosts' data and for the solver, FUZZ_S=60 seconds a test; SEED=N ONLY=TEST repeats a case
@@ -142,7 +142,7 @@ bench-images: setup  ## the image store measured beside its peers, in TMPDIR; BE
 	@$(BIN)/python -m benchmarks.images $(BENCH)
 
 explore: setup  ## all small worlds, exhaustively (long)
-	@$(BIN)/pytest tests/laws/test_explore.py --explore-long -s
+	@$(BIN)/pytest tests/invariants/test_explore.py --explore-long -s
 
 clean:  ## take labs down and remove what make made here (system packages and images stay)
 	@scripts/clean.sh

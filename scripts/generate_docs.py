@@ -336,7 +336,7 @@ def blocks() -> dict[str, str]:
         "source-folders": source_folders(tools["importlinter"]["contracts"][0]["layers"]),
         "make-targets": named_table("command", ((f"make {name}", text) for name, text in targets)),
         "test-markers": named_table("pytest marker", markers),
-        "invariant-options": file_docstring(ROOT / "tests/laws/conftest.py") + "\n",
+        "invariant-options": file_docstring(ROOT / "tests/invariants/conftest.py") + "\n",
         "scenarios": shipped_files("scenario", "src/lucos/simulator/scenarios"),
         "scenario-tables": scenario_tables(),
         "experiments": shipped_files("experiment", "experiments"),

@@ -5,7 +5,7 @@ set -uo pipefail
 cd "$(dirname "$0")/.."
 exec </dev/null
 
-COMPUTING=(tests/{environments,house/test_rules.py,laws,model,networks,overlay,placement,plasma,resources,simulator})
+COMPUTING=(tests/{environments,house/test_rules.py,invariants,model,networks,overlay,placement,plasma,resources,simulator})
 PARALLEL=(.venv/bin/pytest -q -m "not lab and ($1)" --maxprocesses 8 --dist worksteal)
 
 status=0

@@ -23,7 +23,7 @@ from lucos.model.ve.backup import Schedule
 from lucos.monitoring.alerts.messages import COURIER, AlertsSent
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
-from lucos.simulator.laws.cluster import Laws
+from lucos.simulator.invariants.cluster import Laws
 
 FAULTS = ("crash", "partition", "no quorum")
 

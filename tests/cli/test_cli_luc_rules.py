@@ -10,9 +10,9 @@ import pytest
 
 from house import documents
 from lucos.common.errors import Refused
-from lucos.environments.luc_rules import followers
-from lucos.environments.luc_rules.messages import ApplyRules
-from lucos.environments.luc_rules.record import CLUSTER_RULES
+from lucos.environments.cluster_rules import followers
+from lucos.environments.cluster_rules.messages import ApplyRules
+from lucos.environments.cluster_rules.record import CLUSTER_RULES
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.model import Plan, Resources
 from lucos.model.rules.script import LucRules, RulesChange

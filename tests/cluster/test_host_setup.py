@@ -14,7 +14,7 @@ from lucos.api.errors import Ending, write_ending
 from lucos.cluster import etcd
 from lucos.cluster.etcd import KnownRegistry, known, use
 from lucos.cluster.join import config_files, host_detection, init_and_join, leave, setup, systemd
-from lucos.cluster.join.former_luc import check_successor
+from lucos.cluster.join.former_cluster import check_successor
 from lucos.cluster.join.revocation import Removed
 from lucos.cluster.join.setup import SetupOptions
 from lucos.cluster.join.token import Token

@@ -28,7 +28,7 @@ from lucos.cluster.etcd import KnownRegistry, known, use
 from lucos.cluster.join import client, setup
 from lucos.cluster.join import server as server_module
 from lucos.cluster.join.client import Place, read_place
-from lucos.cluster.join.former_luc import former_luc, note_former
+from lucos.cluster.join.former_cluster import former_luc, note_former
 from lucos.cluster.join.removal_notice import Question, make_notice
 from lucos.cluster.join.revocation import Exclusion, Removed
 from lucos.cluster.join.roster import Named, Removal, Roster

@@ -7,7 +7,7 @@ import pytest
 from lucos.common.errors import InputError
 from lucos.model.rules.script import HostFacts, LucRules
 from lucos.placement.constraints import SIGNATURES
-from lucos.plasma.luc_script import compile_luc_script
+from lucos.plasma.cluster_script import compile_luc_script
 
 HOSTS = {"h1": HostFacts("EU-West", ("rack=r1",)), "h2": HostFacts("EU-West"), "h3": HostFacts("us")}
 

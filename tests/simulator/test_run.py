@@ -15,7 +15,7 @@ import pytest
 from lucos.common.errors import InputError, OperationFailed
 from lucos.overlay import MEMBERSHIP
 from lucos.simulator.inputs.scenario_files import load_scenario, scenario_path
-from lucos.simulator.laws.cluster import LawBroken, Laws
+from lucos.simulator.invariants.cluster import LawBroken, Laws
 from lucos.simulator.run import SCENARIO, SUMMARY, WALL_CLOCK, LucRun, Progress, run_one
 from lucos.simulator.scenario import Scenario
 from lucos.simulator.workload.faults import FaultPlan

@@ -8,7 +8,7 @@ from random import Random
 from lucos.model import Resources
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.simulator.cluster import SimulatedLuc
-from lucos.simulator.laws.cluster import Laws
+from lucos.simulator.invariants.cluster import Laws
 
 FAULTS = ("crash agent", "crash host", "stall", "cut host", "cut oneway", "cut sites", "drain")
 

@@ -22,8 +22,8 @@ from lucos.agent.config import AgentConfig, Identity, RegistryConfig, Security
 from lucos.agent.controllers.supervisor import ControllerSupervisor
 from lucos.cluster import etcd
 from lucos.cluster.etcd.connection import open_registry
-from lucos.cluster.etcd.keeper import RegistrySupervisor
 from lucos.cluster.etcd.member import client_url, keeps, service, tls
+from lucos.cluster.etcd.supervisor import RegistrySupervisor
 from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.common.errors import LucError
 from lucos.overlay import Member, Status

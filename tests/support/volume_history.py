@@ -32,8 +32,8 @@ from lucos.registry.encoding import value_of
 from lucos.resources.host.settings import HostSettings
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.cluster import SimulatedLuc
-from lucos.simulator.laws.cluster import LawBroken
-from lucos.simulator.laws.volumes import VolumeLaws, Writes
+from lucos.simulator.invariants.cluster import LawBroken
+from lucos.simulator.invariants.volumes import VolumeLaws, Writes
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
 from lucos.volumes import settings
 from lucos.volumes.lineage import Lineage, Volume, Why
@@ -137,7 +137,7 @@ class Hosts:
         if not self._broken:
             self._broken = f"{f'invariant {law}' if isinstance(law, int) else law} broken: {text}"
             self.note(self._broken)
-        replay = f"pytest tests/laws/test_histories.py --history-seed {self.seed} -s"
+        replay = f"pytest tests/invariants/test_histories.py --history-seed {self.seed} -s"
         raise LawBroken("\n".join((self._broken, *self.lines, f"replay: {replay}")))
 
     def check(self) -> None:

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from lucos.agent.event_log import EventLog
     from lucos.agent.guests.batch_jobs import Jobs
     from lucos.agent.operations.journal import Journal
-    from lucos.cluster.etcd.keeper import RegistrySupervisor
+    from lucos.cluster.etcd.supervisor import RegistrySupervisor
     from lucos.cluster.join.revocation import Exclusion
     from lucos.cluster.join.server import JoinServer
     from lucos.cluster.renewal.renewer import Renewer

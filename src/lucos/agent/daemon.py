@@ -61,8 +61,8 @@ from lucos.agent.storage.standby_images import StandbyImages
 from lucos.backups.control.messages import BACKUPS
 from lucos.backups.control.runner import BackupRunner
 from lucos.cluster.etcd.connection import open_registry
-from lucos.cluster.etcd.keeper import RegistrySupervisor
 from lucos.cluster.etcd.releases import ETCD_TAG, installed_release
+from lucos.cluster.etcd.supervisor import RegistrySupervisor
 from lucos.cluster.join.protocol import JOINING_OFFSET
 from lucos.cluster.join.revocation import Exclusion
 from lucos.cluster.join.roster import Roster
@@ -75,7 +75,7 @@ from lucos.cluster.upgrade.installer import Installer
 from lucos.cluster.upgrade.messages import INSTALLER
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError, UnknownObject, Unreachable
-from lucos.environments.luc_rules.keeper import RulesWatcher
+from lucos.environments.cluster_rules.sync import RulesWatcher
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.near.tracker import NearTracker
 from lucos.environments.publishing.publisher import Publisher
@@ -113,7 +113,7 @@ from lucos.resources.host.symptoms import Probed
 from lucos.resources.messages import HOST, KEEPER, RULES, SCHEDULER, StepAside, SteppedAside
 from lucos.resources.schedulers.strategies import make_scheduler
 from lucos.storage.jobfiles import JobFiles
-from lucos.volumes.keeper import VOLUMES_TAG, VolumeManager
+from lucos.volumes.manager import VOLUMES_TAG, VolumeManager
 
 log = logging.getLogger("lucos.agent")
 

@@ -15,7 +15,7 @@ from lucos.cluster.join.roster import INVITATIONS, NAMES, REMOVED
 from lucos.cluster.renewal.record import RENEWAL
 from lucos.compat.older_hosts import UPGRADED
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
-from lucos.environments.luc_rules.record import CLUSTER_RULES
+from lucos.environments.cluster_rules.record import CLUSTER_RULES
 from lucos.environments.publishing.floating_ips import ADDRESSES
 from lucos.environments.publishing.ports import NUMBERS, PUBLISHED
 from lucos.environments.records.checkpoints import CHECKPOINTS

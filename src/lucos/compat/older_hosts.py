@@ -18,7 +18,7 @@ from lucos.compat.gc_hold import hold
 from lucos.model import VirtualEnvironment
 from lucos.model.ve.network import UDP, port_name
 from lucos.registry.table import Scope, Table
-from lucos.volumes.keeper import VOLUMES_TAG
+from lucos.volumes.manager import VOLUMES_TAG
 
 RETRY_S = 3.0
 OLDER_HOSTS_S = 30.0

@@ -22,11 +22,17 @@ from lucos.backups.environments.restore import (
 )
 from lucos.common.errors import LucError, Stale
 from lucos.environments.addresses.job_networks import AddressVjobs, address_vjobs
+from lucos.environments.cluster_rules.change import apply_rules, plan_rules
+from lucos.environments.cluster_rules.followers import catch_up, follow
+from lucos.environments.cluster_rules.messages import (
+    ApplyRules,
+    CatchUp,
+    FollowRules,
+    PlanRules,
+    RulesPlanned,
+)
 from lucos.environments.context import Luc
 from lucos.environments.drive_relief import DriveRelief
-from lucos.environments.luc_rules.change import apply_rules, plan_rules
-from lucos.environments.luc_rules.followers import catch_up, follow
-from lucos.environments.luc_rules.messages import ApplyRules, CatchUp, FollowRules, PlanRules, RulesPlanned
 from lucos.environments.messages import (
     AdoptVm,
     ApplyVe,
@@ -68,7 +74,7 @@ from lucos.environments.workflows.checkpoint import make_checkpoint, remove_chec
 from lucos.environments.workflows.disks.cdroms import change_cd
 from lucos.environments.workflows.disks.data_disks import manage_disk
 from lucos.environments.workflows.disks.expiry import Expiry
-from lucos.environments.workflows.disks.set_aside import manage_aside
+from lucos.environments.workflows.disks.trash import manage_aside
 from lucos.environments.workflows.evacuate import empty_host, evacuate, forget_host, list_losses
 from lucos.environments.workflows.fleets.deploy import deploy
 from lucos.environments.workflows.host_return import wake

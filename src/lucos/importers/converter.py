@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from lucos.common.errors import InputError
 from lucos.common.plain import one_line
-from lucos.environments.vefile.network_cards import CARDS_MAX, is_assignable, parse_mac
+from lucos.environments.vefile.nics import CARDS_MAX, is_assignable, parse_mac
 from lucos.environments.vefile.writer import Rows, Table, toml_of
 from lucos.importers.boot import network_boot
 from lucos.importers.machine import Disk, Machine

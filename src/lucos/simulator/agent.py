@@ -26,7 +26,7 @@ from lucos.agent.operations.journal import Journal
 from lucos.api.requests import Request
 from lucos.backups.control.messages import BACKUPS
 from lucos.backups.control.runner import BackupRunner
-from lucos.cluster.etcd.keeper import RegistrySupervisor
+from lucos.cluster.etcd.supervisor import RegistrySupervisor
 from lucos.cluster.join.revocation import Exclusion
 from lucos.cluster.join.roster import Roster
 from lucos.cluster.renewal.key_files import KeyFiles

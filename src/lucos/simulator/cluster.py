@@ -12,8 +12,8 @@ from lucos.actors.simulated import Link, Network, SimulatedNode, Simulation
 from lucos.actors.simulated.policy import SimulatedPolicies, SimulatedPolicy
 from lucos.actors.simulated.registry import SimulatedRegistry, SimulatedRegistryStore
 from lucos.actors.simulated.solver import SimulatedSolver, SolverCost
-from lucos.environments.luc_rules.keeper import RulesWatcher
-from lucos.environments.luc_rules.record import CLUSTER_RULES
+from lucos.environments.cluster_rules.record import CLUSTER_RULES
+from lucos.environments.cluster_rules.sync import RulesWatcher
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.near.tracker import NearTracker
 from lucos.environments.publishing.publisher import Publisher
@@ -47,7 +47,7 @@ from lucos.resources.schedulers.strategies import SchedulerSettings, make_schedu
 from lucos.simulator.coordinates import coordinates_of
 from lucos.simulator.oracle import OracleMembership, OraclePlatform
 from lucos.simulator.platform import HostPlan, Platform, SitePlan, VmPlan
-from lucos.volumes.keeper import VolumeManager
+from lucos.volumes.manager import VolumeManager
 from lucos.volumes.settings import VolumeSettings
 
 MEMBERSHIP_PORT = 7411

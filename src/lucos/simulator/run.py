@@ -21,8 +21,8 @@ from lucos.common.tomlfile import to_toml
 from lucos.model import Resources
 from lucos.resources.host.settings import HostSettings
 from lucos.simulator.cluster import SimulatedLuc
-from lucos.simulator.laws.cluster import LawBroken, Laws
-from lucos.simulator.laws.ves import VeLaws
+from lucos.simulator.invariants.cluster import LawBroken, Laws
+from lucos.simulator.invariants.ves import VeLaws
 from lucos.simulator.other_experiments import measure_cloudsim, measure_vjobs
 from lucos.simulator.outputs.load_tables import HOSTS, VMS, LoadTables
 from lucos.simulator.outputs.metrics import Metrics

@@ -13,7 +13,7 @@ import msgspec
 
 from lucos.backups.store.known_targets import KnownTargets
 from lucos.backups.store.restores import with_restores
-from lucos.disks.store.keepers import Keepers
+from lucos.disks.store.storage_hosts import Keepers
 from lucos.images.blobs import Blobs, BlobSettings
 from lucos.images.blobs.standby import Standby
 from lucos.images.stores import ChunkStore

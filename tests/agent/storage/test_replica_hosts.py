@@ -15,7 +15,7 @@ from lucos.monitoring.doctor.checks.volumes import examine_volumes
 from lucos.resources.messages import KEEPER, VolumesChanged
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
-from lucos.volumes.keeper import QUIET_S
+from lucos.volumes.manager import QUIET_S
 from lucos.volumes.transfers import ANSWER_S
 
 DB, GIB = "shop.db", 1024

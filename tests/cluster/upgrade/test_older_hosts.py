@@ -21,7 +21,7 @@ from lucos.overlay import Member, Status
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
 from lucos.storage.library import Library
-from lucos.volumes.keeper import VOLUMES_TAG
+from lucos.volumes.manager import VOLUMES_TAG
 
 NEW = {VOLUMES_TAG: "1"}
 

@@ -19,7 +19,7 @@ from lucos.resources.schedulers.queue import QueueSettings
 from lucos.resources.schedulers.snooze import SnoozeSettings
 from lucos.resources.schedulers.strategies import STRATEGIES, SchedulerSettings
 from lucos.resources.schedulers.threshold import ThresholdSettings
-from lucos.volumes.keeper import QUIET_S
+from lucos.volumes.manager import QUIET_S
 
 pytestmark = pytest.mark.sample(1)
 

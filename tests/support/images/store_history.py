@@ -36,7 +36,7 @@ from lucos.images.blobs.maintenance.garbage_collection import clear_dead, collec
 from lucos.images.stores import StoreFailed
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import OF_ASIDE, Token
-from lucos.simulator.laws.cluster import LawBroken
+from lucos.simulator.invariants.cluster import LawBroken
 from lucos.storage.library import Library
 from support.images.disk_hosts import Host, hurry
 from support.images.memory_store import HookedStore, MemoryStore
@@ -116,7 +116,7 @@ class StoreHistory:
         self.lines.append(" ".join(map(str, (command, *words))))
 
     def fail(self, text: str) -> NoReturn:
-        replay = f"pytest tests/laws/test_store_histories.py --history-seed {self.seed} -s"
+        replay = f"pytest tests/invariants/test_store_histories.py --history-seed {self.seed} -s"
         raise LawBroken("\n".join((f"invariant broken: {text}", *self.lines, f"replay: {replay}")))
 
     def live(self) -> None:

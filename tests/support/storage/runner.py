@@ -61,7 +61,7 @@ def _run(folder: Path, seed: int, changes: Sequence[Change]) -> tuple[str, Count
         history.run()
     except Exception as error:
         traceback.print_exc()
-        replay = f"replay: pytest tests/laws/test_storage_histories.py --history-seed {seed} -s"
+        replay = f"replay: pytest tests/invariants/test_storage_histories.py --history-seed {seed} -s"
         return "\n".join((f"seed {seed}: {error}", *history.steps, replay)), history.counts
     return "", history.counts
 

@@ -20,12 +20,12 @@ from lucos.api.answers import Outcome
 from lucos.api.networks import NetworkStatus
 from lucos.common.errors import InputError
 from lucos.common.texts import cleaned
+from lucos.environments.cluster_rules.change import not_there
+from lucos.environments.cluster_rules.conflicts import Standing
+from lucos.environments.cluster_rules.followers import names_of, rebound
+from lucos.environments.cluster_rules.messages import ApplyRules, PlanRules, RulesPlanned
+from lucos.environments.cluster_rules.record import CLUSTER_RULES, compiled
 from lucos.environments.context import ACTION_TIMEOUT_S
-from lucos.environments.luc_rules.change import not_there
-from lucos.environments.luc_rules.conflicts import Standing
-from lucos.environments.luc_rules.followers import names_of, rebound
-from lucos.environments.luc_rules.messages import ApplyRules, PlanRules, RulesPlanned
-from lucos.environments.luc_rules.record import CLUSTER_RULES, compiled
 from lucos.environments.messages import ENVIRONMENTS, Surveyed
 from lucos.model.rules.script import LucRules, RulesChange, RulesProposal, RulesReport
 from lucos.model.rules.terms import EARLIER_RELEASE

@@ -30,7 +30,7 @@ from lucos.common.errors import InputError, Refused, Unreachable
 from lucos.environments.name_lookup import unknown
 from lucos.monitoring.doctor.connectivity import EXAMINE_S
 from lucos.monitoring.doctor.messages import DOCTOR, Examine, Examined
-from lucos.volumes.keeper import VOLUMES_TAG
+from lucos.volumes.manager import VOLUMES_TAG
 
 ASKED_MAX = 32
 DESCRIBE_S, STATE_S, ORDER_S = 3.0, 15.0, 100.0

@@ -19,8 +19,8 @@ from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refuse
 from lucos.common.plain import counted
 from lucos.environments.addresses.lans import with_lans
 from lucos.environments.addresses.ve_networks import check_range, give_addresses, keep_network
+from lucos.environments.cluster_rules.followers import renewed
 from lucos.environments.context import Luc
-from lucos.environments.luc_rules.followers import renewed
 from lucos.environments.machine_state import with_boards
 from lucos.environments.messages import ManageVms, Surveyed, SwitchVe
 from lucos.environments.name_lookup import check_placeable, find_ve
@@ -28,7 +28,7 @@ from lucos.environments.placement import solution_of, with_rules
 from lucos.environments.records import disk_claims
 from lucos.environments.records.disk_claims import DISKS, read_disks, undone
 from lucos.environments.records.ves import create, overwrite, read
-from lucos.environments.workflows.disks.set_aside import delete_volumes
+from lucos.environments.workflows.disks.trash import delete_volumes
 from lucos.environments.workflows.power import manage
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.start import reserve, undo

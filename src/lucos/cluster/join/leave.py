@@ -14,7 +14,7 @@ from lucos.api.client import Client
 from lucos.api.errors import clear_ending, read_ending
 from lucos.cluster import etcd
 from lucos.cluster.join import config_files, host_detection, setup, systemd
-from lucos.cluster.join.former_luc import kept_disks, note_former
+from lucos.cluster.join.former_cluster import kept_disks, note_former
 from lucos.cluster.key_exchange import keys_file
 from lucos.common.errors import Refused, Unreachable
 from lucos.common.plain import counted

@@ -24,7 +24,7 @@ from lucos.cluster import pki
 from lucos.cluster.authorities import read_authorities
 from lucos.cluster.etcd import known
 from lucos.cluster.etcd.releases import refuse_too_old, releases_of
-from lucos.cluster.join.former_luc import former_luc
+from lucos.cluster.join.former_cluster import former_luc
 from lucos.cluster.join.protocol import (
     JOIN_REQUEST_BYTES_MAX,
     JOINING_OFFSET,

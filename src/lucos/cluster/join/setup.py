@@ -34,7 +34,7 @@ from lucos.cluster import etcd, pki
 from lucos.cluster.authorities import parse_authorities, read_authorities
 from lucos.cluster.join import client, host_detection
 from lucos.cluster.join.config_files import CONFIG, Draft, finish, unwritable
-from lucos.cluster.join.former_luc import FORMER, check_successor
+from lucos.cluster.join.former_cluster import FORMER, check_successor
 from lucos.cluster.join.protocol import Greeting, Membership
 from lucos.cluster.join.token import Token
 from lucos.cluster.renewal.key_files import KeyFiles

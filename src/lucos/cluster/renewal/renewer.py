@@ -19,7 +19,7 @@ from lucos.api.answers import KeyState
 from lucos.cluster import pki
 from lucos.cluster.authorities import parse_authorities
 from lucos.cluster.etcd import member
-from lucos.cluster.etcd.keeper import RegistrySupervisor
+from lucos.cluster.etcd.supervisor import RegistrySupervisor
 from lucos.cluster.join.removal_notice import make_notice
 from lucos.cluster.join.roster import Progress, named
 from lucos.cluster.join.token import fingerprint

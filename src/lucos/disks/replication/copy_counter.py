@@ -16,7 +16,7 @@ from time import monotonic
 
 from lucos.common.errors import LucError, UnknownObject
 from lucos.common.plain import listed
-from lucos.disks.store.keepers import Keepers
+from lucos.disks.store.storage_hosts import Keepers
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import unpack_name
 from lucos.images.blobs.maintenance.copy_count import CopyCount, generation_of

@@ -10,7 +10,7 @@ from threading import Event
 
 import msgspec
 
-from lucos.disks.store.keepers import Keepers
+from lucos.disks.store.storage_hosts import Keepers
 from lucos.images.stores import NoObject
 from lucos.model.ready import ready
 

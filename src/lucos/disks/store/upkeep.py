@@ -10,8 +10,8 @@ from threading import Event, Lock, Thread
 
 from lucos.common.errors import LucError, Refused
 from lucos.disks.guest.guest_disks import GuestDisks
-from lucos.disks.store.keepers import Keepers
 from lucos.disks.store.repair import Repairer
+from lucos.disks.store.storage_hosts import Keepers
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.maintenance.evacuation import evacuate
 from lucos.images.blobs.maintenance.garbage_collection import clear_dead

@@ -28,7 +28,7 @@ from lucos.environments.vefile.network import (
     with_lan_rules,
     with_rules,
 )
-from lucos.environments.vefile.network_cards import Cards, CardTable
+from lucos.environments.vefile.nics import Cards, CardTable
 from lucos.environments.vefile.options import ReadOptions
 from lucos.model import (
     HOST_CPU,

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from lucos.actors.conversation import together
 from lucos.common.errors import LucError, Refused
 from lucos.environments.addresses.ve_networks import check_range
+from lucos.environments.cluster_rules.followers import renewed
 from lucos.environments.context import Luc
-from lucos.environments.luc_rules.followers import renewed
 from lucos.environments.machine_state import cold, for_drivers, on_any_driver, with_boards
 from lucos.environments.messages import RestoreVe
 from lucos.environments.name_lookup import check_still, doing, find_ve, locations, ve_of, without

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from lucos.common.errors import OperationFailed, Refused, UnknownObject
 from lucos.common.plain import listed
 from lucos.environments.addresses.ve_networks import check_range
+from lucos.environments.cluster_rules.followers import renewed
 from lucos.environments.context import Luc
-from lucos.environments.luc_rules.followers import renewed
 from lucos.environments.machine_state import cold
 from lucos.environments.messages import Surveyed, SwitchVe, UndoVe
 from lucos.environments.name_lookup import check_still, find_ve, ve_of
@@ -22,7 +22,7 @@ from lucos.environments.ownership import owned_as
 from lucos.environments.records.disk_claims import DiskRecord, let_go, read_disks
 from lucos.environments.records.undo_log import Undo, drop_undo, read_undos, unpark_checkpoints
 from lucos.environments.records.ves import amend, create, overwrite
-from lucos.environments.workflows.disks.set_aside import delete_volumes, fetch, recover_volume
+from lucos.environments.workflows.disks.trash import delete_volumes, fetch, recover_volume
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.start import reserve
 from lucos.environments.workflows.suspend_resume import switch

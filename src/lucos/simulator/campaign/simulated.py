@@ -190,7 +190,7 @@ class SimulatedCampaign:
 
     def _fail(self, text: str) -> NoReturn:
         raise CampaignFailed(
-            f"{text}\nseed {self.seed}; replay: pytest tests/laws/test_campaign.py --law-seed {self.seed} -s"
+            f"{text}\nseed {self.seed}; replay: pytest tests/invariants/test_campaign.py --run-seed {self.seed} -s"
         )
 
 

@@ -78,6 +78,6 @@ def tell(explorer: Explorer, finding: Finding) -> str:
     told: Sequence[str] = (
         f"{explorer.case.name}: {law}",
         story(explorer, finding.path, finding.explored),
-        f"replay: pytest tests/laws/test_explore.py --explore-path {path} -s",
+        f"replay: pytest tests/invariants/test_explore.py --explore-path {path} -s",
     )
     return "\n".join(told)

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from lucos.common.errors import InputError
 from lucos.common.texts import suggestion
-from lucos.environments.luc_rules.record import compiled
+from lucos.environments.cluster_rules.record import compiled
 from lucos.model import Node, Resources
 from lucos.model.rules.script import HostFacts, LucRules
 from lucos.model.tags import Tag

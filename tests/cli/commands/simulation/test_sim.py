@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from lucos.simulator.laws.cluster import Laws
+from lucos.simulator.invariants.cluster import Laws
 
 Luc = Callable[..., Any]
 QUICK = ("--set", "hosts=4", "--set", "duration_s=60")

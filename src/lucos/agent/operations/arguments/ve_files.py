@@ -18,9 +18,9 @@ from lucos.agent.queries.trackers import documents_of, explained, survey_of
 from lucos.api import requests
 from lucos.api.protocol import REQUEST_BYTES_MAX
 from lucos.common.errors import ErrorKind, InputError, Refused
-from lucos.environments.luc_rules.change import first_rules
-from lucos.environments.luc_rules.followers import follows, names_of, rebound
-from lucos.environments.luc_rules.record import CLUSTER_RULES
+from lucos.environments.cluster_rules.change import first_rules
+from lucos.environments.cluster_rules.followers import follows, names_of, rebound
+from lucos.environments.cluster_rules.record import CLUSTER_RULES
 from lucos.environments.own_rules import own_rules
 from lucos.environments.validation import checked_ve, checked_vjob
 from lucos.environments.vefile.options import ReadOptions, reading_of

@@ -17,7 +17,7 @@ from lucos.common.plain import lasted, listed
 from lucos.environments.context import Luc
 from lucos.environments.records import checkpoints
 from lucos.environments.records.undo_log import Undo, drop_undo, read_undos
-from lucos.environments.workflows.disks.set_aside import delete_volumes
+from lucos.environments.workflows.disks.trash import delete_volumes
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.registry.client import update

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from lucos.environments.luc_rules.messages import ApplyRules, PlanRules
+from lucos.environments.cluster_rules.messages import ApplyRules, PlanRules
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.model.rules.script import RulesChange
 from lucos.model.rules.terms import Bar
@@ -124,7 +124,7 @@ class Life:
 
 @pytest.mark.sample(1)
 def test_laws_hold_under_rules_that_change(rules_seed: int) -> None:
-    print(f"replay: pytest tests/laws/test_rules_laws.py --rules-seed {rules_seed} -s")
+    print(f"replay: pytest tests/invariants/test_rules_invariants.py --rules-seed {rules_seed} -s")
     life = Life(rules_seed)
     life.live()
     life.rest()

@@ -2,8 +2,8 @@
 
 | test | number of seeds | replay |
 | --- | --- | --- |
-| random runs | `--law-seeds` | `--law-seed` |
-| simulated campaigns | `--campaigns` | `--law-seed` |
+| random runs | `--run-seeds` | `--run-seed` |
+| simulated campaigns | `--campaigns` | `--run-seed` |
 | runs with changing rules | `--rules-seeds` | `--rules-seed` |
 | histories of commands | `--histories`, starting at `--history-first` | `--history-seed` |
 | histories on the real store | `--store-histories` | `--history-seed` |
@@ -23,8 +23,8 @@ from support.storage.runner import history_runner
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--law-seed", type=int, default=None, help="replay this seed alone")
-    parser.addoption("--law-seeds", type=int, default=48, help="how many seeds to run")
+    parser.addoption("--run-seed", type=int, default=None, help="replay this seed alone")
+    parser.addoption("--run-seeds", type=int, default=48, help="how many seeds to run")
     parser.addoption("--campaigns", type=int, default=200, help="how many simulated campaigns to run")
     parser.addoption("--rules-seed", type=int, default=None, help="replay this life under rules alone")
     parser.addoption("--rules-seeds", type=int, default=3, help="how many lives under rules to run")
@@ -41,8 +41,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     config = metafunc.config
     first_history = config.getoption("--history-first")
     for name, alone, count, first in (
-        ("law_seed", "--law-seed", "--law-seeds", 0),
-        ("campaign_seed", "--law-seed", "--campaigns", 0),
+        ("run_seed", "--run-seed", "--run-seeds", 0),
+        ("campaign_seed", "--run-seed", "--campaigns", 0),
         ("rules_seed", "--rules-seed", "--rules-seeds", 0),
         ("history_seed", "--history-seed", "--histories", first_history),
         ("store_history_seed", "--history-seed", "--store-histories", first_history),

@@ -16,8 +16,8 @@ import pytest
 
 from lucos.disks.service import control
 from lucos.disks.store import upkeep
-from lucos.disks.store.keepers import LOST_S, Keepers, copies_among
 from lucos.disks.store.repair import MENDED, Mended, Repairer
+from lucos.disks.store.storage_hosts import LOST_S, Keepers, copies_among
 from lucos.hypervisors.disk_client import Disks
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue

@@ -17,7 +17,7 @@ from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.volume import OF_ASIDE
 from lucos.simulator.cluster import SimulatedLuc
-from lucos.simulator.laws.ves import Fail
+from lucos.simulator.invariants.ves import Fail
 from lucos.volumes.lineage import Lineage, Volume
 from lucos.volumes.records import VOLUMES
 

@@ -17,9 +17,9 @@ SCHEDULERS = (DVMS, RING, DVMS, ENTROPY, DVMS, RING, DVMS, SNOOZE)
 
 
 @pytest.mark.sample(8)
-def test_laws_hold_through_a_random_life(law_seed: int) -> None:
-    print(f"replay: pytest tests/laws/test_laws.py --law-seed {law_seed} -s")
-    life = RandomLife(law_seed, scheduler=SCHEDULERS[law_seed % len(SCHEDULERS)])
+def test_laws_hold_through_a_random_life(run_seed: int) -> None:
+    print(f"replay: pytest tests/invariants/test_invariants.py --run-seed {run_seed} -s")
+    life = RandomLife(run_seed, scheduler=SCHEDULERS[run_seed % len(SCHEDULERS)])
     life.start()
     life.live(45.0)
     life.rest()

@@ -20,7 +20,7 @@ from lucos.hypervisors.simulated.store import Store
 from lucos.images.blobs import Blobs, pins
 from lucos.images.blobs.maintenance import garbage_collection
 from lucos.images.blobs.versions import Versions
-from lucos.simulator.laws.cluster import LawBroken
+from lucos.simulator.invariants.cluster import LawBroken
 from lucos.storage.library import Library
 from lucos.volumes import reports, transfers
 from lucos.volumes.acquisition import Acquisition

@@ -14,7 +14,7 @@ from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.resources.schedulers.dvms.messages import Isp
 from lucos.simulator.cluster import SimulatedLuc
-from lucos.simulator.laws.rules import RulesLaw
+from lucos.simulator.invariants.rules import RulesLaw
 
 GRANT_S_MAX = 600.0
 BROKEN_MAX = 20

@@ -15,11 +15,11 @@ from msgspec.structs import replace
 from lucos.actors import address
 from lucos.common.errors import InputError, LucError, OperationFailed, Refused, Stale, Unreachable
 from lucos.common.plain import counted, listed
+from lucos.environments.cluster_rules.conflicts import Standing, hosts_under, never_holds
+from lucos.environments.cluster_rules.followers import names_of, rebound, settle
+from lucos.environments.cluster_rules.messages import ApplyRules, PlanRules
+from lucos.environments.cluster_rules.record import CLUSTER_RULES, compiled, read_rules
 from lucos.environments.context import Luc
-from lucos.environments.luc_rules.conflicts import Standing, hosts_under, never_holds
-from lucos.environments.luc_rules.followers import names_of, rebound, settle
-from lucos.environments.luc_rules.messages import ApplyRules, PlanRules
-from lucos.environments.luc_rules.record import CLUSTER_RULES, compiled, read_rules
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import locations, unknown
 from lucos.environments.placement import Posed, ask_solver, solution_of

@@ -13,9 +13,9 @@ import msgspec
 from lucos.actors import Actor, Calls, Message, Reminder, World, perform
 from lucos.actors.ports import REGISTRY, RegistryGet
 from lucos.common.errors import RegistryFailed
+from lucos.environments.cluster_rules.messages import CatchUp, FollowRules
+from lucos.environments.cluster_rules.record import CLUSTER_RULES
 from lucos.environments.context import ACTION_TIMEOUT_S
-from lucos.environments.luc_rules.messages import CatchUp, FollowRules
-from lucos.environments.luc_rules.record import CLUSTER_RULES
 from lucos.model.events import EventKind
 from lucos.model.rules.script import LucRules
 from lucos.model.rules.terms import NO_TERMS, Terms

@@ -23,7 +23,7 @@ async def read_rules(calls: Calls) -> LucRules:
 def compiled(rules: LucRules) -> tuple[LucRules, tuple[str, ...], tuple[str, ...]]:
     """As `compile_luc_script`."""
     # Imported here, so that an agent without rules does not load the parser.
-    from lucos.plasma.luc_script import compile_luc_script
+    from lucos.plasma.cluster_script import compile_luc_script
 
     script = compile_luc_script(rules, SIGNATURES)
     if len(msgspec.json.encode(script.rules)) > BYTES_MAX:

@@ -14,13 +14,13 @@ from lucos.common.errors import Refused
 from lucos.environments.context import Luc
 from lucos.environments.messages import ENVIRONMENTS, Surveyed
 from lucos.environments.vefile.reader import parse_ve
-from lucos.environments.workflows.disks import expiry, set_aside
+from lucos.environments.workflows.disks import expiry, trash
 from lucos.hypervisors.simulated.host import Disk
 from lucos.model.lifecycle import VolumeState
 from lucos.resources.ownership import VMS, Claim
 from lucos.volumes import settings
-from lucos.volumes.keeper import QUIET_S, REST_S
 from lucos.volumes.lineage import Lineage
+from lucos.volumes.manager import QUIET_S, REST_S
 from lucos.volumes.messages import TendVolumes
 from lucos.volumes.reports import Duty, duty, reported
 from support.volume_history import KINDS, RESTART, History, described
@@ -203,7 +203,7 @@ def test_a_long_checkpoint_gives_way_to_a_restart() -> None:
 def test_a_disk_does_not_expire_while_an_undo_fetches_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(settings, "HOUR_S", 1.0)
     monkeypatch.setattr(expiry, "STEP_S", 1.0)
-    monkeypatch.setattr(set_aside, "RENEW_S", 0.2)
+    monkeypatch.setattr(trash, "RENEW_S", 0.2)
     story = Story()
     next(disk for _, disk in story.laws.in_use()).data.written += 100
     story.do(requests.Delete("a"), VM)

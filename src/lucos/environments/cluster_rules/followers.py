@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from lucos.actors.ports import SetSpec
 from lucos.common.errors import InputError, LucError, Refused, Unreachable
+from lucos.environments.cluster_rules.messages import CatchUp, FollowRules
+from lucos.environments.cluster_rules.record import CLUSTER_RULES, compiled, read_rules
 from lucos.environments.context import Luc, check_answers
-from lucos.environments.luc_rules.messages import CatchUp, FollowRules
-from lucos.environments.luc_rules.record import CLUSTER_RULES, compiled, read_rules
 from lucos.environments.name_lookup import find_ve, instances_of, locations
 from lucos.environments.own_rules import own_rules
 from lucos.environments.placement import with_rules
