@@ -28,11 +28,11 @@ from lucos.actors.ports import Record, RegistryDelete, RegistryGet, RegistryPut,
 from lucos.actors.real.etcd.client import EtcdClient
 from lucos.actors.real.etcd.registry import HEAR_S, EtcdRecords
 from lucos.actors.records import Request
-from lucos.cluster.join.revocation import LOOK_S
+from lucos.cluster.join.revocation import POLL_S
 from lucos.cluster.join.roster import REMOVED
 from lucos.lab.etcd import client_url, member_command
 from lucos.simulator.inputs.scenario_files import load_scenario, scenario_path
-from lucos.simulator.run import LucRun
+from lucos.simulator.run import ClusterRun
 
 SETTLED_S = 100.0
 THREADS = 8
@@ -59,7 +59,7 @@ def simulate(hosts: int, seconds: float) -> tuple[list[Record], list[Asked]]:
         "faults.cut_period_s=0",
         "faults.at=[]",
     )
-    run = LucRun(load_scenario(scenario_path("whole"), sets), 1)
+    run = ClusterRun(load_scenario(scenario_path("whole"), sets), 1)
     run.to(SETTLED_S)
     store, answer, asked = run.luc.registry, run.luc.registry.answer, list[Asked]()
 
@@ -72,9 +72,9 @@ def simulate(hosts: int, seconds: float) -> tuple[list[Record], list[Asked]]:
     run.to(SETTLED_S + seconds)
     # What the parts of an agent ask that the simulator does not have.
     looks = [
-        Asked(begin_s + LOOK_S * (turn + number / hosts), node, RegistryGet(0, REMOVED.prefix))
+        Asked(begin_s + POLL_S * (turn + number / hosts), node, RegistryGet(0, REMOVED.prefix))
         for number, node in enumerate(run.luc.names)
-        for turn in range(int(seconds / LOOK_S))
+        for turn in range(int(seconds / POLL_S))
     ]
     asked = sorted([*asked, *looks], key=lambda one: (one.node, one.at_s))
     heard = [one for _, mine in groupby(asked, lambda one: one.node) for one in _heard(mine, begin_s)]

@@ -20,7 +20,7 @@ from benchmarks.fleet import luc
 from msgspec.structs import replace
 
 from lucos.agent.config import NetworkConfig, dump_config, load_config
-from lucos.hypervisors.common.writeback import LOOK_S
+from lucos.hypervisors.common.writeback import POLL_S
 from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.lab import cgroups, host, lab_down
 from lucos.lab.processes import start, wait_until
@@ -98,7 +98,7 @@ def measure(what: str, file: Path, domains: list[Any]) -> None:
     unit, load, got = CASES[what]
 
     def turn(title: str) -> None:
-        time.sleep(LOOK_S + 1)
+        time.sleep(POLL_S + 1)
         before = [*map(got, domains)]
         time.sleep(TURN_S)
         a, b = ((got(domain) - was) / TURN_S for domain, was in zip(domains, before, strict=True))

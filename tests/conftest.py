@@ -16,7 +16,7 @@ from lucos.storage.mini import install_mini
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-# No test may reach the LUC that its user is logged in to.
+# No test may reach the cluster that its user is logged in to.
 os.environ["LUC_LOGIN"] = os.path.join(os.devnull, "login.json")
 
 # Each has a command of its own: make test-NAME.

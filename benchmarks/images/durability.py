@@ -34,7 +34,7 @@ from lucos.common.errors import Refused
 from lucos.disks.mirrors.base import FILE as MIRROR_STATE
 from lucos.disks.replication.roles import REPLICAS
 from lucos.disks.service import control
-from lucos.disks.store.upkeep import LOOK_S
+from lucos.disks.store.upkeep import POLL_S
 from lucos.hypervisors.disk_client import Disks
 from lucos.images.peers import Peer
 from lucos.images.stores.addresses import SHARED
@@ -156,7 +156,7 @@ def three_hosts() -> Iterator[list[Host]]:
         try:
             for host in hosts:
                 host.start(hosts)
-            time.sleep(2 * LOOK_S)  # each finds the stores of the others
+            time.sleep(2 * POLL_S)  # each finds the stores of the others
             yield hosts
         finally:
             for host in hosts:

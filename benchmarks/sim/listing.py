@@ -7,7 +7,7 @@ from rich.console import Console
 
 from lucos.api.requests import Ps
 from lucos.cli.output.live_view import SLOW_S
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.inputs.scenario_files import load_scenario, scenario_path
 from lucos.simulator.scenario import platform_of
@@ -18,7 +18,7 @@ DEAD_EVERY = 50
 def show_listing(console: Console) -> None:
     platform = platform_of(load_scenario(scenario_path("whole"), ["owners.ves=0"]), 1)
     for quick, limit_s in ((True, 1.0 - SLOW_S), (False, 3.0)):
-        luc = SimulatedLuc(1, platform, overlay="oracle", environments=True)
+        luc = SimulatedCluster(1, platform, overlay="oracle", environments=True)
         luc.simulation.run(10.0)
         for dead in ([], luc.names[1::DEAD_EVERY]):
             for host in dead:

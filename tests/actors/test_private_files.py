@@ -11,7 +11,7 @@ from lucos.actors.private import close_to_others
 from lucos.actors.real.sqlite_registry import SqliteRecords
 from lucos.agent.disks import member_names
 from lucos.common.errors import Unreachable
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 
 
@@ -36,4 +36,4 @@ def test_a_folder_that_is_named_as_the_registry_stays_as_it_is(tmp_path):
 def test_a_simulated_agent_opens_no_registry_of_this_machine(monkeypatch):
     monkeypatch.setattr(SqliteRecords, "__init__", lambda *_: pytest.fail("it opens a file"))
     with pytest.raises(Unreachable, match="no registry"):
-        member_names(SimulatedAgent(SimulatedLuc.small(1, 1), "h1").config)
+        member_names(SimulatedAgent(SimulatedCluster.small(1, 1), "h1").config)

@@ -12,7 +12,7 @@ from lucos.access.owners import stock
 from lucos.agent.catalog import answer
 from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.api import requests
-from lucos.api.backups import OF_LUC
+from lucos.api.backups import OF_CLUSTER
 from lucos.api.web import Role
 from lucos.backups.control import cluster_backup, health, registry, runner, service
 from lucos.backups.operations import restore, settings, upkeep
@@ -23,7 +23,7 @@ from lucos.cli.main import main
 from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused
 from lucos.model.ve.backup import Schedule
 from lucos.model.vefile import VeFile
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 from lucos.storage import protocol
 from support.images.backups import flip
@@ -67,7 +67,7 @@ async def nobody(*_):
 
 class Host:
     def __init__(self, nas):
-        self.luc, self.nas = SimulatedLuc.small(1, 1, disks_stay=True), nas
+        self.luc, self.nas = SimulatedCluster.small(1, 1, disks_stay=True), nas
         self.luc.settle()
         self.events = []
         self.do(requests.Run(file=FILE))
@@ -125,8 +125,8 @@ def host(tmp_path, monkeypatch, following):
     return host
 
 
-def test_the_backup_of_the_luc_gives_a_stolen_host_no_key(host):
-    (made,) = host.do(requests.RunBackup(OF_LUC))
+def test_the_backup_of_the_cluster_gives_a_stolen_host_no_key(host):
+    (made,) = host.do(requests.RunBackup(OF_CLUSTER))
     with host.open() as repository:
         document = repository.document(repository.backup(made.image), cluster_backup.DOCUMENT)
     for name, saved in (("ca.pem", True), ("ca.key", False), ("keyring", False)):
@@ -139,7 +139,7 @@ def test_a_schedule_runs_once_also_over_a_restart_and_prunes(host):
     host.do(requests.AddSchedule("prod", Schedule(keep_last=1)))
     host.run_schedules()
     made = host.do(requests.Backups())
-    assert sorted(row.name for row in made) == [OF_LUC, "shop"]
+    assert sorted(row.name for row in made) == [OF_CLUSTER, "shop"]
     host.run_schedules()
     assert host.do(requests.Backups()) == made
     assert len(host.do(requests.Checkpoints("shop"))) == 1
@@ -260,7 +260,7 @@ def test_the_daily_prune_spares_what_a_failed_backup_has_sent(host, monkeypatch)
 
 def test_a_prune_that_keeps_waiting_for_a_session_is_named(host):
     with host.open() as repository:
-        repository.sessions._begin(sessions.Begun(sessions.Session("a" * 12, "backup", "shop", "h9")))
+        repository.sessions._begin(sessions.SessionRecord(sessions.Session("a" * 12, "backup", "shop", "h9")))
     host.do(requests.PruneBackups(remove=(host.do(requests.RunBackup("shop"))[0].image,)))
     host.prune()
     assert "the prune of nas frees no space, as it waits for the backup of shop on h9" in host.findings()
@@ -297,14 +297,14 @@ def test_a_target_stays_append_only_and_takes_its_checkpoints_with_it(host):
     assert not host.do(requests.Checkpoints("shop"))
 
 
-def test_another_luc_needs_the_key_and_gets_the_records(host):
+def test_another_cluster_needs_the_key_and_gets_the_records(host):
     host.do(requests.AddSchedule("prod", Schedule()))
     receiver = host.do(requests.AddReceiver("chat", "http://127.0.0.1/hook", test=False))
     far = str(host.nas.with_name("far"))
     host.do(requests.AddTarget("far", far, host.key))
-    (saved,) = host.do(requests.RunBackup(OF_LUC, "nas"))
+    (saved,) = host.do(requests.RunBackup(OF_CLUSTER, "nas"))
     access, ours = host.do(requests.ShowTargetKey("nas")), host.do(requests.Backups(target="nas"))
-    host.luc = SimulatedLuc.small(1, 1)
+    host.luc = SimulatedCluster.small(1, 1)
     host.luc.settle()
     with pytest.raises(InputError, match="has backups already"):
         host.do(requests.AddTarget("nas", str(host.nas)))
@@ -322,7 +322,7 @@ def test_another_luc_needs_the_key_and_gets_the_records(host):
 
 def test_after_a_drill_the_restore_asks_which_backup_and_names_it(host):
     host.do(requests.RunBackup("shop"))
-    production, drill = host.luc, SimulatedLuc.small(2, 1, disks_stay=True)
+    production, drill = host.luc, SimulatedCluster.small(2, 1, disks_stay=True)
     drill.settle()
     host.luc = drill
     host.do(requests.AddTarget("nas", str(host.nas), host.key))
@@ -374,14 +374,14 @@ def test_a_restored_cluster_keeps_each_name_for_its_owner(host, monkeypatch):
     ask("anna", requests.Run(file=VeFile(FILE.text.replace("shop", "wiki") + disk)))
     for name in ("given", "unsaved"):
         ask("anna", requests.Launch("mini", name))
-    (saved,) = host.do(requests.RunBackup(OF_LUC))
+    (saved,) = host.do(requests.RunBackup(OF_CLUSTER))
     host.do(requests.Give("given", "bob"))
     host.do(requests.Launch("mini", "later"))
     for name in ("wiki", "given", "later"):
         host.do(requests.RunBackup(name))
     access = host.do(requests.ShowTargetKey("nas"))
 
-    host.luc = SimulatedLuc.small(1, 1, disks_stay=True)
+    host.luc = SimulatedCluster.small(1, 1, disks_stay=True)
     host.luc.settle()
     host.do(requests.RestoreLuc(access, saved.image))
     launches = [requests.Launch("mini", name) for name in ("shop", "Wiki", "later", "unsaved")]

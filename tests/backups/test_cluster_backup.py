@@ -1,11 +1,11 @@
-"""A new server goes on as the LUC of a backup, with an authority that no old host knows."""
+"""A new server goes on as the cluster of a backup, with an authority that no old host knows."""
 
 import shutil
 
 import msgspec
 import pytest
 
-from lucos.api.backups import OF_LUC, TargetAccess
+from lucos.api.backups import OF_CLUSTER, TargetAccess
 from lucos.backups.control import cluster_backup
 from lucos.backups.repository import Repository, new_key
 from lucos.backups.rows import target_of
@@ -17,17 +17,17 @@ from lucos.common.errors import Refused
 
 @pytest.fixture
 def access(tmp_path):
-    """A target with a backup of the LUC whose files are in the folder old."""
+    """A target with a backup of the cluster whose files are in the folder old."""
     access = TargetAccess(str(tmp_path / "nas"), new_key())
     certificate, _ = pki.create_authority(tmp_path / "old")
     Repository.create(target_of(access))
     with Repository.open(target_of(access)) as repository:
         saved = msgspec.json.encode(cluster_backup.Saved(certificate.read_bytes(), {}, ["shop"]))
-        repository.write(OF_LUC, documents={cluster_backup.DOCUMENT: saved})
+        repository.write(OF_CLUSTER, documents={cluster_backup.DOCUMENT: saved})
     return access
 
 
-def test_the_luc_stays_the_same_and_trusts_no_old_certificate(tmp_path, access):
+def test_the_cluster_stays_the_same_and_trusts_no_old_certificate(tmp_path, access):
     etc, old = tmp_path / "etc", read_authorities(tmp_path / "old/ca.pem")
     cluster_backup.put_authority(etc, access, "")
     (etc / "ca.key").unlink()  # as if the power failed between the two files

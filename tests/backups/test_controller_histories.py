@@ -12,7 +12,7 @@ from test_backup_operations import FILE, at_once, disk_service
 
 from lucos.agent.config import Security
 from lucos.api import requests
-from lucos.api.backups import OF_LUC
+from lucos.api.backups import OF_CLUSTER
 from lucos.backups.control import service
 from lucos.cluster import pki
 from lucos.cluster.join.roster import named
@@ -21,9 +21,9 @@ from lucos.cluster.renewal.record import read_renewal
 from lucos.common.clock import unix_s
 from lucos.model.ve.backup import Schedule
 from lucos.monitoring.alerts.messages import COURIER, AlertsSent
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
-from lucos.simulator.invariants.cluster import Laws
+from lucos.simulator.invariants.cluster import Invariants
 
 FAULTS = ("crash", "partition", "no quorum")
 
@@ -31,9 +31,9 @@ FAULTS = ("crash", "partition", "no quorum")
 class History:
     def __init__(self, seed, folder):
         self.random, self.folder = random.Random(seed), folder
-        self.luc = SimulatedLuc.small(seed, 3, disks_stay=True)
+        self.luc = SimulatedCluster.small(seed, 3, disks_stay=True)
         self.luc.settle()
-        self.laws = Laws(self.luc)
+        self.laws = Invariants(self.luc)
         self.agents = {name: SimulatedAgent(self.luc, name) for name in self.luc.names}
         self.first = self.agents["h1"]
         self.tasks, self.keyrings, self.events, self.security = {}, {}, [], {}
@@ -123,7 +123,7 @@ class History:
         assert not self.firing()
         restarts = [(event.subject, event.text) for event in self.events if event.kind == "actor.restart"]
         assert restarts == [("key-renewal", "RuntimeError: injected")]
-        assert sorted(row.name for row in await agent.call(requests.Backups())) == [OF_LUC, "shop"]
+        assert sorted(row.name for row in await agent.call(requests.Backups())) == [OF_CLUSTER, "shop"]
         assert (await read_renewal(agent)).renewal.change is None
         (new_key,) = {key for keyring in self.keyrings.values() for key in keyring}
         assert new_key != old_key

@@ -15,12 +15,12 @@ from lucos.environments.cluster_rules.messages import ApplyRules
 from lucos.environments.cluster_rules.record import CLUSTER_RULES
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.model import Plan, Resources
-from lucos.model.rules.script import LucRules, RulesChange
+from lucos.model.rules.script import ClusterRules, RulesChange
 from lucos.resources.host.actor import Host
 from lucos.resources.host.settings import HostSettings
 from lucos.resources.messages import HOST
 from lucos.resources.schedulers.strategies import SchedulerSettings
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
 from support.simulated_agent import SimulatedAgent
 
@@ -34,14 +34,16 @@ class Office:
         self._luc, self._folder = luc, folder
         self.agent: SimulatedAgent | None = None
 
-    def open(self, hosts: list[str], strategy: str = "dvms", later: str = "") -> SimulatedLuc:
+    def open(self, hosts: list[str], strategy: str = "dvms", later: str = "") -> SimulatedCluster:
         """The last two hosts are in Lyon, the others in Paris. The host `later` is off."""
         plans = tuple(
             HostPlan(name, "Lyon" if name in hosts[-2:] else "Paris", Resources(400.0, 4096.0))
             for name in hosts
         )
-        platform = Platform((SitePlan("Paris"), SitePlan("Lyon")), plans, rules=LucRules())
-        self.luc = SimulatedLuc(1, platform, scheduler=SchedulerSettings(strategy=strategy), overlay="oracle")
+        platform = Platform((SitePlan("Paris"), SitePlan("Lyon")), plans, rules=ClusterRules())
+        self.luc = SimulatedCluster(
+            1, platform, scheduler=SchedulerSettings(strategy=strategy), overlay="oracle"
+        )
         self.agent = SimulatedAgent(self._folder / "agent.sock", self.luc.scheduler, luc=self.luc)
         if later:
             self.luc.crash_host(later)

@@ -94,7 +94,7 @@ def test_an_interrupted_init_goes_on(
     assert {path.name for path in directory.iterdir()} == set(config_files.OURS)
 
 
-def test_a_member_of_another_luc_must_leave_first(tmp_path: Path, server: list[str]) -> None:
+def test_a_member_of_another_cluster_must_leave_first(tmp_path: Path, server: list[str]) -> None:
     init_and_join.begin(tmp_path / "luc", options(tmp_path), print)
     foreign = Token(b"f" * 14, b"x" * 14).text()
     with pytest.raises(Refused, match="this host is h1 of another cluster") as caught:
@@ -149,7 +149,7 @@ def test_a_host_with_its_registry_in_a_file_can_take_others_in(
     assert server == ["install", "stop_agent", "install", "start"]
 
 
-def test_leaving_makes_room_for_another_luc(
+def test_leaving_makes_room_for_another_cluster(
     tmp_path: Path, server: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory, state = tmp_path / "luc", tmp_path / "state"

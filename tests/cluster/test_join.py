@@ -78,7 +78,7 @@ def registry_port(path: Path) -> tuple[SqliteRegistry, Callable[[Callable[[int],
 
 
 class Inviter:
-    """Host h1 of a new LUC with its door."""
+    """Host h1 of a new cluster with its door."""
 
     def __init__(self, directory: Path, roster: Roster) -> None:
         options = SetupOptions("h1", H1, "west", state_dir=str(directory / "state"))
@@ -166,7 +166,7 @@ def test_a_host_behind_nat_joins_with_an_address_in_the_tunnel(tmp_path: Path) -
 
 
 def test_a_host_that_left_by_force_brings_its_chunks_and_none_of_its_names(tmp_path: Path) -> None:
-    """Hosts that begin a new LUC together have the data of their images only together."""
+    """Hosts that begin a new cluster together have the data of their images only together."""
     images, packed = tmp_path / "h2/state/images", f"chunks/c3/{'c3' * 32}"
     with closing(FileStore(images)) as store:
         begin_packs(images)
@@ -183,7 +183,7 @@ def test_a_host_that_left_by_force_brings_its_chunks_and_none_of_its_names(tmp_p
         assert not [*store.list("names/")]
 
 
-def test_a_host_with_disks_joins_only_a_luc_that_can_read_them(tmp_path: Path) -> None:
+def test_a_host_with_disks_joins_only_a_cluster_that_can_read_them(tmp_path: Path) -> None:
     state = tmp_path / "h2/state"
     (state / GUESTS / "disk").mkdir(parents=True)
     (state / GUESTS / "disk" / MIRROR_STATE).touch()
@@ -348,7 +348,7 @@ def test_a_removed_host_that_returns_at_once_is_reported_once(tmp_path: Path) ->
         async with inviting(tmp_path) as h1, watching(h1, tmp_path / "h1", "h1") as watcher:
             await h1.roster.remove("h2", "h1", time.time())
             await h1.roster.came_back("h2", time.time())
-            await watcher.exclusion._look()
+            await watcher.exclusion._poll()
             assert watcher.events == ["node.refused"]
             async with watching(h1, tmp_path / "h1", "h1") as restarted:
                 assert restarted.events == []
@@ -531,7 +531,7 @@ def change_authority(config: AgentConfig) -> None:
     files.replace_pair(pki.renew_certificate(new, files.certificate(), key.public_key()), text)
 
 
-def test_a_host_with_disks_comes_back_to_a_luc_that_has_another_authority(tmp_path: Path) -> None:
+def test_a_host_with_disks_comes_back_to_a_cluster_that_has_another_authority(tmp_path: Path) -> None:
     async def story() -> None:
         async with inviting(tmp_path) as h1:
             state = tmp_path / "h2/state"
@@ -584,7 +584,7 @@ def test_a_host_that_was_off_past_the_end_of_its_certificate_gets_a_new_one(
     asyncio.run(story())
 
 
-def test_a_removed_host_learns_of_it_when_the_luc_has_other_keys(
+def test_a_removed_host_learns_of_it_when_the_cluster_has_other_keys(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("lucos.cluster.join.revocation.NOTICE_PAUSE_S", -1.0)

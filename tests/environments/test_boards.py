@@ -48,7 +48,7 @@ def test_a_board_lasts_as_long_as_its_vm(story: Story) -> None:
     assert running(story).uuid == second
 
 
-def test_another_luc_has_other_boards() -> None:
+def test_another_cluster_has_other_boards() -> None:
     stories = [Story(nodes=1, seed=seed) for seed in (1, 2)]
     for story in stories:
         story.started("shop", "a")
@@ -89,7 +89,7 @@ def test_a_stop_keeps_a_board_that_an_earlier_agent_dropped_from_the_record(stor
     assert running(story).uuid == EARLIER
 
 
-def test_a_stopped_vm_of_an_earlier_release_gets_one_for_good(story: Story) -> None:
+def test_a_stopped_vm_of_an_earlier_release_gets_one_permanently(story: Story) -> None:
     story.started("shop", "a")
     assert not story.manage("shutdown", "shop").error
     as_of_an_earlier_release(story)

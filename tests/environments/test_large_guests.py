@@ -21,7 +21,7 @@ from lucos.hypervisors.timeouts import STANDSTILL_S
 from lucos.model import Boot, Resources, Restart
 from lucos.overlay import MembershipSettings
 from lucos.resources.messages import HOST, Execute
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
 from support.asking import Client
@@ -41,7 +41,7 @@ class Servers(Story):
         hosts = tuple(HostPlan(f"h{n + 1}", "s1", room, link_mibps=RATE_MIBPS) for n in range(nodes))
         fleet = FleetSettings(disks_stay=True, save_mibps=RATE_MIBPS, store_mibps=RATE_MIBPS)
         seldom = MembershipSettings(period_s=2.0)
-        self.luc = SimulatedLuc(1, Platform((SitePlan("s1"),), hosts), fleet=fleet, membership=seldom)
+        self.luc = SimulatedCluster(1, Platform((SitePlan("s1"),), hosts), fleet=fleet, membership=seldom)
         self.luc.settle()
         self.client = Client(self.luc)
         ve = environment("shop", "db", memory_mib=LARGE_MIB, restart=Restart.ALWAYS)

@@ -12,7 +12,7 @@ from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, Evacuate, Re
 from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model import Constraint, Resources, Restart
 from lucos.overlay import MembershipSettings
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
 from support.asking import Client
 
@@ -32,7 +32,7 @@ class Shop(Story):
         hosts = tuple(HostPlan(f"h{n}", "s1", Resources(200.0, 2.0**16)) for n in (1, 2, 3))
         fleet = FleetSettings(disks_stay=True, save_mibps=500.0, store_mibps=2000.0)
         seldom = MembershipSettings(period_s=2.0)
-        self.luc = SimulatedLuc(1, Platform((SitePlan("s1"),), hosts), fleet=fleet, membership=seldom)
+        self.luc = SimulatedCluster(1, Platform((SitePlan("s1"),), hosts), fleet=fleet, membership=seldom)
         self.luc.settle()
         self.client = Client(self.luc)
         rules = Constraint("ban", (DB,), ("h1",)), Constraint("fence", (WEB,), ("h1",))

@@ -150,7 +150,7 @@ mac = "0050.56aa.bb02"
         ('lan = "office"', 'lam = "office"', "14:1: .* did you mean lan"),
     ],
 )
-def test_an_error_in_a_card_is_at_its_line(old: str, new: str, said: str) -> None:
+def test_an_error_in_a_nic_is_at_its_line(old: str, new: str, said: str) -> None:
     with pytest.raises(InputError, match=said):
         parse_ve(ROUTER.replace(old, new), file="edge.luc")
 

@@ -32,7 +32,7 @@ from lucos.model import (
 from lucos.overlay import MembershipSettings
 from lucos.overlay.messages import MEMBERSHIP, Remove
 from lucos.registry.encoding import value_of
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.volumes.lineage import Lineage, Volume
 from lucos.volumes.records import key_of
 from support.asking import Client
@@ -75,7 +75,7 @@ class Story:
 
     def __init__(self, nodes: int = 3, seed: int = 1, membership: MembershipSettings | None = None) -> None:
         room = Resources(200.0, 1024.0)
-        self.luc = SimulatedLuc.small(seed, nodes, capacity=room, membership=membership, disks_stay=True)
+        self.luc = SimulatedCluster.small(seed, nodes, capacity=room, membership=membership, disks_stay=True)
         self.luc.settle()
         self.client = Client(self.luc)
 

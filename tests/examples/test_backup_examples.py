@@ -1,4 +1,4 @@
-"""docs/how-to/backups.md: its example with a real guest, and the way back when the LUC is lost."""
+"""docs/how-to/backups.md: its example with a real guest, and the way back when the cluster is lost."""
 
 import json
 import os

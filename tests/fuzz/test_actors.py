@@ -11,7 +11,7 @@ from seeded import seeded
 import lucos.agent.daemon  # noqa: F401  defines every type of message
 from lucos.actors import Reminder, WireError, decode_frame, encode_frame
 from lucos.actors.message import _types
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 
 ACTORS = ("membership", "networks", "host", "scheduler", "environments", "guardian")
 MESSAGES = [
@@ -23,7 +23,7 @@ MESSAGES = [
 
 @partial(seeded, quick_cases=4)
 def test_no_message_of_another_host_breaks_an_actor(random: Random) -> None:
-    luc = SimulatedLuc.small(1, 3)
+    luc = SimulatedCluster.small(1, 3)
     luc.settle()
     luc.boot("shop.web1", "h1", 20.0)
     for _ in range(200):

@@ -32,7 +32,7 @@ KEYS = (*TEXTS, "chunks/ab/cd", "blobs/0123456789abcdef/00000001", "chunks/", ".
 
 
 class Disks:
-    """A `Keeper` that believes only in names of disks."""
+    """A `StorageHost` that believes only in names of disks."""
 
     def expect(self, disk: str, expected: Expected) -> None:
         assert DISK_NAME.fullmatch(disk)

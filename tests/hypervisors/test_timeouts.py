@@ -22,24 +22,24 @@ def copying(second: int, rate_mibps: float, dirty_mibps: float) -> MigrationProg
 def test_a_busy_guest_of_8_gib_gets_the_time_it_needs() -> None:
     pace = Pace(0.0)
     for second in range(1, 40 * 60):
-        pace.look(second, copying(second, 100.0, 90.0))
+        pace.poll(second, copying(second, 100.0, 90.0))
     with pytest.raises(OperationFailed, match="writes 90 MiB/s to its memory, and 100 MiB/s") as caught:
-        pace.look(42 * 60, copying(42 * 60, 100.0, 90.0))
+        pace.poll(42 * 60, copying(42 * 60, 100.0, 90.0))
     assert "post_copy" in caught.value.hint
     assert migration_limit_s(MEMORY_MIB, 100.0) > 42 * 60
 
 
 def test_one_that_stands_still_ends() -> None:
     pace = Pace(0.0)
-    pace.look(SETUP_TIMEOUT_S, None)
-    pace.look(SETUP_TIMEOUT_S + 1, copying(1, 100.0, 0.0))
-    pace.look(SETUP_TIMEOUT_S + 1 + STALLED_S, copying(1, 100.0, 0.0))
+    pace.poll(SETUP_TIMEOUT_S, None)
+    pace.poll(SETUP_TIMEOUT_S + 1, copying(1, 100.0, 0.0))
+    pace.poll(SETUP_TIMEOUT_S + 1 + STALLED_S, copying(1, 100.0, 0.0))
     with pytest.raises(OperationFailed, match="no memory got through for 30 s"):
-        pace.look(SETUP_TIMEOUT_S + 2 + STALLED_S, copying(1, 100.0, 0.0))
+        pace.poll(SETUP_TIMEOUT_S + 2 + STALLED_S, copying(1, 100.0, 0.0))
     with pytest.raises(OperationFailed, match="for 120 s"):
-        Pace(0.0).look(SETUP_TIMEOUT_S + 1, None)
+        Pace(0.0).poll(SETUP_TIMEOUT_S + 1, None)
     with pytest.raises(OperationFailed, match="not done within 60 s"):
-        Pace(0.0, limit_s=60.0).look(60.0, copying(60, 100.0, 0.0))
+        Pace(0.0, limit_s=60.0).poll(60.0, copying(60, 100.0, 0.0))
 
 
 def test_post_copy_is_for_those_that_would_not_end_soon() -> None:
@@ -50,7 +50,7 @@ def test_post_copy_is_for_those_that_would_not_end_soon() -> None:
         (245, 20.0, False),
         (246, 200.0, True),
     ):
-        pace.look(second, copying(second, 100.0, dirty_mibps))
+        pace.poll(second, copying(second, 100.0, dirty_mibps))
         assert pace.wants_post_copy is wanted, second
 
 

@@ -62,13 +62,13 @@ def test_leased_vms_run_while_they_are_allowed_and_no_longer(vms: Vms, tmp_path:
     guard = tmp_path / "guard"
     watchdog = Watchdog(guard, vms.folder)
     guarded(guard, 100.0, "shop.a")
-    watchdog.look()
+    watchdog.poll()
     vms.wait_frozen("shop.b")
     guarded(guard, 100.0, "shop.a", "shop.b")
-    watchdog.look()
+    watchdog.poll()
     vms.wait_frozen()
     guarded(guard, -0.1, "shop.a", "shop.b")
-    watchdog.look()
+    watchdog.poll()
     vms.wait_frozen("shop.a", "shop.b")
 
 
@@ -77,17 +77,17 @@ def test_without_a_guard_that_can_be_read_none_may_run(vms: Vms, tmp_path: Path,
     vms.start("shop.a")
     if said is not None:
         (tmp_path / "guard").write_text(said)
-    Watchdog(tmp_path / "guard", vms.folder).look()
+    Watchdog(tmp_path / "guard", vms.folder).poll()
     vms.wait_frozen("shop.a")
 
 
 def test_a_vm_that_becomes_leased_is_noticed(vms: Vms, tmp_path: Path) -> None:
     vms.start("shop.a", leased=False)
     watchdog = Watchdog(tmp_path / "guard", vms.folder)
-    watchdog.look()
+    watchdog.poll()
     vms.wait_frozen()
     (vms.folder / "shop.a.xml").write_text(RECORD.format(name="shop.a", uri=OURS, leased="true"))
-    watchdog.look()
+    watchdog.poll()
     vms.wait_frozen("shop.a")
 
 

@@ -277,7 +277,7 @@ def test_mac_addresses() -> None:
 
 
 @pytest.mark.parametrize("lan", ["", "office"])
-def test_ten_cards_and_no_more(lan: str) -> None:
+def test_ten_nics_and_no_more(lan: str) -> None:
     def cards(count: int) -> Edit:
         return line("\n".join(f"net{n}: virtio,bridge=b{n}" for n in range(2, count)))
 

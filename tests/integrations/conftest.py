@@ -1,4 +1,4 @@
-"""A simulated LUC behind the real socket."""
+"""A simulated cluster behind the real socket."""
 
 import pytest
 

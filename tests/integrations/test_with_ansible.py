@@ -1,4 +1,4 @@
-"""Debian's Ansible runs the collection, as the manual says, on a simulated LUC."""
+"""Debian's Ansible runs the collection, as the manual says, on a simulated cluster."""
 
 import json
 import os

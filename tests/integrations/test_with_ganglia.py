@@ -17,7 +17,7 @@ from lucos.lab.processes import wait_until
 from lucos.model import Resources
 from lucos.monitoring.ganglia import GangliaReader, check_ganglia, read_loads
 from lucos.resources.messages import HOST
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 
 CONFIGURATION = """
 globals { daemonize = no  setuid = no  override_hostname = "shop.own"  send_metadata_interval = 1 }
@@ -65,7 +65,7 @@ def test_vms_move_for_the_load_that_gmond_reports(gmond, monkeypatch):
     assert "shop.own" in check_ganglia(source)[0].text
     # As libvirt, which has only counters.
     monkeypatch.setattr(host, "VmSample", lambda *fields: replace(VmSample(*fields), wanted_pct=-1.0))
-    luc, vms = SimulatedLuc.small(1, 2, capacity=Resources(150.0, 4096.0)), ("shop.a", "shop.b")
+    luc, vms = SimulatedCluster.small(1, 2, capacity=Resources(150.0, 4096.0)), ("shop.a", "shop.b")
     luc.settle()
     for number, vm in enumerate(vms, 2):
         luc.boot(vm, "h1", 5.0)

@@ -1,4 +1,4 @@
-"""Chromium trusts the LUC's authority, and its user logs in to the page at a real provider."""
+"""Chromium trusts the cluster's authority, and its user logs in to the page at a real provider."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from lucos.simulator.explore.transcript import decode, story, tell
 
 
 @pytest.mark.sample(1)
-def test_laws_hold_in_every_state(explored_case: str, explore_path: str | None) -> None:
+def test_invariants_hold_in_every_state(explored_case: str, explore_path: str | None) -> None:
     explorer = Explorer(CASES[explored_case]())
     if explore_path is not None:
         path = decode(explorer, explore_path)

@@ -8,7 +8,7 @@ from support.volume_history import lived
 
 
 @pytest.mark.sample(12)
-def test_laws_hold_through_a_history(history_seed: int) -> None:
+def test_invariants_hold_through_a_history(history_seed: int) -> None:
     print(*lived(history_seed).lines, sep="\n")
 
 

@@ -20,7 +20,7 @@ from lucos.hypervisors.simulated.store import Store
 from lucos.images.blobs import Blobs, pins
 from lucos.images.blobs.maintenance import garbage_collection
 from lucos.images.blobs.versions import Versions
-from lucos.simulator.invariants.cluster import LawBroken
+from lucos.simulator.invariants.cluster import InvariantViolated
 from lucos.storage.library import Library
 from lucos.volumes import reports, transfers
 from lucos.volumes.acquisition import Acquisition
@@ -99,7 +99,7 @@ FAULTS = {
         (
             (
                 remove.gather_disks,
-                "await wait_stored(luc.calls, vms, tell, luc.gone, patience_s=patience_s)",
+                "await wait_stored(ctx.calls, vms, tell, ctx.gone, patience_s=patience_s)",
                 "{}",
             ),
             (Store._publish, "self._check_closed(source)", "pass"),
@@ -150,8 +150,8 @@ FAULTS = {
         "no image shop.",
         1,
         Library.check_unused,
-        "lives.is_taken(name):",
-        "lives.is_taken(name) and not lives.is_open(name):",
+        "generations.is_taken(name):",
+        "generations.is_taken(name) and not generations.is_open(name):",
     ),
     "luc cluster leave --force deletes the disks": in_store(
         "join with the disks of", 1, leave._clear, "path.name in kept or ", ""
@@ -176,7 +176,7 @@ FAULTS = {
 def finds(seed: int, fault: Fault) -> bool:
     try:
         fault.lived(seed)
-    except LawBroken as broken:
+    except InvariantViolated as broken:
         finding = str(broken).partition("\n")[0]
         print(f"seed {seed}: {finding[:200]}")
         return finding.startswith("invariant") and fault.said in finding

@@ -17,7 +17,7 @@ SCHEDULERS = (DVMS, RING, DVMS, ENTROPY, DVMS, RING, DVMS, SNOOZE)
 
 
 @pytest.mark.sample(8)
-def test_laws_hold_through_a_random_life(run_seed: int) -> None:
+def test_invariants_hold_through_a_random_life(run_seed: int) -> None:
     print(f"replay: pytest tests/invariants/test_invariants.py --run-seed {run_seed} -s")
     life = RandomLife(run_seed, scheduler=SCHEDULERS[run_seed % len(SCHEDULERS)])
     life.start()

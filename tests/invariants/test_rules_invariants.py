@@ -14,7 +14,7 @@ from lucos.environments.cluster_rules.messages import ApplyRules, PlanRules
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.model.rules.script import RulesChange
 from lucos.model.rules.terms import Bar
-from lucos.simulator.run import LucRun
+from lucos.simulator.run import ClusterRun
 from lucos.simulator.scenario import Scenario
 from support.asking import Client
 
@@ -76,7 +76,7 @@ class Life:
 
     def __init__(self, seed: int) -> None:
         self._random = Random(f"{seed}/rules")
-        self.run = LucRun(scenario_of(seed, self._random), seed)
+        self.run = ClusterRun(scenario_of(seed, self._random), seed)
         self._luc, self._client = self.run.luc, Client(self.run.luc)
         self._drained = ""
         self.changes = 0
@@ -123,7 +123,7 @@ class Life:
 
 
 @pytest.mark.sample(1)
-def test_laws_hold_under_rules_that_change(rules_seed: int) -> None:
+def test_invariants_hold_under_rules_that_change(rules_seed: int) -> None:
     print(f"replay: pytest tests/invariants/test_rules_invariants.py --rules-seed {rules_seed} -s")
     life = Life(rules_seed)
     life.live()
@@ -138,7 +138,7 @@ def test_laws_hold_under_rules_that_change(rules_seed: int) -> None:
     assert law.entries
 
 
-def test_the_law_notices_hosts_that_ignore_their_terms(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_invariant_notices_hosts_that_ignore_their_terms(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Bar, "concerns", lambda _bar, _ve: False)
     life = Life(0)
     life.run.to(130.0)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from lucos.actors.keeping import LocalDisk
 from lucos.api import requests
 from lucos.common.errors import Refused
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.environments.messages import ENVIRONMENTS, Surveyed
 from lucos.environments.vefile.reader import parse_ve
 from lucos.environments.workflows.disks import expiry, trash
@@ -140,7 +140,7 @@ def test_a_drain_says_why_a_disk_stays_whose_upload_fails_again_and_again() -> N
 
 
 @pytest.mark.parametrize("stored", [True, False])
-def test_a_disk_is_set_aside_when_its_file_makes_it_fresh(stored: bool) -> None:
+def test_a_disk_is_trashed_when_its_file_makes_it_fresh(stored: bool) -> None:
     story = Story()
     story.store.away.update([] if stored else story.members)
     story.type("kill", requests.Kill(VM))
@@ -313,7 +313,7 @@ def test_a_restart_goes_on_when_the_host_that_began_it_dies(step: str) -> None:
 
 
 @pytest.mark.parametrize("command", [requests.Delete("a"), requests.Restore("a")])
-def test_a_replicated_disk_is_set_aside_without_a_copy(command: requests.Request[Any]) -> None:
+def test_a_replicated_disk_is_trashed_without_a_copy(command: requests.Request[Any]) -> None:
     story = Story("", RESTART)
     story.type("checkpoint", requests.Checkpoint("a"))
     story.pass_time(120.0)
@@ -396,14 +396,14 @@ def test_stop_and_start_copy_nothing() -> None:
 def test_a_stop_waits_for_the_store_beside_hosts_of_an_earlier_release(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    story, survey = Story(), Luc.survey
+    story, survey = Story(), TrackerContext.survey
 
     async def mixed(*args: Any, **how: Any) -> Surveyed:
         found = await survey(*args, **how)
         older = {node: replace(each, tracks=node == story.home) for node, each in found.snapshots.items()}
         return replace(found, snapshots=older)
 
-    monkeypatch.setattr(Luc, "survey", mixed)
+    monkeypatch.setattr(TrackerContext, "survey", mixed)
     story.do(requests.Stop(VM))
     assert is_stored(story)
 
@@ -499,7 +499,7 @@ def test_commands_that_need_the_image_have_it_stored(command: requests.Request[A
     assert is_stored(story)
 
 
-def test_the_image_of_a_stopped_vm_is_refused_while_its_host_is_away() -> None:
+def test_the_image_of_a_stopped_vm_is_refused_while_its_host_is_unreachable() -> None:
     story = stopped()
     story.luc.crash_host(story.home)
     assert "luc image log a.x" in story.type("export", requests.Store(VM)).error

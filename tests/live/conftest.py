@@ -78,7 +78,7 @@ def luc_of_three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LiveLuc]:
 
 @pytest.fixture
 def luc(luc_of_three: LiveLuc) -> Iterator[LiveLuc]:
-    """The LUC at rest, which the test leaves with all hosts up."""
+    """The cluster at rest, which the test leaves with all hosts up."""
     luc_of_three.wait_calm()
     yield luc_of_three
     lab_heal(luc_of_three.name)

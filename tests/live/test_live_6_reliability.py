@@ -270,6 +270,6 @@ def test_vms_of_a_dead_host_run_elsewhere_soon(luc: LiveLuc, kept: Observer) -> 
 
 @pytest.mark.slow
 def test_a_ve_goes_on_without_a_host_where_it_slept(luc_of_three: LiveLuc, kept: Observer) -> None:
-    """In a LUC that is not whole any more: the other VE has lost VMs with a host."""
+    """In a cluster that is not whole any more: the other VE has lost VMs with a host."""
     wait_until(lambda: awake(luc_of_three, "h1"), PATIENCE_S, "both VMs")
     sleep_and_wake(luc_of_three, kept, lost=True)

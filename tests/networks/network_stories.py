@@ -6,7 +6,7 @@ from lucos.actors import address
 from lucos.actors.links import Neighbour, Segment
 from lucos.model import AnyAction, Boot, Interface, Kill, Migrate, Resources, VmSpec, VmState
 from lucos.resources.messages import HOST, Execute, Executed
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from support.asking import Client
 
 
@@ -23,7 +23,7 @@ class Story:
     def __init__(self, nodes: int = 3, seed: int = 1, *, crowd: bool = False) -> None:
         overlay = "oracle" if crowd else "full"
         room = Resources(800.0, 4096.0)
-        self.luc = SimulatedLuc.small(seed, nodes, sites=2, capacity=room, overlay=overlay)
+        self.luc = SimulatedCluster.small(seed, nodes, sites=2, capacity=room, overlay=overlay)
         if crowd:
             self.pass_time(5.0)
         else:

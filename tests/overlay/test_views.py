@@ -181,7 +181,7 @@ def test_two_halves_become_one_ring_again() -> None:
     check_ring(cluster)
 
 
-def test_a_dead_node_is_removed_for_good() -> None:
+def test_a_dead_node_is_removed_permanently() -> None:
     cluster = Cluster(1, 6)
     cluster.start()
     cluster.settle()

@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from lucos.common.errors import InputError
-from lucos.model.rules.script import HostFacts, LucRules
+from lucos.model.rules.script import ClusterRules, HostFacts
 from lucos.placement.constraints import SIGNATURES
-from lucos.plasma.cluster_script import compile_luc_script
+from lucos.plasma.cluster_script import compile_cluster_script
 
 HOSTS = {"h1": HostFacts("EU-West", ("rack=r1",)), "h2": HostFacts("EU-West"), "h3": HostFacts("us")}
 
 
-def compiled(text: str) -> LucRules:
-    return compile_luc_script(LucRules(text, "infra.plasma", HOSTS, revision=1), SIGNATURES).rules
+def compiled(text: str) -> ClusterRules:
+    return compile_cluster_script(ClusterRules(text, "infra.plasma", HOSTS, revision=1), SIGNATURES).rules
 
 
 @pytest.mark.parametrize(

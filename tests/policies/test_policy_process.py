@@ -62,7 +62,7 @@ def test_a_loop_in_native_code_ends_although_it_catches_everything(policy) -> No
     assert "réglé.py:5: it took more than 0.5 s" in policy(body, timeout_s=0.5).ask(STATE, 0.0).error
 
 
-def test_it_remembers_until_it_fails_then_waits_unless_it_is_mended(policy, tmp_path) -> None:
+def test_it_remembers_until_it_fails_then_waits_unless_it_is_repaired(policy, tmp_path) -> None:
     said = []
     body = "self.n = getattr(self, 'n', 0) + 1\nprint(self.n, 'x' * 99999)\nassert self.n < 2\n"
     runner = policy(body + "return Decision(places={'shop.db': 'nice'})", said.append)

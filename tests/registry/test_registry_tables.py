@@ -10,7 +10,7 @@ import pytest
 
 import lucos
 from lucos.actors.simulated.registry import SimulatedRegistryStore
-from lucos.cli.commands.hosts.exposed_secrets import say_exposed_secrets
+from lucos.cli.commands.hosts.exposed_secrets import print_exposed_secrets
 from lucos.cluster.tables import BACKED_UP, TABLES
 from lucos.common.errors import Refused, Unreachable
 from lucos.registry.client import NO_WRITE, compare_and_swap, overwrite, put
@@ -65,7 +65,7 @@ def test_every_table_is_listed_and_no_key_has_two_tables():
 def test_the_removal_of_a_host_gives_advice_for_every_secret_table(capsys):
     secrets = {table.prefix: " ".join(table.secrets) for table in TABLES if table.secrets}
     assert secrets.keys() == ADVICE.keys()
-    say_exposed_secrets(Mock(call=Mock(side_effect=Unreachable("no quorum"))), "h2")
+    print_exposed_secrets(Mock(call=Mock(side_effect=Unreachable("no quorum"))), "h2")
     printed = capsys.readouterr().err
     for prefix, advice in ADVICE.items():
         assert advice in secrets[prefix]

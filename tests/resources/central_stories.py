@@ -16,7 +16,7 @@ from lucos.resources.schedulers.entropy import Entropy
 from lucos.resources.schedulers.snooze import Snooze
 from lucos.resources.schedulers.snooze import messages as s
 from lucos.resources.schedulers.strategies import SchedulerSettings
-from lucos.simulator import Laws, SimulatedLuc
+from lucos.simulator import Invariants, SimulatedCluster
 from support.transcript import Transcript, check_transcript
 
 STORIES = Path(__file__).parent / "stories"
@@ -47,7 +47,7 @@ def show(message: Message) -> str | None:
 class Obedience:
     """Fails when an end of a move obeys another than who ordered it, unless its agent was restarted."""
 
-    def __init__(self, luc: SimulatedLuc) -> None:
+    def __init__(self, luc: SimulatedCluster) -> None:
         self._luc = luc
         self._orders: dict[str, tuple[str, tuple[str, str], list[int]]] = {}
         self.moves = 0
@@ -82,9 +82,9 @@ class Story:
 
     def __init__(self, scheduler: SchedulerSettings, nodes: int = 5) -> None:
         network = Network(local=Link(1.0, 0.0), between=Link(20.0, 0.0))
-        self.luc = SimulatedLuc.small(1, nodes, network=network, scheduler=scheduler)
+        self.luc = SimulatedCluster.small(1, nodes, network=network, scheduler=scheduler)
         self.simulation = self.luc.simulation
-        self.laws = Laws(self.luc)
+        self.laws = Invariants(self.luc)
         self.obedience = Obedience(self.luc)
         self.luc.settle()
         self.simulation.run(20.0)

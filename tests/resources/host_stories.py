@@ -7,7 +7,7 @@ from typing import Any
 from lucos.actors import address
 from lucos.model import AnyAction, Boot, Constraint, Event, Migrate, Resources, VmSpec
 from lucos.resources.messages import HOST, Execute, Executed, Snapshot, TakeSnapshot
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from support.asking import Client
 
 
@@ -15,7 +15,7 @@ class Story:
     """Hosts h1.. of 200 % CPU and 1024 MiB; `order` and `tell` speak to their host actors."""
 
     def __init__(self, nodes: int = 3, seed: int = 1) -> None:
-        self.luc = SimulatedLuc.small(seed, nodes, capacity=Resources(200.0, 1024.0))
+        self.luc = SimulatedCluster.small(seed, nodes, capacity=Resources(200.0, 1024.0))
         self.luc.settle()
         self.client = Client(self.luc)
 

@@ -20,7 +20,7 @@ from lucos.resources.schedulers.queue import (
     SubmitVjob,
 )
 from lucos.resources.schedulers.strategies import SchedulerSettings
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from support.asking import Client
 
 QUICK = QueueSettings(
@@ -36,7 +36,7 @@ class QueueLuc:
     def __init__(
         self, nodes: int, settings: QueueSettings = QUICK, seed: int = 1, overlay: str = "full"
     ) -> None:
-        self.luc = SimulatedLuc.small(
+        self.luc = SimulatedCluster.small(
             seed,
             nodes,
             capacity=Resources(200.0, 4096.0),

@@ -1,4 +1,4 @@
-"""`luc backup files` on a stock server with libguestfs, and without a LUC: `make test-backups`."""
+"""`luc backup files` on a stock server with libguestfs, and without a cluster: `make test-backups`."""
 
 from __future__ import annotations
 

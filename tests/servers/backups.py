@@ -16,7 +16,7 @@ import pytest
 from machines import NETWORK
 
 from lucos.api import requests
-from lucos.api.backups import OF_LUC
+from lucos.api.backups import OF_CLUSTER
 from lucos.common.errors import LucError
 from lucos.lab.processes import PATIENCE_S, wait_until
 from servers import Servers, figures
@@ -111,7 +111,7 @@ def wait_for_backups(servers: Servers, target: str) -> None:
     def made() -> bool:
         with suppress(LucError):
             rows = servers.client("h1").call(requests.Schedules())
-            return {row.ve for row in rows if row.target == target and row.last_s} == {"shop", OF_LUC}
+            return {row.ve for row in rows if row.target == target and row.last_s} == {"shop", OF_CLUSTER}
         return False
 
     wait_until(made, LONG_S, f"the scheduled backups to {target}", poll_s=2.0)

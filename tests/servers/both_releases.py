@@ -22,7 +22,7 @@ def mixed(bed: Bed, guest_disk: Path) -> Servers:
     return Servers(bed, machines)
 
 
-def test_debian_12_is_refused_by_a_luc_of_one_with_13_and_the_way_out_works(mixed: Servers) -> None:
+def test_debian_12_is_refused_by_a_cluster_of_one_with_13_and_the_way_out_works(mixed: Servers) -> None:
     said = " ".join(mixed.refused("h1", *mixed.init("h3")).split())
     assert "h1 has etcd 3.4, which cannot join the registry's etcd 3.5" in said
     assert "luc cluster leave on its hosts, luc cluster create on h1, then luc cluster join on them" in said

@@ -16,7 +16,7 @@ from lucos.api.client import Client
 from lucos.common.errors import LucError
 from lucos.lab import processes
 from lucos.lab.campaign import run_on
-from lucos.lab.campaign.testbed import DISK_MIB, DRIVE, ON_DRIVE, Mend
+from lucos.lab.campaign.testbed import DISK_MIB, DRIVE, ON_DRIVE, Heal
 from lucos.simulator.campaign import Kind
 from servers import Servers
 from support.stock_debian import newest_package, with_package
@@ -62,7 +62,7 @@ class ServersGround:
             return [host for host in self.hosts if (self.state_dir(host) / "etcd.env").exists()]
         return list(self.hosts)
 
-    def inflict(self, kind: Kind, target: str) -> Mend:
+    def inflict(self, kind: Kind, target: str) -> Heal:
         machine = self._servers.machines[target]
         match kind:
             case Kind.AGENT_KILLED:
@@ -91,7 +91,7 @@ class ServersGround:
     def _signal(self, host: str, unit: str, signal: str) -> None:
         self.run(host, "systemctl", "kill", "--kill-whom=main", f"--signal={signal}", unit)
 
-    def _kill(self, host: str, unit: str) -> Mend:
+    def _kill(self, host: str, unit: str) -> Heal:
         self._signal(host, unit, "KILL")
         return partial(self.run, host, "systemctl", "start", unit)
 

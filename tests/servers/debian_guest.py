@@ -268,7 +268,7 @@ def test_another_server_takes_the_address_of_one_without_power(servers: Servers)
     servers.wait_calm()
 
 
-def test_the_first_server_is_lost_for_good_and_takes_nothing_with_it(servers: Servers) -> None:
+def test_the_first_server_is_lost_permanently_and_takes_nothing_with_it(servers: Servers) -> None:
     def on_disk() -> str:
         return h2.sh("luc exec db cat /disk/note || true")
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from machines import Machine, run
 
-from lucos.lab.campaign.testbed import DRIVE, Mend
+from lucos.lab.campaign.testbed import DRIVE, Heal
 from lucos.simulator.campaign import Kind
 
 ETCD = "var/lib/luc/etcd"
@@ -55,12 +55,12 @@ def give_registry_drive(machine: Machine) -> None:
     run("mount", "-o", "loop", file, place)
 
 
-def turn_read_only(machine: Machine) -> Mend:
+def turn_read_only(machine: Machine) -> Heal:
     machine.sh(_READ_ONLY)
     return partial(machine.sh, "umount --lazy /var /etc")
 
 
-def slow_drive_down(machine: Machine) -> Mend:
+def slow_drive_down(machine: Machine) -> Heal:
     """The registry's drive stands still most of the time."""
     flag = machine.root.with_name("slow")
     flag.touch()
@@ -73,14 +73,14 @@ def slow_drive_down(machine: Machine) -> Mend:
     return mend
 
 
-def set_clock_wrong(machine: Machine) -> Mend:
+def set_clock_wrong(machine: Machine) -> Heal:
     """For the services of LUC OS: the real clock is that of the machine under the test."""
     offset = "+10m" if int(machine.name[1:]) % 2 else "-10m"
     machine.sh(f"{_FAKE_TIME.format(units=_CLOCKED, offset=offset)}\n{_RESTART}")
     return partial(machine.sh, f"rm /run/systemd/system/luc-*.service.d/clock.conf; {_RESTART}")
 
 
-def take_memory_away(machine: Machine) -> Mend:
+def take_memory_away(machine: Machine) -> Heal:
     """Its control group gets a little more than it holds. The kernel drops its caches, and may kill there."""
     group = machine.memory_group()
     used = {
@@ -95,7 +95,7 @@ def take_memory_away(machine: Machine) -> Mend:
     return partial(limit.write_text, unlimited)
 
 
-def flap_link(machine: Machine) -> Mend:
+def flap_link(machine: Machine) -> Heal:
     """Losses that membership overlooks, and some for which it declares the host dead.
 
     They recur until the repair: an agent that has just started does not know the age of the first ones.

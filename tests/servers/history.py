@@ -177,7 +177,7 @@ class History:
         self.check(self.luc(line, on), f"luc {line}: {self.said}")
 
     def insist(self, line: str, on: str = "") -> None:
-        """Type a command again while the LUC gets over a fault."""
+        """Type a command again while the cluster gets over a fault."""
         self.wait(lambda: not self.luc(line, on) and f"luc {line}: {self.said}")
 
     def describe(self, *vms: str) -> None:
@@ -326,7 +326,7 @@ class History:
             )
             self.check(asked, f"{setback}, which nobody asked for")
 
-    def look(self, image: str) -> Blocks:
+    def poll(self, image: str) -> Blocks:
         """The blocks that an image has in the store."""
         host = self.desk()
         self.must(f"image export {image} look.raw --force", host)
@@ -344,17 +344,17 @@ class History:
             )
             missing = lacking(self._deleted.get(volume, {}), flushed)
             if volume in self.volumes:
-                stored = self.look(volume)
+                stored = self.poll(volume)
                 self.check(not lacking(stored, last), f"the store has {stored} of {volume}, not {last}")
                 missing = lacking(stored, missing)
             if missing and volume == DATA and self.reverted:  # that keeps what was written as a snapshot
                 self.must(f"image log {DATA} -o json")
                 for version in json.loads(self.said):
                     if missing:
-                        missing = lacking(self.look(f"{DATA}@{version['version']}"), missing)
+                        missing = lacking(self.poll(f"{DATA}@{version['version']}"), missing)
             for row in self.set_aside(volume):
                 if missing and self.luc(f"disk recover {row.id} --as d{row.id}"):
-                    missing = lacking(self.look(f"d{row.id}{OF_DISK}"), missing)
+                    missing = lacking(self.poll(f"d{row.id}{OF_DISK}"), missing)
                     self.counts["disks that were set aside, brought back and read"] += 1
             self.check(not missing, f"{volume} has lost blocks, by tag up to: {missing}")
 

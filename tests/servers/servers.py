@@ -67,7 +67,7 @@ class Servers:
         return next(words for words in lines if words[:2] == ["luc", "join"])[1:]
 
     def set_up(self) -> None:
-        """Make one LUC of all machines, with the image `mini`."""
+        """Make one cluster of all machines, with the image `mini`."""
         first, *others = self.machines
         write_guest_disk(self.machines[first].root / "root/mini.qcow2")
         join = self.init(first)

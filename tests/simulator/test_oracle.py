@@ -1,11 +1,11 @@
 """The oracle reports what the full overlay would."""
 
 from lucos.overlay.messages import MEMBERSHIP, Attend
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 
 
 def test_a_host_learns_of_a_death_just_before_it_attends_and_again_of_the_next():
-    luc = SimulatedLuc.small(1, 150, overlay="oracle")
+    luc = SimulatedCluster.small(1, 150, overlay="oracle")
     simulation = luc.simulation
     far = next(name for name in luc.names[1:] if name not in luc.oracle.view_of("h1"))
     for deaths in (1, 2):

@@ -15,8 +15,8 @@ import pytest
 from lucos.common.errors import InputError, OperationFailed
 from lucos.overlay import MEMBERSHIP
 from lucos.simulator.inputs.scenario_files import load_scenario, scenario_path
-from lucos.simulator.invariants.cluster import LawBroken, Laws
-from lucos.simulator.run import SCENARIO, SUMMARY, WALL_CLOCK, LucRun, Progress, run_one
+from lucos.simulator.invariants.cluster import Invariants, InvariantViolated
+from lucos.simulator.run import SCENARIO, SUMMARY, WALL_CLOCK, ClusterRun, Progress, run_one
 from lucos.simulator.scenario import Scenario
 from lucos.simulator.workload.faults import FaultPlan
 
@@ -102,13 +102,13 @@ def test_a_folder_that_cannot_be_written_is_told(small: Small, tmp_path: Path) -
         run_one(small(), 1, tmp_path / "file" / "out")
 
 
-def test_laws_are_checked_after_every_event(small: Small, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invariants_are_checked_after_every_event(small: Small, monkeypatch: pytest.MonkeyPatch) -> None:
     run_one(small("duration_s=30"), 1, laws="every-event")
 
-    def broken(self: Laws) -> None:
-        raise LawBroken("invariant 4 broken at 1.000 s: sim.vm1 is lost")
+    def broken(self: Invariants) -> None:
+        raise InvariantViolated("invariant 4 broken at 1.000 s: sim.vm1 is lost")
 
-    monkeypatch.setattr(Laws, "check_vms", broken)
+    monkeypatch.setattr(Invariants, "check_vms", broken)
     with pytest.raises(
         OperationFailed, match=r"small with seed 1: invariant 4 broken at 1\.000 s: sim\.vm1 is lost$"
     ):
@@ -123,7 +123,7 @@ def crash(at_s: float, target: str, duration_s: float) -> str:
 
 
 def test_a_crashed_host_returns_and_its_vms_boot_again(small: Small) -> None:
-    run = LucRun(small(more=crash(20, "h2", 30)), 1)
+    run = ClusterRun(small(more=crash(20, "h2", 30)), 1)
     fleet = run.luc.fleet
     run.to(19)
     before = {vm for vm, where in fleet.running().items() if where == ["h2"]}
@@ -142,8 +142,8 @@ def test_a_crashed_host_returns_and_its_vms_boot_again(small: Small) -> None:
     assert summary["laws_broken"] == []
 
 
-def test_a_site_that_crashes_for_good_stays_down(small: Small) -> None:
-    run = LucRun(small(more=crash(20, "s2", 0)), 1)
+def test_a_site_that_crashes_permanently_stays_down(small: Small) -> None:
+    run = ClusterRun(small(more=crash(20, "s2", 0)), 1)
     run.to(120)
     assert [host.up for host in run.luc.fleet.hosts] == [True] * 3 + [False] * 3
     assert run.summary()["laws_broken"] == []
@@ -167,7 +167,7 @@ def test_cuts_overlap_and_end_one_by_one(small: Small) -> None:
         f'[[faults.at]]\nat_s = {at_s}\nkind = "{kind}"\ntarget = "{target}"\nduration_s = {duration_s}\n'
         for at_s, kind, target, duration_s in ((10, "cut", "h1", 20), (20, "cut-oneway", "h4", 40))
     )
-    run = LucRun(small(FULL, more=more), 1)
+    run = ClusterRun(small(FULL, more=more), 1)
     network = run.luc.simulation.network
 
     def cuts() -> tuple[bool, bool, bool]:
@@ -188,7 +188,7 @@ def test_hosts_find_out_who_is_cut_off_and_who_restarts(small: Small, fidelity: 
         '[[faults.at]]\nat_s = 10\nkind = "cut"\ntarget = "h1"\nduration_s = 20\n'
         '[[faults.at]]\nat_s = 60\nkind = "restart"\ntarget = "s2"\nduration_s = 30\n'
     )
-    run = LucRun(small(f"overlay.fidelity={fidelity}", more=more), 1)
+    run = ClusterRun(small(f"overlay.fidelity={fidelity}", more=more), 1)
 
     def gone(at_s: float) -> dict[str, set[str]]:
         """For each running host, the hosts that it considers absent."""
@@ -213,7 +213,7 @@ def test_loss_slowness_and_heal(small: Small) -> None:
         '[[faults.at]]\nat_s = 30\nkind = "cut"\ntarget = "s1"\n'
         '[[faults.at]]\nat_s = 40\nkind = "heal"\n'
     )
-    run = LucRun(small(FULL, more=more), 1)
+    run = ClusterRun(small(FULL, more=more), 1)
     network = run.luc.simulation.network
     run.to(15)
     assert network.loss == 0.2
@@ -225,7 +225,7 @@ def test_loss_slowness_and_heal(small: Small) -> None:
 
 
 def test_vms_arrive_live_and_leave(small: Small) -> None:
-    run = LucRun(
+    run = ClusterRun(
         small("duration_s=600", "mean_pct=40", more="[arrivals]\ninterval_s = 10\nlifetime_s = 60\n"), 1
     )
     run.to(600)
@@ -242,7 +242,7 @@ def test_vms_arrive_live_and_leave(small: Small) -> None:
 
 def test_newcomers_are_refused_when_nobody_has_room(small: Small) -> None:
     more = "[arrivals]\ninterval_s = 5\n"
-    run = LucRun(small("platform.memory_mib=5120", "mean_pct=10", "vms.cpu_pct=10", more=more), 1)
+    run = ClusterRun(small("platform.memory_mib=5120", "mean_pct=10", "vms.cpu_pct=10", more=more), 1)
     run.to(120)
     clients = run.summary()["clients"]
     assert clients["refused"] > 5
@@ -250,7 +250,7 @@ def test_newcomers_are_refused_when_nobody_has_room(small: Small) -> None:
 
 
 def test_a_fault_plan_leaves_hosts_that_are_down_alone(small: Small) -> None:
-    run = LucRun(small(more=crash(10, "h1", 50) + crash(20, "h1", 50)), 1)
+    run = ClusterRun(small(more=crash(10, "h1", 50) + crash(20, "h1", 50)), 1)
     assert isinstance(run.faults, FaultPlan)
     run.to(65)
     assert run.luc.fleet.host("h1").up
@@ -260,7 +260,7 @@ def test_a_fault_plan_leaves_hosts_that_are_down_alone(small: Small) -> None:
 def test_the_hosts_of_the_seeds_are_as_busy_at_the_beginning_as_later() -> None:
     seeds = scenario_path("seed-10k")
     for duration_s in (1, 900):
-        run = LucRun(load_scenario(seeds, ["hosts=50", f"duration_s={duration_s}"]), 1)
+        run = ClusterRun(load_scenario(seeds, ["hosts=50", f"duration_s={duration_s}"]), 1)
         run.to(duration_s)
         assert run.summary()["load"]["mean_percent"] == pytest.approx(85.0, abs=1.0)
 

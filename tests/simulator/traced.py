@@ -6,14 +6,14 @@ from pathlib import Path
 
 from lucos.model import Resources
 from lucos.resources.host.settings import HostSettings
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.outputs.trace_rows import EVENTS, Row, read_rows
 from lucos.simulator.platform import HostPlan, Platform, SitePlan, VmPlan
 
 WATTS = (90.0, 130.0)
 
 
-def four_hosts(seed: int = 1) -> SimulatedLuc:
+def four_hosts(seed: int = 1) -> SimulatedCluster:
     """h1, h2 on s1 and h3, h4 on s2, 200 % of CPU each; on each two VMs, `ve.h1a`, `ve.h1b`.., at 40 %."""
     hosts = tuple(
         HostPlan(f"h{i + 1}", f"s{i // 2 + 1}", Resources(200.0, 8192.0), watts=WATTS, standby_watts=5.0)
@@ -24,7 +24,9 @@ def four_hosts(seed: int = 1) -> SimulatedLuc:
     )
     platform = Platform((SitePlan("s1"), SitePlan("s2")), hosts, vms)
     host = HostSettings(Resources(), notices=True)
-    return SimulatedLuc(seed, platform, overlay="oracle", host=host, environments=False, keep_events=False)
+    return SimulatedCluster(
+        seed, platform, overlay="oracle", host=host, environments=False, keep_events=False
+    )
 
 
 def rows_of(directory: Path, event: str = "") -> list[Row]:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from lucos.actors import Actor, Message, UnderWay, World
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 
 CLIENT = "client"
 
@@ -24,7 +24,7 @@ class _Ear(Actor):
 class Client:
     """Questions are callables that take a call id, as those of `Calls.ask`."""
 
-    def __init__(self, luc: SimulatedLuc) -> None:
+    def __init__(self, luc: SimulatedCluster) -> None:
         self._luc = luc
         self.answers: dict[int, Any] = {}
         self._last = 0

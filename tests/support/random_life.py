@@ -7,8 +7,8 @@ from random import Random
 
 from lucos.model import Resources
 from lucos.resources.schedulers.strategies import SchedulerSettings
-from lucos.simulator.cluster import SimulatedLuc
-from lucos.simulator.invariants.cluster import Laws
+from lucos.simulator.cluster import SimulatedCluster
+from lucos.simulator.invariants.cluster import Invariants
 
 FAULTS = ("crash agent", "crash host", "stall", "cut host", "cut oneway", "cut sites", "drain")
 
@@ -28,16 +28,16 @@ class RandomLife:
         # Small clusters more often: they are where everybody is in everybody's way.
         count = round(nodes_min + (nodes_max - nodes_min) * self._random.random() ** 4)
         sites = self._random.randint(1, 3)
-        self.luc = SimulatedLuc.small(
+        self.luc = SimulatedCluster.small(
             seed, count, sites=sites, capacity=Resources(200.0, 4096.0), scheduler=scheduler
         )
-        self.laws = Laws(self.luc)
+        self.laws = Invariants(self.luc)
         self.vms = [f"ve.vm{i + 1}" for i in range(count * 4)]
         self._down: set[str] = set()
         self._draining: set[str] = set()
 
     def start(self) -> None:
-        """Bring the LUC up with four VMs a node."""
+        """Bring the cluster up with four VMs a node."""
         luc = self.luc
         luc.simulation.network.loss = self._random.choice([0.0, 0.02, 0.05])
         luc.settle()

@@ -37,7 +37,7 @@ GUARD = (
 
 
 class Hosts:
-    """All hosts of a LUC, by name."""
+    """All hosts of a cluster, by name."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder

@@ -12,7 +12,7 @@ from lucos.actors import Message
 from lucos.agent.api_server import Api
 from lucos.common.errors import UnknownObject, Unreachable
 from lucos.resources.schedulers.strategies import SchedulerSettings
-from lucos.simulator import SimulatedLuc, agent
+from lucos.simulator import SimulatedCluster, agent
 from support.asking import Client
 
 
@@ -25,9 +25,9 @@ class SimulatedAgent(agent.SimulatedAgent):
         scheduler: SchedulerSettings,
         nodes: int = 2,
         beside: SimulatedAgent | None = None,
-        luc: SimulatedLuc | None = None,
+        luc: SimulatedCluster | None = None,
     ) -> None:
-        """`beside` another, this is the agent of `h2` in that one's LUC. Close it first.
+        """`beside` another, this is the agent of `h2` in that one's cluster. Close it first.
 
         With `luc`, it is the agent of that one's first host.
         """
@@ -37,7 +37,7 @@ class SimulatedAgent(agent.SimulatedAgent):
             self._client, self._loop = beside._client, beside._loop
         else:
             if luc is None:
-                luc = SimulatedLuc.small(1, nodes, scheduler=scheduler)
+                luc = SimulatedCluster.small(1, nodes, scheduler=scheduler)
                 luc.settle()
             super().__init__(luc, luc.names[0])
             self._client, self._loop = Client(self.luc), asyncio.new_event_loop()

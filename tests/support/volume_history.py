@@ -31,9 +31,9 @@ from lucos.model.vm.data_disk import OF_DISK
 from lucos.registry.encoding import value_of
 from lucos.resources.host.settings import HostSettings
 from lucos.simulator.agent import SimulatedAgent
-from lucos.simulator.cluster import SimulatedLuc
-from lucos.simulator.invariants.cluster import LawBroken
-from lucos.simulator.invariants.volumes import VolumeLaws, Writes
+from lucos.simulator.cluster import SimulatedCluster
+from lucos.simulator.invariants.cluster import InvariantViolated
+from lucos.simulator.invariants.volumes import VolumeInvariants, Writes
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
 from lucos.volumes import settings
 from lucos.volumes.lineage import Lineage, Volume, Why
@@ -101,7 +101,7 @@ class Hosts:
         count, rate_mibps = count or self.random.choice((2, 3, 3, 3, 4)), self.random.choice((0.2, 0.5, 2.0))
         plans = tuple(HostPlan(f"h{n + 1}", "s1", ROOM, link_mibps=100.0) for n in range(count))
         stay = self.random.random() < 0.8
-        self.luc = SimulatedLuc(
+        self.luc = SimulatedCluster(
             seed,
             Platform((SitePlan("s1"),), plans),
             overlay="oracle",
@@ -113,7 +113,7 @@ class Hosts:
         self.simulation, self.fleet, self.store = self.luc.simulation, self.luc.fleet, self.luc.fleet.store
         self.fleet.disks.late_share = 0.3
         self.fleet.disks.drive_mib = dict.fromkeys(self.luc.names, 1 << 30)  # so all keepers go on looking
-        self.laws = VolumeLaws(self.luc, self.fail)
+        self.laws = VolumeInvariants(self.luc, self.fail)
         self.lines: list[str] = []
         self.counts: Counter[str] = Counter()
         self.out: set[str] = set()
@@ -138,7 +138,7 @@ class Hosts:
             self._broken = f"{f'invariant {law}' if isinstance(law, int) else law} broken: {text}"
             self.note(self._broken)
         replay = f"pytest tests/invariants/test_histories.py --history-seed {self.seed} -s"
-        raise LawBroken("\n".join((self._broken, *self.lines, f"replay: {replay}")))
+        raise InvariantViolated("\n".join((self._broken, *self.lines, f"replay: {replay}")))
 
     def check(self) -> None:
         for node, actor, error in self.simulation.failures:
@@ -240,7 +240,7 @@ class Hosts:
 
     def _heal(self) -> None:
         self.luc.heal()
-        self.fleet.disks.look()
+        self.fleet.disks.poll()
 
     def _hide_store(self, hosts: list[str]) -> None:
         self.note(f"!   for {', '.join(hosts)}")
@@ -248,7 +248,7 @@ class Hosts:
 
     def _show_store(self) -> None:
         self.store.away.clear()
-        self.fleet.disks.look()
+        self.fleet.disks.poll()
 
     def _kill_agent(self, host: str) -> None:
         assert self.luc.oracle
@@ -270,7 +270,7 @@ class Hosts:
 
 
 class History(Hosts):
-    """`live` types commands, and `end` deletes everything. Both raise `LawBroken`."""
+    """`live` types commands, and `end` deletes everything. Both raise `InvariantViolated`."""
 
     def __init__(
         self, seed: int, count: int = 0, volumes: VolumeSettings | None = None, *, calm: bool = False

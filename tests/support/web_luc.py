@@ -1,4 +1,4 @@
-"""A simulated LUC whose host `h1` runs the real HTTPS server, as a process on loopback."""
+"""A simulated cluster whose host `h1` runs the real HTTPS server, as a process on loopback."""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ def test_the_files_of_the_page(luc: WebLuc, tmp_path: Path, monkeypatch: pytest.
             assert luc.http("", f"/static/{name}").status == 404
 
 
-def test_only_pages_of_the_luc_may_use_it(luc: WebLuc, look: str) -> None:
+def test_only_pages_of_the_cluster_may_use_it(luc: WebLuc, look: str) -> None:
     async def who(origin: str) -> str:
         """The threaded client reads and writes one TLS socket at once, which OpenSSL does not allow."""
         url, offered = f"wss{luc.url[5:]}/v1/socket", ["luc", f"bearer.{look}"]

@@ -241,7 +241,7 @@ def test_a_certificate_of_your_own(fresh: WebLuc, typed: Typed, tmp_path: Path) 
     assert typed(f"login {fresh.url} --ca {ca}", token)[0] == 0
 
 
-def test_a_token_goes_to_no_server_of_another_luc(luc: WebLuc, look: str) -> None:
+def test_a_token_goes_to_no_server_of_another_cluster(luc: WebLuc, look: str) -> None:
     since_s = time.time()
     with pytest.raises(Untrusted):
         log_in(luc.url, f"luc_{'0' * 32}{look[-41:]}")

@@ -236,7 +236,7 @@ def test_the_trail_is_bounded_and_survives_half_a_line(
     assert audit.read(tmp_path, requests.Audit(limit=3)) == rows[-3:]
 
 
-def test_users_and_tokens_are_in_the_backup_of_the_luc(luc: WebLuc, look: str) -> None:
+def test_users_and_tokens_are_in_the_backup_of_the_cluster(luc: WebLuc, look: str) -> None:
     found = []
 
     async def collect() -> None:

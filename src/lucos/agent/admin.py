@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from lucos.api.backups import BackupRow, TargetAccess
     from lucos.storage.image_operations import ImageOperations
 
-Say = Callable[[str], None]
+Echo = Callable[[str], None]
 
 
 class HostOptions(TypedDict):
@@ -87,14 +87,14 @@ def has_systemd() -> bool:
     return systemd.systemd_runs()
 
 
-def write_files(directory: Path, options: HostOptions, seeds: Sequence[str], say: Say) -> Path:
+def write_files(directory: Path, options: HostOptions, seeds: Sequence[str], say: Echo) -> Path:
     """Write keys and configuration, and start nothing. Returns the configuration's file."""
     from lucos.cluster.join import setup
 
     return setup.write_files(directory, setup.complete(setup.SetupOptions(**options), say), tuple(seeds))
 
 
-def init(directory: Path, options: HostOptions, say: Say) -> str:
+def init(directory: Path, options: HostOptions, say: Echo) -> str:
     """Create a cluster with this host, and start its services. Returns the agent's socket."""
     from lucos.cluster.join import init_and_join, setup
 
@@ -111,21 +111,21 @@ def put_authority(directory: Path, access: TargetAccess, backup: str) -> BackupR
 
 
 def join(
-    directory: Path, options: HostOptions, address: str, token: str, say: Say, *, nat: bool = False
+    directory: Path, options: HostOptions, address: str, token: str, say: Echo, *, nat: bool = False
 ) -> None:
     from lucos.cluster.join import init_and_join, setup
 
     init_and_join.join(directory, setup.SetupOptions(**options, nat=nat), address, token, say)
 
 
-def share(directory: Path, say: Say) -> None:
+def share(directory: Path, say: Echo) -> None:
     """Let other hosts use the registry and the images of a host that was set up by hand."""
     from lucos.cluster.join import init_and_join
 
     init_and_join.share(directory, say)
 
 
-def leave(directory: Path, say: Say, *, force: bool, images: bool) -> None:
+def leave(directory: Path, say: Echo, *, force: bool, images: bool) -> None:
     from lucos.cluster.join import leave as leaving
 
     leaving.leave(directory, say, force=force, images=images)
@@ -163,7 +163,7 @@ def recover_registry(config: Path, confirm: Callable[[], None]) -> None:
 def upgrade(
     files: Sequence[Path],
     socket: str,
-    say: Say,
+    say: Echo,
     reboot: bool,
     ignore: tuple[str, ...],
     timeout_s: float | None,

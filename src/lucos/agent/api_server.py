@@ -172,8 +172,10 @@ class Api:
 def _peer(writer: asyncio.StreamWriter) -> Caller:
     """Identify the connected user by SO_PEERCRED."""
     ucred = struct.Struct("iII")
-    told = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, ucred.size)
-    pid, uid, _gid = ucred.unpack(told)
+    credentials = writer.get_extra_info("socket").getsockopt(
+        socket.SOL_SOCKET, socket.SO_PEERCRED, ucred.size
+    )
+    pid, uid, _gid = ucred.unpack(credentials)
     return Caller.local(uid, pid)
 
 

@@ -226,17 +226,17 @@ def load_config(path: Path) -> AgentConfig:
             "hypervisor.post_copy", "hypervisor.post_copy: not supported by the driver command"
         )
     if (relay := config.network.relay) and (not is_address(relay.address) or ":" in relay.address):
-        said = f"network.relay.address: {relay.address!r} is not an IPv4 address"
-        raise document.error("network.relay.address", said)
+        text = f"network.relay.address: {relay.address!r} is not an IPv4 address"
+        raise document.error("network.relay.address", text)
     if (gmond := config.ganglia.address) and not is_address(gmond):
-        said = f"ganglia.address: {gmond!r} is not an IP address"
+        text = f"ganglia.address: {gmond!r} is not an IP address"
         raise document.error(
-            "ganglia.address", said, "write it like 127.0.0.1; the port has a line of its own"
+            "ganglia.address", text, "write it like 127.0.0.1; the port has a line of its own"
         )
     for endpoint in config.registry.etcd:
         if not _is_endpoint(endpoint):
-            said = f"registry.etcd: {endpoint!r} is not like https://h1:2379"
-            raise document.error("registry.etcd", said)
+            text = f"registry.etcd: {endpoint!r} is not like https://h1:2379"
+            raise document.error("registry.etcd", text)
     return config
 
 

@@ -119,7 +119,7 @@ log = logging.getLogger("lucos.agent")
 
 LEAVE_TIMEOUT_S = 2.0
 FIND_TIMEOUT_S = 3.0
-ASIDE_TIMEOUT_S = 6.0
+TRASH_TIMEOUT_S = 6.0
 
 
 def _host_ports(config: AgentConfig) -> set[int]:
@@ -384,7 +384,7 @@ class Agent:
     async def _step_aside(self) -> str:
         """Prepare the guests to run without an agent. Returns the text of the event."""
         try:
-            aside = await self.runtime.ask(HOST, StepAside, ASIDE_TIMEOUT_S)
+            aside = await self.runtime.ask(HOST, StepAside, TRASH_TIMEOUT_S)
         except Unreachable as error:
             return f"guests run on; those that may be restarted soon start on other hosts: {error.message}"
         assert isinstance(aside, SteppedAside)
@@ -522,4 +522,4 @@ class Agent:
             judging.add_done_callback(lambda judged: self.runtime.deliver(sender, judged.result(), AGENT))
         elif isinstance(message, AskProgress):
             telling = asyncio.ensure_future(progress_of(self.hypervisor, message))
-            telling.add_done_callback(lambda told: self.runtime.deliver(sender, told.result(), AGENT))
+            telling.add_done_callback(lambda answer: self.runtime.deliver(sender, answer.result(), AGENT))

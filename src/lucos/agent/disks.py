@@ -309,9 +309,13 @@ class DiskService:
         if control.answers(self._folder):
             return
         self._folder.mkdir(parents=True, exist_ok=True)
-        with self._log.open("ab") as said:
+        with self._log.open("ab") as log_file:
             process = subprocess.Popen(
-                self._command, stdin=subprocess.DEVNULL, stdout=said, stderr=said, start_new_session=True
+                self._command,
+                stdin=subprocess.DEVNULL,
+                stdout=log_file,
+                stderr=log_file,
+                start_new_session=True,
             )
         for _ in Attempts(0.05, START_TIMEOUT_S):
             if control.answers(self._folder):

@@ -7,7 +7,7 @@ import msgspec
 from lucos.model import Outcome
 from lucos.model.ve.backup import Schedule
 
-OF_LUC = "+luc"
+OF_CLUSTER = "+luc"
 """The reserved name of cluster backups. It is not a valid VE name."""
 
 

@@ -150,9 +150,9 @@ class _Guests:
         results = self._client.call(request, answer_timeout_s=None)
         for ran in results:
             if ran.code != 0:
-                said = ran.error or ran.err.strip().partition("\n")[0][:200]
-                said += _STAGED if "No space left" in said else ""
-                failed[ran.vm] = said or f"exit code {ran.code} without a message: {_FULL}"
+                text = ran.error or ran.err.strip().partition("\n")[0][:200]
+                text += _STAGED if "No space left" in text else ""
+                failed[ran.vm] = text or f"exit code {ran.code} without a message: {_FULL}"
         return {ran.vm: b64decode(ran.out) for ran in results if ran.code == 0}
 
 

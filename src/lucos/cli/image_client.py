@@ -50,9 +50,9 @@ class ImageClient:
     def __init__(self) -> None:
         self._held = ExitStack()
         self._remote = "" if os.environ.get("LUC_STATE") else find_login()
-        self._in_luc = os.path.exists(CONFIG) and not os.environ.get("LUC_STATE") and not self._remote
-        if self._in_luc and not os.access(CONFIG, os.R_OK):
-            self._in_luc = False
+        self._in_cluster = os.path.exists(CONFIG) and not os.environ.get("LUC_STATE") and not self._remote
+        if self._in_cluster and not os.access(CONFIG, os.R_OK):
+            self._in_cluster = False
             say("these are images of your own; the cluster's need root: sudo luc image ...")
 
     def __enter__(self) -> Self:
@@ -108,7 +108,7 @@ class ImageClient:
     def downloads_dir(self) -> Path:
         from lucos.storage.library import DOWNLOADS, default_state_dir
 
-        return (admin.state_dir(CONFIG) if self._in_luc else default_state_dir()) / DOWNLOADS
+        return (admin.state_dir(CONFIG) if self._in_cluster else default_state_dir()) / DOWNLOADS
 
     def _either(self, there: Callable[[Client], T], here: Callable[[], T]) -> T:
         """Run `there` on an agent, or else `here` locally.
@@ -126,20 +126,20 @@ class ImageClient:
     def _told(self, doing: str = "", *, quiet: bool = False) -> Iterator[OnEvent]:
         """Show events and warnings. In a cluster, a request may wait for a VM's disk to be stored."""
         with ExitStack() as held:
-            shown = not quiet and (doing or self._in_luc or self._remote)
+            shown = not quiet and (doing or self._in_cluster or self._remote)
             tell = held.enter_context(working(doing or "waiting for the image store")) if shown else None
 
-            def told(event: Event) -> None:
+            def on_progress(event: Event) -> None:
                 if event.kind == EventKind.WARNING and not quiet:
                     say(one_line(event.text))
                 elif tell:
                     tell(event)
 
-            yield told
+            yield on_progress
 
     @cached_property
     def _agent(self) -> Client | None:
-        if self._in_luc and (socket := admin.images_socket(CONFIG)):
+        if self._in_cluster and (socket := admin.images_socket(CONFIG)):
             with suppress(LucError):
                 agent = Client(socket)
                 agent.call(requests.Ping())
@@ -164,7 +164,7 @@ class ImageClient:
 
         user = login_name(os.getpid(), os.geteuid())
         try:
-            if self._in_luc:
+            if self._in_cluster:
                 operations = admin.open_images(CONFIG, user)
             else:
                 operations = ImageOperations(Library(default_state_dir()), user)

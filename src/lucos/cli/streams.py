@@ -16,7 +16,7 @@ READ_BYTES = 65536
 
 def pump(
     line: socket.socket,
-    said: bytes,
+    buffered: bytes,
     source: Iterable[bytes],
     write: Callable[[bytes], object],
     *,
@@ -24,7 +24,7 @@ def pump(
 ) -> None:
     """Send `source` to the socket `line`, and `write` all received data until the peer closes.
 
-    `said` is data that was already received. With `half_close`, the peer gets EOF at the end of `source`.
+    `buffered` is data that was already received. With `half_close`, the peer gets EOF at the end of `source`.
     """
 
     def send() -> None:
@@ -35,7 +35,7 @@ def pump(
                 line.shutdown(socket.SHUT_WR)
 
     Thread(target=send, daemon=True).start()
-    write(said)
+    write(buffered)
     while data := line.recv(READ_BYTES):
         write(data)
 

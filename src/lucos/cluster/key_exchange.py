@@ -150,9 +150,9 @@ class KeyExchange(Controller):
         finally:
             self._asking.remove(host.node)
 
-    async def _agree(self, node: str, ours: Offer, said: bytes) -> None:
+    async def _agree(self, node: str, ours: Offer, answer: bytes) -> None:
         try:
-            theirs = msgspec.json.decode(said, type=Offer)
+            theirs = msgspec.json.decode(answer, type=Offer)
         except msgspec.MsgspecError as error:
             raise Refused(f"{node} sent no offer of keys: {error}") from None
         if theirs.host.node != node or not is_address(theirs.host.address) or not self.keys.me.encrypt:

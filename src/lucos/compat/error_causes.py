@@ -5,14 +5,14 @@ from __future__ import annotations
 from lucos.common.errors import ErrorKind
 
 
-def cause_of(told: object, text: str, op: str = "") -> ErrorKind:
-    """The error cause that a host reported in `told`.
+def cause_of(answer: object, text: str, op: str = "") -> ErrorKind:
+    """The error cause that a host reported in `answer`.
 
     Hosts of 0.2.0 report none. This function is the only place that derives the cause from their `text`. `op`
     is the operation that `text` answers, if any.
     """
-    if isinstance(told, ErrorKind):
-        return told
+    if isinstance(answer, ErrorKind):
+        return answer
     beginnings = {
         "registry: ": ErrorKind.REGISTRY_FAILED,
         "paused for its disk: ": ErrorKind.DISK_FAILED,

@@ -47,14 +47,14 @@ class _Others(Container[str]):
 
 @dataclass
 class _Hosts:
-    """Host membership state, shared by all copies of a `Luc`."""
+    """Host membership state, shared by all copies of a `TrackerContext`."""
 
     gone: set[str] = field(default_factory=set)
     left: set[str] = field(default_factory=set)
     attended: tuple[str, ...] = ()
 
 
-class Luc:
+class TrackerContext:
     """The shared state of one environments tracker, which forwards membership changes to it."""
 
     def __init__(self, world: World) -> None:
@@ -70,7 +70,7 @@ class Luc:
         self._asked: dict[int, Collection[str]] = {}  # by call, the hosts whose death ends it
         self._executions: list[Execution] = []
 
-    def for_user(self, user: str, *, confined: bool = False) -> Luc:
+    def for_user(self, user: str, *, confined: bool = False) -> TrackerContext:
         """A context for one user's request. Events and orders name the user, who owns all new objects."""
         mine = copy(self)
         mine.user, mine.world = user, on_behalf(self.world, user)
@@ -119,7 +119,7 @@ class Luc:
         """The VE's lock, for `async with`. Entering raises `Refused` if it stays taken for too long."""
         return Lock(self.locks, self.calls, ve)
 
-    async def look(
+    async def poll(
         self,
         ve: str = "",
         nodes: Iterable[str] = (),
@@ -159,8 +159,8 @@ class Luc:
     async def survey(
         self, ve: str = "", nodes: Iterable[str] = (), *, room: bool = False, new: bool = False
     ) -> Surveyed:
-        """As `look`. Raises `RegistryFailed` when the records cannot be read."""
-        survey = await self.look(ve, nodes, room=room, new=new)
+        """As `poll`. Raises `RegistryFailed` when the records cannot be read."""
+        survey = await self.poll(ve, nodes, room=room, new=new)
         if survey.error:
             raise RegistryFailed(survey.error)
         return survey

@@ -12,7 +12,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.common.errors import LucError, Refused
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, instances_of
 from lucos.environments.placement import ask_solver, move_problem
@@ -34,15 +34,15 @@ VMS_MAX, HOSTS_MAX = 16, 16
 class DriveRelief:
     """Frees drive space by live migration. Runs in the environments tracker."""
 
-    def __init__(self, luc: Luc) -> None:
-        self._luc = luc
+    def __init__(self, ctx: TrackerContext) -> None:
+        self._ctx = ctx
         self._busy = False
         self._next_s = 0.0
         self._spared: dict[str, tuple[float, str]] = {}  # by VM: until when, and why
         self._stuck_s: float | None = None  # when it last found that no VM can leave
 
     async def make_room(self, lack_mib: int) -> None:
-        world = self._luc.world
+        world = self._ctx.world
         if self._busy or world.now_s() < self._next_s:
             return
         self._busy = True
@@ -59,25 +59,25 @@ class DriveRelief:
             self._busy = False
 
     async def _move_one(self, lack_mib: int) -> None:
-        luc, me = self._luc, self._luc.world.node
-        survey = await luc.survey()
+        ctx, me = self._ctx, self._ctx.world.node
+        survey = await ctx.survey()
         here = survey.snapshots.get(me)
         if here is None or here.node.draining or any(view.migrating_to for view in here.vms):
             return
-        self._spared = {vm: spared for vm, spared in self._spared.items() if spared[0] > luc.world.now_s()}
+        self._spared = {vm: spared for vm, spared in self._spared.items() if spared[0] > ctx.world.now_s()}
         vms = sorted(_movable(survey, here), key=lambda pair: _rank(pair[0], lack_mib))
         takers = ((vm, ve, _destinations(survey, vm)) for vm, ve in vms if vm.spec.id not in self._spared)
         for vm, ve, hosts in [each for each in takers if each[2]][:VMS_MAX]:
             try:
                 move = await self._plan(survey, ve, vm, hosts)
             except Refused as error:
-                self._spared[vm.spec.id] = luc.world.now_s() + 2 * STUCK_S, error.message
+                self._spared[vm.spec.id] = ctx.world.now_s() + 2 * STUCK_S, error.message
                 continue
-            began_s, cause = luc.world.now_s(), f"the drive of {me} is almost full"
-            answer = (await luc.act({move.vm: move}, {move.vm: me}, cause, overbook=True))[move.vm]
+            began_s, cause = ctx.world.now_s(), f"the drive of {me} is almost full"
+            answer = (await ctx.act({move.vm: move}, {move.vm: me}, cause, overbook=True))[move.vm]
             if not (answer and answer.ok):
                 now_s, why = (
-                    luc.world.now_s(),
+                    ctx.world.now_s(),
                     answer.error if answer else "the migration request got no answer",
                 )
                 self._spared[move.vm] = now_s + max(FAILED_S, now_s - began_s), why
@@ -93,7 +93,7 @@ class DriveRelief:
         part = replace(survey, snapshots={n: s for n, s in survey.snapshots.items() if n in needed})
         pose = partial(move_problem, ve=ve, vm=vm.spec.id, hosts=tuple(hosts))
         answer = (
-            await ask_solver(self._luc.calls, part, pose, None, 0.0, partial(pose, overload=True))
+            await ask_solver(self._ctx.calls, part, pose, None, 0.0, partial(pose, overload=True))
         ).answer
         actions = [step.action for step in answer.solution.plan.actions] if answer and answer.solution else []
         if why_not(answer) or len(actions) != 1 or not isinstance(actions[0], Migrate):

@@ -27,7 +27,7 @@ class ForUser(Reminder, frozen=True):
     confined: bool = False
 
 
-class GiveAway(Reminder, frozen=True):
+class ChangeOwner(Reminder, frozen=True):
     """Change the owner of data disks, and of a VE if one is named; answered by `Managed`."""
 
     call_id: int

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from lucos.backups.environments.schedules import with_schedule_of
 from lucos.common.errors import UnknownObject
 from lucos.common.plain import listed
-from lucos.environments.context import Luc
-from lucos.environments.messages import GiveAway, TagDisk, TagVe
+from lucos.environments.context import TrackerContext
+from lucos.environments.messages import ChangeOwner, TagDisk, TagVe
 from lucos.environments.name_lookup import resolve_ve, unknown
 from lucos.environments.records.disk_claims import DISKS, DiskRecord, read_disks
 from lucos.environments.records.ves import amend
@@ -19,27 +19,29 @@ from lucos.model.events import EventKind
 from lucos.model.tags import changed_tags, checked_tags, has_tags
 
 
-def check_own(luc: Luc, ve: VirtualEnvironment | None, name: str) -> None:
+def check_own(ctx: TrackerContext, ve: VirtualEnvironment | None, name: str) -> None:
     """Check a confined user's ownership again: the name may have been reused since the API's check."""
-    if luc.confined and (ve is None or ve.owner != luc.user):
-        raise UnknownObject(f"{name} is not of a VE of {luc.user}", hint="luc ve ls lists your VEs")
+    if ctx.confined and (ve is None or ve.owner != ctx.user):
+        raise UnknownObject(f"{name} is not of a VE of {ctx.user}", hint="luc ve ls lists your VEs")
 
 
-async def give_away(luc: Luc, request: GiveAway) -> tuple[Outcome, ...]:
+async def change_owner(ctx: TrackerContext, request: ChangeOwner) -> tuple[Outcome, ...]:
     if request.ve:
-        async with luc.lock(request.ve):
-            await amend(luc.calls, request.ve, lambda ve: replace(ve, owner=request.owner), f"{request.ve}: ")
+        async with ctx.lock(request.ve):
+            await amend(ctx.calls, request.ve, lambda ve: replace(ve, owner=request.owner), f"{request.ve}: ")
     for name in request.disks:
-        await DISKS.update(luc.calls, name, lambda it: it and replace(it, owner=request.owner))
+        await DISKS.update(ctx.calls, name, lambda it: it and replace(it, owner=request.owner))
     return ()
 
 
-def with_owner(luc: Luc, ve: VirtualEnvironment, known: VirtualEnvironment | None) -> VirtualEnvironment:
+def with_owner(
+    ctx: TrackerContext, ve: VirtualEnvironment, known: VirtualEnvironment | None
+) -> VirtualEnvironment:
     """Set the owner of a parsed VE. An existing VE keeps its owner, and its tags unless the file sets any."""
     if known:
-        check_own(luc, known, ve.name)
+        check_own(ctx, known, ve.name)
     tags = known.tags if known and ve.tags is None else ve.tags
-    return replace(ve, owner=(known and known.owner) or luc.user, tags=tags)
+    return replace(ve, owner=(known and known.owner) or ctx.user, tags=tags)
 
 
 def owned_as(now: VirtualEnvironment | None, earlier: VirtualEnvironment) -> VirtualEnvironment:
@@ -66,9 +68,9 @@ def none_tagged(what: str, wanted: Sequence[str], used: Iterable[str]) -> Unknow
     return UnknownObject(f"no {what} has {tags}", hint=hint)
 
 
-async def tag_ve(luc: Luc, request: TagVe) -> tuple[Outcome, ...]:
+async def tag_ve(ctx: TrackerContext, request: TagVe) -> tuple[Outcome, ...]:
     name, tags = request.ve, tuple[str, ...]()
-    resolve_ve(await luc.survey(name), name)
+    resolve_ve(await ctx.survey(name), name)
 
     def tagged(ve: VirtualEnvironment) -> VirtualEnvironment:
         nonlocal tags
@@ -76,22 +78,22 @@ async def tag_ve(luc: Luc, request: TagVe) -> tuple[Outcome, ...]:
         return replace(ve, tags=tags)
 
     # Lock, because another lock holder could overwrite the whole record with its older copy.
-    async with luc.lock(name):
-        await amend(luc.calls, name, tagged, f"{name}: ")
-    luc.world.emit(EventKind.VE_TAGGED, name, _format(tags))
+    async with ctx.lock(name):
+        await amend(ctx.calls, name, tagged, f"{name}: ")
+    ctx.world.emit(EventKind.VE_TAGGED, name, _format(tags))
     return (Outcome(name, True, note=_format(tags)),)
 
 
-async def tag_disk(luc: Luc, request: TagDisk) -> tuple[Outcome, ...]:
+async def tag_disk(ctx: TrackerContext, request: TagDisk) -> tuple[Outcome, ...]:
     name = request.disk
 
     def tagged(disk: DiskRecord | None) -> DiskRecord | None:
         return disk and replace(disk, tags=changed_tags(disk.tags, request.add, request.remove))
 
-    record = await DISKS.update(luc.calls, name, tagged)
+    record = await DISKS.update(ctx.calls, name, tagged)
     if record is None:
-        raise unknown("disk", name, await read_disks(luc))
-    luc.world.emit(EventKind.VOLUME_TAGGED, name, _format(record.tags))
+        raise unknown("disk", name, await read_disks(ctx))
+    ctx.world.emit(EventKind.VOLUME_TAGGED, name, _format(record.tags))
     return (Outcome(name, True, note=_format(record.tags)),)
 
 

@@ -159,7 +159,7 @@ class Reconciler(Actor):
                 self._poll_in(ATTEND_S, new=True)
             case _Round():
                 due_s, self._due_s = self._due_s, inf
-                perform(self._look(due_s))
+                perform(self._poll(due_s))
             case RegistryChanged():
                 self._watching, self._read_due_s = bool(self._watched), 0.0
             case _:
@@ -186,9 +186,9 @@ class Reconciler(Actor):
                 self._calls.give_up(call_id)
         for node in gone:
             if node in departed and not self._whole and self._reconciler_of(node) == self.world.node:
-                perform(self._tell_of_loss(node, departed[node] is Status.DEAD))
+                perform(self._report_loss(node, departed[node] is Status.DEAD))
 
-    async def _tell_of_loss(self, node: str, died: bool) -> None:
+    async def _report_loss(self, node: str, died: bool) -> None:
         """Notify the reconcilers of VEs that the departed host had locked, or had VMs of.
 
         They may not have it in their view. If it left cleanly, its VMs still run.
@@ -216,7 +216,7 @@ class Reconciler(Actor):
 
     # --- reading the records ----------------------------------------------------------------------------
 
-    async def _look(self, at_s: float) -> None:
+    async def _poll(self, at_s: float) -> None:
         """Read the records of this host's VEs, and reconcile each."""
         if self.world.now_s() >= self._tend_due_s:
             self._tend_due_s = self.world.now_s() + TEND_S

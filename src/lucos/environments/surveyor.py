@@ -93,17 +93,17 @@ class Surveyor:
         """Survey a part of the ring for another host."""
         found = await self._ask_part(request.until, request.within_s * PATIENCE)
         found.told |= {node: _packed(snapshot) for node, snapshot in found.snapshots.items()}
-        told, room = [], PART_BYTES_MAX
+        snapshots, room = [], PART_BYTES_MAX
         for node, packed in found.told.items():
             room -= len(packed)
             if room >= 0:
-                told.append(HostTold(_bare(found.members[node]), packed))
+                snapshots.append(HostTold(_bare(found.members[node]), packed))
             else:
                 found.silent[node] = None  # the survey's initiator asks it directly
         silent, departed = (
             tuple(_bare(found.members[node]) for node in nodes) for nodes in (found.silent, found.departed)
         )
-        return PartSurveyed(request.call_id, tuple(told), silent, departed, found.gaps)
+        return PartSurveyed(request.call_id, tuple(snapshots), silent, departed, found.gaps)
 
     async def _ask_part(self, until: str, within_s: float) -> Found:
         """Ask the hosts between this one and `until`. If `until` is this host, ask all, itself included."""

@@ -31,19 +31,19 @@ from lucos.environments.cluster_rules.messages import (
     PlanRules,
     RulesPlanned,
 )
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.environments.drive_relief import DriveRelief
 from lucos.environments.messages import (
     AdoptVm,
     ApplyVe,
     ChangeCd,
+    ChangeOwner,
     CheckpointVe,
     DeployFleet,
     EmptyHost,
     Evacuate,
     ForgetHost,
     ForUser,
-    GiveAway,
     InterruptFleet,
     ListLosses,
     ManageAside,
@@ -66,7 +66,7 @@ from lucos.environments.messages import (
     UndoVe,
     WakeVms,
 )
-from lucos.environments.ownership import give_away, tag_disk, tag_ve
+from lucos.environments.ownership import change_owner, tag_disk, tag_ve
 from lucos.environments.records.locks import LocksBeat
 from lucos.environments.workflows.adopt import adopt, release
 from lucos.environments.workflows.change import apply, plan
@@ -74,7 +74,7 @@ from lucos.environments.workflows.checkpoint import make_checkpoint, remove_chec
 from lucos.environments.workflows.disks.cdroms import change_cd
 from lucos.environments.workflows.disks.data_disks import manage_disk
 from lucos.environments.workflows.disks.expiry import Expiry
-from lucos.environments.workflows.disks.trash import manage_aside
+from lucos.environments.workflows.disks.trash import manage_trash
 from lucos.environments.workflows.evacuate import empty_host, evacuate, forget_host, list_losses
 from lucos.environments.workflows.fleets.deploy import deploy
 from lucos.environments.workflows.host_return import wake
@@ -84,11 +84,11 @@ from lucos.environments.workflows.start import run
 from lucos.environments.workflows.suspend_resume import switch
 from lucos.environments.workflows.undo import undo_command
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
-from lucos.resources.host.conditions import MakeRoom
+from lucos.resources.host.conditions import FreeSpace
 from lucos.volumes.messages import TendVolumes
 from lucos.volumes.settings import VolumeSettings
 
-Conversation = Callable[[Luc, Any], Coroutine[Any, Any, Any]]
+Conversation = Callable[[TrackerContext, Any], Coroutine[Any, Any, Any]]
 # The handler of each request. Its result, or the `LucError` that it raises, becomes the answer.
 _CONVERSATIONS: dict[type[Message], Conversation] = {
     AdoptVm: adopt,
@@ -105,9 +105,9 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     Evacuate: evacuate,
     FollowRules: follow,
     ForgetHost: forget_host,
-    GiveAway: give_away,
+    ChangeOwner: change_owner,
     ListLosses: list_losses,
-    ManageAside: manage_aside,
+    ManageAside: manage_trash,
     ManageDisk: manage_disk,
     ManageVms: manage,
     MoveVm: move,
@@ -138,55 +138,55 @@ class _StillAtWork(Reminder, frozen=True):
 class Environments(Actor):
     def __init__(self, world: World, volumes: VolumeSettings | None = None) -> None:
         super().__init__(world)
-        self._luc = Luc(world)
-        self._expiry = Expiry(self._luc, volumes or VolumeSettings())
-        self._relief = DriveRelief(self._luc)
+        self._ctx = TrackerContext(world)
+        self._expiry = Expiry(self._ctx, volumes or VolumeSettings())
+        self._relief = DriveRelief(self._ctx)
         self._at_work: dict[_StillAtWork, Timer] = {}
         world.send(MEMBERSHIP, Watch())
 
     def receive(self, message: Message, sender: str) -> None:
-        if self._luc.calls.settle(message):
+        if self._ctx.calls.settle(message):
             return
         match message:
             case MembersChanged():
-                self._luc.members_changed(message)
+                self._ctx.members_changed(message)
             case LocksBeat():
-                self._luc.locks.beat()
+                self._ctx.locks.beat()
             case _StillAtWork() if message in self._at_work:
                 self.world.send(message.asker, UnderWay(message.number))
                 self._at_work[message] = self.world.after(UNDER_WAY_S, message)
             case InterruptFleet(ve=ve):
-                self._luc.deploying.discard(ve)
+                self._ctx.deploying.discard(ve)
             case TendVolumes(full=full):
                 perform(self._expiry.tend(full))
-            case MakeRoom(lack_mib=lack_mib):
+            case FreeSpace(lack_mib=lack_mib):
                 perform(self._relief.make_room(lack_mib))
             case Survey():
                 perform(self._survey(message, sender))
             case AddressVjobs():
-                perform(address_vjobs(self._luc, message, sender))
+                perform(address_vjobs(self._ctx, message, sender))
             case SurveyPart():
                 perform(self._survey_part(message, sender))
             case ForUser(user=user, request=request):
-                perform(self._answer(self._luc.for_user(user, confined=message.confined), request, sender))
+                perform(self._answer(self._ctx.for_user(user, confined=message.confined), request, sender))
             case _ if type(message) in _CONVERSATIONS:
-                perform(self._answer(self._luc, message, sender))
+                perform(self._answer(self._ctx, message, sender))
             case _:
                 pass
 
     async def _survey(self, request: Survey, sender: str) -> None:
-        survey = await self._luc.look(request.ve, quick=request.quick)
+        survey = await self._ctx.poll(request.ve, quick=request.quick)
         self.world.send(sender, replace(survey, call_id=request.call_id))
 
     async def _survey_part(self, request: SurveyPart, sender: str) -> None:
-        self.world.send(sender, await self._luc.surveyor.part(request))
+        self.world.send(sender, await self._ctx.surveyor.part(request))
 
-    async def _answer(self, luc: Luc, request: Any, sender: str) -> None:
+    async def _answer(self, ctx: TrackerContext, request: Any, sender: str) -> None:
         answer = _ANSWERS.get(type(request), Managed)
         at_work = _StillAtWork(sender, request.call_id)
         self._at_work[at_work] = self.world.after(UNDER_WAY_S, at_work)
         try:
-            done = answer(request.call_id, await _CONVERSATIONS[type(request)](luc, request))
+            done = answer(request.call_id, await _CONVERSATIONS[type(request)](ctx, request))
         except LucError as error:
             kind = (
                 error.cause if isinstance(error, Stale) else error.kind

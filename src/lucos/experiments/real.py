@@ -69,7 +69,7 @@ def clean_up(directory: Path) -> None:
     path.unlink()
 
 
-class RunningLuc(Testbed):
+class RunningCluster(Testbed):
     title = "a running LUC"  # stored in results, and compared when an experiment resumes
 
     def __init__(self, directory: Path, socket: str = "") -> None:
@@ -125,7 +125,7 @@ class RunningLuc(Testbed):
             pool.shutdown(wait=False)
 
 
-class Lab(RunningLuc):
+class Lab(RunningCluster):
     title = "a lab"
     described = True
     _record: LabRecord

@@ -30,16 +30,16 @@ _ACCELS = {"kvm": "KVM", "tcg": "emulation (no KVM)"}
 
 def caption_of(results: Results) -> str:
     rows = results.combinations()
-    said = (
+    text = (
         "Each combination ran once, so there are no confidence intervals." if rows else "None has a result."
     )
     if any(row.runs > 1 for row in rows):
-        said = "Means over repetitions, ± half of their 95 % confidence interval."
+        text = "Means over repetitions, ± half of their 95 % confidence interval."
         if any(s.interval and "±" not in s.interval for row in rows for s in row.figures.values()):
-            said += " A mean without ± is of one run, or of runs that agree in the digits shown."
+            text += " A mean without ± is of one run, or of runs that agree in the digits shown."
     total = counted(len(results.runs) + results.missing, "run")
     runs = f"{len(results.runs)} of {total}" if results.missing else total
-    return f"{runs}; testbed: {results.heading.testbed}. {said}"
+    return f"{runs}; testbed: {results.heading.testbed}. {text}"
 
 
 def missing_of(results: Results) -> list[str]:

@@ -19,7 +19,7 @@ from lucos.common.plain import listed
 from lucos.environments.vefile.options import ReadOptions
 from lucos.experiments.file import Run, folder_of, label_of
 from lucos.experiments.reader import read_runs
-from lucos.experiments.real import Lab, RunningLuc, clean_up
+from lucos.experiments.real import Lab, RunningCluster, clean_up
 from lucos.experiments.results import HEADING, Failure, Heading, Results, failed, finished
 from lucos.experiments.steps import Steps
 from lucos.experiments.testbeds import Simulator, Testbed
@@ -101,7 +101,7 @@ def _testbed(run: Run, directory: Path, simulated: bool, socket: str) -> Testbed
             raise InputError(
                 "an experiment cannot choose the hosts or scheduler of a running cluster", hint=hint
             )
-        return RunningLuc(directory, socket)
+        return RunningCluster(directory, socket)
     return Lab(directory)
 
 

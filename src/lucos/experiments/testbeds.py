@@ -16,7 +16,7 @@ from lucos.experiments.file import Run
 from lucos.model import Resources
 from lucos.model.ve.fleet import check_memory
 from lucos.resources.host.settings import HostSettings
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.fleets import unplugged
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
@@ -99,7 +99,7 @@ class Simulator(Testbed):
         room = Resources(100.0 * hosts.cpus * hosts.overcommit, hosts.memory_mib)
         link_mibps = hosts.link_mibps or model.link_mibps
         plans = tuple(HostPlan(name, "s1", room, link_mibps=link_mibps) for name in hosts.names)
-        luc = SimulatedLuc(
+        cluster = SimulatedCluster(
             run.seed,
             Platform((SitePlan("s1"),), plans),
             scheduler=run.tables.scheduler,
@@ -108,13 +108,13 @@ class Simulator(Testbed):
             fleet=replace(model, disks_stay=True),
             keep_events=False,
         )
-        for host in luc.fleet.hosts:
+        for host in cluster.fleet.hosts:
             host.capacity = Resources(100.0 * hosts.cpus, hosts.memory_mib)
-        if luc.oracle is None:
-            luc.settle()
-        luc.simulation.run(luc.simulation.now_s + 2.0)
-        self._agent = SimulatedAgent(luc, run.spared[0])
-        with closing(luc.policies) as own:
+        if cluster.oracle is None:
+            cluster.settle()
+        cluster.simulation.run(cluster.simulation.now_s + 2.0)
+        self._agent = SimulatedAgent(cluster, run.spared[0])
+        with closing(cluster.policies) as own:
             result = self._agent.run(work())
         own.check()
         return result
@@ -125,15 +125,15 @@ class Simulator(Testbed):
         return await self._agent.call(request)
 
     def inflict(self, kind: str, host: str) -> Repair:
-        luc = self._agent.luc
+        cluster = self._agent.luc
         if kind == "host killed":
-            luc.crash_host(host)
-            return partial(luc.repair_host, host)
+            cluster.crash_host(host)
+            return partial(cluster.repair_host, host)
         if kind == "agent killed":
-            luc.simulation.nodes[host].crash()
-            return partial(luc.start_agent, host)
-        luc.cut([host])
-        return luc.heal
+            cluster.simulation.nodes[host].crash()
+            return partial(cluster.start_agent, host)
+        cluster.cut([host])
+        return cluster.heal
 
     def sent_mib(self) -> float:
         return self._agent.luc.fleet.migrated_mib

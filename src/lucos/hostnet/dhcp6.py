@@ -77,10 +77,10 @@ def answer(packet: bytes, mac: str, segment: Segment) -> bytes | None:
         return _packet(_ICMP, link_local(router), to, _advertisement(link, router, segment.mtu))
     if packet[6] != _UDP or struct.unpack_from(">H", body, 2)[0] != _SERVER_PORT:
         return None
-    if not (told := _dhcp(body[_UDP_BYTES:], link, router)):
+    if not (options := _dhcp(body[_UDP_BYTES:], link, router)):
         return None
-    head = struct.pack(">HHHH", _SERVER_PORT, _CLIENT_PORT, _UDP_BYTES + len(told), 0)
-    return _packet(_UDP, link_local(router), guest, head + told)
+    head = struct.pack(">HHHH", _SERVER_PORT, _CLIENT_PORT, _UDP_BYTES + len(options), 0)
+    return _packet(_UDP, link_local(router), guest, head + options)
 
 
 def _advertisement(link: IPv6Interface, router: str, mtu: int) -> bytes:
@@ -101,23 +101,23 @@ def _dhcp(question: bytes, link: IPv6Interface, router: str) -> bytes | None:
         return None
     kind, asked = question[0], dict(_options(question[4:]))
     server = struct.pack(">HH", 3, 1) + bytes.fromhex(router.replace(":", ""))
-    told = [(_CLIENT_ID, asked.get(_CLIENT_ID, b"")), (_SERVER_ID, server)]
-    if not told[0][1] or asked.get(_SERVER_ID, server) != server:
+    options = [(_CLIENT_ID, asked.get(_CLIENT_ID, b"")), (_SERVER_ID, server)]
+    if not options[0][1] or asked.get(_SERVER_ID, server) != server:
         return None
     if kind in (_SOLICIT, _REQUEST, _RENEW, _REBIND) and len(identity := asked.get(_IA_NA, b"")) >= 12:
         given = _option(_IA_ADDRESS, link.ip.packed + 2 * _INFINITY)
-        told.append((_IA_NA, identity[:4] + 2 * _INFINITY + given))
+        options.append((_IA_NA, identity[:4] + 2 * _INFINITY + given))
     elif kind == _CONFIRM:
         known = dict(_options(asked.get(_IA_NA, b"")[12:])).get(_IA_ADDRESS, b"")[:16]
-        told.append((_STATUS_CODE, struct.pack(">H", 0 if known == link.ip.packed else 4)))
+        options.append((_STATUS_CODE, struct.pack(">H", 0 if known == link.ip.packed else 4)))
     elif kind in (_RELEASE, _DECLINE):
-        told.append((_STATUS_CODE, bytes(2)))
+        options.append((_STATUS_CODE, bytes(2)))
     elif kind != _INFORMATION_REQUEST:
         return None
     at_once = kind == _SOLICIT and _RAPID_COMMIT in asked
-    told += [(_RAPID_COMMIT, b"")] if at_once else []
+    options += [(_RAPID_COMMIT, b"")] if at_once else []
     answered = _ADVERTISE if kind == _SOLICIT and not at_once else _REPLY
-    return bytes([answered]) + question[1:4] + b"".join(_option(*option) for option in told)
+    return bytes([answered]) + question[1:4] + b"".join(_option(*option) for option in options)
 
 
 def _options(data: bytes) -> Iterator[tuple[int, bytes]]:

@@ -45,9 +45,9 @@ async def have_address(request: HaveAddress) -> Place:
     there = f"{address}/32 dev {place.device}"
     lifetime = f"valid_lft {lasts_s} preferred_lft {lasts_s}"
     change = f"replace {there} metric {_METRIC} {lifetime}" if lasts_s else f"del {there}"
-    complaints = (await run("ip", "address", *change.split()))[1]
-    if complaints:
-        raise OperationFailed(f"ip address {change}: {complaints.strip()}")
+    errors = (await run("ip", "address", *change.split()))[1]
+    if errors:
+        raise OperationFailed(f"ip address {change}: {errors.strip()}")
     if lasts_s:
         with suppress(OSError), _arp(place.device) as wire:
             _send(wire, IPv4Address(address).packed, address)

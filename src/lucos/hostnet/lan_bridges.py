@@ -75,8 +75,8 @@ def presence(device: str) -> Presence:
 
 def _route(entry: Entry) -> str:
     words = {"gateway": "via", "table": "table", "metric": "metric", "prefsrc": "src", "protocol": "proto"}
-    said = [entry["dst"], *(f"{word} {entry[key]}" for key, word in words.items() if key in entry)]
-    return " ".join([*said, *(flag for flag in entry.get("flags", ()) if flag == "onlink")])
+    output = [entry["dst"], *(f"{word} {entry[key]}" for key, word in words.items() if key in entry)]
+    return " ".join([*output, *(flag for flag in entry.get("flags", ()) if flag == "onlink")])
 
 
 def appear(device: str, here: Presence) -> Iterator[str]:
@@ -157,9 +157,9 @@ def _vlan(device: str, links: Mapping[str, Entry]) -> Entry:
     if parts is None or parts["parent"] not in links:
         known = sorted({link["ifname"] for link in links.values() if link["link_type"] == "ether"})
         raise UnknownObject(f"this host has no interface {device}", hint=f"there are: {', '.join(known)}")
-    said = change([f"link add link {parts['parent']} name {device} type vlan id {parts['id']}"])
-    if said:
-        raise OperationFailed(f"the VLAN {device} cannot be made: {said}")
+    output = change([f"link add link {parts['parent']} name {device} type vlan id {parts['id']}"])
+    if output:
+        raise OperationFailed(f"the VLAN {device} cannot be made: {output}")
     return ip("-d", "link", "show", "dev", device)[0]
 
 
@@ -167,8 +167,8 @@ def _rename(bridge: str, wanted: str, links: Mapping[str, Entry]) -> None:
     """Give an existing bridge the name that all hosts use for the LAN, as an alternative name."""
     if wanted in links:
         _release(links[wanted]["ifname"], wanted)
-    if said := change([f"link property add dev {bridge} altname {wanted}"]):
-        raise OperationFailed(f"the bridge {bridge} cannot get the alternative name {wanted}: {said}")
+    if output := change([f"link property add dev {bridge} altname {wanted}"]):
+        raise OperationFailed(f"the bridge {bridge} cannot get the alternative name {wanted}: {output}")
 
 
 def _join(link: Entry, bridge: str) -> None:
@@ -183,11 +183,11 @@ def _join(link: Entry, bridge: str) -> None:
     if not shown:
         made += [f"link set {name} addrgenmode none" for name in (bridge, device)]
     try:
-        said = change(made)
+        output = change(made)
         _follow_routers(device, bridge)
         if not any(entry["addr_info"] for entry in ip("-4", "address", "show", "dev", device)):
             _answer_for_own_addresses(bridge)
-        said += change(
+        output += change(
             [
                 *disappear(device, here),
                 f"link set {device} up master {bridge}",
@@ -197,7 +197,7 @@ def _join(link: Entry, bridge: str) -> None:
         )
         there = presence(bridge)
         if {*there.addresses, *there.routes} != {*here.addresses, *here.routes} or _ports(bridge) != [device]:
-            raise OperationFailed(f"{device} cannot be a port of a bridge: {said}")
+            raise OperationFailed(f"{device} cannot be a port of a bridge: {output}")
         if lost := _lost(bridge, answering):
             raise OperationFailed(
                 (

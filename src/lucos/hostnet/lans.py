@@ -66,12 +66,12 @@ class Lans:
         process = await asyncio.create_subprocess_exec(
             *command, stdout=pipe, stderr=pipe, start_new_session=True
         )
-        said, complaints = await process.communicate()
+        output, errors = await process.communicate()
         if process.returncode:
-            log.error("the LANs of this host could not be set up: %s", complaints.decode(errors="replace"))
+            log.error("the LANs of this host could not be set up: %s", errors.decode(errors="replace"))
             self._complain("the LANs of this host could not be set up; the agent's log says more")
             return ()
-        before, self._failed = self._failed, json.loads(said)
+        before, self._failed = self._failed, json.loads(output)
         for lan, (why, hint) in self._failed.items():
             if lan not in before:
                 self._complain(f"the LAN {lan}: {why}{f' ({hint})' if hint else ''}")

@@ -366,14 +366,14 @@ class LinuxLinks:
                 self._udp_flows.follow(request)
                 await self._meter.follow(request.ves)
         except LucError as error:
-            said = error.message
+            output = error.message
         else:
-            said = ""
+            output = ""
             self._batcher.done(request)
         if sender:
-            self._deliver(sender, Arranged(request.call_id, said))
-        elif said:  # the request was already answered; the next change retries
-            log.warning("forwarding entries for new remote VMs could not be added: %s", said)
+            self._deliver(sender, Arranged(request.call_id, output))
+        elif output:  # the request was already answered; the next change retries
+            log.warning("forwarding entries for new remote VMs could not be added: %s", output)
 
     async def _check(self, request: Check, sender: str) -> None:
         place = host_device(request.network), request.address, request.port
@@ -413,9 +413,9 @@ class LinuxLinks:
         """Load the tables that changed. A host that never had a network does not need nftables."""
         changed = "".join(tables for tables in rules if tables not in self._rules)
         if changed and (which("nft") or rules != tables_of(Arrange(0, "", ()), (), (), NOTHING)):
-            if complaints := (await run("nft", "-f", "-", given=changed))[1]:
+            if errors := (await run("nft", "-f", "-", given=changed))[1]:
                 raise OperationFailed(
-                    f"nftables refuses the rules for guests: {complaints.strip()}",
+                    f"nftables refuses the rules for guests: {errors.strip()}",
                     hint="luc doctor looks for the cause",
                 )
             self._rules = rules
@@ -433,16 +433,16 @@ class LinuxLinks:
     async def _arrange(self, want: Entries) -> None:
         """Bring the kernel to `want`. Only the result counts: a command may fail as it is already done."""
         have, self._have = self._have, None
-        said = ""
+        output = ""
         for _ in range(_TRIES):
             have = await _observe() if have is None else have
             if have == want:
                 break
-            said = await _apply(commands(have, want))
-            have = None if said else want
+            output = await _apply(commands(have, want))
+            have = None if output else want
         if have != want:
             raise OperationFailed(
-                f"the virtual networks could not be set up: {said}",
+                f"the virtual networks could not be set up: {output}",
                 hint="luc doctor looks for the cause",
             )
         self._have = want
@@ -450,12 +450,12 @@ class LinuxLinks:
 
 async def _apply(lines: list[tuple[str, str]]) -> str:
     """Run all lines, even if some fail. Return the error output."""
-    complaints = ""
+    errors = ""
     for program, given in batches(lines):
-        complaints += (await run(program, "-force", "-batch", "-", given=given))[1]
+        errors += (await run(program, "-force", "-batch", "-", given=given))[1]
         for device in re.findall(r"^link set (luc-\d+h?) up", given, re.MULTILINE):
             _set_up(device)
-    return complaints.strip()
+    return errors.strip()
 
 
 def _set_up(device: str) -> None:

@@ -13,10 +13,10 @@ _COMMAND_S = 10.0
 
 async def read(program: str, *arguments: str) -> list[dict[str, Any]]:
     """Run the program with `-j` and return its entries."""
-    said, complaints = await run(program, "-j", *arguments)
-    if complaints:
-        raise OperationFailed(f"{program} {' '.join(arguments)}: {complaints.strip()}")
-    return [entry for entry in json.loads(said or "[]") if entry]
+    output, errors = await run(program, "-j", *arguments)
+    if errors:
+        raise OperationFailed(f"{program} {' '.join(arguments)}: {errors.strip()}")
+    return [entry for entry in json.loads(output or "[]") if entry]
 
 
 async def run(program: str, *arguments: str, given: str = "") -> tuple[str, str]:

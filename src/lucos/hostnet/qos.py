@@ -81,9 +81,9 @@ class Queues:
             if device not in have:  # unlike `replace`, `add` keeps an administrator's own queue
                 lines.append(f"qdisc add dev {device} root handle {_HANDLE}: htb default {_HOST_CLASS}")
             lines += _classes(device, mbps, shares)
-        if lines and (said := (await run("tc", "-force", "-batch", "-", given="\n".join(lines)))[1]):
+        if lines and (output := (await run("tc", "-force", "-batch", "-", given="\n".join(lines)))[1]):
             self._complain(
-                f"network_shares may have no effect on {', '.join(want)}: tc: {said.splitlines()[0]}"
+                f"network_shares may have no effect on {', '.join(want)}: tc: {output.splitlines()[0]}"
             )
         self._shares = shares
 

@@ -88,10 +88,10 @@ async def takes_udp(device: str, address: str, port: int) -> bool:
         return False
 
 
-def listeners(said: str, ports: Collection[int]) -> dict[int, str]:
+def listeners(output: str, ports: Collection[int]) -> dict[int, str]:
     """Parse the output of `ss -ltnp` or `ss -lunp` into port -> program. Skip listeners on loopback."""
     found: dict[int, str] = {}
-    for line in said.splitlines():
+    for line in output.splitlines():
         place = line.split()[3] if line.count(" ") > 3 else ""
         address, _, port = place.rpartition(":")
         if not port.isdecimal() or int(port) not in ports or address.startswith(("127.", "[::1]")):

@@ -166,10 +166,10 @@ class WireGuard:
 
     async def _routes(self, table: int) -> dict[str, set[int]]:
         """The metrics of a table's routes, by destination."""
-        said, _ = await run("ip", "-j", self._family, "route", "show", "table", str(table))
+        output, _ = await run("ip", "-j", self._family, "route", "show", "table", str(table))
         found: dict[str, set[int]] = {}
         with suppress(ValueError):  # ip fails halfway for a table that does not exist yet
-            for route in json.loads(said):
+            for route in json.loads(output):
                 found.setdefault(route["dst"], set()).add(route.get("metric", 0))
         return found
 
@@ -239,18 +239,18 @@ async def _make_device() -> None:
     program = userspace_program()
     if program is None:
         raise EnvironmentMissing("the kernel has no WireGuard, and wireguard-go is absent", hint=INSTALL)
-    said, complaints = await run("env", "-u", "LOG_LEVEL", "setsid", "--wait", program, DEVICE)
+    output, errors = await run("env", "-u", "LOG_LEVEL", "setsid", "--wait", program, DEVICE)
     if not device_index():
-        why = (said or complaints).strip().rpartition("\n")[2]
+        why = (output or errors).strip().rpartition("\n")[2]
         raise OperationFailed(f"wireguard-go made no device: {why}", hint="modprobe tun")
 
 
 async def _must(program: str, *arguments: str, given: str = "") -> str:
-    said, complaints = await run(program, *arguments, given=given)
-    if complaints:
-        why = complaints.strip().partition("\n")[0]
+    output, errors = await run(program, *arguments, given=given)
+    if errors:
+        why = errors.strip().partition("\n")[0]
         raise OperationFailed(f"{program} {arguments[0]}: {why}", hint="systemctl restart luc-agent")
-    return said
+    return output
 
 
 def hold_address(address: str) -> None:

@@ -83,8 +83,8 @@ def find_driver(name: str) -> Driver:
     try:
         driver = found[0].load()
     except Exception as error:
-        said = f"{about} cannot be loaded: {type(error).__name__}: {error}"
-        raise EnvironmentMissing(said, hint="install its package again") from error
+        text = f"{about} cannot be loaded: {type(error).__name__}: {error}"
+        raise EnvironmentMissing(text, hint="install its package again") from error
     if absent := [each for each in _FUNCTIONS if not callable(getattr(driver, each, None))]:
         raise EnvironmentMissing(
             f"{about} lacks {', '.join(absent)}", hint="docs/reference/hypervisors.md describes them"
@@ -101,8 +101,8 @@ def open_hypervisor(settings: HypervisorSettings, deliver: Deliver) -> Hyperviso
 def check_platform(driver: str, platform: Platform) -> None:
     """Raise `EnvironmentMissing` if schedulers would mistake another driver's platform for libvirt."""
     if driver != LIBVIRT_DRIVER and not (platform.driver and platform.machine):
-        said = f"the hypervisor driver {driver} leaves platform.driver or platform.machine empty"
-        raise EnvironmentMissing(said, hint="docs/reference/hypervisors.md describes them")
+        text = f"the hypervisor driver {driver} leaves platform.driver or platform.machine empty"
+        raise EnvironmentMissing(text, hint="docs/reference/hypervisors.md describes them")
 
 
 def _take_over(settings: HypervisorSettings) -> None:

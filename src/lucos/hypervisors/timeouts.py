@@ -54,7 +54,7 @@ class StallDetector:
         self._last = self._first = Step("")
         self._moved_s = self._first_s = now_s
 
-    def look(self, now_s: float, step: Step) -> str:
+    def poll(self, now_s: float, step: Step) -> str:
         """The progress in words. Raises `OperationFailed` if the action has stalled."""
         if (step.name, step.total_mib) != (self._first.name, self._first.total_mib):
             self._first, self._first_s = step, now_s
@@ -134,7 +134,7 @@ class Pace:
         self._moved_s = now_s
         self._last: MigrationProgress | None = None
 
-    def look(self, now_s: float, progress: MigrationProgress | None) -> None:
+    def poll(self, now_s: float, progress: MigrationProgress | None) -> None:
         """Raise `OperationFailed` if the migration will not end. `progress` is None before any is sent."""
         if now_s >= self._until_s:
             raise OperationFailed(f"not done within {self._limit_s:g} s")

@@ -66,7 +66,7 @@ class Watchdog:
             str, tuple[int, bool]
         ] = {}  # by name: the time of its XML file, and whether it is leased
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Freeze the VMs that may not run now, and continue those that may."""
         allowed = self._allowed()
         for name, pid in self._vms():
@@ -132,7 +132,7 @@ def main() -> None:
         os.setpriority(os.PRIO_PROCESS, 0, -20)
     watchdog = RecordsWatchdog(guard, records[0]) if records else Watchdog(guard)
     while True:
-        watchdog.look()
+        watchdog.poll()
         time.sleep(POLL_S)
 
 

@@ -43,8 +43,8 @@ def examine(disk: Snapshot) -> dict[str, str]:
         whole_bytes = unpack_from("<I", volume, 80)[0] * _CD_SECTOR
         # Some copies lack the padding at the end.
         if disk.size_bytes < whole_bytes - (1 << 20):
-            said = f"the ISO file is cut short: it has {disk.size_bytes:,} of {whole_bytes:,} bytes"
-            raise InputError(said, hint="download or copy it again")
+            text = f"the ISO file is cut short: it has {disk.size_bytes:,} of {whole_bytes:,} bytes"
+            raise InputError(text, hint="download or copy it again")
         # A disk keeps these bytes when an ISO file was once copied to it.
         if disk.size_bytes < 2 * whole_bytes + (1 << 20):
             return {CD: "yes", "machine": "q35", **_cd(read, volume)}

@@ -28,10 +28,10 @@ def network_boot(machine: Machine, on_lan: Sequence[bool], changed: list[str], l
         return ""
     asked = [each for each in order if isinstance(each, Card)]
     asked = machine.cards if NETWORK in order else asked
-    now = [card for card, plugged in zip(machine.cards, on_lan, strict=True) if plugged]
+    now = [nic for nic, plugged in zip(machine.cards, on_lan, strict=True) if plugged]
     if not now:
         changed.append("it boots from the network only when a NIC is on a LAN (see --lan)")
-    elif now != [card for card in asked if card.connected]:
-        was, tried = (", ".join(str(machine.cards.index(card) + 1) for card in each) for each in (asked, now))
+    elif now != [nic for nic in asked if nic.connected]:
+        was, tried = (", ".join(str(machine.cards.index(nic) + 1) for nic in each) for each in (asked, now))
         changed.append(f"the NICs in its boot order were {was}, and are now {tried}")
     return "first" if NETWORK in before else "last"

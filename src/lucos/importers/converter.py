@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from lucos.common.errors import InputError
 from lucos.common.plain import one_line
-from lucos.environments.vefile.nics import CARDS_MAX, is_assignable, parse_mac
+from lucos.environments.vefile.nics import NICS_MAX, is_assignable, parse_mac
 from lucos.environments.vefile.writer import Rows, Table, toml_of
 from lucos.importers.boot import network_boot
 from lucos.importers.machine import Disk, Machine
@@ -36,12 +36,12 @@ def convert(
 
     `lans` has the LAN for each network of the description; that of "" is for all others.
     """
-    networks = dict.fromkeys(card.network for card in machine.cards)
+    networks = dict.fromkeys(nic.network for nic in machine.cards)
     for network in lans.keys() - {"", *networks}:
         hint = f"its NICs are on: {', '.join(networks) or 'nothing'}"
         raise InputError(f"--lan: the VM has no NIC on {network!r}", hint=hint)
     for what, has, most in (
-        ("NICs", len(machine.cards), CARDS_MAX),
+        ("NICs", len(machine.cards), NICS_MAX),
         ("disks", len(machine.disks), DISKS_MAX + 1),
     ):
         if has > most:
@@ -72,11 +72,11 @@ def convert(
         **{f"limits.{field}": amount for field, amount in machine.limits.items() if amount},
     }
     left_out = list(dict.fromkeys(machine.left_out))
-    plugged = [lans.get(card.network, lans.get("")) if card.connected else None for card in machine.cards]
+    plugged = [lans.get(nic.network, lans.get("")) if nic.connected else None for nic in machine.cards]
     vm["network_boot"] = network_boot(machine, [*map(bool, plugged)], changed, left_out) or None
     _add_first_disk(machine, first, vm, changed)
     tables: list[Table] = [("[ve]", {"name": name, "image": name if first.source else None}), ("[[vm]]", vm)]
-    tables += _cards(machine, vm, plugged, changed)
+    tables += _nics(machine, vm, plugged, changed)
     tables += _data_disks(machine, first, name, changed)
     if restart:
         tables.append(("[reliability]", {"restart": restart}))
@@ -115,33 +115,33 @@ def _gib(disk: Disk) -> int:
     return max(1, -(-disk.size_bytes // 2**30))
 
 
-def _cards(machine: Machine, vm: Rows, lans: Sequence[str | None], changed: list[str]) -> list[Table]:
+def _nics(machine: Machine, vm: Rows, lans: Sequence[str | None], changed: list[str]) -> list[Table]:
     """The tables for the NICs, whose LANs are `lans`. The first NIC is described in `vm`."""
     if not machine.cards:
         return []
-    model = "virtio" if any("virtio" in card.model for card in machine.cards) else "e1000e"
+    model = "virtio" if any("virtio" in nic.model for nic in machine.cards) else "e1000e"
     vm["card_model"] = model
     further: list[Table] = []
     network: list[Table] = []
-    macs = [parse_mac(card.mac) for card in machine.cards]
-    for number, (card, mac, lan) in enumerate(zip(machine.cards, macs, lans, strict=True), 1):
+    macs = [parse_mac(nic.mac) for nic in machine.cards]
+    for number, (nic, mac, lan) in enumerate(zip(machine.cards, macs, lans, strict=True), 1):
         repeated = bool(mac) and mac in macs[: number - 1]
         rows: Rows = {"mac": mac if is_assignable(mac) and not repeated else None, "lan": lan}
-        was = f"NIC {number} was on {card.network or 'a network'}"
-        if model not in card.model:
-            changed.append(f"NIC {number} is now {model}, not {card.model or 'the default model'}")
+        was = f"NIC {number} was on {nic.network or 'a network'}"
+        if model not in nic.model:
+            changed.append(f"NIC {number} is now {model}, not {nic.model or 'the default model'}")
         if not rows["mac"]:
-            why = f"{card.mac!r} is reserved or not valid" if card.mac else "the description has none"
+            why = f"{nic.mac!r} is reserved or not valid" if nic.mac else "the description has none"
             why = f"NIC {macs.index(mac) + 1} has the same" if repeated else why
             changed.append(f"NIC {number} gets a new MAC address: {why}")
-        if number == 1 and card.connected:
+        if number == 1 and nic.connected:
             vm |= rows
             if not lan:
                 network.append(("[network]", {"uplink": True}))
                 changed.append(f"{was}, and is now in the VE's own network (see --lan)")
         else:
             further.append(("[[vm.card]]", rows))
-            if not card.connected:
+            if not nic.connected:
                 changed.append(
                     f"{was} with its link down, and is now unplugged (write lan in its [[vm.card]])"
                 )

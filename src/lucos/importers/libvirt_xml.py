@@ -129,7 +129,7 @@ def _add_devices(machine: Machine, xml: Reading, root: Element) -> None:
         if controller.get("model", "").startswith("virtio")
     }
     made = {disk: _add_disk(machine, xml, disk, virtio) for disk in _by_name(root.findall("devices/disk"))}
-    cards = {card: _add_card(machine, xml, card) for card in root.iterfind("devices/interface")}
+    nics = {nic: _add_nic(machine, xml, nic) for nic in root.iterfind("devices/interface")}
     serial = root.find("devices/serial[@type='pty']")
     order: list[tuple[int, Element]] = []
     for device in root.iterfind("devices/*"):
@@ -139,13 +139,13 @@ def _add_devices(machine: Machine, xml: Reading, root: Element) -> None:
         built_in = device.tag in _BUILT_IN or "guest_agent" in attribute(device.find("target"), "name")
         if device.tag == "tpm":
             machine.add_tpm(xml.at(device, "backend", "version"))
-        elif not (built_in or device in made or device in cards or device is serial or kind == "none"):
+        elif not (built_in or device in made or device in nics or device is serial or kind == "none"):
             folder = attribute(device.find("source"), "dir")
             machine.leave_out(kind_of(device), kind, device.get("model", ""), folder)
             xml.whole(device)
     if order:
         devices = (device for _, device in sorted(order, key=lambda pair: pair[0]))
-        machine.boot_from([made.get(device) or cards.get(device) or OTHER for device in devices])
+        machine.boot_from([made.get(device) or nics.get(device) or OTHER for device in devices])
     else:
         named = [_BOOT_DEVICES.get(xml.attribute(each, "dev"), "") for each in root.iterfind("os/boot")]
         # `network` means the first NIC.
@@ -186,18 +186,18 @@ def _add_disk(machine: Machine, xml: Reading, disk: Element, virtio_controllers:
     return added
 
 
-def _add_card(machine: Machine, xml: Reading, device: Element) -> Card:
+def _add_nic(machine: Machine, xml: Reading, device: Element) -> Card:
     kind = xml.attribute(device, "type")
     names = (xml.at(device, "source", name) for name in ("network", "bridge", "dev"))
-    card = Card(
+    nic = Card(
         xml.at(device, "model", "type").lower() or ("a NIC of the host" if kind == "hostdev" else "rtl8139"),
         xml.at(device, "mac", "address"),
         ".".join(filter(None, (next(filter(None, names), kind), xml.at(device, "vlan/tag", "id")))),
         xml.at(device, "link", "state") != "down",
     )
-    machine.cards.append(card)
+    machine.cards.append(nic)
     for part in device:
         if part.tag in ("filterref", "bandwidth", "portForward") or (part.tag == "vlan" and len(part) > 1):
             machine.leave_out(f"{part.tag.replace('vlan', 'further VLANs')} of NIC {len(machine.cards)}")
             xml.whole(part)
-    return card
+    return nic

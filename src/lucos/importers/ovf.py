@@ -42,13 +42,13 @@ from lucos.importers.vmx import add_clock, boot_order
 from lucos.importers.xml_reading import Reading
 
 # The values of ResourceType in CIM_ResourceAllocationSettingData.
-_CPU, _MEMORY, _CARD, _FLOPPY = "3", "4", "10", "14"
-_ITEMS = {_CPU: "cpu", _MEMORY: "memory", _CARD: "card", "24": "video"}
+_CPU, _MEMORY, _NIC, _FLOPPY = "3", "4", "10", "14"
+_ITEMS = {_CPU: "cpu", _MEMORY: "memory", _NIC: "card", "24": "video"}
 _ITEMS |= dict.fromkeys(("5", "6", "20"), "controller") | dict.fromkeys(DISK_DRIVES, "disk")
 _FRAMES = ("VirtualSystem", "VirtualHardwareSection")
 _CAPTIONS = ("Info", "Description", "Caption", "ElementName", "InstanceID", "InstanceId", "required")
 _OVIRT_FIRMWARE = {"0": "bios", "1": "bios", "2": "uefi", "3": "secure-boot"}
-_OVIRT_CARDS = {"1": "rtl8139", "2": "e1000", "3": "virtio"}
+_OVIRT_NICS = {"1": "rtl8139", "2": "e1000", "3": "virtio"}
 # By oVirt's numbers for them. The letters are those of QEMU: c is the disk, d the CD and n the network.
 _OVIRT_BOOTS = ("c", "dc", "n", "cdn", "cnd", "dcn", "dnc", "ncd", "ndc", "cd", "d", "cn", "dn", "nc", "nd")
 _BOOT_DEVICES = {"c": DISK, "d": CD, "n": NETWORK, "disk": DISK, "cdrom": CD, "net": NETWORK}
@@ -159,8 +159,8 @@ class _Envelope:
         """Add a hardware item. Returns its boot order entry."""
         machine, xml = self._machine, self._xml
         kind, model = xml.field(item, "ResourceType"), text(item, "ResourceSubType").lower()
-        if kind == _CARD:
-            return self._add_card(item)
+        if kind == _NIC:
+            return self._add_nic(item)
         if kind == _CPU:
             self._add_cpus(item)
         elif kind == _MEMORY:
@@ -190,16 +190,16 @@ class _Envelope:
             machine.cpu = self._number(xml.field(item, "VirtualQuantity"), "the number of CPUs")
             machine.arrange(self._number(xml.field(item, "CoresPerSocket") or "0", "CoresPerSocket"))
 
-    def _add_card(self, item: Element) -> Card:
+    def _add_nic(self, item: Element) -> Card:
         xml = self._xml
         model = xml.field(item, "ResourceSubType").lower()
         switches = ("AutomaticAllocation", "Linked", "IsPlugged")
         # oVirt's Address is the place on the PCI bus.
         mac = xml.field(item, "MACAddress") or xml.field(item, "Address")
         connected = [is_on(xml.field(item, name) or "1", name) for name in switches]
-        card = Card(_OVIRT_CARDS.get(model, model), mac, xml.field(item, "Connection"), all(connected))
-        self._machine.cards.append(card)
-        return card
+        nic = Card(_OVIRT_NICS.get(model, model), mac, xml.field(item, "Connection"), all(connected))
+        self._machine.cards.append(nic)
+        return nic
 
     def _add_disk(self, drive: Drive) -> Disk:
         machine, xml, item = self._machine, self._xml, drive.item
@@ -249,10 +249,10 @@ class _Envelope:
 
     def _add_firmware(self) -> None:
         machine = self._machine
-        if said := self._config("firmware"):
+        if message := self._config("firmware"):
             keys = ("bootOptions.efiSecureBootEnabled", "uefi.secureBoot.enabled")
             secure = [is_on(self._config(key), key) for key in keys]
-            machine.firmware = firmware(uefi="efi" in said.lower(), secure=any(secure))
+            machine.firmware = firmware(uefi="efi" in message.lower(), secure=any(secure))
         if (bios := text(self._system, "BiosType")) in _OVIRT_FIRMWARE:
             machine.firmware, machine.chipset = _OVIRT_FIRMWARE[bios], "pc" if bios == "0" else "q35"
             self._xml.field(self._system, "BiosType")
@@ -263,8 +263,8 @@ class _Envelope:
         order = [made.get(each, _BOOT_DEVICES.get(attribute(each, "type"), "")) for each in ovf.boot_order()]
         xml.whole(*sections(ovf.root, "BootOrderSection"), *(child(item, "BootOrder") for item in ovf.items))
         if not order:
-            cards = {f"ethernet{index}": card for index, card in enumerate(machine.cards)}
-            order = boot_order(self._config, cards)
+            nics = {f"ethernet{index}": nic for index, nic in enumerate(machine.cards)}
+            order = boot_order(self._config, nics)
         sequence = text(self._system, "default_boot_sequence") or text(self._system, "DefaultBootSequence")
         if not order and sequence in map(str, range(len(_OVIRT_BOOTS))):
             order = [_BOOT_DEVICES[letter] for letter in _OVIRT_BOOTS[int(sequence)]]

@@ -98,7 +98,7 @@ def read_proxmox(text: str) -> Machine:
     if shares := number(take("cpuunits", default="0"), "cpuunits"):
         machine.limits["cpu_shares"] = min(max(shares, 2), 10_000)
     disks: dict[str, dict[str, str]] = {}
-    cards: dict[str, dict[str, str]] = {}
+    nics: dict[str, dict[str, str]] = {}
     scsi = "virtio-scsi" if take("scsihw").lower().startswith("virtio") else "scsi"
     made: dict[str, Boot] = {}
     for key in (key for bus in _BOOT_ORDER for key in in_order(conf) if key.startswith(bus)):
@@ -109,10 +109,10 @@ def read_proxmox(text: str) -> Machine:
                 disks[key] = parts[key]
     for key in in_order(conf):
         if re.fullmatch(r"net\d+", key):
-            _add_card(machine, key, parts[key])
+            _add_nic(machine, key, parts[key])
             made[key] = machine.cards[-1]
             if machine.cards[-1].connected:
-                cards[key] = parts[key]
+                nics[key] = parts[key]
         elif _DEVICE.fullmatch(key):
             machine.leave_out(key, conf[key])
             made[key] = OTHER
@@ -125,7 +125,7 @@ def read_proxmox(text: str) -> Machine:
         machine.boot_from(kinds, [first] if isinstance(first, Disk) else [])
     _add_limit(machine, "disk_iops", "iops", disks)
     _add_limit(machine, "disk_mibps", "mbps", disks)
-    _add_limit(machine, "network_mbps", "rate", cards)
+    _add_limit(machine, "network_mbps", "rate", nics)
     for name in sections[::2]:
         if not name.startswith("special:"):
             machine.leave_out("pending changes" if name.upper() == "PENDING" else f"snapshot {name}")
@@ -190,7 +190,7 @@ def _add_drive(machine: Machine, key: str, volume: str, bus: str, options: dict[
     return machine.disks[-1]
 
 
-def _add_card(machine: Machine, key: str, options: dict[str, str]) -> None:
+def _add_nic(machine: Machine, key: str, options: dict[str, str]) -> None:
     model = next(filter(_MODEL.fullmatch, options), "") or options.pop("model", "") or options.pop("", "")
     mac = options.pop(model, "") or options.pop("macaddr", "")
     network = ".".join(filter(None, (options.pop("bridge", "nat"), options.pop("tag", ""))))

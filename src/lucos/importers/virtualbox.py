@@ -37,7 +37,7 @@ def add_virtualbox(machine: Machine, xml: Reading, box: Element) -> None:
         machine.add_tpm(tpm.replace("_", "."))
     machine.local_time = at("RTC", "localOrUTC").upper() != "UTC"
     machine.shift_clock(at("TimeOffset", "value"), "ms")
-    _add_cards(machine, xml, hardware)
+    _add_nics(machine, xml, hardware)
     places = hardware.findall("{*}Boot/{*}Order")
     places.sort(key=lambda place: number(xml.attribute(place, "position"), "a position in the boot order"))
     machine.boot_from(_BOOT_DEVICES.get(xml.attribute(place, "device"), "") for place in places)
@@ -50,7 +50,7 @@ def add_virtualbox(machine: Machine, xml: Reading, box: Element) -> None:
             machine.leave_out(f"the type {kind} of a disk", attribute(disk, "location"))
 
 
-def _add_cards(machine: Machine, xml: Reading, hardware: Element) -> None:
+def _add_nics(machine: Machine, xml: Reading, hardware: Element) -> None:
     adapters = []
     for adapter in hardware.iterfind("{*}Network/{*}Adapter"):
         if is_on(xml.attribute(adapter, "enabled"), "enabled"):
@@ -59,8 +59,8 @@ def _add_cards(machine: Machine, xml: Reading, hardware: Element) -> None:
             xml.whole(adapter)
     adapters.sort(key=lambda adapter: number(xml.attribute(adapter, "slot") or "0", "the slot of a NIC"))
     machine.cards += [Card("") for _ in adapters[len(machine.cards) :]]
-    for card, adapter in zip(machine.cards, adapters, strict=False):
+    for nic, adapter in zip(machine.cards, adapters, strict=False):
         model = xml.attribute(adapter, "type")
-        card.model = "virtio" if model == "virtio" else card.model or model
-        card.mac = xml.attribute(adapter, "MACAddress") or card.mac
-        card.connected = is_on(xml.attribute(adapter, "cable") or "1", "cable")
+        nic.model = "virtio" if model == "virtio" else nic.model or model
+        nic.mac = xml.attribute(adapter, "MACAddress") or nic.mac
+        nic.connected = is_on(xml.attribute(adapter, "cable") or "1", "cable")

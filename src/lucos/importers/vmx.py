@@ -91,10 +91,10 @@ def add_clock(machine: Machine, setting: Callable[[str], str]) -> None:
     machine.start_clock(setting("rtc.startTime"))
 
 
-def boot_order(setting: Callable[[str], str], cards: Mapping[str, Card]) -> list[Boot]:
+def boot_order(setting: Callable[[str], str], nics: Mapping[str, Card]) -> list[Boot]:
     """The kinds that bios.bootDeviceClasses allows only move to the front."""
     if named := _words(setting("bios.bootOrder")):
-        return [cards.get(word) or _BOOT_DEVICES.get(word, "") for word in named]
+        return [nics.get(word) or _BOOT_DEVICES.get(word, "") for word in named]
     verb, _, kinds = setting("bios.bootDeviceClasses").lower().partition(":")
     chosen = [_BOOT_DEVICES.get(word, "") for word in _words(kinds)]
     others = [kind for kind in (CD, DISK, NETWORK) if kind not in chosen]
@@ -108,7 +108,7 @@ def _words(text: str) -> list[str]:
 def _add_devices(machine: Machine, vmx: _Settings) -> None:
     present = {key.removesuffix(".present"): vmx.on(key) for key in in_order(vmx) if key.endswith(".present")}
     disks: dict[str, Disk] = {}
-    cards: dict[str, Card] = {}
+    nics: dict[str, Card] = {}
     for device in (device for device, there in present.items() if there):
         if drive := _DRIVE.fullmatch(device):
             kind, file = vmx.text(f"{device}.devicetype", "disk").lower(), vmx.text(f"{device}.filename")
@@ -123,18 +123,18 @@ def _add_devices(machine: Machine, vmx: _Settings) -> None:
             else:
                 machine.leave_out(device, kind, file)
         elif re.fullmatch(r"ethernet\d+", device):
-            cards[device] = _card(vmx, device)
+            nics[device] = _nic(vmx, device)
         elif _BUILT_IN.fullmatch(device):
             machine.unused.append(f"{device}.present")
         else:
             machine.leave_out(device, vmx.text(f"{device}.hostpath"))
-    machine.cards = list(cards.values())
+    machine.cards = list(nics.values())
     machine.disks = sorted(disks.values(), key=lambda disk: _BOOT_ORDER.index(disk.bus))
     named = [disks[device] for device in _words(vmx.text("bios.hddorder")) if device in disks]
-    machine.boot_from(boot_order(vmx.text, cards), named)
+    machine.boot_from(boot_order(vmx.text, nics), named)
 
 
-def _card(vmx: _Settings, device: str) -> Card:
+def _nic(vmx: _Settings, device: str) -> Card:
     static, generated = vmx.text(f"{device}.address"), vmx.text(f"{device}.generatedaddress")
     is_static = vmx.text(f"{device}.addresstype", "generated").lower() == "static"
     networks = [

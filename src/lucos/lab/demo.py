@@ -20,7 +20,7 @@ from lucos.api import requests
 from lucos.api.client import Client
 from lucos.api.requests import Request
 from lucos.common.errors import EnvironmentMissing, OperationFailed, Unreachable
-from lucos.lab.demo_report import Account, Report, Say, ViolationEntry
+from lucos.lab.demo_report import Account, Echo, Report, ViolationEntry
 from lucos.lab.demo_scenario import BUSY_PCT, CPUS, HOSTS, RTT_MS, SITES, busy_hosts, demo_ve
 from lucos.lab.host import STORE
 from lucos.lab.lab import LabState, lab_down, lab_kill, lab_together, lab_up
@@ -36,7 +36,7 @@ _ATTEMPTS, _ATTEMPT_S = 5, 60.0
 Answer = TypeVar("Answer")
 
 
-def run_demo(*, simulated: bool = False, report: Path | None = None, say: Say = print) -> Report:
+def run_demo(*, simulated: bool = False, report: Path | None = None, say: Echo = print) -> Report:
     """Run the demo; raises `LucError` when it cannot, or when something did not happen."""
     if simulated:
         from lucos.lab.demo_simulated import run_simulated
@@ -51,7 +51,7 @@ def run_demo(*, simulated: bool = False, report: Path | None = None, say: Say = 
     return account.report
 
 
-def _run_real(say: Say) -> Account:
+def _run_real(say: Echo) -> Account:
     try:
         with closing(Library(STORE.parent)) as images:
             install_mini(images, progress=say)
@@ -72,7 +72,7 @@ def _run_real(say: Say) -> Account:
 
 
 class _Demo:
-    def __init__(self, lab: LabState, ve: VirtualEnvironment, account: Account, say: Say) -> None:
+    def __init__(self, lab: LabState, ve: VirtualEnvironment, account: Account, say: Echo) -> None:
         self._lab = lab
         self._ve = ve
         self._account = account

@@ -15,7 +15,7 @@ from lucos.placement.live import judged
 from lucos.placement.moment import Moment
 from lucos.placement.verification.instants import broken
 
-Say = Callable[[str], None]
+Echo = Callable[[str], None]
 
 
 class ViolationEntry(msgspec.Struct):
@@ -61,7 +61,7 @@ class Report(msgspec.Struct):
 class Account:
     """Turns events into sentences (`say`) and into the report. `zero_s` is the events' clock at the start."""
 
-    def __init__(self, report: Report, say: Say, zero_s: float) -> None:
+    def __init__(self, report: Report, say: Echo, zero_s: float) -> None:
         self.report = report
         self.zero_s = zero_s
         self._say = say

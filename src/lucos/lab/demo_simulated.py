@@ -9,23 +9,23 @@ from lucos.actors.ports import SetWorkload
 from lucos.actors.simulated import Link, Network
 from lucos.common.errors import OperationFailed
 from lucos.environments.messages import ENVIRONMENTS, RunVe
-from lucos.lab.demo_report import Account, Report, Say
+from lucos.lab.demo_report import Account, Echo, Report
 from lucos.lab.demo_scenario import BUSY_PCT, CPUS, HOSTS, RTT_MS, SITES, busy_hosts, demo_ve
 from lucos.model import Resources
 from lucos.resources.messages import HOST
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 
 SEED = 1
 
 
-def run_simulated(say: Say) -> Account:
+def run_simulated(say: Echo) -> Account:
     """Play the demo in virtual time."""
     ve = demo_ve()
     network = Network(between=Link(RTT_MS))
-    luc = SimulatedLuc.small(
+    cluster = SimulatedCluster.small(
         SEED, HOSTS, sites=SITES, capacity=Resources(100.0 * CPUS, 1024.0), network=network
     )
-    simulation = luc.simulation
+    simulation = cluster.simulation
     hypervisor = {"kind": "simulated", "accel": "simulated", "qemu": "", "libvirt": ""}
     account = Account(Report(HOSTS, len(ve.vms), dict(hypervisor)), say, 0.0)
     heard = 0
@@ -43,7 +43,7 @@ def run_simulated(say: Say) -> Account:
             raise OperationFailed(f"{what}: not within {timeout_s:g} s of virtual time")
 
     def where() -> dict[str, str]:
-        places = {vm: nodes[0] for vm, nodes in sorted(luc.fleet.running().items())}
+        places = {vm: nodes[0] for vm, nodes in sorted(cluster.fleet.running().items())}
         account.check_rules(ve.constraints, places)
         return places
 
@@ -57,15 +57,15 @@ def run_simulated(say: Say) -> Account:
     with account.phase(
         "lab", f"A simulated cluster: {HOSTS} hosts on {SITES} sites, {RTT_MS:g} ms apart", clock
     ):
-        luc.settle()
+        cluster.settle()
     with account.phase("run", f"{len(ve.vms)} VMs in three tiers, with rules", clock):
         simulation.transmit("h1", "demo", address("h1", ENVIRONMENTS), RunVe(0, ve))
-        wait("the VMs", lambda: len(luc.fleet.running()) == len(ve.vms), 60.0)
+        wait("the VMs", lambda: len(cluster.fleet.running()) == len(ve.vms), 60.0)
         simulation.run(simulation.now_s + 25.0)
         for vm, node in where().items():
             say(f"  {vm} on {node}")
     places = where()
-    busiest, neighbour = busy_hosts({host.name: host.site for host in luc.platform.hosts}, places)
+    busiest, neighbour = busy_hosts({host.name: host.site for host in cluster.platform.hosts}, places)
     text = f"{busiest}'s VMs get busy; {neighbour}, its neighbour, is full"
     with account.phase("overload", text, clock):
         full = next(vm for vm, node in places.items() if node == neighbour)
@@ -77,14 +77,14 @@ def run_simulated(say: Say) -> Account:
     for vm, node in where().items():
         load(vm, node, "idle")
     simulation.run(simulation.now_s + 10.0)
-    victim = luc.names[-1]
+    victim = cluster.names[-1]
     with account.phase("drain", f"{victim} is drained: its VMs move away", clock):
-        luc.drain(victim)
+        cluster.drain(victim)
         wait("the drain", lambda: victim not in where().values(), 120.0)
         wait("the drain's end", lambda: not account.open_violations(), 30.0)
     with account.phase("kill", f"{victim} is killed", clock):
         account.killed(victim, simulation.now_s)
-        luc.fleet.crash_host(victim)
+        cluster.fleet.crash_host(victim)
         wait("detection", lambda: len(account.report.detections) == HOSTS - 1, 30.0)
     account.report.vms_lost = [vm.id for vm in ve.vms if vm.id not in where()]
     return account

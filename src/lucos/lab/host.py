@@ -61,7 +61,7 @@ exec {program} "$@"
 _SCRIPT = Path(__file__).with_name("host.sh")
 _PLACES = ("etc/libvirt", "etc/luc", "var/cache/libvirt", "var/lib/libvirt", "var/log/libvirt")
 _LEARNT = "var/cache/libvirt/qemu/capabilities"
-_LUC_PLACES = ("var/lib/luc/store", "var/lib/luc/registry")
+_CLUSTER_PLACES = ("var/lib/luc/store", "var/lib/luc/registry")
 
 _LIBVIRTD_CONF = """auth_unix_ro = "none"
 auth_unix_rw = "none"
@@ -114,7 +114,7 @@ def etcd_group(host: Host) -> Path:
 
 def create_host(record: LabRecord, host: Host) -> None:
     """Make the host's files, namespaces and link; nothing runs in it yet."""
-    for place in (*_PLACES, *_LUC_PLACES):
+    for place in (*_PLACES, *_CLUSTER_PLACES):
         (host.root_dir / place).mkdir(parents=True)
     _make_run_dir(host)
     for shared in (STORE, Path("/etc/luc")):
@@ -277,8 +277,8 @@ def stop_agent(host: Host) -> None:
         wait_until(lambda: not cgroups.pids(group), STOP_TIMEOUT_S, f"stopping the agent of {host.name}")
     except OperationFailed as error:
         left = "its children" if pid not in cgroups.pids(group) else "it"
-        said = f"{left} still ran; its log ends with:\n{_last_lines(host.agent_log)}"
-        raise OperationFailed(f"{error.message}: {said}") from None
+        text = f"{left} still ran; its log ends with:\n{_last_lines(host.agent_log)}"
+        raise OperationFailed(f"{error.message}: {text}") from None
     finally:
         cgroups.kill_all(group)
 

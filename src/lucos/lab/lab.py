@@ -43,7 +43,7 @@ from lucos.lab.requirements import check_machine, require_root
 from lucos.resources.schedulers.queue import Assumptions, PolicySettings, QueueSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
 
-Say = Callable[[str], None]
+Echo = Callable[[str], None]
 
 _PROCESSES_PER_HOST = 2  # its agent, and its guests
 
@@ -114,7 +114,7 @@ def lab_up(
     luc: list[str] | None = None,
     driver: str = "",
     program: str = "",
-    say: Say = _quiet,
+    say: Echo = _quiet,
 ) -> LabState:
     """Make `nodes` hosts on `sites` sites `rtt_ms` apart, each with `cpus` cores for its guests.
 
@@ -163,7 +163,7 @@ def lab_together(state: LabState, timeout_s: float = PATIENCE_S) -> None:
             )
 
 
-def _build(record: LabRecord, say: Say) -> None:
+def _build(record: LabRecord, say: Echo) -> None:
     started_s = time.monotonic()
     data_dir(record.name).mkdir(parents=True, mode=0o700)
     write_record(record)
@@ -234,7 +234,7 @@ def lab_list() -> list[str]:
     return sorted(path.name for path in DATA_ROOT.glob("*") if path.is_dir())
 
 
-def lab_down(name: str = "lab", say: Say = _quiet) -> None:
+def lab_down(name: str = "lab", say: Echo = _quiet) -> None:
     """Kill and remove a lab, even a half-made one. Harmless when there is none."""
     check_name(name)
     require_root()

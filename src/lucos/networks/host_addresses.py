@@ -31,7 +31,7 @@ class HostAddresses:
     """`links` are this host's own interfaces, by network.
 
     `changed` gets the networks to announce to other hosts, because a link or a check's result changed. The
-    owner passes its messages to `receive`, and calls `look` when VMs arrive or leave.
+    owner passes its messages to `receive`, and calls `poll` when VMs arrive or leave.
     """
 
     def __init__(
@@ -56,20 +56,20 @@ class HostAddresses:
                 self._checks.beat()
             case TakePorts() if mine:
                 self._ports = message
-                self.look(self._here, save=True)
+                self.poll(self._here, save=True)
             case Enter(interface=interface) if mine:
                 self._visitors.setdefault(interface.network, []).append(interface)
                 self._entering.append((message, sender))
-                self.look(self._here)
+                self.poll(self._here)
             case Exit(network=network) if mine and network in self._visitors:
                 self._visitors[network].pop()
                 if not self._visitors[network]:
                     del self._visitors[network]
-                self.look(self._here)
+                self.poll(self._here)
             case _:
                 pass
 
-    def look(self, here: Collection[str], *, save: bool = False) -> None:
+    def poll(self, here: Collection[str], *, save: bool = False) -> None:
         """Recompute the host's own links. `here` are the MAC addresses of the local VMs."""
         self._here = here
         before, self.links = self.links, {}
@@ -95,7 +95,7 @@ class HostAddresses:
             self._changed({network for network, _ in before.items() ^ self.links.items()})
 
     def may_change(self, network: int) -> bool:
-        """Whether `look` is due after another host's report. Each host reports on each published network."""
+        """Whether `poll` is due after another host's report. Each host reports on each published network."""
         link = self.links.get(network)
         return not self._has_all or (link is not None and not self._is_free(network, link.mac))
 

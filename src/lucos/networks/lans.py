@@ -91,14 +91,14 @@ class LanGuests:
         self._here, self._plain = {}, {}
         for spec in here:
             (self._here if _matters(spec) else self._plain)[spec.id] = spec
-        self._look()
+        self._poll()
 
     def receive(self, message: Message, gone: Iterable[str]) -> None:
         """Handle a timer or a `DomainChanged`. `gone` lists the changes that remove a VM from the host."""
         if isinstance(message, LeasesDue):
             self._due = False
             self._calls.ask(LINKS, FindLeases, TIMEOUT_S, self._leased)
-            self._look()
+            self._poll()
         elif isinstance(message, DomainChanged) and message.change in gone:
             self._plain.pop(message.vm, None)
             if self._here.pop(message.vm, None):
@@ -108,12 +108,12 @@ class LanGuests:
                 self.expect(on_lans(message.spec))
             elif message.change != "migration-failed":
                 self._here[message.vm] = message.spec
-                self._look()
+                self._poll()
             self._changed()
         elif isinstance(message, DomainChanged) and message.spec and message.change in _COME:
             self._plain[message.vm] = message.spec
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Schedule the next poll of DHCP leases, if any VM uses DHCP."""
         if not self._due and any(map(_dhcp_macs, self._here.values())):
             self._due = True

@@ -124,9 +124,9 @@ class Rendezvous:
             group.renew(now_s)
             return []
         known, named = group.members, [member.node for member in part.members]
-        taken, said = self._locations.by_host(part.network), part.says
-        wrong = [n for n in named if said is None or n not in known or taken.get(n, ()) != said.get(n)]
-        if said is not None and self._world.node in said:
+        taken, text = self._locations.by_host(part.network), part.says
+        wrong = [n for n in named if text is None or n not in known or taken.get(n, ()) != text.get(n)]
+        if text is not None and self._world.node in text:
             # The rendezvous host listed all hosts that it knows, so the others may have left.
             wrong += [node for node in known if node not in named and taken.get(node)]
             # Announce this host directly: a restarted rendezvous host does not know which hosts have met.

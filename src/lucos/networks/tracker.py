@@ -68,7 +68,7 @@ class ArrangeDue(Reminder, frozen=True):
     """Set up the devices: at the start, or after a failure."""
 
 
-class AwayTooLong(Reminder, frozen=True):
+class AbsenceExpired(Reminder, frozen=True):
     """Forget the VMs of `node`, if it has been unreachable ever since `since_s`."""
 
     node: str
@@ -182,7 +182,7 @@ class Networks(Actor):
                 self._arrange()
             case SampleAgain():
                 self._sample()
-            case AwayTooLong(node=node, since_s=since_s):
+            case AbsenceExpired(node=node, since_s=since_s):
                 if node in self._away and self._away[node][1] == since_s:
                     del self._away[node]
                     self._addresses = self._all_addresses()
@@ -246,8 +246,8 @@ class Networks(Actor):
         self._guests = {}
         for vm, guest in here.items():
             if guest.addresses:
-                told = guest.addresses[0], host_name(vm.partition(".")[2])
-                self._guests.setdefault(guest.network, {})[guest.card_mac] = told
+                entry = guest.addresses[0], host_name(vm.partition(".")[2])
+                self._guests.setdefault(guest.network, {})[guest.card_mac] = entry
         for interface in here.values():
             self._expected.pop(interface.mac, None)
         self._announce({interface.network for _, interface in before.items() ^ here.items()})
@@ -256,7 +256,7 @@ class Networks(Actor):
     def _recheck_addresses(self) -> None:
         """Recheck this host's own addresses after VMs arrived or left, here or elsewhere."""
         if not self._listening:
-            self._host_addresses.look({interface.mac for interface in self._here.values()})
+            self._host_addresses.poll({interface.mac for interface in self._here.values()})
 
     def _announce(self, changed: set[int]) -> None:
         """Send the local VMs of these networks to the other hosts, then update the joined networks."""
@@ -324,7 +324,7 @@ class Networks(Actor):
         for node in changed:
             if node not in self._hosts:
                 self._away[node] = before[node], now_s
-                self.world.after(AWAY_S, AwayTooLong(node, now_s))
+                self.world.after(AWAY_S, AbsenceExpired(node, now_s))
                 continue
             was = self._away.pop(node)[0] if node in self._away else before.get(node)
             known &= was == self._hosts[node]
@@ -344,7 +344,9 @@ class Networks(Actor):
             for network in known:
                 if any(entry.host == self._hosts.get(node) for entry in self._inherited.of(network)):
                     known[network] = ("",)  # never right, so the host answers also if it has no VM left
-            silent = {network: said for network in known if (said := self._locations.silent(node, network))}
+            silent = {
+                network: reported for network in known if (reported := self._locations.silent(node, network))
+            }
             self.world.send(address(node, NETWORKS), Compare(known, silent))
 
     # --- what this host needs -----------------------------------------------------------------------------

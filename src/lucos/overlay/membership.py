@@ -290,8 +290,8 @@ class Membership(Actor):
 
     def _exchange(self, node: str, reply: bool = True) -> None:
         whole = not self._table.full
-        told = tuple(self.members.values()) if whole else self._table.choice(node, self.world.random)
-        self.world.send(address(node, MEMBERSHIP), SwimExchange(told, reply, whole))
+        members = tuple(self.members.values()) if whole else self._table.choice(node, self.world.random)
+        self.world.send(address(node, MEMBERSHIP), SwimExchange(members, reply, whole))
 
     def _receive_exchange(self, message: SwimExchange, sender: str) -> None:
         if not message.members or message.members[0].node != node_of(sender):

@@ -150,9 +150,9 @@ class Finder:
                 self._outbox.send(node, SwimGossip)
         self._greeted = now
 
-    def _merge_neighbours(self, question: _Question, told: tuple[Member, ...]) -> None:
+    def _merge_neighbours(self, question: _Question, members: tuple[Member, ...]) -> None:
         before = self._table.successors(), self._table.predecessors()
-        for member in told:
+        for member in members:
             self._beliefs.hear(member)
         after = self._table.successors(), self._table.predecessors()
         if before == after or question.key != self._position:
@@ -182,7 +182,7 @@ class Finder:
         after, before = self._around(message.key)
         me = _bare(self._identity.record)
         room = self._settings.datagram_bytes - FRAME_BYTES - record_bytes(me)
-        told: tuple[list[Member], list[Member]] = ([], [])
+        members: tuple[list[Member], list[Member]] = ([], [])
         # Successors first: they hold what the key's owner holds.
         successors, predecessors = [(0, m) for m in after], [(1, m) for m in before]
         by_turns = filter(None, chain(*zip_longest(predecessors, successors[HOLDERS - 1 :])))
@@ -191,8 +191,8 @@ class Finder:
             room -= record_bytes(bare)
             if room < 0:
                 break
-            told[side].append(bare)
-        found = RingFound(message.sequence, me, tuple(told[0]), tuple(told[1]))
+            members[side].append(bare)
+        found = RingFound(message.sequence, me, tuple(members[0]), tuple(members[1]))
         self._world.send(at(message.asker), found)
 
     def answered(self, message: RingFound, node: str) -> None:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from lucos.common.errors import InputError
 from lucos.model import Constraint
-from lucos.model.rules.script import LucRule, LucRules, written
+from lucos.model.rules.script import ClusterRule, ClusterRules, written
 from lucos.model.rules.terms import Bar, Limit, word_of
 from lucos.model.signature import Signature
 from lucos.plasma.compiler import Compiled, Compiler, Language
@@ -32,18 +32,18 @@ _VE = re.compile(r"\$(?:ve\.)?(\w+)")
 _KINDS = "the cluster's script takes ban, fence, drain, headroom and resourceCapacity"
 
 
-class LucScript(NamedTuple):
+class ClusterScript(NamedTuple):
     """A compiled cluster script, with the VEs (in `word_of` form) and the hosts that it names."""
 
-    rules: LucRules
+    rules: ClusterRules
     ves: tuple[str, ...]
     hosts: tuple[str, ...]
 
 
-class _LucScope(Scope):
+class _ClusterScope(Scope):
     """The scope of the cluster script, in which an unassigned variable stands for a VE's VMs."""
 
-    def __init__(self, rules: LucRules, ves: dict[str, None]) -> None:
+    def __init__(self, rules: ClusterRules, ves: dict[str, None]) -> None:
         super().__init__("", where=" here: $shop stands for the VMs of the VE shop", given=rules.host_sets())
         self.builtin = {_OTHERS: "every VM", "$ALL_NODES": "every node"}
         self.ves = ves
@@ -66,7 +66,7 @@ class _LucScope(Scope):
         return self.given_hosts.get(text.lower(), text.lower())
 
 
-def compile_luc_script(rules: LucRules, signatures: Mapping[str, Signature]) -> LucScript:
+def compile_cluster_script(rules: ClusterRules, signatures: Mapping[str, Signature]) -> ClusterScript:
     """Compile `rules.text` for `rules.hosts`. Raises `InputError`, which names the line."""
     if len(rules.text.encode()) > TEXT_BYTES_MAX:
         hint = "ranges such as node[1..900], and tags, name many hosts"
@@ -90,14 +90,16 @@ def compile_luc_script(rules: LucRules, signatures: Mapping[str, Signature]) -> 
     for name in names:
         atoms = [*as_group(scope.variables[name] or 0).atoms()]
         hosts |= dict.fromkeys(atom.text for atom in atoms if isinstance(atom, Name))
-    return LucScript(replace(rules, rules=found, names=names), tuple(scope.ves), tuple(hosts))
+    return ClusterScript(replace(rules, rules=found, names=names), tuple(scope.ves), tuple(hosts))
 
 
-def _run(source: Source, rules: LucRules, signatures: Mapping[str, Signature]) -> tuple[_LucScope, Compiled]:
+def _run(
+    source: Source, rules: ClusterRules, signatures: Mapping[str, Signature]
+) -> tuple[_ClusterScope, Compiled]:
     """Rerun the script until it names no new VE, so that `$ALL_VMS` is complete from the first line."""
     script, budget, ves = parse(source.text), WorkLimit(WORK_MAX), dict[str, None]()
     while True:
-        known, scope = len(ves), _LucScope(rules, ves)
+        known, scope = len(ves), _ClusterScope(rules, ves)
         made = Compiler(source, scope, Language(signatures, RESOURCES), budget).run(script)
         if len(ves) == known:
             return scope, made
@@ -109,7 +111,7 @@ def _plain(value: Value) -> Any:
     return value.text if isinstance(value, Name | Text) else value
 
 
-def _rule(rule: Constraint, named_ves: Mapping[str, None]) -> LucRule:
+def _rule(rule: Constraint, named_ves: Mapping[str, None]) -> ClusterRule:
     place, hosts = rule.label, written([*rule.nodes])
     if rule.weight:
         raise InputError(
@@ -121,12 +123,12 @@ def _rule(rule: Constraint, named_ves: Mapping[str, None]) -> LucRule:
         names = [f"$ve.{ve}" if ve[0].isdigit() else f"${ve}" for ve in ves]
         vms = " - ".join([_OTHERS, *names]) if but else " + ".join(names)
         text = f"{rule.kind}({vms}, {hosts})" if rule.vms else f"drain({hosts})"
-        return LucRule(rule.nodes, rule.kind == "fence", Bar(text, place, ves, but))
+        return ClusterRule(rule.nodes, rule.kind == "fence", Bar(text, place, ves, but))
     text = f"{rule.kind}({hosts}, {rule.resource}, {rule.amount:g})"
     if rule.kind == "headroom":
         if rule.amount >= 1:
             raise InputError(f"{place}: headroom takes a share below 1", hint="0.1 keeps a tenth free")
-        return LucRule(rule.nodes, limit=Limit(text, place, rule.resource, free=rule.amount))
+        return ClusterRule(rule.nodes, limit=Limit(text, place, rule.resource, free=rule.amount))
     if rule.kind == "resourceCapacity":
         if len(rule.nodes) > 1:
             hint = f"limit each: for $h in HOSTS {{ resourceCapacity($h, {rule.resource}, AMOUNT); }}"
@@ -137,7 +139,7 @@ def _rule(rule: Constraint, named_ves: Mapping[str, None]) -> LucRule:
             raise InputError(
                 f"{place}: resourceCapacity takes an amount above 0", hint="drain empties a host"
             )
-        return LucRule(rule.nodes, limit=Limit(text, place, rule.resource, most=rule.amount))
+        return ClusterRule(rule.nodes, limit=Limit(text, place, rule.resource, most=rule.amount))
     raise InputError(
         f"{place}: {rule.kind} is no rule for the whole cluster", hint=f"{_KINDS}; VE files take the others"
     )

@@ -14,7 +14,7 @@ class Scope:
 
     `vms` are the script's own VMs by short name, and `known_vms` are external VMs. `known_nodes` are the
     valid hosts; None accepts any name. `hidden` maps inaccessible variables to the reason. `given` are the
-    variables of the cluster rules, as in `LucRules.names`. `used` is the subset that the script has read.
+    variables of the cluster rules, as in `ClusterRules.names`. `used` is the subset that the script has read.
     """
 
     def __init__(

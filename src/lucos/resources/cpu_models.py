@@ -36,11 +36,11 @@ class Platforms:
         if self._reported:
             return
 
-        def told(error: LucError | None, _node: Node | None) -> None:
+        def on_done(error: LucError | None, _node: Node | None) -> None:
             self._reported = error is None
 
         self._reported = True
-        PLATFORMS.update_then(self._calls, self._mine.name, lambda _: self._mine, told)
+        PLATFORMS.update_then(self._calls, self._mine.name, lambda _: self._mine, on_done)
 
     def trace(self, spec: VmSpec, source: str, then: Callable[[VmSpec], None]) -> None:
         """Fill in the vendor of a VM that wants to move here. A `source` of an earlier release names none."""

@@ -157,7 +157,7 @@ class Leases:
             self._held.discard(vm)
             self._give_up(vm, how)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Start the beats if leased VMs are here. Called after each reading of the inventory."""
         self._seen = True
         if not self._beating and self._has_leased:
@@ -264,9 +264,9 @@ class Leases:
                 curbed(None)
             else:
                 curb = partial(Curb, until_s=self._world.now_s() + self._settings.safe_s)
-                self._calls.ask(HYPERVISOR, curb, TIMEOUT_S, told)
+                self._calls.ask(HYPERVISOR, curb, TIMEOUT_S, on_done)
 
-        def told(done: Performed | None) -> None:
+        def on_done(done: Performed | None) -> None:
             if done is None or not done.ok:
                 then(Refused(done.error if done else "the hypervisor did not answer in time"))
             else:

@@ -290,7 +290,7 @@ def holding(instances: Iterable[Instance]) -> Resources:
     return sum(demands, Resources())
 
 
-def tell_unresolved(world: World, snapshots: Mapping[str, Snapshot], why: str) -> None:
+def report_unresolved(world: World, snapshots: Mapping[str, Snapshot], why: str) -> None:
     """Emit `violation.unresolved` for each host in violation."""
     for name, snapshot in snapshots.items():
         if snapshot.violation and (not deferred(snapshot) or breaks_rule(snapshot)):

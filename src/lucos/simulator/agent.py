@@ -39,7 +39,7 @@ from lucos.monitoring.overview.service import OverviewService
 from lucos.overlay import Member
 from lucos.registry.client import TIMEOUT_S
 from lucos.simulator.adapters import NoKeys, SimulatedActorStore, SimulatedDiskService
-from lucos.simulator.cluster import MEMBERSHIP_PORT, SimulatedLuc
+from lucos.simulator.cluster import MEMBERSHIP_PORT, SimulatedCluster
 
 EPOCH_S = 1_800_000_000.0
 """The Unix time at which every simulation starts."""
@@ -95,7 +95,7 @@ class SimulatedAgent:
 
     whole = True
 
-    def __init__(self, luc: SimulatedLuc, node: str) -> None:
+    def __init__(self, luc: SimulatedCluster, node: str) -> None:
         self.luc, self.node, self.runtime = luc, node, self
         cpus = next(host.capacity.cpu_pct for host in luc.platform.hosts if host.name == node) / 100
         # Its registry is in memory, so no path may lead to a file of this machine.
@@ -119,10 +119,10 @@ class SimulatedAgent:
         self._attach(node)
 
     def _attach(self, node: str) -> None:
-        luc, self.node = self.luc, node
-        self._generation = luc.simulation.nodes[node].generation
-        self._actor = f"api-{luc.simulation.events_processed}"
-        luc.simulation.nodes[node].spawn(self._actor, lambda world: _Receiver(world, self._received))
+        cluster, self.node = self.luc, node
+        self._generation = cluster.simulation.nodes[node].generation
+        self._actor = f"api-{cluster.simulation.events_processed}"
+        cluster.simulation.nodes[node].spawn(self._actor, lambda world: _Receiver(world, self._received))
 
     @property
     def recorded(self) -> list[Event]:
@@ -226,7 +226,7 @@ class SimulatedAgent:
     def mark_leaving(self, leaving: bool) -> None:
         disks = self.luc.fleet.disks
         disks.leaving = disks.leaving | {self.node} if leaving else disks.leaving - {self.node}
-        disks.look()
+        disks.poll()
 
     def members(self) -> list[Member]:
         return [Member(h.name, h.name, 7410, MEMBERSHIP_PORT, h.site) for h in self.luc.platform.hosts]

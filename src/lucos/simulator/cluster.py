@@ -23,7 +23,7 @@ from lucos.hypervisors.simulated.adapter import SimulatedFleet, SimulatedHypervi
 from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.hypervisors.simulated.links import SimulatedLinks
 from lucos.model import Boot, Constraint, Migrate, Resources, VmSpec
-from lucos.model.rules.script import LucRules
+from lucos.model.rules.script import ClusterRules
 from lucos.networks.messages import NETWORKS, PORTS
 from lucos.networks.tracker import Networks
 from lucos.networks.traffic import NEAR
@@ -55,7 +55,7 @@ STOPPING = "stopping"
 LEAVE_S = 0.1
 
 
-class SimulatedLuc:
+class SimulatedCluster:
     """The hosts and VMs of `platform`, each host with its production actors.
 
     `overlay` is full (every ping is simulated; ready after `settle`) or oracle (answered from the platform;
@@ -139,8 +139,8 @@ class SimulatedLuc:
         overlay: str = "full",
         membership: MembershipSettings | None = None,
         disks_stay: bool = False,
-        rules: LucRules | None = None,
-    ) -> SimulatedLuc:
+        rules: ClusterRules | None = None,
+    ) -> SimulatedCluster:
         """Create `nodes` hosts `h1`.., each with `capacity`, spread round-robin over `sites`.
 
         With `disks_stay`, the disks of the VMs of VEs survive their host's power failure.

@@ -12,20 +12,20 @@ from lucos.model import Event, Outcome, Resources
 from lucos.model.ve.fleet import Fleet
 from lucos.resources.host.settings import HostSettings
 from lucos.simulator.agent import SimulatedAgent
-from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
 
 _MINI = FleetSettings(boot_cpu_s=3.3, boot_read_mib=17.0)
 
 
-def simulated_hosts(hosts: int, cores: float = 8, memory_mib: int = 32768, seed: int = 1) -> SimulatedLuc:
+def simulated_hosts(hosts: int, cores: float = 8, memory_mib: int = 32768, seed: int = 1) -> SimulatedCluster:
     """Equal hosts h1, h2, ... at one site, ready for VMs."""
     capacity = Resources(100.0 * cores, float(memory_mib))
     plans = tuple(HostPlan(f"h{number + 1}", "s1", capacity) for number in range(hosts))
     platform, host = Platform((SitePlan("s1"),), plans), HostSettings(capacity, notices=True)
-    luc = SimulatedLuc(seed, platform, host=host, overlay="oracle", fleet=_MINI)
-    luc.simulation.run(3.0)
-    return luc
+    cluster = SimulatedCluster(seed, platform, host=host, overlay="oracle", fleet=_MINI)
+    cluster.simulation.run(3.0)
+    return cluster
 
 
 def unplugged(fleet: Fleet) -> Fleet:
@@ -35,16 +35,16 @@ def unplugged(fleet: Fleet) -> Fleet:
 
 
 def deploy_simulated(
-    luc: SimulatedLuc, fleet: Fleet, on_event: Callable[[Event], None] | None = None
+    cluster: SimulatedCluster, fleet: Fleet, on_event: Callable[[Event], None] | None = None
 ) -> list[Outcome]:
     """Let time pass until the fleet is deployed. Returns and raises as `requests.Deploy` does."""
-    simulation = luc.simulation
+    simulation = cluster.simulation
 
     def listen(event: Event) -> None:
         if on_event and event.subject == fleet.ve.name:
             on_event(event)
 
-    agent = SimulatedAgent(luc, next(name for name in luc.names if simulation.nodes[name].up))
+    agent = SimulatedAgent(cluster, next(name for name in cluster.names if simulation.nodes[name].up))
     simulation.listeners.append(listen)
     try:
         return agent.run(agent.call(Deploy(fleet)))

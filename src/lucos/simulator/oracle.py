@@ -142,28 +142,28 @@ class OraclePlatform:
     def left(self, node: str) -> None:
         """Mark a host as having left gracefully, and notify its watchers."""
         self._down[node] = Status.LEFT
-        self._tell_soon(node)
+        self._report_soon(node)
 
     def returned(self, node: str) -> None:
         """Mark a host as up again, and notify its watchers."""
         self._down.pop(node, None)
-        self._tell_soon(node)
+        self._report_soon(node)
 
-    def _tell_soon(self, node: str) -> None:
+    def _report_soon(self, node: str) -> None:
         for watcher in self._watchers(node):
             self._tell(watcher, self.random.uniform(0.1, 1.0), OracleNews(node))
 
     def cut(self, nodes: Iterable[str]) -> None:
         """Notify both sides that `nodes` are partitioned from the other hosts."""
         self._cut_off.update(dict.fromkeys(nodes))
-        self._look_again(nodes)
+        self._poll_again(nodes)
 
     def healed(self) -> None:
         """Notify the affected hosts that all network partitions have healed."""
         nodes, self._cut_off = self._cut_off, {}
-        self._look_again(nodes)
+        self._poll_again(nodes)
 
-    def _look_again(self, nodes: Iterable[str]) -> None:
+    def _poll_again(self, nodes: Iterable[str]) -> None:
         for node in nodes:
             pairs = [(watcher, node) for watcher in self._watchers(node)]
             pairs += [(node, other) for other in (*self.view_of(node), *self._attended.get(node, ()))]
@@ -258,9 +258,9 @@ class OracleMembership(Actor):
         kind, text = _NEWS[after]
         self.world.emit(kind, node, text)
         change = (Change(node, before, after),)
-        told = self._told(change)
+        answer = self._told(change)
         for watcher in self._watchers:
-            self.world.send(watcher, told)
+            self.world.send(watcher, answer)
 
     def _told(self, change: tuple[Change, ...] = ()) -> MembersChanged:
         whole = len(self._view) + 1 >= len(self._platform.members)

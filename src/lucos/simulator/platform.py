@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from lucos.model import Constraint, Resources
-from lucos.model.rules.script import LucRules
+from lucos.model.rules.script import ClusterRules
 
 
 class SitePlan(msgspec.Struct, frozen=True):
@@ -68,4 +68,4 @@ class Platform(msgspec.Struct, frozen=True):
     between_rtt_ms: float = 20.0
     jitter: float = 0.1
     loss: float = 0.0
-    rules: LucRules | None = None
+    rules: ClusterRules | None = None

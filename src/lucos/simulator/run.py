@@ -20,9 +20,9 @@ from lucos.common.memory_usage import peak_rss_mb, use_huge_pages
 from lucos.common.tomlfile import to_toml
 from lucos.model import Resources
 from lucos.resources.host.settings import HostSettings
-from lucos.simulator.cluster import SimulatedLuc
-from lucos.simulator.invariants.cluster import LawBroken, Laws
-from lucos.simulator.invariants.ves import VeLaws
+from lucos.simulator.cluster import SimulatedCluster
+from lucos.simulator.invariants.cluster import Invariants, InvariantViolated
+from lucos.simulator.invariants.ves import VeInvariants
 from lucos.simulator.other_experiments import measure_cloudsim, measure_vjobs
 from lucos.simulator.outputs.load_tables import HOSTS, VMS, LoadTables
 from lucos.simulator.outputs.metrics import Metrics
@@ -59,11 +59,11 @@ class Progress(NamedTuple):
     events: int
 
 
-Tell = Callable[[Progress], None]
-LawsMode = Literal["every-event", "light"]
+OnProgress = Callable[[Progress], None]
+InvariantsMode = Literal["every-event", "light"]
 
 
-class LucRun:
+class ClusterRun:
     """A simulated cluster with its load, faults, invariants and metrics. `to` advances it.
 
     `luc` is ready: with the full overlay, all hosts have found each other. Times count from `begin_s`. With
@@ -71,10 +71,10 @@ class LucRun:
     """
 
     def __init__(
-        self, scenario: Scenario, seed: int, *, laws: LawsMode = "light", steered: bool = False
+        self, scenario: Scenario, seed: int, *, laws: InvariantsMode = "light", steered: bool = False
     ) -> None:
         self.scenario = scenario
-        self.luc = luc = SimulatedLuc(
+        self.luc = cluster = SimulatedCluster(
             seed,
             platform_of(scenario, seed),
             scheduler=scenario.scheduler,
@@ -96,39 +96,39 @@ class LucRun:
             count_bytes=not steered,
         )
         if scenario.overlay.fidelity == "full":
-            luc.settle(_SETTLE_S)
-        self.begin_s = luc.simulation.now_s
-        self.laws = Laws(luc, laws)
-        self.owners = add_owners(luc, scenario, seed) if scenario.owners.ves else None
-        self.users = add_users(luc, scenario.users, seed) if scenario.users.ves else None
-        self.ve_laws = VeLaws(luc, self.owners, self.laws.fail) if self.owners else None
-        for vm in luc.platform.vms:
+            cluster.settle(_SETTLE_S)
+        self.begin_s = cluster.simulation.now_s
+        self.laws = Invariants(cluster, laws)
+        self.owners = add_owners(cluster, scenario, seed) if scenario.owners.ves else None
+        self.users = add_users(cluster, scenario.users, seed) if scenario.users.ves else None
+        self.ve_invariants = VeInvariants(cluster, self.owners, self.laws.fail) if self.owners else None
+        for vm in cluster.platform.vms:
             self.laws.expect(vm.id)
         self.guests = guests_of(scenario, seed)
         names = [guest.name for guest in self.guests]
-        self.metrics = Metrics(luc, scenario.host_sites)
+        self.metrics = Metrics(cluster, scenario.host_sites)
         if self.owners is not None:
             self.metrics.service.asked = self.owners.wants
-            self.owners.wishing.append(self.metrics.service.look)
-        self.clients = Clients(luc, scenario, seed)
+            self.owners.wishing.append(self.metrics.service.poll)
+        self.clients = Clients(cluster, scenario, seed)
         self.clients.begins.append(self._runs)
         self.clients.ends += [self.laws.forget, self.metrics.service.over]
         self.load_notes: list[str] = []
         self.driver = Driver(
-            luc.simulation,
-            luc.fleet,
+            cluster.simulation,
+            cluster.fleet,
             names,
             [guest.size.cpu for guest in self.guests],
             stream_of(scenario, names, seed, self.load_notes),
             self.metrics.load_changes,
         )
-        self.driver.wanted_pct |= {vm.id: vm.cpu_pct for vm in luc.platform.vms}
+        self.driver.wanted_pct |= {vm.id: vm.cpu_pct for vm in cluster.platform.vms}
         self.driver.hears.append(self.metrics.service.want)
         self.clients.wanted_pct = self.driver.wanted_pct
         self.clients.sizes = {guest.name: guest.size for guest in self.guests}
         if scenario.load.kind == "trace":
             self.clients.expect(self.guests)
-        self.faults = FaultPlan(luc, scenario, seed, self.clients)
+        self.faults = FaultPlan(cluster, scenario, seed, self.clients)
         self.faults.crashes += [self.laws.host_crashes, self.metrics.crashes]
 
     def _runs(self, vm: str) -> None:
@@ -168,9 +168,9 @@ class LucRun:
 
     def _asked(self) -> dict[str, Any]:
         """Counts of the owners' requests, and how long VEs differed from their requested state."""
-        if self.owners is None or self.ve_laws is None:
+        if self.owners is None or self.ve_invariants is None:
             return {}
-        return {**dict(sorted(self.owners.counts.items())), **self.ve_laws.summary()}
+        return {**dict(sorted(self.owners.counts.items())), **self.ve_invariants.summary()}
 
 
 def run_one(
@@ -178,8 +178,8 @@ def run_one(
     seed: int,
     out_dir: Path | None = None,
     *,
-    progress: Tell | None = None,
-    laws: LawsMode = "light",
+    progress: OnProgress | None = None,
+    laws: InvariantsMode = "light",
 ) -> dict[str, Any]:
     """Run a scenario and return its summary. `out_dir` gets the scenario, the traces, then the summary.
 
@@ -192,7 +192,7 @@ def run_one(
         _prepare(out_dir, scenario)
     match scenario.kind:
         case "luc":
-            measured = _run_luc(scenario, seed, out_dir, progress, laws)
+            measured = _run_cluster(scenario, seed, out_dir, progress, laws)
         case "cloudsim":
             measured = measure_cloudsim(scenario.cloudsim, seed)
         case "vjobs":
@@ -233,7 +233,7 @@ def _prepare(out_dir: Path, scenario: Scenario) -> None:
         ) from None
 
 
-def _export(run: LucRun, out_dir: Path, stack: ExitStack) -> None:
+def _export(run: ClusterRun, out_dir: Path, stack: ExitStack) -> None:
     """Start the trace writers, which close with `stack`."""
     scenario = run.scenario
     formats = [form for form in scenario.output.trace if form != "csv"]
@@ -245,15 +245,15 @@ def _export(run: LucRun, out_dir: Path, stack: ExitStack) -> None:
         run.driver.hears.append(tables.want)
 
 
-def _run_luc(
-    scenario: Scenario, seed: int, out_dir: Path | None, progress: Tell | None, laws: LawsMode
+def _run_cluster(
+    scenario: Scenario, seed: int, out_dir: Path | None, progress: OnProgress | None, laws: InvariantsMode
 ) -> dict[str, Any]:
     started_s, duration_s = time.perf_counter(), scenario.duration_s
     with ExitStack() as stack:
         gc.collect()
         stack.callback(gc.set_threshold, *gc.get_threshold())
         gc.set_threshold(0)
-        run = LucRun(scenario, seed, laws=laws)
+        run = ClusterRun(scenario, seed, laws=laws)
         stack.callback(run.luc.policies.close)
         if out_dir is not None:
             _export(run, out_dir, stack)
@@ -273,6 +273,6 @@ def _run_luc(
                     wall_s, events = time.perf_counter() - started_s, run.luc.simulation.events_processed
                     progress(Progress(duration_s * n / _SLICES, duration_s, wall_s, events))
             return run.summary()
-        except LawBroken as error:
+        except InvariantViolated as error:
             words = f"{scenario.name} with seed {seed}: {error}"
             raise OperationFailed(words, hint="luc sim replay shows what led to it") from None

@@ -25,7 +25,7 @@ from lucos.common.atomic_files import write_atomically
 from lucos.common.errors import EnvironmentMissing, InputError, LucError, OperationFailed, Unreachable
 from lucos.simulator.inputs.scenario_files import Run
 from lucos.simulator.reports.digest import INDEX as INDEX
-from lucos.simulator.run import SUMMARY, LawsMode, Progress, run_one
+from lucos.simulator.run import SUMMARY, InvariantsMode, Progress, run_one
 from lucos.simulator.scenario import Scenario, settings_of
 
 FAILURE = "failure.json"
@@ -133,10 +133,10 @@ class Sweep(SweepIndex[Run]):
         runs: Sequence[Run],
         out_dir: Path,
         *,
-        laws: LawsMode = "light",
+        laws: InvariantsMode = "light",
         changed: Callable[[Sweep], None],
     ) -> None:
-        self._laws: LawsMode = laws
+        self._laws: InvariantsMode = laws
         super().__init__(runs, out_dir, changed=changed)
 
     # --- On this machine ----------------------------------------------------------------------------------
@@ -248,7 +248,7 @@ class _Orphaned(BaseException):
     """The parent process has ended."""
 
 
-def _work(run: Run, path: Path, laws: LawsMode, parent: int) -> None:
+def _work(run: Run, path: Path, laws: InvariantsMode, parent: int) -> None:
     """One run in a process of its own; the parent handles ctrl-C."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     (path / FAILURE).unlink(missing_ok=True)
@@ -267,7 +267,7 @@ def _work(run: Run, path: Path, laws: LawsMode, parent: int) -> None:
         raise SystemExit(1) from None
 
 
-def _work_remotely(run: Run, laws: LawsMode) -> dict[str, bytes]:
+def _work_remotely(run: Run, laws: InvariantsMode) -> dict[str, bytes]:
     """One run on another machine: the files it wrote, by name."""
     with tempfile.TemporaryDirectory() as folder:
         run_one(run.scenario, run.seed, Path(folder), laws=laws)

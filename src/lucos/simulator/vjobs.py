@@ -27,7 +27,7 @@ from lucos.resources.host.settings import HostSettings
 from lucos.resources.messages import SCHEDULER
 from lucos.resources.schedulers.queue import QueueSettings, SubmitVjob
 from lucos.resources.schedulers.strategies import SchedulerSettings
-from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
 
 # The duration of a guest's idle phase: effectively infinite.
@@ -182,8 +182,8 @@ def jobs_of(seed: int, settings: VjobsSettings) -> list[Job]:
 class _Guests:
     """Runs the guests' tasks in data-flow order, and records CPU use and `spread` violations."""
 
-    def __init__(self, luc: SimulatedLuc, jobs: list[Job]) -> None:
-        self._luc = luc
+    def __init__(self, cluster: SimulatedCluster, jobs: list[Job]) -> None:
+        self._cluster = cluster
         self._computing: dict[str, tuple[Job, int]] = {}
         self._done: dict[str, set[int]] = {job.vjob.name: set() for job in jobs}
         self._apart = {vm: job.spread for job in jobs for vm in job.spread}
@@ -192,12 +192,12 @@ class _Guests:
         self.used: list[tuple[float, float]] = [(0.0, 0.0)]
         self.broken: list[str] = []
         self.finished_s: dict[str, float] = {}
-        luc.fleet.on_load.append(self._loaded)
+        cluster.fleet.on_load.append(self._loaded)
         for job in jobs:
             for i, task in enumerate(job.tasks):
                 vm = job.vjob.vms[i].id
                 if task.after:
-                    luc.fleet.set_program(vm, Program((Phase(0.0, duration_s=FOREVER_S),)))
+                    cluster.fleet.set_program(vm, Program((Phase(0.0, duration_s=FOREVER_S),)))
                 else:
                     self._compute(job, i)
 
@@ -206,16 +206,16 @@ class _Guests:
         self._computing[vm] = (job, i)
         task = job.tasks[i]
         phases = Phase(task.cpu_pct, cpu_s=task.cpu_s), Phase(0.0, duration_s=FOREVER_S)
-        self._luc.fleet.set_program(vm, Program(phases))
+        self._cluster.fleet.set_program(vm, Program(phases))
 
     def _loaded(self, host: Host) -> None:
-        now_s = self._luc.simulation.now_s
+        now_s = self._cluster.simulation.now_s
         self._used_pct[host.name] = min(host.demand_pct, host.capacity.cpu_pct)
         self.used.append((now_s, sum(self._used_pct.values()) / 100.0))
         for vm, domain in host.domains.items():
             if vm in self._computing and domain.run is not None and not domain.run.phase.cpu_pct:
                 job, i = self._computing.pop(vm)
-                self._luc.simulation.schedule(0.0, partial(self._ended, job, i))
+                self._cluster.simulation.schedule(0.0, partial(self._ended, job, i))
         self._watch_spread(host, now_s)
 
     def _watch_spread(self, host: Host, now_s: float) -> None:
@@ -233,9 +233,9 @@ class _Guests:
             if i in task.after and done.issuperset(task.after):
                 self._compute(job, j)
         if len(done) == len(job.tasks):
-            self.finished_s[name] = self._luc.simulation.now_s
+            self.finished_s[name] = self._cluster.simulation.now_s
             for spec in job.vjob.vms:
-                self._luc.fleet.set_program(spec.id, Program((Phase(0.0, duration_s=1.0),)))
+                self._cluster.fleet.set_program(spec.id, Program((Phase(0.0, duration_s=1.0),)))
 
 
 def run_vjobs(seed: int, settings: VjobsSettings, jobs: list[Job] | None = None) -> VjobsResult:
@@ -243,7 +243,7 @@ def run_vjobs(seed: int, settings: VjobsSettings, jobs: list[Job] | None = None)
     hosts = tuple(
         HostPlan(f"h{i + 1}", "s1", settings.capacity, settings.link_mibps) for i in range(settings.hosts)
     )
-    luc = SimulatedLuc(
+    cluster = SimulatedCluster(
         seed,
         Platform((SitePlan("s1"),), hosts),
         scheduler=SchedulerSettings("queue", queue=settings.queue, policy=settings.policy),
@@ -252,10 +252,10 @@ def run_vjobs(seed: int, settings: VjobsSettings, jobs: list[Job] | None = None)
         fleet=settings.fleet,
         environments=False,
     )
-    simulation = luc.simulation
+    simulation = cluster.simulation
     simulation.run(10.0)
     jobs = jobs or jobs_of(seed, settings)
-    guests = _Guests(luc, jobs)
+    guests = _Guests(cluster, jobs)
     began_s = simulation.now_s
     for number, job in enumerate(jobs):
         # Staggered, so that vjobs are submitted in list order.
@@ -270,30 +270,30 @@ def run_vjobs(seed: int, settings: VjobsSettings, jobs: list[Job] | None = None)
             ended.add(event.subject)
 
     simulation.listeners.append(heard)
-    with closing(luc.policies) as own:
+    with closing(cluster.policies) as own:
         until_s = began_s + settings.simulated_s_max
         everything = simulation.run(until_s, stop=lambda: len(ended) == len(jobs) or bool(own.failure))
     own.check()
-    if simulation.failures or luc.fleet.broken:
+    if simulation.failures or cluster.fleet.broken:
         raise RuntimeError(
             f"seed {seed}: after {simulation.now_s:.0f} s {sorted(ended)} have ended; "
-            f"{simulation.failures[:1]} {luc.fleet.broken[:1]}"
+            f"{simulation.failures[:1]} {cluster.fleet.broken[:1]}"
         )
     if not everything:
         words = f"only {len(ended)} of {len(jobs)} vjobs ended within {settings.simulated_s_max:g} s"
         raise OperationFailed(words, hint="raise vjobs.simulated_s_max or vjobs.hosts")
-    return _result(seed, settings, luc, guests, jobs, began_s)
+    return _result(seed, settings, cluster, guests, jobs, began_s)
 
 
 def _result(
     seed: int,
     settings: VjobsSettings,
-    luc: SimulatedLuc,
+    cluster: SimulatedCluster,
     guests: _Guests,
     jobs: list[Job],
     began_s: float,
 ) -> VjobsResult:
-    events = luc.simulation.events
+    events = cluster.simulation.events
     results = tuple(
         JobResult(
             job.vjob.name,

@@ -36,7 +36,7 @@ from lucos.disks.service import control
 from lucos.disks.service.control import operation
 from lucos.disks.service.qemu_user import known_user, open_way
 from lucos.disks.service.revocation import RevokedCertificates
-from lucos.disks.service.succession import PREDECESSOR, announce, succeed, tell_starter, write_out
+from lucos.disks.service.succession import PREDECESSOR, announce, notify_starter, succeed, write_out
 from lucos.disks.store.collector import Collector
 from lucos.disks.store.repair import Repairer
 from lucos.disks.store.upkeep import SharedUpkeep, Upkeep
@@ -66,12 +66,16 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
     with ExitStack() as stack:
         copies = settings.folder.with_name(COPIES)
         registry = [*settings.registry]
-        keepers = settings.find_keepers(registry, copies) if settings.shared else None
-        if keepers:
-            keepers.begin(settings.own_store)
-        blobs = with_restores(keepers.open(), settings.targets) if keepers else settings.open_blobs(copies)
+        storage_hosts = settings.find_keepers(registry, copies) if settings.shared else None
+        if storage_hosts:
+            storage_hosts.begin(settings.own_store)
+        blobs = (
+            with_restores(storage_hosts.open(), settings.targets)
+            if storage_hosts
+            else settings.open_blobs(copies)
+        )
         stack.callback(blobs.close)
-        if keepers:
+        if storage_hosts:
             with suppress(StoreAway):
                 take_in(blobs)
 
@@ -105,10 +109,12 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             offered = stack.enter_context(closing(FileStore(settings.offered, reserve=True)))
         upkeep: Upkeep | SharedUpkeep
         counter: CopyCounter | ConfiguredStore
-        if keepers:
-            repairer = Repairer(keepers, partial(command, "mender"))
-            upkeep = SharedUpkeep(blobs, disks, peers, keepers, repairer, offered, settings.own_store)
-            counter = CopyCounter(blobs, keepers, repairer.request, settings.folder.with_name(COPY_COUNT))
+        if storage_hosts:
+            repairer = Repairer(storage_hosts, partial(command, "mender"))
+            upkeep = SharedUpkeep(blobs, disks, peers, storage_hosts, repairer, offered, settings.own_store)
+            counter = CopyCounter(
+                blobs, storage_hosts, repairer.request, settings.folder.with_name(COPY_COUNT)
+            )
             stack.callback(counter.close)
         else:
             upkeep, counter = Upkeep(blobs, disks, peers), ConfiguredStore(blobs)
@@ -144,7 +150,7 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             for listen in settings.addresses
         ]
         # This one has the port, so no service of an earlier release uses these folders any more.
-        for own in filter(None, (settings.offered, None if keepers else copies)):
+        for own in filter(None, (settings.offered, None if storage_hosts else copies)):
             with suppress(OSError):  # a full drive: the next start does it
                 begin_packs(own)
 
@@ -170,7 +176,7 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             backups.adopt(node)
 
         def store_sites() -> list[str] | None:
-            return repairer.sites() if keepers else None
+            return repairer.sites() if storage_hosts else None
 
         operations = [
             operation(protocol.Attach)(disks.attach),
@@ -235,7 +241,7 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
         gc.freeze()
         announce()
         if predecessor:
-            tell_starter()
+            notify_starter()
         ended.wait()
 
 

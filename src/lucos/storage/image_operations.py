@@ -75,13 +75,13 @@ class ImageOperations:
         """If it is the disk of a stopped VM, wait until the store has all that the VM wrote."""
         if not (self.images.blobs.node and may_be_volume(reference)):
             return
-        lives = Generations(self.images.blobs)
+        generations = Generations(self.images.blobs)
         try:
             Client().call(requests.Store(reference), on_event=self.emit, answer_timeout_s=STORE_SILENCE_S)
         except LucError as error:
-            if not older_will_do and (isinstance(error, Refused) or lives.has_newer(reference)):
+            if not older_will_do and (isinstance(error, Refused) or generations.has_newer(reference)):
                 raise
-        if lives.has_newer(reference):
+        if generations.has_newer(reference):
             self._warn(reference, "is as it was last stored, without what its VM has written since")
 
     def _warn(self, name: str, text: str) -> None:
@@ -124,14 +124,14 @@ class ImageOperations:
             version = images.put(name, disks[0], note=note, about={}, codec=codec, progress=progress)
             made = [(images.catalogue.get(name), version)]
         else:
-            said = {"ready": request.ready, "memory_min_mib": request.memory_min_mib}
+            fields = {"ready": request.ready, "memory_min_mib": request.memory_min_mib}
             added = images.add(
                 name,
                 disks,
                 codec=codec,
                 note=note,
                 progress=progress,
-                about={key: str(value) for key, value in said.items() if value},
+                about={key: str(value) for key, value in fields.items() if value},
                 owner=self._user,
                 tags=checked_tags(request.tags),
             )
@@ -141,8 +141,8 @@ class ImageOperations:
     def export_disk(self, request: requests.ExportImage) -> tuple[ImageVersion, DiskExport]:
         self.bring_up_to_date(request.reference)
         image, version = self.images.catalogue.resolve(request.reference)
-        told = self._version_answer(image, version, modified_bytes=self._left_out_bytes(request.reference))
-        return told, DiskExport(self.images.blobs.snapshot(version), salvage=request.salvage)
+        answer = self._version_answer(image, version, modified_bytes=self._left_out_bytes(request.reference))
+        return answer, DiskExport(self.images.blobs.snapshot(version), salvage=request.salvage)
 
     # --- Looking ----------------------------------------------------------------------------------------
 
@@ -265,7 +265,7 @@ class ImageOperations:
     def _delete(self, request: requests.DeleteImage) -> ImageVersion:
         name, at, which = request.reference.partition("@")
         found = self.images.catalogue.resolve(request.reference)
-        told = self._version_answer(*found)
+        answer = self._version_answer(*found)
         if not at:
             self.images.remove(name)
         elif which.isdecimal():
@@ -273,7 +273,7 @@ class ImageOperations:
             self.images.drop(request.reference)
         else:
             self.images.catalogue.untag(name, which)
-        return told
+        return answer
 
     def _check_in_no_checkpoint(self, image: Named, version: Version) -> None:
         if not (self.images.blobs.node and image.about.get("of") == "vm"):

@@ -31,7 +31,7 @@ from lucos.images.boot_detection import CD, examine
 from lucos.images.formats.qemu import Progress
 from lucos.images.stores.files import FileStore
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.volume import OF_ASIDE
+from lucos.model.vm.volume import TRASH_SUFFIX
 
 DOWNLOADS = "downloads"
 _FETCHED_AT_ONCE_BYTES = 16 * 1024 * 1024
@@ -101,7 +101,7 @@ class Library:
 
     def check_free(self, name: str) -> None:
         """Raise `AlreadyExists` if an image has this name, and `InputError` if the name is invalid."""
-        _check_not_aside(name)
+        _check_not_in_trash(name)
         with suppress(UnknownObject):
             self.catalogue.get(name)
             raise AlreadyExists(
@@ -195,7 +195,7 @@ class Library:
 
     def _check_no_vm_has(self, name: str) -> None:
         """Raise `Refused` if a VM holds the image: after a new version, its writes could not be committed."""
-        _check_not_aside(name)
+        _check_not_in_trash(name)
         if Generations(self.blobs).is_open(name):
             hint = f"luc stop {name} first; luc checkpoint restore goes back to a checkpoint"
             raise Refused(f"{name} is the disk of a VM, and its latest data is on that VM's host", hint=hint)
@@ -336,21 +336,21 @@ class Library:
 
     def drop(self, reference: str) -> None:
         """Remove one version of an image."""
-        _check_not_aside(reference.partition("@")[0])
+        _check_not_in_trash(reference.partition("@")[0])
         self.catalogue.drop(reference)
 
     def check_unused(self, image: Named) -> None:
         """Raise `Refused` if the image belongs to a volume."""
-        name, lives = image.name, Generations(self.blobs)
+        name, generations = image.name, Generations(self.blobs)
         if image.about.get("of") == "memory":
             name = name.rpartition("+memory")[0]
-        _check_not_aside(name)
+        _check_not_in_trash(name)
         if name.endswith(OF_DISK):
             disk = name.removesuffix(OF_DISK)
             raise Refused(f"{name} holds the data of the disk {disk}", hint=f"luc disk rm {disk}")
-        if lives.is_taken(name):
+        if generations.is_taken(name):
             what = "disk" if name == image.name else "saved memory"
-            state = "runs, or whose host still has writes" if lives.is_open(name) else "is stopped"
+            state = "runs, or whose host still has writes" if generations.is_open(name) else "is stopped"
             hint = f"luc rm {name} deletes both, luc rm {name} --keep-disks makes an image of its disk"
             raise Refused(f"{image.name} is the {what} of a VM that {state}", hint=hint)
 
@@ -358,9 +358,9 @@ class Library:
         return [path.parent.name for path in self._disks_dir.glob(f"*/{MIRROR_STATE}")]
 
 
-def _check_not_aside(name: str) -> None:
-    if name.endswith(OF_ASIDE):
-        hint = f"luc disk rm {name.removesuffix(OF_ASIDE)} deletes it; luc trash ls lists them"
+def _check_not_in_trash(name: str) -> None:
+    if name.endswith(TRASH_SUFFIX):
+        hint = f"luc disk rm {name.removesuffix(TRASH_SUFFIX)} deletes it; luc trash ls lists them"
         raise Refused(f"{name} is the name of a disk that is in the trash", hint=hint)
 
 

@@ -13,7 +13,7 @@ import msgspec
 
 from lucos.backups.store.known_targets import KnownTargets
 from lucos.backups.store.restores import with_restores
-from lucos.disks.store.storage_hosts import Keepers
+from lucos.disks.store.storage_hosts import StorageHosts
 from lucos.images.blobs import Blobs, BlobSettings
 from lucos.images.blobs.standby import Standby
 from lucos.images.stores import ChunkStore
@@ -85,9 +85,9 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         A folder for local `copies` lets this host ride out an outage of a remote store.
         """
         if self.shared:
-            keepers = self.find_keepers(self.registry)
-            keepers.look()
-            return with_restores(keepers.open(), self.targets)
+            storage_hosts = self.find_keepers(self.registry)
+            storage_hosts.poll()
+            return with_restores(storage_hosts.open(), self.targets)
         # Of several hosts that keep chunks, this one is the nearest to itself.
         addresses = self.listen, self.migration, self.storage
         mine = tuple(f"luc://{at_port(each, self.port)}" for each in addresses)
@@ -98,12 +98,12 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         settings = BlobSettings(replicas=self.replicas, placement="locality", near=near)
         return with_restores(Blobs(stores, settings, node=self.node), self.targets)
 
-    def find_keepers(self, registry: Sequence[str], copies: Path | None = None) -> Keepers:
+    def find_keepers(self, registry: Sequence[str], copies: Path | None = None) -> StorageHosts:
         """The hosts that keep images, where they are `shared`; `registry` may change later."""
         records: ChunkStore = RegistryStore("of names and versions", partial(self.connect, registry))
         if copies:
             records = Standby(records, FileStore(copies))
-        return Keepers(records, self.node, self._open_store, self.site)
+        return StorageHosts(records, self.node, self._open_store, self.site)
 
     @property
     def own_store(self) -> str:

@@ -22,7 +22,7 @@ from lucos.model.vm.durability import REPLICATED
 from lucos.resources.ownership import HOSTS
 from lucos.volumes.lineage import Lineage, Volume, Why, said
 from lucos.volumes.records import STORE_S, change, change_image, finish_tasks, look_up
-from lucos.volumes.transfers import Tell, check, store_images, wait_stored
+from lucos.volumes.transfers import OnProgress, check, store_images, wait_stored
 
 TRIES_MAX = 5
 NO_IMAGE = "@empty"
@@ -59,7 +59,7 @@ def from_store_hint(name: str, vm: str) -> str:
 class Acquisition:
     """Acquires the volumes for one VM start. `open` raises `Refused` on data loss that was not requested."""
 
-    def __init__(self, world: World, calls: Calls, spec: VmSpec, tell: Tell) -> None:
+    def __init__(self, world: World, calls: Calls, spec: VmSpec, tell: OnProgress) -> None:
         self._world = world
         self._calls = calls
         self._spec = spec

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from lucos.actors.keeping import ImageTask, LocalDisk, Verb
 from lucos.model.lifecycle import VolumeState, after_volume_event
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.volume import OF_ASIDE, Token
+from lucos.model.vm.volume import TRASH_SUFFIX, Token
 
 
 class Why(StrEnum):
@@ -77,7 +77,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def image(self) -> str:
         """The name of the volume's image while the volume is in the trash."""
-        return self.id + OF_ASIDE
+        return self.id + TRASH_SUFFIX
 
     @property
     def undoable(self) -> bool:

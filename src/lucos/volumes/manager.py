@@ -60,7 +60,7 @@ VOLUMES_TAG = "volumes"
 _CHANGES = ("stopped", "crashed", "left", "arrived", "suspended", "resumed", "migration-failed")
 
 
-class _Look(Reminder, frozen=True):
+class _Poll(Reminder, frozen=True):
     """Timer: list the disks."""
 
 
@@ -103,9 +103,9 @@ class VolumeManager(Actor):
         self._failed: dict[str, str] = {}
         self._again_s: dict[str, float] = {}  # disk -> when to try to store it again
         self._asking: list[tuple[str, CheckVolumes]] = []
-        self._looking = self._stopped = self._full = False
+        self._polling = self._stopped = self._full = False
         self._drive = DriveMeasured({})
-        self._look_s = inf
+        self._poll_s = inf
         self._timer: Timer | None = None
         world.send(HYPERVISOR, Subscribe())
         self._poll_in(0.0)
@@ -115,12 +115,12 @@ class VolumeManager(Actor):
         if self._stopped or (not isinstance(message, CheckVolumes) and self._calls.settle(message)):
             return
         match message:
-            case _Look():
-                self._look_s = inf
-                if not self._looking:
-                    perform(self._look())
+            case _Poll():
+                self._poll_s = inf
+                if not self._polling:
+                    perform(self._poll())
                 else:
-                    self._look_s = 0.0
+                    self._poll_s = 0.0
             case DomainChanged(change=how) if how in _CHANGES:
                 self._poll_in(0.0)
             case StopKeeping():
@@ -196,14 +196,14 @@ class VolumeManager(Actor):
     # --- Comparing disks and records --------------------------------------------------------------------
 
     def _poll_in(self, delay_s: float) -> None:
-        if (due_s := self.world.now_s() + delay_s) < self._look_s:
-            self._look_s = due_s
+        if (due_s := self.world.now_s() + delay_s) < self._poll_s:
+            self._poll_s = due_s
             if self._timer:
                 self._timer.cancel()
-            self._timer = self.world.after(delay_s, _Look())
+            self._timer = self.world.after(delay_s, _Poll())
 
-    async def _look(self) -> None:
-        self._looking = True
+    async def _poll(self) -> None:
+        self._polling = True
         asking, self._asking = self._asking, []
         self._touched.clear()
         report: DisksListed | None = await self._calls.reply(HYPERVISOR, ListDisks, STORE_S)
@@ -230,8 +230,8 @@ class VolumeManager(Actor):
             self._answer(sender, VolumesChecked(question.call_id, mine, failed, error))
         if report and report.full and self._undoable:
             self.world.send(ENVIRONMENTS, TendVolumes(self.world.node))
-        again, self._looking = self._look_s == 0.0, False
-        self._look_s = inf if again else self._look_s
+        again, self._polling = self._poll_s == 0.0, False
+        self._poll_s = inf if again else self._poll_s
         if again or error or self._due or disks or self._drive.room_mib is not None:
             moving = error or self._due or self._doubts or any(map(_is_changing, disks))
             self._poll_in(0.0 if again else SOON_S if moving else QUIET_S)

@@ -24,7 +24,7 @@ PAUSE_FIRST_S, PAUSE_MAX_S = 0.05, 1.0
 # How long an evacuation tolerates an outage, such as a service restart or a registry leader election.
 OUTAGE_S = 30.0
 
-Tell = Callable[[str, str], None]
+OnProgress = Callable[[str, str], None]
 """Progress callback: receives a volume's name and a progress text."""
 
 
@@ -82,7 +82,7 @@ async def held_disks(calls: Calls, lineages: Iterable[Lineage], gone: Container[
 async def wait_stored(
     calls: Calls,
     names: Collection[str],
-    tell: Tell,
+    tell: OnProgress,
     gone: Iterable[str] = (),
     aside: Collection[str] = (),
     *,
@@ -122,7 +122,9 @@ async def wait_stored(
         silent |= {host for host, answer in answers.items() if answer is None}
 
 
-async def store_images(calls: Calls, images: Iterable[str], tell: Tell, gone: Iterable[str] = ()) -> None:
+async def store_images(
+    calls: Calls, images: Iterable[str], tell: OnProgress, gone: Iterable[str] = ()
+) -> None:
     """Update each image that is the disk of a stopped VM, before the image is read.
 
     Raises `Refused` if that is impossible. A running VM's image stays at its last uploaded version.
@@ -139,7 +141,11 @@ async def store_images(calls: Calls, images: Iterable[str], tell: Tell, gone: It
 
 
 def _obstacle(
-    name: str, volume: Volume, answers: dict[str, VolumesChecked | None], silent: Container[str], tell: Tell
+    name: str,
+    volume: Volume,
+    answers: dict[str, VolumesChecked | None],
+    silent: Container[str],
+    tell: OnProgress,
 ) -> Obstacle | None:
     """What blocks the volume's upload; None while a host is working on it or has not been asked yet."""
     quiet = tuple(host for host in volume.hosts if host in silent)
@@ -165,7 +171,9 @@ def _disk_of(volume: Volume, disks: Iterable[LocalDisk]) -> LocalDisk | None:
     return next((disk for disk in disks if disk.disk in (volume.disk, volume.former)), None)
 
 
-async def wait_empty(world: World, calls: Calls, node: str, tell: Tell, *, evacuate: bool) -> dict[str, str]:
+async def wait_empty(
+    world: World, calls: Calls, node: str, tell: OnProgress, *, evacuate: bool
+) -> dict[str, str]:
     """Wait until `node` has handed over its unused disks. Returns, by volume, why a disk remains.
 
     Disks in the trash remain and are not reported, unless `evacuate` is set.
@@ -190,7 +198,7 @@ async def wait_empty(world: World, calls: Calls, node: str, tell: Tell, *, evacu
 
 
 async def _on_their_way(
-    calls: Calls, node: str, tell: Tell, hopeless: Mapping[str, str], *, evacuate: bool
+    calls: Calls, node: str, tell: OnProgress, hopeless: Mapping[str, str], *, evacuate: bool
 ) -> tuple[bool, dict[str, str]]:
     """Whether a disk is leaving `node` now, and by volume why others are not."""
     stuck = dict[str, str]()

@@ -76,8 +76,8 @@ def _converted(http: HttpRequest, kind: type[S]) -> S:
     values: dict[str, object] = {}
     for field in msgspec.structs.fields(kind):
         if given := http.query_params.getlist(field.name):
-            told = msgspec.inspect.type_info(field.type)
-            repeated = is_repeated(getattr(told, "type", told))
+            type_info = msgspec.inspect.type_info(field.type)
+            repeated = is_repeated(getattr(type_info, "type", type_info))
             if len(given) > 1 and not repeated:
                 raise Problem.bad(f"the parameter {field.name} is given {len(given)} times")
             values[field.name] = given if repeated else given[0]

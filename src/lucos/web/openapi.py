@@ -94,11 +94,11 @@ def _operation(endpoint: Endpoint, result: Json) -> Json:
     if endpoint.takes_revision:
         parameters.append(_header("If-Match", "The ETag of what is changed.", pattern=arguments.ETAG))
     if not offer.reads:
-        told = "A request with a key that was seen starts nothing, and gets the first one's answer."
-        parameters.append(_header("Idempotency-Key", told, maxLength=arguments.KEY_MAX))
+        text = "A request with a key that was seen starts nothing, and gets the first one's answer."
+        parameters.append(_header("Idempotency-Key", text, maxLength=arguments.KEY_MAX))
     if offer.recorded:
-        told = f"`wait=SECONDS` until the answer is 202: {arguments.WAIT_S}; at most {arguments.WAIT_MAX_S}."
-        parameters.append(_header("Prefer", told))
+        text = f"`wait=SECONDS` until the answer is 202: {arguments.WAIT_S}; at most {arguments.WAIT_MAX_S}."
+        parameters.append(_header("Prefer", text))
         responses["202"] = _answer(
             "The operation is still running.", {"operation": _OPERATION, "warnings": _WARNINGS}
         )

@@ -24,7 +24,7 @@ from lucos.actors.real.stamps import (
     UNSTAMPED,
     UNSTAMPED_S,
     WINDOW,
-    Heard,
+    ReplayWindows,
     begin_session,
 )
 from lucos.model import Kill
@@ -101,7 +101,7 @@ def test_the_key_alone_moves_no_vm_and_what_was_recorded_is_of_no_use(tmp_path: 
 
 
 def test_a_datagram_counts_once_however_others_overtake_it() -> None:
-    heard = Heard()
+    heard = ReplayWindows()
     order = [5, 3, 4, 6 + WINDOW // 2, 6, 7]
     assert [heard.objection("a", Stamp(1, n, int(NOW_S)), 0.0, NOW_S) for n in order] == [""] * len(order)
     assert {heard.objection("a", Stamp(1, n, int(NOW_S)), 0.0, NOW_S) for n in order} == {REPEATED}
@@ -110,18 +110,21 @@ def test_a_datagram_counts_once_however_others_overtake_it() -> None:
 
 
 def test_a_host_whose_clock_was_set_back_is_heard_again_and_its_past_is_not(tmp_path: Path) -> None:
-    heard, record = Heard(), tmp_path / "session"
+    heard, record = ReplayWindows(), tmp_path / "session"
     first = begin_session(record, NOW_S)
     assert heard.objection("a", Stamp(first, 900, int(NOW_S)), 0.0, NOW_S) == ""
     second = begin_session(record, NOW_S - 1e6)
     assert heard.objection("a", Stamp(second, 1, int(NOW_S - 1e6)), 1.0, NOW_S) == ""
     assert heard.objection("a", Stamp(first, 901, int(NOW_S)), 2.0, NOW_S) == OLD
     # Another host has not heard it before, and has only the clock to go by.
-    assert Heard().objection("a", Stamp(first, 901, int(NOW_S)), 0.0, NOW_S + CLOCK_SKEW_MAX_S + 1.0) == OLD
+    assert (
+        ReplayWindows().objection("a", Stamp(first, 901, int(NOW_S)), 0.0, NOW_S + CLOCK_SKEW_MAX_S + 1.0)
+        == OLD
+    )
 
 
 def test_hosts_are_upgraded_one_after_the_other_and_back() -> None:
-    heard = Heard()
+    heard = ReplayWindows()
     assert heard.objection("a", None, 0.0, NOW_S) == ""
     assert heard.objection("a", Stamp(1, 1, int(NOW_S)), 1.0, NOW_S) == ""
     assert heard.objection("a", None, 1.0 + UNSTAMPED_S / 2, NOW_S) == UNSTAMPED

@@ -317,7 +317,7 @@ def certificates(folder: Path) -> Certificates:
     )
 
 
-def test_members_with_certificates_of_the_luc(tmp_path: Path) -> None:
+def test_members_with_certificates_of_the_cluster(tmp_path: Path) -> None:
     ours, others = certificates(tmp_path / "luc"), certificates(tmp_path / "other")
     member = EtcdMembers(tmp_path, (0,), tmp_path / "luc")
 

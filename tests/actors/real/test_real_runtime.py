@@ -294,14 +294,14 @@ def test_an_actor_that_cannot_start_tells_who_spawns_it(tmp_path: Path) -> None:
 def test_state_survives_the_agent(tmp_path: Path) -> None:
     worlds: list[World] = []
 
-    class Keeper(Actor):
+    class StorageHost(Actor):
         def __init__(self, world: World) -> None:
             super().__init__(world)
             worlds.append(world)
 
     async def act(stage: Stage) -> None:
-        stage.runtime.spawn("dvms/x.1", Keeper)
-        stage.runtime.spawn("other", Keeper)
+        stage.runtime.spawn("dvms/x.1", StorageHost)
+        stage.runtime.spawn("other", StorageHost)
 
     on_stage(tmp_path, act)
     assert worlds[0].load() is None

@@ -15,7 +15,7 @@ from lucos.api.answers import OperationRow
 from lucos.model import Event
 from lucos.model.vefile import VeFile
 from lucos.resources.schedulers.strategies import SchedulerSettings
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 
 SHOP = '[ve]\nname = "shop"\nimage = "mini"\n[[vm]]\nname = "db"\ncount = 6\nmemory_mib = 1024\n'
@@ -23,7 +23,7 @@ SHOP = '[ve]\nname = "shop"\nimage = "mini"\n[[vm]]\nname = "db"\ncount = 6\nmem
 
 class Story:
     def __init__(self, strategy: str = "dvms") -> None:
-        self.luc = SimulatedLuc.small(1, 4, scheduler=SchedulerSettings(strategy=strategy))
+        self.luc = SimulatedCluster.small(1, 4, scheduler=SchedulerSettings(strategy=strategy))
         self.luc.settle()
         self.do(requests.Run(file=VeFile(SHOP)))
         self.home = self.luc.fleet.where("shop.db1")

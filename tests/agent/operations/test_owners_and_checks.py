@@ -23,7 +23,7 @@ from lucos.environments.vefile.reader import parse_ve, parse_vjob
 from lucos.model import Constraint, Event, Network, Publish, VeState, VirtualEnvironment, from_json
 from lucos.model.vefile import VeFile
 from lucos.model.vm.features import features_of
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 from support.asking import Client
 
@@ -40,7 +40,7 @@ async def ignore(_: Event) -> None:
 
 class Story:
     def __init__(self) -> None:
-        self.luc = SimulatedLuc.small(1, 2, disks_stay=True)
+        self.luc = SimulatedCluster.small(1, 2, disks_stay=True)
         self.luc.settle()
 
     def do(self, request: requests.Request[Any], user: str = "anna") -> Any:
@@ -99,7 +99,7 @@ def test_who_starts_a_ve_owns_it_and_each_event_names_who_asked(story: Story) ->
     } <= {*events}
 
 
-def test_what_the_luc_does_by_itself_names_nobody(story: Story) -> None:
+def test_what_the_cluster_does_by_itself_names_nobody(story: Story) -> None:
     story.do(requests.Run(file=VeFile(f'{TEXT}[reliability]\nrestart = "always"\n')))
     story.do(requests.Migrate("shop.db", "h2"))
     simulation = story.luc.simulation

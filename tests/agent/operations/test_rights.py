@@ -17,7 +17,7 @@ from lucos.common.jsonlines import Failure
 from lucos.model import Event
 from lucos.model.vefile import VeFile
 from lucos.resources.schedulers.strategies import SchedulerSettings
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 
 LOOK = frozenset({Permission.LOOK})
@@ -32,13 +32,13 @@ async def ignore(_: Event) -> None:
     pass
 
 
-def luc_of() -> SimulatedLuc:
-    luc = SimulatedLuc.small(1, 2, scheduler=SchedulerSettings(strategy="none"))
+def luc_of() -> SimulatedCluster:
+    luc = SimulatedCluster.small(1, 2, scheduler=SchedulerSettings(strategy="none"))
     luc.settle()
     return luc
 
 
-def ask(luc: SimulatedLuc, request: requests.Request[Any], permissions: frozenset[Permission]) -> Any:
+def ask(luc: SimulatedCluster, request: requests.Request[Any], permissions: frozenset[Permission]) -> Any:
     agent = SimulatedAgent(luc, "h1")
     return agent.run(catalog.answer(Context(agent, Caller("anna", None, permissions), ignore), request))
 

@@ -1,11 +1,11 @@
-"""The metrics of a simulated LUC. tests/integrations gives them to Prometheus."""
+"""The metrics of a simulated cluster. tests/integrations gives them to Prometheus."""
 
 from lucos.api import requests
 from lucos.cluster.join.roster import Named
 from lucos.model.vefile import VeFile
 from lucos.monitoring.metrics import Series, exposition
 from lucos.overlay.ring import Ring
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 
 SHOP = VeFile(
@@ -25,7 +25,7 @@ def scrape(luc, node):
 
 
 def test_each_host_tells_its_own_vms_and_one_tells_the_records():
-    luc = SimulatedLuc.small(1, 2)
+    luc = SimulatedCluster.small(1, 2)
     luc.settle()
     do(luc, "h1", requests.Run(file=SHOP))
     home, (first, second) = luc.fleet.where("shop.db"), Ring(luc.names).names
@@ -47,7 +47,7 @@ def test_each_host_tells_its_own_vms_and_one_tells_the_records():
 
 
 def test_a_host_that_is_down_stays_a_target():
-    luc = SimulatedLuc.small(1, 1)
+    luc = SimulatedCluster.small(1, 1)
     luc.settle()
     agent = SimulatedAgent(luc, "h1")
     agent.run(agent.roster.hold("h9", Named("key", "2001:db8::9")))

@@ -13,7 +13,7 @@ from lucos.environments.vefile.reader import parse_ve
 from lucos.model import VirtualEnvironment
 from lucos.monitoring.doctor.checks.volumes import examine_volumes
 from lucos.resources.messages import KEEPER, VolumesChanged
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 from lucos.volumes.manager import QUIET_S
 from lucos.volumes.transfers import ANSWER_S
@@ -30,7 +30,7 @@ class Story:
     """Disks are copied at 100 MiB/s. `said` has the warnings and the progress of all commands."""
 
     def __init__(self, nodes: int, ve: VirtualEnvironment, sites: int = 1) -> None:
-        self.luc = SimulatedLuc.small(1, nodes, sites=sites, disks_stay=True)
+        self.luc = SimulatedCluster.small(1, nodes, sites=sites, disks_stay=True)
         self.luc.settle()
         self.disks, self.said = self.luc.fleet.disks, list[str]()
         self.disks._settings = replace(self.luc.fleet.settings, disk_copy_mibps=100.0)
@@ -61,7 +61,7 @@ class Story:
 
     def move_replicas(self, host: str) -> None:
         self.disks.leaving = {*self.luc.names} - {host}
-        self.disks.look()
+        self.disks.poll()
         self.pass_time(300.0)
         self.disks.leaving = set()
 

@@ -76,7 +76,7 @@ def test_the_disk_service_knows_far_sites_and_hosts_that_leave() -> None:
     ("sites", "lack"),
     [("a", "no other host"), ("aaa", "no other site"), ("aba", "after the loss of the site a"), ("abc", "")],
 )
-def test_a_luc_says_what_it_lacks_to_outlive_a_site(sites: str, lack: str) -> None:
+def test_a_cluster_says_what_it_lacks_to_outlive_a_site(sites: str, lack: str) -> None:
     hosts = {f"h{number}": site for number, site in enumerate(sites)}
     found = [finding.text for finding in judge_replicas("h0", [db(FAR)], hosts, hosts)]
     assert [lack in text for text in found] == [True] * bool(lack)

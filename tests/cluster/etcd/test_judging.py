@@ -51,7 +51,7 @@ def test_files_are_rewritten_one_by_one_and_the_leaders_last() -> None:
     assert next_to_shrink([*large, state("h4", 20, 20, leader=0)]) is None, "one does not run"
 
 
-def test_what_a_luc_survives_is_said_plainly() -> None:
+def test_what_a_cluster_survives_is_said_plainly() -> None:
     assert survival(["h1"], ["h1", "h2"]) == (
         "h1 is the registry's only voter: while it is down, VMs on h2 run, "
         "but nothing can be changed, and leased VMs "

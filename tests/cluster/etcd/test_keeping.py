@@ -179,7 +179,7 @@ def test_a_write_that_a_learner_refuses_goes_to_the_next_member(tmp_path: Path) 
     tell(tmp_path, story)
 
 
-def test_hosts_with_files_of_their_own_do_not_become_one_luc(tmp_path: Path) -> None:
+def test_hosts_with_files_of_their_own_do_not_become_one_cluster(tmp_path: Path) -> None:
     async def story(luc: Hosts) -> None:
         paths = [str(tmp_path / f"{name}.db") for name in ("h1", "h2")]
         h1, h2 = (luc.add(Path(path).stem, RegistryConfig(path)) for path in paths)
@@ -269,7 +269,7 @@ def test_a_registry_that_is_full_makes_room_by_itself(
 
 @pytest.mark.slow
 def test_one_host_goes_on_when_most_that_kept_the_registry_are_gone(tmp_path: Path) -> None:
-    """And those that come back all the same do not begin a second LUC."""
+    """And those that come back all the same do not begin a second cluster."""
 
     async def story(luc: Hosts) -> None:
         h1, h2, h3, h4 = (luc.add(name) for name in ("h1", "h2", "h3", "h4"))

@@ -1,4 +1,4 @@
-"""Hosts with Debian 12 and 13 in one LUC: an older etcd cannot join a newer one."""
+"""Hosts with Debian 12 and 13 in one cluster: an older etcd cannot join a newer one."""
 
 from __future__ import annotations
 

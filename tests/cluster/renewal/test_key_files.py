@@ -1,4 +1,4 @@
-"""The files of keys while they change: power cuts, and what identifies the LUC."""
+"""The files of keys while they change: power cuts, and what identifies the cluster."""
 
 from __future__ import annotations
 
@@ -71,7 +71,9 @@ def test_key_and_certificate_match_wherever_the_power_is_cut(
     assert not list(folder.iterdir()), "luc cluster leave leaves no key behind"
 
 
-def test_a_luc_stays_the_same_luc_through_many_authorities(config: AgentConfig, tmp_path: Path) -> None:
+def test_a_cluster_stays_the_same_cluster_through_many_authorities(
+    config: AgentConfig, tmp_path: Path
+) -> None:
     files, ca = KeyFiles(config.security), Path(config.security.ca)
     luc, mark, token = (
         setup.authority_of(config),

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from lucos.agent.disks import UNIT_VARIABLE, DiskService
 from lucos.common.errors import OperationFailed
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 
 # It reloads until it is asked for the third time, and starts nothing.
@@ -25,7 +25,7 @@ def test_the_unit_is_started_only_after_its_reload(tmp_path: Path, monkeypatch: 
     (tmp_path / "systemctl").chmod(0o700)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setenv(UNIT_VARIABLE, "played.service")
-    config = SimulatedAgent(SimulatedLuc.small(1, 1), "h1").config
+    config = SimulatedAgent(SimulatedCluster.small(1, 1), "h1").config
     with pytest.raises(OperationFailed, match="did not start"):
         DiskService(replace(config, agent=replace(config.agent, state_dir=str(tmp_path)))).start()
     assert (tmp_path / "systemctl.log").read_text().split() == ["is-active"] * 3 + ["start"]

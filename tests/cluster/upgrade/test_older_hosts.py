@@ -18,7 +18,7 @@ from lucos.common.errors import Refused
 from lucos.compat.older_hosts import hold_collections, note_upgraded, older_hosts
 from lucos.model.vefile import VeFile
 from lucos.overlay import Member, Status
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 from lucos.storage.library import Library
 from lucos.volumes.manager import VOLUMES_TAG
@@ -26,7 +26,7 @@ from lucos.volumes.manager import VOLUMES_TAG
 NEW = {VOLUMES_TAG: "1"}
 
 
-def agent_of(luc: SimulatedLuc, node: str, state: Path, *others: Member) -> Any:
+def agent_of(luc: SimulatedCluster, node: str, state: Path, *others: Member) -> Any:
     agent: Any = SimulatedAgent(luc, node)
     agent.config = replace(agent.config, agent=replace(agent.config.agent, state_dir=str(state)))
     agent.members = lambda: [Member(node, node, 0, 0, tags=NEW), *others]
@@ -34,8 +34,8 @@ def agent_of(luc: SimulatedLuc, node: str, state: Path, *others: Member) -> Any:
 
 
 @pytest.fixture
-def luc() -> SimulatedLuc:
-    luc = SimulatedLuc.small(1, 3)
+def luc() -> SimulatedCluster:
+    luc = SimulatedCluster.small(1, 3)
     luc.settle()
     return luc
 
@@ -44,7 +44,7 @@ def file(line: str) -> VeFile:
     return VeFile(f'[ve]\nname = "shop"\nimage = "mini"\n{line}\n[[vm]]\nname = "vm"\n', "shop.luc")
 
 
-def test_settings_that_they_would_drop_are_refused(luc: SimulatedLuc, tmp_path: Path) -> None:
+def test_settings_that_they_would_drop_are_refused(luc: SimulatedCluster, tmp_path: Path) -> None:
     agent = agent_of(luc, "h1", tmp_path, Member("h2", "h2", 0, 0))
 
     async def story() -> None:
@@ -74,7 +74,7 @@ def test_settings_that_they_would_drop_are_refused(luc: SimulatedLuc, tmp_path: 
 
 
 def test_a_host_that_is_off_counts_and_holds_collections_until_it_is_upgraded(
-    luc: SimulatedLuc, tmp_path: Path
+    luc: SimulatedCluster, tmp_path: Path
 ) -> None:
     async def story(agent: Any) -> None:
         for node in luc.names:
@@ -94,7 +94,7 @@ def test_a_host_that_is_off_counts_and_holds_collections_until_it_is_upgraded(
 
 
 def test_an_agent_that_is_no_service_of_the_package_installs_and_reboots_nothing(
-    luc: SimulatedLuc, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    luc: SimulatedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("lucos.cluster.upgrade.package.run", lambda *words: pytest.fail(f"it runs {words}"))
     agent = agent_of(luc, "h1", tmp_path)

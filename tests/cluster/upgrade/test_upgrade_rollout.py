@@ -212,7 +212,7 @@ def test_it_stops_at_a_host_that_harms_the_guest_of_another(hosts: Hosts) -> Non
     assert hosts.done == INSTALLS[:2]
 
 
-def test_a_host_reboots_only_when_it_is_empty_and_replicas_are_in_step(hosts: Hosts) -> None:
+def test_a_host_reboots_only_when_it_is_empty_and_replicas_are_in_sync(hosts: Hosts) -> None:
     hosts.at_risk_until_s, hosts.stuck = 5000.0, {"a.b": "no room"}
     with pytest.raises(OperationFailed, match=r"before h1 reboots: these cannot leave it: a.b \(no room\)"):
         hosts.upgrade(reboot=True)

@@ -119,7 +119,7 @@ def test_a_left_disk_is_served_and_takes_no_writes(host: HostOfDisks) -> None:
         host.disks.mirror("a").write(0, memoryview(b"\3"))
 
 
-def test_no_name_is_guessed_while_the_store_is_away(tmp_path: Path, blobs: Blobs) -> None:
+def test_no_name_is_guessed_while_the_store_is_unreachable(tmp_path: Path, blobs: Blobs) -> None:
     with closing(Outage(tmp_path / "h1", blobs)) as outage:
         host = outage.host
         host.disks.attach("a", "base", VM)
@@ -138,7 +138,7 @@ def test_no_name_is_guessed_while_the_store_is_away(tmp_path: Path, blobs: Blobs
         assert first_byte(blobs, "1+aside") == 2
 
 
-def test_a_disk_without_a_name_is_set_aside() -> None:
+def test_a_disk_without_a_name_is_trashed() -> None:
     disk = LocalDisk("a", NAMELESS, ended=True)
     lineage = reported(Lineage(NAMELESS, "0" * 12), "h1", [disk], (), StoredImage())
     assert lineage.current is None

@@ -180,7 +180,7 @@ def test_what_is_still_on_a_host_is_given_up_only_by_force_and_then_set_aside(
     assert h1.has(FOURTH, 3, 0)
 
 
-def test_a_disk_is_set_aside_whose_upload_a_removal_has_overtaken(hosts: Pair, blobs: Blobs) -> None:
+def test_a_disk_is_trashed_whose_upload_a_removal_has_overtaken(hosts: Pair, blobs: Blobs) -> None:
     h1, _ = hosts
     ended(h1, FIRST, 2)
     mirror = h1.disks.at_rest(FIRST)
@@ -229,7 +229,7 @@ def test_no_data_goes_when_the_registry_has_forgotten_a_removal(hosts: Pair, blo
     assert (first_byte(blobs, ASIDE), first_byte(blobs, "1-aside")) == (3, 2)
 
 
-def test_a_disk_that_is_revived_after_its_image_was_set_aside_leaves_that_alone(
+def test_a_disk_that_is_revived_after_its_image_was_trashed_leaves_that_alone(
     hosts: Pair, blobs: Blobs
 ) -> None:
     h1, _ = hosts
@@ -241,7 +241,7 @@ def test_a_disk_that_is_revived_after_its_image_was_set_aside_leaves_that_alone(
     assert (first_byte(blobs, VM), first_byte(blobs, ASIDE)) == (3, 2)
 
 
-def test_nothing_is_kept_of_a_fresh_disk_even_if_the_store_is_away_at_its_end(
+def test_nothing_is_kept_of_a_fresh_disk_even_if_the_store_is_unreachable_at_its_end(
     tmp_path: Path, blobs: Blobs
 ) -> None:
     with closing(Outage(tmp_path / "h1", blobs)) as outage:

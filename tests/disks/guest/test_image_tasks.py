@@ -42,7 +42,7 @@ def host(hosts: Pair, tmp_path: Path) -> HostOfDisks:
     return host
 
 
-def test_an_image_is_set_aside_brought_back_and_removed(host: HostOfDisks, blobs: Blobs) -> None:
+def test_an_image_is_trashed_brought_back_and_removed(host: HostOfDisks, blobs: Blobs) -> None:
     assert host.change(Verb.RENAME, ASIDE, VM, SECOND) == host.change(Verb.RENAME, ASIDE, VM, SECOND)
     assert names(blobs) == {ASIDE, f"{ASIDE}+memory2"}
     assert Catalogue(blobs).get(ASIDE).about == {"ready": "up", "of": "aside"}

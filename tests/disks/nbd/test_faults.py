@@ -60,7 +60,7 @@ def test_a_request_that_waits_shows(served: tuple[SlowDisk, NbdServer, Client]) 
     assert server.health()["b"].waiting_s == 0.0
 
 
-def test_a_store_that_is_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_store_that_is_unreachable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def away(*_: object, **__: object) -> None:
         raise StoreAway("store s: no route", hint="bring it back")
 
@@ -78,7 +78,7 @@ def test_a_store_that_is_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     assert (fault.message, fault.hint) == ("store s: no route", "bring it back")
 
 
-def test_a_former_host_that_is_away(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_former_host_that_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
     def refused(_: Dialler) -> None:
         raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
 

@@ -104,7 +104,7 @@ def primary_of(vm: VmHistory):
 @contextmanager
 def away(vm: VmHistory, *numbers: int) -> Iterator[None]:
     """These hosts are off, and the disk's host looks for no other meanwhile."""
-    with primary_of(vm)._looking:
+    with primary_of(vm)._polling:
         for number in numbers:
             vm.hosts[number].stop()
         yield
@@ -135,7 +135,7 @@ def test_a_disk_that_closes_during_a_look_starts_no_resync(vm: VmHistory) -> Non
     disk = primary_of(vm)
     vm.patch.setattr(disk, "_tend", lambda *_: disk._end())
     vm.patch.setattr(disk, "_resync", lambda *_: None)  # close() would interrupt it
-    disk.look()
+    disk.poll()
     assert not [mark for host in vm.hosts for mark in host.folder.glob("replicas/*/partial")]
 
 
@@ -176,7 +176,7 @@ def test_a_host_takes_no_replica_that_could_not_become_a_disk_there(vm: VmHistor
         (h3.folder / "replicas").symlink_to(other_drive)
         h2.stop()
         pay(vm, 9)
-        primary_of(vm).look()
+        primary_of(vm).poll()
         assert h1.durability.replicas([vm.names[ROOT]]).startswith("no host, so it is at risk")
         assert not list(Path(other_drive).iterdir())
 
@@ -187,7 +187,7 @@ def test_a_vm_runs_on_at_risk_and_gets_another_replica(vm: VmHistory) -> None:
     h3.stop()
     h2.stop()
     pay(vm, 9)
-    primary_of(vm).look()
+    primary_of(vm).poll()
     assert h1.durability.unsaved([name])[0] == 2 * CHUNK
     assert h1.durability.replicas([name]).startswith("no host, so it is at risk: h2 does not answer")
     assert h1.tasks.look_up([ROOT])[0][ROOT].replica == ""
@@ -252,7 +252,7 @@ def test_after_a_power_cut_the_hosts_compare_what_was_written_last(vm: VmHistory
 
 
 def test_a_replica_that_is_behind_is_used_only_when_asked_for(vm: VmHistory) -> None:
-    with primary_of(vm)._looking:
+    with primary_of(vm)._polling:
         vm.hosts[1].stop()
         pay(vm, 9)
     vm.hosts[2].stop()
@@ -281,11 +281,11 @@ def test_a_replica_that_is_behind_is_not_mixed_with_a_later_checkpoint(vm: VmHis
 @pytest.mark.parametrize("told", [False, True])
 def test_a_replica_learns_what_a_checkpoint_has_stored(vm: VmHistory, told: bool) -> None:
     h2 = vm.hosts[1]
-    with primary_of(vm)._looking:
+    with primary_of(vm)._polling:
         vm.checkpoint()
         pay(vm, 9)
         if told:
-            primary_of(vm).look()
+            primary_of(vm).poll()
         vm.host = h2
         vm.promote(ROOT)
     assert h2.served(vm.names[ROOT]).modified_bytes == (1 if told else 2) * CHUNK
@@ -313,7 +313,7 @@ def move(vm: VmHistory, number: int) -> None:
     assert target.disks.mirror(name).whole
     vm.host = target
     vm.wait_whole(name)
-    vm.look(ROOT)
+    vm.poll(ROOT)
 
 
 def test_a_move_to_the_replicas_host_copies_nothing_and_turns_the_two_round(
@@ -355,13 +355,13 @@ def test_a_link_that_breaks_before_the_switch_costs_only_what_it_missed(vm: VmHi
     h1.disks.send(name, h2.address)
     asked, read_there = [], h1.disks.read
     vm.patch.setattr(h1.disks, "read", lambda *what: asked.append(what[1]) or read_there(*what))
-    vm.patch.setattr(primary_of(vm), "look", lambda: None)
+    vm.patch.setattr(primary_of(vm), "poll", lambda: None)
     h2.disks.replication.secondaries.hang_up()
     pay(vm, 9)
     h2.disks.take(name)
     vm.host = h2
     vm.wait_whole(name)
-    vm.look(ROOT)
+    vm.poll(ROOT)
     assert {*asked} == {CHUNK}
 
 
@@ -418,7 +418,7 @@ def test_a_save_does_not_hold_up_a_move(vm: VmHistory) -> None:
         vm.checkpoint()
     taking.join()
     vm.host = h2
-    vm.look(ROOT)
+    vm.poll(ROOT)
 
 
 def test_a_local_disk_is_copied_before_the_switch(vm: VmHistory, sent: list[int]) -> None:
@@ -516,14 +516,14 @@ def test_a_restore_leaves_the_replica_out(vm: VmHistory) -> None:
 
 
 @pytest.mark.parametrize("verb", [Verb.COPY, Verb.RENAME])
-def test_a_disk_that_is_set_aside_has_what_its_replica_had(vm: VmHistory, verb: Verb) -> None:
+def test_a_disk_that_is_trashed_has_what_its_replica_had(vm: VmHistory, verb: Verb) -> None:
     vm.burn(vm.host)
     vm.hosts[2].tasks.change(ImageTask(verb, "1+aside", ROOT, "fence"))
     assert vm.blobs.open(Catalogue(vm.blobs).get("1+aside").blob).read(0, CELL) == PAID
 
 
 @pytest.mark.parametrize("verb", [Verb.COPY, Verb.RENAME])
-def test_a_disk_that_its_host_holds_is_set_aside_without_a_copy(vm: VmHistory, verb: Verb) -> None:
+def test_a_disk_that_its_host_holds_is_trashed_without_a_copy(vm: VmHistory, verb: Verb) -> None:
     vm.hosts[2].tasks.change(ImageTask(verb, "1+aside", ROOT, "fence", held=True))
     assert vm.blobs.open(Catalogue(vm.blobs).get("1+aside").blob).read(0, CELL) != PAID
 
@@ -564,7 +564,7 @@ def back_to_a_backup(vm: VmHistory) -> str:
     return found.disk
 
 
-def test_a_replica_whose_record_the_registry_lost_is_set_aside(vm: VmHistory) -> None:
+def test_a_replica_whose_record_the_registry_lost_is_trashed(vm: VmHistory) -> None:
     disk = back_to_a_backup(vm)
     for image in ("base", ROOT):
         Catalogue(vm.blobs).remove(image)
@@ -573,7 +573,7 @@ def test_a_replica_whose_record_the_registry_lost_is_set_aside(vm: VmHistory) ->
     assert vm.blobs.open(Catalogue(vm.blobs).get("1+aside").blob).read(0, 2 * CELL) == PAID + b"\xff" * CELL
 
 
-def test_a_replica_that_is_set_aside_keeps_what_its_disk_has_grown_by(vm: VmHistory) -> None:
+def test_a_replica_that_is_trashed_keeps_what_its_disk_has_grown_by(vm: VmHistory) -> None:
     name = vm.names[ROOT]
     end = vm.host.served(name).size_bytes
     vm.host.disks.resize(name, end + CELL)
@@ -645,12 +645,12 @@ def test_a_replica_moves_to_another_site_without_a_gap(vm: VmHistory) -> None:
     name = vm.names[ROOT]
     h1.peers.know([replace(h2.peer, site="lyon"), replace(h3.peer, site="lyon")], "lyon")
     h1.durability.replicate(name, ROOT, "base", True, other_site=True)
-    primary_of(vm).look()
+    primary_of(vm).poll()
     assert h1.durability.replicas([name]).startswith("h2; at risk: no host of another site")
     h1.peers.know([replace(h2.peer, site="lyon"), replace(h3.peer, site="nancy")], "lyon")
 
     def has_moved() -> bool:
-        primary_of(vm).look()
+        primary_of(vm).poll()
         assert h1.disks.replication.lives.replica(ROOT)
         return not [*h2.folder.glob("replicas/*")]
 

@@ -37,8 +37,8 @@ from support.images.nbd_client import Client
 
 @pytest.fixture
 def start(tmp_path, monkeypatch):
-    monkeypatch.setattr(upkeep, "LOOK_S", 0.1)
-    monkeypatch.setattr(copy_counter, "LOOK_S", 0.1)
+    monkeypatch.setattr(upkeep, "POLL_S", 0.1)
+    monkeypatch.setattr(copy_counter, "POLL_S", 0.1)
     monkeypatch.setattr(copy_counter, "ANSWER_S", PATIENCE_S)
     port, hosts = free_port(), []
 
@@ -72,7 +72,7 @@ def introduce(host, other):
 
 
 def test_a_new_replica_after_a_backup_is_not_safe_before_the_store_is_repaired(start, monkeypatch):
-    monkeypatch.setattr(Repairer, "look", lambda _: None)  # as in the ten minutes after a host's loss
+    monkeypatch.setattr(Repairer, "poll", lambda _: None)  # as in the ten minutes after a host's loss
     h2, h1, data = start(2), start(1), os.urandom(CHUNK)
     with closing(h1.settings.open_blobs()) as blobs:
         make_image(blobs, "debian")

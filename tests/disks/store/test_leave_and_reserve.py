@@ -43,7 +43,7 @@ from lucos.monitoring.alerts.alerter import Alerter
 from lucos.monitoring.doctor.redundancy import RedundancyProbe
 from lucos.resources.host.symptoms import Probed
 from lucos.resources.messages import HOST
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 from lucos.storage import protocol
 from lucos.storage.image_operations import ImageOperations
@@ -61,7 +61,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     """Starts a host on a drive of its own. No repair runs in the background."""
     if os.geteuid():
         pytest.skip("mounting a drive needs root")
-    monkeypatch.setattr(upkeep, "LOOK_S", 3600.0)
+    monkeypatch.setattr(upkeep, "POLL_S", 3600.0)
     port = free_port()
     with ExitStack() as stack:
 
@@ -197,7 +197,7 @@ def test_copies_on_a_host_that_went_meanwhile_do_not_count(
 
 def test_an_agent_takes_the_hand_over_back_if_the_registry_needs_its_host(start: Start) -> None:
     add_image(h1 := start(1))
-    h2, cluster = start(2), SimulatedLuc.small(1, 2)
+    h2, cluster = start(2), SimulatedCluster.small(1, 2)
     cluster.settle()
     agent = SimulatedAgent(cluster, cluster.names[0])
     agent.config = replace(
@@ -366,7 +366,7 @@ def test_damage_that_a_full_drive_cannot_record_counts_as_no_copy(start: Start) 
 
 def agent_of(host: Host) -> SimulatedAgent:
     """A simulated agent that has just probed this real disk service."""
-    node, cluster = host.settings.node, SimulatedLuc.small(1, 1)
+    node, cluster = host.settings.node, SimulatedCluster.small(1, 1)
     name, simulation = cluster.names[0], cluster.simulation
     cluster.settle()
     identity = Identity(node, "127.0.0.1", state_dir=str(host.folder))

@@ -16,8 +16,8 @@ import pytest
 
 from lucos.disks.service import control
 from lucos.disks.store import upkeep
-from lucos.disks.store.repair import MENDED, Mended, Repairer
-from lucos.disks.store.storage_hosts import LOST_S, Keepers, copies_among
+from lucos.disks.store.repair import REPAIR_RECORD, Repairer, RepairRecord
+from lucos.disks.store.storage_hosts import LOST_S, StorageHosts, copies_among
 from lucos.hypervisors.disk_client import Disks
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
@@ -45,7 +45,7 @@ def make_image(blobs: Blobs, name: str) -> None:
 
 def test_images_on_one_host_become_those_of_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """In a cluster that an earlier release created, while VMs run."""
-    monkeypatch.setattr(upkeep, "LOOK_S", 0.2)
+    monkeypatch.setattr(upkeep, "POLL_S", 0.2)
     port = free_port()
     hosts = [Host(tmp_path, number, port) for number in (1, 2)]
     shared = [host.settings for host in hosts]
@@ -122,12 +122,12 @@ class Host:
 
     def wait_mended(self, *nodes: str, behind: Iterable[str] = ()) -> None:
         """Wait for a complete repair among `nodes`, of which those `behind` were unreachable since."""
-        expected = Mended(frozenset(nodes), frozenset(behind))
+        expected = RepairRecord(frozenset(nodes), frozenset(behind))
         records = self.settings.find_keepers(self.settings.registry).records
 
         def mended() -> bool:
             try:
-                return msgspec.json.decode(records.get(MENDED), type=Mended) == expected
+                return msgspec.json.decode(records.get(REPAIR_RECORD), type=RepairRecord) == expected
             except NoObject:
                 return False
 
@@ -138,7 +138,7 @@ class Host:
 @pytest.fixture
 def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Host]]:
     """Three hosts. The first has an image from before the cluster was created."""
-    monkeypatch.setattr(upkeep, "LOOK_S", 0.2)
+    monkeypatch.setattr(upkeep, "POLL_S", 0.2)
     # A repair fails if a host leaves while it runs.
     monkeypatch.setattr("lucos.disks.store.repair.RETRY_S", 0.2)
     port = free_port()
@@ -193,7 +193,7 @@ def test_hosts_leave_one_by_one_and_the_last_keeps_all(hosts: list[Host]) -> Non
     last.wait_mended("h2")
     last.ask(protocol.HandOver(alone=True))
     last.stop()
-    # It is in no LUC any more, and has them for itself.
+    # It is in no cluster any more, and has them for itself.
     with closing(Blobs([FileStore(last.folder / "images")])) as blobs:
         assert blobs.open(Catalogue(blobs).get("debian").blob).read(0, len(DATA)) == DATA
         assert verify(blobs).damages == ()
@@ -206,18 +206,18 @@ def test_copies_are_made_again_when_hosts_come_go_or_are_lost(monkeypatch: pytes
     now_s, records = 1000.0, MemoryStore()
     monkeypatch.setattr(time, "monotonic", lambda: now_s)
     stores = {f"h{number}": SilentStore(f"h{number}") for number in range(1, 4)}
-    hosts = {node: Keepers(records, node, stores.__getitem__) for node in stores}
+    hosts = {node: StorageHosts(records, node, stores.__getitem__) for node in stores}
     repairer = {node: Repairer(keepers, lambda: ("true",)) for node, keepers in hosts.items()}
 
     def begun() -> list[str]:
         """The hosts that start a repair now."""
         found = []
         for node, each in repairer.items():
-            hosts[node].look()
-            each.look()
+            hosts[node].poll()
+            each.poll()
             if each.wait():
                 found.append(node)
-                each.look()
+                each.poll()
         return found
 
     for node in ("h1", "h2"):
@@ -252,8 +252,8 @@ def test_upgraded_hosts_are_no_second_site() -> None:
     records = MemoryStore()
     stores = {node: SilentStore(node) for node in ("h1", "h2", "h3", "h4", "h5", "h6")}
     records.put((f"hosts/{node}", msgspec.json.encode({"address": node})) for node in [*stores][:5])
-    first, other = (Keepers(records, node, stores.__getitem__, "a") for node in ("h1", "h6"))
-    other.look()
+    first, other = (StorageHosts(records, node, stores.__getitem__, "a") for node in ("h1", "h6"))
+    other.poll()
     for number in range(10):
         blobs = other.open()
         for _ in range(number):
@@ -271,15 +271,15 @@ def test_the_loss_of_a_site_leaves_all_images_readable() -> None:
     """Also those from before the second site came, when five hosts kept images already."""
     records = MemoryStore()
     stores = {node: SilentStore(node) for node in ("a1", "a2", "a3", "a4", "a5", "a6", "b1", "b2", "b3")}
-    hosts = {node: Keepers(records, node, stores.__getitem__, node[0]) for node in stores}
+    hosts = {node: StorageHosts(records, node, stores.__getitem__, node[0]) for node in stores}
     repairer = Repairer(hosts["a1"], lambda: ["true"])
 
     def mend() -> bool:
-        hosts["a1"].look()
-        repairer.look()
+        hosts["a1"].poll()
+        repairer.poll()
         if begun := repairer.wait():
             repair(hosts["a1"].open())
-            repairer.look()
+            repairer.poll()
         return begun
 
     for node in [*stores][:6]:
@@ -292,7 +292,7 @@ def test_the_loss_of_a_site_leaves_all_images_readable() -> None:
     assert (mend(), mend(), repairer.sites()) == (True, False, ["a", "b"])
     images = {"before": DATA}
     for node, host in hosts.items():
-        host.look()
+        host.poll()
         blobs, images[node] = host.open(), node.encode() * 100
         Catalogue(blobs).add(node, blobs.create(200, chunks=[(0, images[node])]))
         key = ChunkRef(digest(images[node]), 0).key
@@ -300,7 +300,7 @@ def test_the_loss_of_a_site_leaves_all_images_readable() -> None:
     for left in "ab":
         for node, store in stores.items():
             store.away = node[0] != left
-        (host := hosts[f"{left}1"]).look()
+        (host := hosts[f"{left}1"]).poll()
         blobs = host.open()
         assert {each.store.name[0] for each in blobs.providers.all} == {left}
         for name, data in images.items():

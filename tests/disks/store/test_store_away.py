@@ -257,7 +257,7 @@ def test_a_stale_disk_that_began_without_the_store_never_takes_over_from_a_later
     servers.wait(lambda: not [*servers.settings["h2"].folder.glob("fresh*")], "the end of the fresh disk")
 
 
-def test_no_vm_begins_with_older_data_because_the_store_is_away(servers: Servers) -> None:
+def test_no_vm_begins_with_older_data_because_the_store_is_unreachable(servers: Servers) -> None:
     h2, h3 = servers.disks["h2"], servers.disks["h3"]
     for disk, vm in (("a", "shop.db"), ("b", "shop.web")):
         h2.attach(protocol.Attach(disk, "debian", vm))

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 import pytest
 from msgspec.structs import replace
 
-from lucos.api.backups import OF_LUC, BackupRow, TargetAccess
+from lucos.api.backups import OF_CLUSTER, BackupRow, TargetAccess
 from lucos.backups.environments.records import PRUNE, SCRUB, State, TagSchedule, TargetRecord
 from lucos.backups.environments.retention import choose, doubts, in_order, plan_prune
 from lucos.backups.environments.schedules import Duty, due, duties, schedule_in
@@ -73,7 +73,7 @@ def test_a_ve_stays_the_same_while_it_keeps_one_vm():
     assert f"--backup {rows[0].id}" in other
 
 
-def test_the_backups_of_two_lucs_are_not_mixed_up():
+def test_the_backups_of_two_clusters_are_not_mixed_up():
     mine, other = nightly(2, luc="a")
     other = replace(other, luc="b", foreign=True)
     assert len(staying([mine, other], Keep(keep_last=1))) == 2
@@ -131,7 +131,7 @@ def test_a_missed_backup_is_made_up_and_a_failed_one_is_tried_again():
         return next(each for each in found if each.state.name == "shop")
 
     assert [d.state.name for d in due(duties([ve], [NAS], [], []), "nas", now_s)] == [
-        OF_LUC,
+        OF_CLUSTER,
         PRUNE,
         SCRUB,
         "shop",

@@ -13,13 +13,13 @@ from lucos.common.errors import InputError, LucError
 from lucos.environments.vefile.reader import parse_ve
 from lucos.model import Resources, VirtualEnvironment
 from lucos.model.events import EventKind
-from lucos.model.rules.script import LucRules, RulesChange
+from lucos.model.rules.script import ClusterRules, RulesChange
 from lucos.model.ve.nearness import Nearness
 from lucos.networks.traffic import NEAR, REPORT_S, Flow, TrafficReport
 from lucos.resources.host.settings import HostSettings
 from lucos.resources.load.violations import MonitorSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 from support.asking import Client
 
@@ -41,11 +41,11 @@ class Sites(Story):
         self,
         scheduler: SchedulerSettings | None = None,
         monitor: MonitorSettings | None = None,
-        rules: LucRules | None = None,
+        rules: ClusterRules | None = None,
     ) -> None:
         room = Resources(200.0, 1024.0)
         host = HostSettings(room, notices=True, monitor=monitor or MonitorSettings())
-        self.luc = SimulatedLuc.small(
+        self.luc = SimulatedCluster.small(
             1,
             6,
             sites=3,
@@ -188,8 +188,8 @@ def test_a_rule_that_no_single_host_can_judge_wins_too(sites: Sites) -> None:
     assert "among" in sites.state()
 
 
-def test_the_rules_of_the_luc_win() -> None:
-    sites = Sites(rules=LucRules())
+def test_the_rules_of_the_cluster_win() -> None:
+    sites = Sites(rules=ClusterRules())
     sites.start(shop(), on="h1")
     change = RulesChange("ban($ALL_VMS, {@h2, @h5});")
     proposal = sites.ask(requests.PlanRules(change))

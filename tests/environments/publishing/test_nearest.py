@@ -13,7 +13,7 @@ from lucos.hypervisors.simulated.links import SimulatedLinks
 from lucos.model import Network, Publish, Resources
 from lucos.networks.published_ports import nearest
 from lucos.overlay.members import Coordinate, Member
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from support.asking import Client
 
 
@@ -44,7 +44,7 @@ class Sites(Ports):
     """h1 and h4 are at one site, h2 and h5 at the next, h3 and h6 at the third."""
 
     def __init__(self) -> None:
-        self.luc = SimulatedLuc.small(1, 6, sites=3, capacity=Resources(200.0, 1024.0), disks_stay=True)
+        self.luc = SimulatedCluster.small(1, 6, sites=3, capacity=Resources(200.0, 1024.0), disks_stay=True)
         self.luc.settle()
         self.client, self.taken, self.names = Client(self.luc), {}, {}
         self.luc.simulation.observers.append(self._watch)

@@ -70,8 +70,8 @@ def test_many_hosts_take_a_port_within_seconds() -> None:
 def test_the_reports_of_other_hosts_do_not_have_a_host_choose_all_its_addresses_anew(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    story, look, looks = Ports(16), HostAddresses.look, []
-    monkeypatch.setattr(HostAddresses, "look", lambda *args, **more: looks.append(look(*args, **more)))
+    story, look, looks = Ports(16), HostAddresses.poll, []
+    monkeypatch.setattr(HostAddresses, "poll", lambda *args, **more: looks.append(look(*args, **more)))
     assert not story.run(shop(WEB)).error
     story.pass_time(5.0)
     assert len(looks) < 16 * 5, "each of 16 hosts hears 15 others"

@@ -13,7 +13,7 @@ VE = '[ve]\nname = "edge"\n[[vm]]\nname = "a"\n'
 ON_LAN = f'{VE}image = "debian"\nlan = "office"\n'
 
 
-def test_all_cards_count() -> None:
+def test_all_nics_count() -> None:
     nine = ON_LAN + "[[vm.card]]\n" * 9
     assert len(parse_ve(nine).vms[0].links) == 10
     with pytest.raises(InputError, match=r"edge\.a has 11 NICs, and a VM may have 10"):

@@ -20,7 +20,7 @@ from lucos.model.vefile import VeFile
 from lucos.overlay import MembershipSettings
 from lucos.resources.host.boots import BOOT_S, RECOVERY_S
 from lucos.resources.host.settings import HostSettings
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
 from support.asking import Client
@@ -40,7 +40,7 @@ class PowerCut(Story):
         membership: MembershipSettings | None = None,
     ) -> None:
         hosts = tuple(HostPlan(f"h{n + 1}", "s1", Resources(800.0, 4096.0)) for n in range(nodes))
-        self.luc = SimulatedLuc(
+        self.luc = SimulatedCluster(
             seed,
             Platform((SitePlan("s1"),), hosts),
             host=HostSettings(Resources(), boots_at_once=AT_ONCE),
@@ -119,7 +119,7 @@ def test_a_ve_says_for_what_it_waits_and_its_owner_may_start_it() -> None:
     story.check()
 
 
-def test_guests_that_never_answer_hold_nobody_for_good() -> None:
+def test_guests_that_never_answer_hold_nobody_permanently() -> None:
     story = PowerCut(nodes=1, boot_cpu_s=1e6)
     story.add("db", AT_ONCE + 1)
     story.add("web", 1, "db")

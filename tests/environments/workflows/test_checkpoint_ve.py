@@ -120,7 +120,7 @@ def test_all_wait_for_a_vm_that_is_slow_to_flush(story: Story) -> None:
     assert not held(story)
 
 
-def test_a_flush_that_never_ends_does_not_hold_the_others_for_good(story: Story) -> None:
+def test_a_flush_that_never_ends_does_not_hold_the_others_permanently(story: Story) -> None:
     story.started("shop", *VMS)
     story.luc.fleet.long.flushes_s["shop.db"] = inf
     assert f"shop.db: its disks have not taken its writes within {FLUSH_MAX_S:g} s" in checkpoint(story).error
@@ -296,7 +296,7 @@ def test_what_could_not_be_forgotten_goes_the_next_time(story: Story) -> None:
 
 @pytest.mark.parametrize("seed", range(40))
 @pytest.mark.sample(6)
-def test_whatever_dies_nothing_stands_still_for_good_and_no_checkpoint_is_half(seed: int) -> None:
+def test_whatever_dies_nothing_stands_still_permanently_and_no_checkpoint_is_half(seed: int) -> None:
     """Checkpoints are asked for on all sides while hosts, agents and connections fail at any moment."""
     story = Story(seed=seed)
     chance = Random(seed)

@@ -53,7 +53,7 @@ def test_a_removed_disk_goes_after_a_day_and_an_event(quick):
     assert not any(quick.luc.fleet.disks.on.values())
 
 
-def test_no_time_runs_for_a_disk_whose_host_is_away(quick):
+def test_no_time_runs_for_a_disk_whose_host_is_unreachable(quick):
     home = lose_a_disk(quick)
     quick.pass_time(5 * HOUR_S)
     assert [volume.kept_s for volume in quick.lineage(DB).aside] == [0.0]

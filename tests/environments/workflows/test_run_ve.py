@@ -35,7 +35,7 @@ def test_a_ve_runs_where_its_rules_want_it_and_is_recorded(story: Story) -> None
     assert story.kinds("shop") == ["ve.submitted", "ve.running"]
 
 
-def test_every_agent_tells_the_same_about_the_whole_luc(story: Story) -> None:
+def test_every_agent_tells_the_same_about_the_whole_cluster(story: Story) -> None:
     story.started("shop", "web", "db")
     surveys = [story.survey(at) for at in ("h1", "h2", "h3")]
     for survey in surveys:

@@ -115,7 +115,7 @@ def test_the_watchdog_freezes_a_vm_without_a_lease_and_no_stranger_with_its_numb
     process.note(birth="1")
     assert not [*watchdog._vms()]
     process.note(birth=birth)
-    watchdog.look()
+    watchdog.poll()
     wait_for(lambda: is_frozen(process.pid), PATIENCE_S, "the freeze")
     with pytest.raises(Refused, match="no lease"):
         machines.next_state(Suspend(VM, "h1"))

@@ -90,10 +90,10 @@ def test_a_guest_stays_large_when_libvirtd_is_slow_to_say_so() -> None:
 def test_the_time_for_what_nothing_counts_grows_with_the_guest(step: Step) -> None:
     small, large = StallDetector(0.0, 1024), StallDetector(0.0, MEMORY_MIB)
     for detector in (small, large):
-        detector.look(0.0, step)
-    assert large.look(3600.0, step) == step.name
+        detector.poll(0.0, step)
+    assert large.poll(3600.0, step) == step.name
     with pytest.raises(OperationFailed, match="no progress for 402 s"):
-        small.look(3600.0, step)
+        small.poll(3600.0, step)
 
 
 async def move_again(stalls_s: float, told: list[str]) -> tuple[str, int]:

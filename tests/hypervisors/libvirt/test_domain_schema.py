@@ -131,7 +131,7 @@ def test_cpus_are_sockets_on_an_amd_host_that_cannot_offer_cores() -> None:
     assert topology.attrib == {"sockets": "4", "cores": "1", "threads": "1"}
 
 
-def test_the_boot_order_has_the_cards_on_lans(tmp_path: Path) -> None:
+def test_the_boot_order_has_the_nics_on_lans(tmp_path: Path) -> None:
     def order(xml: str) -> list[str]:
         devices = ElementTree.fromstring(xml).findall("devices/*/boot/..")
         assert all(device.find("rom") is None for device in devices)

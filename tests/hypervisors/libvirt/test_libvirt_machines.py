@@ -75,7 +75,7 @@ def test_an_earlier_domain_keeps_its_machine(play: Play, monkeypatch: pytest.Mon
     play(scenario)
 
 
-def test_a_guest_sees_its_board_its_socket_and_the_queues_of_its_card(play: Play) -> None:
+def test_a_guest_sees_its_board_its_socket_and_the_queues_of_its_nic(play: Play) -> None:
     async def scenario(driver: LibvirtDriver) -> None:
         client, host, lan = Client(driver), driver.hosts["h1"], LanLink("office", mac="52:54:00:00:00:01")
         host.run("ip", "link", "add", lan_bridge("office"), "up", "type", "bridge")

@@ -86,7 +86,7 @@ def test_a_former_writer_can_only_be_set_aside() -> None:
     assert hosts.store.get(ASIDE).data.writes == written
 
 
-def test_a_disk_goes_on_while_the_store_is_away_and_tells_it_later() -> None:
+def test_a_disk_goes_on_while_the_store_is_unreachable_and_tells_it_later() -> None:
     hosts = Fleet()
     hosts.start("h1", Attachment(named(1)))
     written = hosts.write("h1")

@@ -94,7 +94,7 @@ def test_copies_leave_room_for_guests(host: Host, monkeypatch: pytest.MonkeyPatc
     assert host.keep("db", "web") == 4
 
 
-def test_what_is_let_go_while_the_store_is_away_is_let_go_later(
+def test_what_is_let_go_while_the_store_is_unreachable_is_let_go_later(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     blob = host.catalogue.get("db").blob

@@ -110,7 +110,7 @@ def test_a_lost_provider_is_made_good(lost: int) -> None:
     check_all_reads(Blobs(stores, BlobSettings(replicas=2)))
 
 
-def test_a_provider_that_is_gone_for_good_leaves_the_list() -> None:
+def test_a_provider_that_is_gone_permanently_leaves_the_list() -> None:
     stores = [FaultyStore(name) for name in "abc"]
     two_images(stores, 2)
     blobs = Blobs(stores[1:], BlobSettings(replicas=2))
@@ -129,7 +129,7 @@ def test_writing_the_same_data_again_heals_what_was_lost() -> None:
     check_all_reads(blobs)
 
 
-def test_a_provider_that_is_away_is_said() -> None:
+def test_a_provider_that_is_unreachable_is_said() -> None:
     stores = [FaultyStore("a"), FaultyStore("b")]
     blobs = two_images(stores, 2)
     stores[1].failing = True

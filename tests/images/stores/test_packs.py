@@ -218,7 +218,7 @@ def test_a_wrong_index_destroys_nothing(store: FileStore, tmp_path: Path) -> Non
     assert content(store) == made
 
 
-def test_damage_to_a_pack_is_noticed_and_mended_by_writing_again(store: FileStore, tmp_path: Path) -> None:
+def test_damage_to_a_pack_is_noticed_and_repaired_by_writing_again(store: FileStore, tmp_path: Path) -> None:
     made = chunks(1, 3)
     flipped, whole, cut = made
     store.put(made.items())

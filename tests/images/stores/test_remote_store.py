@@ -94,7 +94,7 @@ def test_a_server_ends_though_clients_are_there(tls: bool, tmp_path: Path, pki: 
             assert not ending.is_alive()
 
 
-def test_only_hosts_of_the_luc_are_served(tmp_path: Path, pki: Path) -> None:
+def test_only_hosts_of_the_cluster_are_served(tmp_path: Path, pki: Path) -> None:
     made = RemoteDriver(tmp_path / "store", certificates(pki / "ours"))
     for other in (certificates(pki / "theirs"), None):
         stranger = RemoteStore("127.0.0.1", made.server.port, other, TIMEOUTS)

@@ -1,4 +1,4 @@
-"""Alerts in simulated LUCs: each comes once, and once more when it is over, whatever fails."""
+"""Alerts in simulated clusters: each comes once, and once more when it is over, whatever fails."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from lucos.actors.ports import Record
 from lucos.agent.queries.trackers import survey_of
 from lucos.api import requests
 from lucos.api.alerts import AlertKind
-from lucos.api.backups import OF_LUC, TargetAccess
+from lucos.api.backups import OF_CLUSTER, TargetAccess
 from lucos.backups.environments.records import State, TargetRecord
 from lucos.cluster.join.roster import NAMES
 from lucos.environments.messages import Surveyed
@@ -32,7 +32,7 @@ from lucos.overlay import MembershipSettings
 from lucos.overlay.ring import Ring
 from lucos.resources.host.symptoms import PROBE_S, Probed, Space
 from lucos.resources.messages import HOST
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import EPOCH_S, SimulatedAgent
 
 GIB = 1 << 30
@@ -61,7 +61,7 @@ def loops():
         yield
 
 
-class Luc(SimulatedLuc):
+class Luc(SimulatedCluster):
     """`offline` are hosts that reach no receiver, and receivers that are down. `line[0]` sends."""
 
     @classmethod
@@ -224,7 +224,7 @@ def test_both_sides_of_a_cut_tell_their_own_and_both_end(place, monkeypatch):
     assert luc.news(150) == [f"over host-lost {alone}", "over registry registry"]
 
 
-def test_a_luc_beyond_one_view_has_one_sender():
+def test_a_cluster_beyond_one_view_has_one_sender():
     luc = Luc.of(26, msgspec.structs.replace(CALM, view_max=24, successors=6))
     assert not luc.simulation.nodes[luc.line[0]].actor("membership").whole
     luc.crash_host(lost := luc.line[0])
@@ -286,12 +286,12 @@ def test_an_old_backup_is_told_until_there_is_a_new_one():
     luc = Luc.of(1, MembershipSettings(period_s=8.0, suspicion_s=16.0))
     target = TargetRecord("nas", TargetAccess("/mnt/nas", "key"), append_only=True, scrub_days=0)
     luc.put(target.key, target)
-    luc.put(State("nas", OF_LUC).key, State("nas", OF_LUC, EPOCH_S - 3 * 86_400))
+    luc.put(State("nas", OF_CLUSTER).key, State("nas", OF_CLUSTER, EPOCH_S - 3 * 86_400))
     assert luc.news(1900) == ["firing backup +luc to nas"]
     luc.registry.unavailable = True
     assert luc.news(200) == ["firing registry registry"]
     luc.registry.unavailable = False
-    luc.put(State("nas", OF_LUC).key, State("nas", OF_LUC, luc.clock()))
+    luc.put(State("nas", OF_CLUSTER).key, State("nas", OF_CLUSTER, luc.clock()))
     assert luc.news(100) == ["over backup +luc to nas", "over registry registry"]
 
 

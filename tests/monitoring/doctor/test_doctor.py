@@ -98,7 +98,7 @@ def test_files_that_are_gone_or_broken_are_named(config: AgentConfig, tmp_path: 
     assert "agent.node" in findings[0].text
 
 
-def test_a_machine_in_no_luc_is_told_how_to_begin(
+def test_a_machine_in_no_cluster_is_told_how_to_begin(
     config: AgentConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(host, "HypervisorConfig", lambda: config.hypervisor)

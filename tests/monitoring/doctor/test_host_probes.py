@@ -13,7 +13,7 @@ import pytest
 
 from lucos.actors.message import Stamp
 from lucos.actors.real.actor_store import ActorStore
-from lucos.actors.real.stamps import CLOCK_S, Heard, begin_session
+from lucos.actors.real.stamps import CLOCK_S, ReplayWindows, begin_session
 from lucos.agent.config import AgentConfig, Identity, Security
 from lucos.agent.event_log import EventLog
 from lucos.api.answers import Status
@@ -124,7 +124,7 @@ def test_a_probe_that_hangs_holds_up_nobody_and_gets_no_second_thread() -> None:
 
 
 def test_datagrams_tell_the_clocks_of_others_also_where_they_are_refused() -> None:
-    heard = Heard()
+    heard = ReplayWindows()
     assert not heard.objection("h2", Stamp(1, 1, 999_400), 0.0, 1e6)
     assert heard.objection("h2", Stamp(1, 1, 5), 0.0, 1e6)  # a repeated one says nothing
     assert heard.objection("h3", Stamp(1, 1, 0), 0.0, 1e6)

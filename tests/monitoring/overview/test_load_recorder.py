@@ -7,12 +7,12 @@ from lucos.common.clock import unix_s
 from lucos.monitoring.overview.history import OF_HOST
 from lucos.monitoring.overview.messages import LOADS, AskLoads
 from lucos.monitoring.overview.recorder import Recorder
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent
 
 
 def test_the_load_history_survives_restarts_even_with_the_web_ui_disabled_in_between(tmp_path):
-    luc = SimulatedLuc.small(1, 1)
+    luc = SimulatedCluster.small(1, 1)
     luc.settle()
     agent = SimulatedAgent(luc, "h1")
 

@@ -1,4 +1,4 @@
-"""What the page gets from a simulated LUC, in virtual time."""
+"""What the page gets from a simulated cluster, in virtual time."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from lucos.monitoring.overview import history
 from lucos.monitoring.overview.history import History, Load
 from lucos.monitoring.overview.watcher import IDLE_S, WAIT_S
 from lucos.resources.messages import TakeSnapshot
-from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.inputs.scenario_files import load_runs, scenario_path
-from lucos.simulator.run import LucRun
+from lucos.simulator.run import ClusterRun
 from lucos.simulator.served.agent import ServedAgent
 
 
@@ -38,7 +38,7 @@ def story(told: Callable[[ServedAgent], Awaitable[None]]) -> Callable[[Path], No
         await told(agent)
 
     def test(tmp_path: Path) -> None:
-        luc = SimulatedLuc.small(1, 3, sites=2)
+        luc = SimulatedCluster.small(1, 3, sites=2)
         luc.settle()
         agent = ServedAgent(luc, tmp_path)
         agent.run(tell(agent))
@@ -206,7 +206,7 @@ def test_the_overview_of_hosts_beyond_the_view_is_no_larger(tmp_path: Path) -> N
     for hosts in (10, 150):
         (run,) = load_runs(scenario_path("demo"), [f"hosts={hosts}"], None, [])
         (folder := tmp_path / str(hosts)).mkdir()
-        agent = ServedAgent(LucRun(run.scenario, 1, steered=True).luc, folder)
+        agent = ServedAgent(ClusterRun(run.scenario, 1, steered=True).luc, folder)
         agent.luc.simulation.run(1.0)
         seen = agent.run(agent.call(Overview()))
         assert (seen.totals.vms, agent.whole) == (10 * hosts, hosts == 10)

@@ -144,7 +144,7 @@ def test_room_that_is_left_when_another_arrives_is_free() -> None:
     assert told(problem, plan(leave, (come, 0.2, 1.0)))[0].startswith("at 0.2 s: N2 would hold 12 of 10")
 
 
-def test_what_was_overloaded_may_not_get_worse_and_must_be_mended() -> None:
+def test_what_was_overloaded_may_not_get_worse_and_must_be_repaired() -> None:
     problem = Problem(cluster(A="N1", B="N1", C="N1", D="N2"))
     assert check(problem, plan((Migrate("A", "N1", "N2"), 0, 1))) == []
     assert told(problem, Plan()) == ["at 0 s: N1 holds 12 of 10 cpu: A, B, C"]

@@ -36,7 +36,7 @@ class Host:
         self.ended = False
         sample = VmSample(VmSpec(VM, "ve", "debian", leased=leased, heartbeat_s=1.0), VmState.RUNNING)
         self.heartbeats = Heartbeats(self, self, Mock(present=lambda: [sample], get=lambda _: sample), ())  # type: ignore[arg-type]
-        self.heartbeats.look()
+        self.heartbeats.poll()
 
     def now_s(self) -> float:
         return self.time_s

@@ -7,7 +7,7 @@ from lucos.actors.world import Actor
 from lucos.model import AnyAction, Boot, Migrate, Plan, PlannedAction, Resources, VmSpec
 from lucos.resources.host.settings import HostSettings
 from lucos.resources.plan_execution import RESEND_S, Execution
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 
 SPEC = VmSpec("shop.a", "shop", "mini", memory_mib=256)
 
@@ -27,7 +27,7 @@ class Leader(Actor):
 
 
 def test_a_lost_answer_is_asked_for_again() -> None:
-    luc = SimulatedLuc.small(1, 2)
+    luc = SimulatedCluster.small(1, 2)
     luc.settle()
     simulation, failures = luc.simulation, list[dict[str, str]]()
     simulation.nodes["h1"].spawn("leader", lambda world: Leader(world, failures))
@@ -44,7 +44,7 @@ def test_a_lost_answer_is_asked_for_again() -> None:
 
 def test_a_migration_may_take_longer_than_any_answer() -> None:
     """256 MiB at 0.2 MiB/s: more than 20 minutes."""
-    luc = SimulatedLuc.small(1, 2, host=HostSettings(Resources(), bandwidth_mibps=0.2))
+    luc = SimulatedCluster.small(1, 2, host=HostSettings(Resources(), bandwidth_mibps=0.2))
     luc.settle()
     simulation, failures = luc.simulation, list[dict[str, str]]()
     actions = Boot("shop.a", "h2"), Migrate("shop.a", "h2", "h1")

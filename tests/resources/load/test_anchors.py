@@ -17,7 +17,7 @@ from lucos.resources.schedulers.entropy import EntropySettings
 from lucos.resources.schedulers.snooze import SnoozeSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.resources.schedulers.threshold import ThresholdSettings
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 
 
 def test_a_short_pause_does_not_count_and_a_long_one_ends_the_overload() -> None:
@@ -38,7 +38,7 @@ def test_a_host_with_large_disks_is_emptied_once_it_was_hardly_used_for_as_long(
         threshold=ThresholdSettings(lower=0.2),
     )
     host = HostSettings(Resources(), monitor=MonitorSettings(underload=0.2))
-    luc = SimulatedLuc.small(1, 4, scheduler=settings, host=host, overlay="oracle")
+    luc = SimulatedCluster.small(1, 4, scheduler=settings, host=host, overlay="oracle")
     for node in luc.names:
         luc.boot(f"ve.{node}", node, 10.0)
     luc.simulation.run(1.0)

@@ -9,7 +9,7 @@ from lucos.resources.messages import SCHEDULER
 from lucos.resources.schedulers.entropy import Entropy, EntropySettings
 from lucos.resources.schedulers.snooze import Snooze, SnoozeSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from support.random_life import RandomLife
 
 # Seeds 0 to 19, in batches: not every short life asks for moves.
@@ -44,7 +44,7 @@ def test_entropy(first: int) -> None:
     assert moves
 
 
-def check_one_controller(luc: SimulatedLuc) -> None:
+def check_one_controller(luc: SimulatedCluster) -> None:
     """After a while all follow the same."""
     luc.simulation.run(luc.simulation.now_s + 40.0)
     actors = [luc.simulation.nodes[name].actor(SCHEDULER) for name in luc.names]
@@ -53,7 +53,7 @@ def check_one_controller(luc: SimulatedLuc) -> None:
     assert "None" not in followed
 
 
-def check_groups(luc: SimulatedLuc) -> None:
+def check_groups(luc: SimulatedCluster) -> None:
     """After a while there is one leader, each node is in the group of one manager, and both know it."""
     luc.simulation.run(luc.simulation.now_s + 40.0)
     actors = {name: luc.simulation.nodes[name].actor(SCHEDULER) for name in luc.names}

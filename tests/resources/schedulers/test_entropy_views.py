@@ -7,7 +7,7 @@ from lucos.overlay import ring_position
 from lucos.resources.messages import SCHEDULER
 from lucos.resources.schedulers.entropy import Entropy
 from lucos.resources.schedulers.strategies import SchedulerSettings
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
 
 NODES = 300
@@ -17,7 +17,7 @@ MESSAGES_MAX = 20
 def test_all_nodes_find_the_lowest_on_the_ring_and_its_successor() -> None:
     hosts = tuple(HostPlan(f"h{n}", "s1", Resources(200.0, 4096.0)) for n in range(NODES))
     platform = Platform((SitePlan("s1"),), hosts)
-    luc = SimulatedLuc(
+    luc = SimulatedCluster(
         1, platform, scheduler=SchedulerSettings("entropy"), overlay="oracle", environments=False
     )
     simulation = luc.simulation

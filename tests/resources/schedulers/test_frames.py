@@ -12,7 +12,7 @@ from lucos.model import Instance, Node, Resources, VmSpec, VmState
 from lucos.resources.messages import Snapshot, VmView
 from lucos.resources.schedulers.dvms import DvmsSettings
 from lucos.resources.schedulers.strategies import STRATEGIES, SchedulerSettings
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 
 SCHEDULERS = [SchedulerSettings(name) for name in STRATEGIES]
 SCHEDULERS.append(SchedulerSettings(dvms=DvmsSettings(variant="ring")))
@@ -20,7 +20,7 @@ SCHEDULERS.append(SchedulerSettings(dvms=DvmsSettings(variant="ring")))
 
 @pytest.mark.parametrize("scheduler", SCHEDULERS, ids=[*STRATEGIES, "locality"])
 def test_every_message_survives_the_wire(scheduler: SchedulerSettings) -> None:
-    luc = SimulatedLuc.small(1, 6, sites=2, scheduler=scheduler)
+    luc = SimulatedCluster.small(1, 6, sites=2, scheduler=scheduler)
     kinds: set[str] = set()
 
     def carry(_now_s: float, to: str, sender: str, message: Message) -> None:

@@ -20,7 +20,7 @@ from lucos.policies.settings import OwnPolicySettings
 from lucos.resources.messages import HOST, Execute, SetDraining
 from lucos.resources.schedulers.entropy import EntropySettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.inputs.scenario_files import load_runs
 from lucos.simulator.run import run_one
 from lucos.volumes.manager import QUIET_S
@@ -86,7 +86,7 @@ def test_a_policy_that_gives_hosts_for_names_is_told_so(story: Story) -> None:
 
 def test_a_vm_that_follows_its_users_is_not_sent_to_another_site() -> None:
     send_all("h2")
-    luc = SimulatedLuc.small(1, 2, sites=2, scheduler=SchedulerSettings(NAME), overlay="oracle")
+    luc = SimulatedCluster.small(1, 2, sites=2, scheduler=SchedulerSettings(NAME), overlay="oracle")
     for vm, near in (("ve.near", "site:s1"), ("ve.other", UNSET)):
         order = Execute(0, Boot(vm, "h1"), "asked to run", VmSpec(vm, "ve", "mini", near=near))
         luc.simulation.transmit("h1", "test", address("h1", HOST), order)

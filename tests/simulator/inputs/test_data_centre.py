@@ -12,7 +12,7 @@ from lucos.common.errors import InputError
 from lucos.common.tomlfile import to_toml
 from lucos.simulator.inputs.host_inventory import read_inventory
 from lucos.simulator.inputs.scenario_files import load_runs, load_scenario
-from lucos.simulator.run import LucRun, run_one
+from lucos.simulator.run import ClusterRun, run_one
 from lucos.simulator.scenario import platform_of, settings_of
 
 MIXED = """\
@@ -107,7 +107,7 @@ def test_a_vm_does_not_fit_on_slower_cores(mixed: Callable[..., Path]) -> None:
 
 def test_newcomers_go_where_the_first_placement_says(mixed: Callable[..., Path]) -> None:
     more = "[arrivals]\ninterval_s = 20\n[scheduler]\nstrategy = 'none'\n"
-    run = LucRun(load_scenario(mixed(more=more), ["placement=first-fit", "duration_s=120"]), 1)
+    run = ClusterRun(load_scenario(mixed(more=more), ["placement=first-fit", "duration_s=120"]), 1)
     run.to(120.0)
     places = {vm: host for vm, (host,) in run.luc.fleet.running().items() if vm.startswith("new.")}
     assert len(places) > 2

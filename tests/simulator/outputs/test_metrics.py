@@ -7,7 +7,7 @@ import pytest
 from lucos.model import Resources
 from lucos.resources.host.settings import HostSettings
 from lucos.resources.load.violations import MonitorSettings
-from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.outputs.metrics import Metrics
 from lucos.simulator.platform import HostPlan, Platform, SitePlan, VmPlan
 
@@ -22,7 +22,7 @@ class Life:
         hosts = tuple(HostPlan(name, site, room, watts=(100.0, 200.0)) for name, site in SITES.items())
         vms = (VmPlan("a.vm1", "h1", cpu=2), VmPlan("a.vm2", "h2", cpu_pct=50.0))
         calm = HostSettings(Resources(), monitor=MonitorSettings(samples_on=10**6))
-        self.luc = SimulatedLuc(
+        self.luc = SimulatedCluster(
             1, Platform((SitePlan("s1"), SitePlan("s2")), hosts, vms), overlay="oracle", host=calm
         )
         self.metrics = Metrics(self.luc, SITES)

@@ -14,7 +14,7 @@ import pytest
 from lucos.common.errors import InputError
 from lucos.simulator.inputs.platform_table import host_plans
 from lucos.simulator.inputs.scenario_files import load_runs, load_scenario
-from lucos.simulator.run import LucRun, run_one
+from lucos.simulator.run import ClusterRun, run_one
 from lucos.simulator.scenario import first_hosts, guests_of
 from lucos.simulator.traces.columns import Trace
 from lucos.simulator.traces.formats import import_trace
@@ -66,7 +66,7 @@ def write(tmp_path: Path) -> Write:
 
 
 def test_vms_come_and_go_with_their_sizes_and_loads(write: Write) -> None:
-    run = LucRun(load_scenario(write()), 1)
+    run = ClusterRun(load_scenario(write()), 1)
     fleet = run.luc.fleet
     run.to(1.0)
     assert fleet.demands() == {"o2.vm1": 100.0, "o2.vm2": 200.0}
@@ -83,7 +83,7 @@ def test_vms_come_and_go_with_their_sizes_and_loads(write: Write) -> None:
 
 
 def test_sizes_beside_those_of_the_trace_are_told_to_have_no_effect(write: Write) -> None:
-    notes = [LucRun(load_scenario(write(), sets), 1).load_notes for sets in ([], ["vms.memory_mib=2048"])]
+    notes = [ClusterRun(load_scenario(write(), sets), 1).load_notes for sets in ([], ["vms.memory_mib=2048"])]
     assert [any("vms.memory_mib" in note for note in told) for told in notes] == [False, True]
 
 
@@ -99,7 +99,7 @@ def test_the_seed_draws_vms_of_a_larger_trace(write: Write) -> None:
 
     def names(count: int, seed: int) -> list[str]:
         scenario = load_scenario(write(), [f"vms.count={count}", "duration_s=1000"])
-        return sorted(LucRun(scenario, seed).driver.names)
+        return sorted(ClusterRun(scenario, seed).driver.names)
 
     assert len({tuple(names(2, seed)) for seed in range(8)}) > 1
     assert names(2, 3) == names(2, 3)

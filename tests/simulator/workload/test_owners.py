@@ -9,7 +9,7 @@ import pytest
 from lucos.actors import Message
 from lucos.actors.links import Arrange, Arranged
 from lucos.hypervisors.simulated.links import SimulatedLinks
-from lucos.simulator.run import LucRun, run_one
+from lucos.simulator.run import ClusterRun, run_one
 from lucos.simulator.scenario import Scenario
 
 Small = Callable[..., Scenario]
@@ -35,7 +35,9 @@ def owned(small: Small) -> Scenario:
     return small("vms_per_host=4", "duration_s=400", "mean_pct=30", more=OWNERS)
 
 
-def test_owners_have_their_ves_changed_suspended_and_stopped_and_no_law_is_broken(owned: Scenario) -> None:
+def test_owners_have_their_ves_changed_suspended_and_stopped_and_no_invariant_is_broken(
+    owned: Scenario,
+) -> None:
     summary = run_one(owned, 2)
     assert (summary["laws_broken"], summary["actors_failed"]) == ([], [])
     assert summary["owners"].keys() >= {"start", "change", "suspend", "resume", "stop"}
@@ -43,8 +45,8 @@ def test_owners_have_their_ves_changed_suspended_and_stopped_and_no_law_is_broke
     assert summary["owners"]["not_as_asked"]["count"] > 0
 
 
-def test_vms_that_stay_frozen_break_the_law_of_owners(owned: Scenario) -> None:
-    run = LucRun(owned, 1)
+def test_vms_that_stay_frozen_break_the_invariant_of_owners(owned: Scenario) -> None:
+    run = ClusterRun(owned, 1)
     run.to(70)
     run.luc.registry.unavailable = True
     run.to(300)
@@ -53,7 +55,7 @@ def test_vms_that_stay_frozen_break_the_law_of_owners(owned: Scenario) -> None:
     assert "does not run" in run.summary()["laws_broken"][0]
 
 
-def test_hosts_that_do_not_learn_where_vms_are_break_the_law_of_networks(
+def test_hosts_that_do_not_learn_where_vms_are_break_the_invariant_of_networks(
     owned: Scenario, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def forget(self: SimulatedLinks, message: Message, sender: str) -> None:
@@ -61,6 +63,6 @@ def test_hosts_that_do_not_learn_where_vms_are_break_the_law_of_networks(
             self.world.send(sender, Arranged(message.call_id))
 
     monkeypatch.setattr(SimulatedLinks, "receive", forget)
-    run = LucRun(owned, 1)
+    run = ClusterRun(owned, 1)
     run.to(110)
     assert "on no host, not on h" in run.summary()["laws_broken"][0]

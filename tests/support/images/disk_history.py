@@ -29,7 +29,7 @@ SIZE = CELLS * CELL
 ACTIONS = {
     "write": 40,
     "zero": 4,
-    "look": 15,
+    "poll": 15,
     "flush": 14,
     "write_again": 4,
     "commit": 5,
@@ -124,7 +124,7 @@ class History:
         last = min(first + self.chance.choice((1, 10, 90)), self.cells)
         self.change(lambda at, size: self.disk.zero(at, size), 0, first, last)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         for first in range(0, self.cells, 10):
             with suppress(OSError):
                 self.compare(read(self.disk, first * CELL, min(10, self.cells - first) * CELL), first)
@@ -168,7 +168,7 @@ class History:
         """One storage host is lost. Work continues, and repair replaces its copies."""
         if self.hosts and not self.store.away:
             self.chance.choice(self.hosts).objects.clear()
-            self.look()
+            self.poll()
             self.commit()
             assert repair(self.blobs).lost == ()
 
@@ -225,7 +225,7 @@ class History:
         self.disk = Mirror.create(
             self.here, self.blobs, snapshot, QUIET, handover=handover, source=source, epoch=source.epoch
         )
-        self.look()
+        self.poll()
         try:
             self.disk.gather()
         except LucError:

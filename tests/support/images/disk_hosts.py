@@ -104,7 +104,7 @@ class Host:
         found = self.disks.replication.primaries[disk]
 
         def is_safe() -> bool:
-            found.look()
+            found.poll()
             return not found.risk
 
         wait_until(is_safe, 30.0, f"a replica of {disk}")
@@ -178,7 +178,7 @@ class VmHistory:
         )
         self.host.durability.replicate(name, vm, "base", self.replicated)
         self.names[vm], model = name, self.models[vm]
-        self.look(vm)
+        self.poll(vm)
         self.wait_whole(name)
         model.crash, model.loss = model.copy(), model.copy()
         self.protect()
@@ -200,7 +200,7 @@ class VmHistory:
         host.disks.drop(name)
         return version
 
-    def look(self, vm: str) -> None:
+    def poll(self, vm: str) -> None:
         data, now = read(self.host.disks.mirror(self.names[vm])), self.models[vm].now
         assert len(data) == len(now) * CELL
         for at, cell in enumerate(now):
@@ -262,7 +262,7 @@ class VmHistory:
             may.extend({0} for _ in range(more))
         self.host.disks.resize(name, len(model.now) * CELL)
         self.protect()
-        self.look(vm)
+        self.poll(vm)
 
     def detach_or_attach(self) -> None:
         if DATA in self.names:
@@ -312,7 +312,7 @@ class VmHistory:
         self.write()
         for vm, name in self.names.items():
             self.wait_whole(name)
-            self.look(vm)
+            self.poll(vm)
         self.protect()
 
     def precopy(self, name: str, target: Host) -> None:
@@ -341,7 +341,7 @@ class VmHistory:
         """Its mirrors keep what was flushed, and some of the rest."""
         with ExitStack() as still:
             for each in host.disks.replication.primaries.values():
-                still.enter_context(each._looking)
+                still.enter_context(each._polling)
             folders = [path.parent for path in host.folder.glob("*/*/state.json")]
             for number, folder in enumerate(folders):
                 self.medium.crash(folder, host.folder / f"crashed{number}")
@@ -363,14 +363,14 @@ class VmHistory:
             model = self.models[vm]
             model.now = [set(cell) for cell in model.crash]
             model.loss = [a | b for a, b in zip(model.loss, model.now, strict=True)]
-            self.look(vm)
+            self.poll(vm)
         self.protect()
 
     def crash_other_host(self) -> None:
         host = self.other()
         with ExitStack() as still:
             for each in self.host.disks.replication.primaries.values():
-                still.enter_context(each._looking)  # or it would take the third host
+                still.enter_context(each._polling)  # or it would take the third host
             host.disks.replication.secondaries.hang_up()
             self.cut_power(host)
             self.write()
@@ -384,7 +384,7 @@ class VmHistory:
         others = [host for host in self.hosts if host is not self.host]
         with ExitStack() as still:
             for each in self.host.disks.replication.primaries.values():
-                still.enter_context(each._looking)
+                still.enter_context(each._polling)
             for host in others:
                 host.stop()
             self.write()

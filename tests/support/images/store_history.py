@@ -35,8 +35,8 @@ from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import clear_dead, collect
 from lucos.images.stores import StoreFailed
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.volume import OF_ASIDE, Token
-from lucos.simulator.invariants.cluster import LawBroken
+from lucos.model.vm.volume import TRASH_SUFFIX, Token
+from lucos.simulator.invariants.cluster import InvariantViolated
 from lucos.storage.library import Library
 from support.images.disk_hosts import Host, hurry
 from support.images.memory_store import HookedStore, MemoryStore
@@ -64,7 +64,10 @@ class Disk(msgspec.Struct):
 
 
 class StoreHistory:
-    """`promised` is what each `NAME` or `NAME@NUMBER` must read as. `live` and `end` raise `LawBroken`."""
+    """`promised` is what each `NAME` or `NAME@NUMBER` must read as.
+
+    `live` and `end` raise `InvariantViolated`.
+    """
 
     def __init__(self, seed: int, folder: Path, patch: pytest.MonkeyPatch) -> None:
         self.seed, self.random, self._numbers = seed, Random(f"{seed}/store"), count(1)
@@ -117,7 +120,7 @@ class StoreHistory:
 
     def fail(self, text: str) -> NoReturn:
         replay = f"pytest tests/invariants/test_store_histories.py --history-seed {self.seed} -s"
-        raise LawBroken("\n".join((f"invariant broken: {text}", *self.lines, f"replay: {replay}")))
+        raise InvariantViolated("\n".join((f"invariant broken: {text}", *self.lines, f"replay: {replay}")))
 
     def live(self) -> None:
         for _ in range(COMMANDS):
@@ -175,7 +178,7 @@ class StoreHistory:
         return self.some_host().tasks.change(ImageTask(verb, image, source, self._token()))
 
     def _new_aside(self, volume: str) -> str:
-        image = f"{next(self._numbers):012x}{OF_ASIDE}"
+        image = f"{next(self._numbers):012x}{TRASH_SUFFIX}"
         self.aside[image] = volume
         return image
 
@@ -450,7 +453,7 @@ class StoreHistory:
             if data := disk.data if disk.replicated else disk.saved:
                 self._attach(disk.volume, data, replicate=disk.replicated, force=not disk.replicated)
             else:
-                self._rename(disk.volume, f"{next(self._numbers):012x}{OF_ASIDE}")
+                self._rename(disk.volume, f"{next(self._numbers):012x}{TRASH_SUFFIX}")
                 del self.origins[disk.volume]
 
     def join(self) -> None:

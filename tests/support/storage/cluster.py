@@ -60,7 +60,7 @@ SCALED = (
     (primary, "SEARCH_S", 0.0),
     # The load of the machine must not decide where chunks go, or when they are counted.
     (copy_counter, "ANSWER_S", PATIENCE_S),
-    (copy_counter, "LOOK_S", PATIENCE_S),
+    (copy_counter, "POLL_S", PATIENCE_S),
     (copy_counter, "REST_FACTOR", 0),
     (providers, "SLOW_S", PATIENCE_S),
 )
@@ -275,7 +275,7 @@ def _serve(settings: ServiceSettings) -> None:
             while programs:
                 programs.pop().wait()
             for each in [*disks.replication.primaries.values()] * 3:  # notice a loss, copy, put on record
-                each.look()
+                each.poll()
                 for resync in [*each._resyncs]:
                     with suppress(RuntimeError):  # it is about to start
                         resync.join()

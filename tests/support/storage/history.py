@@ -26,7 +26,7 @@ from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.salvage import DiskExport
-from lucos.model.vm.volume import OF_ASIDE, Token
+from lucos.model.vm.volume import TRASH_SUFFIX, Token
 from lucos.storage import protocol
 from lucos.storage.library import Library
 from support.images.mirrors import QUIET, read
@@ -359,7 +359,7 @@ class StorageHistory:
             if "@" in name:
                 host.ask(protocol.Forget([name]))
             elif name in self.volumes:
-                trash = f"{next(self._numbers):012x}{OF_ASIDE}"
+                trash = f"{next(self._numbers):012x}{TRASH_SUFFIX}"
                 host.ask(protocol.Change(ImageTask(Verb.RENAME, trash, name, self._token(), held=True)))
                 host.ask(protocol.Change(ImageTask(Verb.REMOVE, trash)))
             else:

@@ -1,4 +1,4 @@
-"""A simulated LUC with a real image store, and the owners anna and bob."""
+"""A simulated cluster with a real image store, and the owners anna and bob."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from lucos.api.web import Role
 from lucos.model import Event
 from lucos.model.vefile import VeFile
 from lucos.resources.schedulers.strategies import SchedulerSettings
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.agent import SimulatedAgent, _Selector
 from lucos.storage.image_operations import ImageOperations
 from lucos.storage.jobfiles import JobFiles
@@ -42,7 +42,9 @@ def add_image(config: AgentConfig, name: str, **more: Any) -> None:
 
 class OwnedLuc:
     def __init__(self, folder: Path, strategy: str) -> None:
-        self.luc = SimulatedLuc.small(1, 2, disks_stay=True, scheduler=SchedulerSettings(strategy=strategy))
+        self.luc = SimulatedCluster.small(
+            1, 2, disks_stay=True, scheduler=SchedulerSettings(strategy=strategy)
+        )
         self.luc.settle()
         self.agents: dict[str, Any] = {host: SimulatedAgent(self.luc, host) for host in ("h1", "h2")}
         self.agent = self.agents["h1"]

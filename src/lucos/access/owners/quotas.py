@@ -27,7 +27,7 @@ from lucos.api import requests
 from lucos.common.errors import Refused
 from lucos.common.plain import listed
 from lucos.compat.older_hosts import check_upgraded
-from lucos.environments.messages import GiveAway
+from lucos.environments.messages import ChangeOwner
 from lucos.environments.name_lookup import unknown
 from lucos.model.ve.owners import NO_LIMIT, QuotaRow
 from lucos.model.vm.data_disk import OF_DISK
@@ -111,7 +111,7 @@ async def give(context: Context, request: requests.Give) -> None:
             hint=f"--inherit gives them to {owner}, too; luc trash ls lists them",
         )
     disks = tuple(sorted(name.removesuffix(OF_DISK) for name in names & stock.live.disks.keys()))
-    order = partial(GiveAway, owner=owner, ve=request.name if request.kind == "ve" else "", disks=disks)
+    order = partial(ChangeOwner, owner=owner, ve=request.name if request.kind == "ve" else "", disks=disks)
     await managed(context, order, {request.name})
     await take_names(agent, names, but_from=owner)
     await change_names(agent, owner, add=names)

@@ -91,7 +91,7 @@ class View:
         name += OF_DISK if event.kind == EventKind.VOLUME_TAGGED else ""
         return name in self._since and event.time_s >= self._since[name]
 
-    def masked(self, told: T) -> T:
+    def masked(self, answer: T) -> T:
         """Redact other owners' VM names, which appear in the messages of the solver and the hosts."""
 
         def hidden(found: re.Match[str]) -> str:
@@ -110,7 +110,7 @@ class View:
                 case _:
                     return type(value)(map(walk, value)) if type(value) in (list, tuple) else value
 
-        result: T = walk(told)
+        result: T = walk(answer)
         return result
 
     def _has_record(self, key: str) -> bool:

@@ -169,8 +169,8 @@ def check_fields(reach: Reach, subject: str, given: msgspec.Struct, known: objec
         for item in _items(value):
             before = earlier.get(_identity(item))
             if item != before and (hint := rules[field](reach, item) if field in rules else _ADMIN_HINT):
-                said = f"{field} = {msgspec.json.encode(item).decode()[:80]}"
-                raise Forbidden(f"{subject}: {reach.account.owner} may not have {said}", hint=hint)
+                text = f"{field} = {msgspec.json.encode(item).decode()[:80]}"
+                raise Forbidden(f"{subject}: {reach.account.owner} may not have {text}", hint=hint)
             if isinstance(item, msgspec.Struct):
                 check_fields(reach, subject, item, before)
 

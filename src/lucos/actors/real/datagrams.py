@@ -33,7 +33,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from lucos.actors.message import Datagram, Message, Stamp, WireError, decode_datagram, encode_frame, node_of
 from lucos.actors.real.limits import PeerStatistics
-from lucos.actors.real.stamps import OLD, SENDERS_MAX, Heard, begin_session
+from lucos.actors.real.stamps import OLD, SENDERS_MAX, ReplayWindows, begin_session
 from lucos.common.errors import InputError, Refused
 
 PAYLOAD_BYTES_MAX = 1200
@@ -147,7 +147,7 @@ class SealedDatagrams(asyncio.DatagramProtocol):
         self._paused = False
         self._session = begin_session(session, time.time())
         self._number = 0
-        self.heard = Heard()
+        self.heard = ReplayWindows()
         self._up_to_date: set[str] = set()
         """Hosts whose release stamps datagrams and reads those sealed with a derived key."""
         self._complained: set[str] = set()

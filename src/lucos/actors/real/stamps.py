@@ -44,7 +44,7 @@ class _Newest(NamedTuple):
     at_s: float
 
 
-class Heard:
+class ReplayWindows:
     """The replay window of each sender."""
 
     def __init__(self) -> None:

@@ -240,5 +240,5 @@ def _pattern(path: str) -> str:
     return "".join(part if part in "*?" else quote(part) for part in parts)
 
 
-def _first_line(said: bytes) -> str:
-    return said.strip().partition(b"\n")[0][:200].decode(errors="replace")
+def _first_line(output: bytes) -> str:
+    return output.strip().partition(b"\n")[0][:200].decode(errors="replace")

@@ -69,7 +69,7 @@ async def load(context: Context, request: requests.Load) -> Outcome:
     workload, wait_s = request.workload, request.wait_s
     check_workload(workload)
     deadline_s = time.monotonic() + wait_s
-    told = False
+    cloud_init = False
     while True:
         spec, node = await locate(context, request.vm)
         try:
@@ -83,10 +83,10 @@ async def load(context: Context, request: requests.Load) -> Outcome:
         except Unreachable:
             if time.monotonic() >= deadline_s:
                 raise
-        if not told:
+        if not cloud_init:
             text = f"{spec.id} does not answer yet: waiting until it has started, {wait_s:.0f} s at most"
             await context.emit(Event(time.time(), node, EventKind.VM_STARTING, spec.id, text))
-            told = True
+            cloud_init = True
         await asyncio.sleep(RETRY_S)
 
 
@@ -163,7 +163,9 @@ async def login(context: Context, request: requests.Login) -> Login:
     vm = resolve_vm(survey, request.vm)
     # Only the record has the cloud-init settings; hosts do not report them.
     ve = find_ve(survey, vm.partition(".")[0])
-    told = next((spec.cloud_init for spec in ve.vms if spec.id == vm), None) if ve else None
-    if told is None:
+    cloud_init = next((spec.cloud_init for spec in ve.vms if spec.id == vm), None) if ve else None
+    if cloud_init is None:
         return Login(vm)
-    return Login(vm, told.user, host_key(told.host_seed, vm).public if told.host_seed else "")
+    return Login(
+        vm, cloud_init.user, host_key(cloud_init.host_seed, vm).public if cloud_init.host_seed else ""
+    )

@@ -311,8 +311,8 @@ class Journal:
     def receive(self, message: Message, sender: str) -> None:
         if isinstance(message, AskOperation):
             row = self._here(message.id, message.cancel)
-            told = OperationTold(message.call_id, msgspec.json.encode(row) if row else b"")
-            self._agent.runtime.deliver(sender, told, JOURNAL)
+            answer = OperationTold(message.call_id, msgspec.json.encode(row) if row else b"")
+            self._agent.runtime.deliver(sender, answer, JOURNAL)
 
     async def rows(self) -> list[OperationRow]:
         """All operations, the newest last."""
@@ -349,12 +349,12 @@ class Journal:
                 return silent
             try:
                 question = partial(AskOperation, id=row.id, cancel=cancel)
-                told = await agent.runtime.ask(address(row.node, JOURNAL), question, ASK_S)
+                answer = await agent.runtime.ask(address(row.node, JOURNAL), question, ASK_S)
             except Unreachable:
                 return silent
-            assert isinstance(told, OperationTold)
-            if told.row:
-                return msgspec.json.decode(told.row, type=OperationRow)
+            assert isinstance(answer, OperationTold)
+            if answer.row:
+                return msgspec.json.decode(answer.row, type=OperationRow)
         # It may have ended since the record was read.
         ended = (each for each in await self._read(row.id) if each.ended_s)
         return next(ended, _unknown(row, f"the agent of {row.node} has no result of it, as after a crash"))
@@ -402,8 +402,8 @@ def _note_end(run: Run, keeps_result: bool, work: asyncio.Task[Any]) -> None:
         state = OperationState.FAILED if error else OperationState.DONE
         if keeps_result and len(result) <= RESULT_BYTES_MAX:
             row = replace(row, result=msgspec.json.decode(result), has_result=True)
-    told = error and Failure(error.kind, error.message[:TEXT_MAX], error.hint[:TEXT_MAX])
-    run.row = replace(row, state=state, error=told)
+    answer = error and Failure(error.kind, error.message[:TEXT_MAX], error.hint[:TEXT_MAX])
+    run.row = replace(row, state=state, error=answer)
 
 
 def _trouble(result: object) -> LucError | None:

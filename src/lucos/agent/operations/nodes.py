@@ -20,7 +20,7 @@ from lucos.agent.disks import shares_images
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import abort_moves, executed, managed, until_abort, with_progress
-from lucos.agent.queries.event_history import tell_events
+from lucos.agent.queries.event_history import report_events
 from lucos.agent.queries.listings import node_rows
 from lucos.agent.queries.trackers import (
     best_effort_survey,
@@ -108,7 +108,7 @@ async def nodes(context: Context, request: requests.Nodes) -> list[NodeRow]:
 
 @operation(requests.Events, needs=Permission.LOOK, owners=rule("since_s limit follow near", own_events))
 async def events(context: Context, request: requests.Events) -> None:
-    await tell_events(context.agent, request, context.emit)
+    await report_events(context.agent, request, context.emit)
 
 
 @operation(requests.Invite, needs=Permission.GOVERN, recorded=False)
@@ -345,7 +345,7 @@ async def _drained(
 ) -> DrainReport:
     queue = context.agent.events.follow()
     why, nowhere = "has not moved yet", False
-    told: dict[str, str] = {}
+    reported: dict[str, str] = {}
     try:
         await executed(context, node, lambda c: SetDraining(c, True, by=context.caller.name), 5.0)
         deadline_s = time.monotonic() + (DRAIN_IDLE_S if timeout_s is None else timeout_s)
@@ -363,13 +363,13 @@ async def _drained(
             except TimeoutError:
                 pass
             if snapshot := (await survey_of(context.agent)).snapshots.get(node):
-                told = _vms_here(snapshot)
-                left = set(told)
+                reported = _vms_here(snapshot)
+                left = set(reported)
                 if timeout_s is None and any(view.migrating_to for view in snapshot.vms):
                     deadline_s = time.monotonic() + DRAIN_IDLE_S
     finally:
         context.agent.events.unfollow(queue)
-    stuck = {vm: told.get(vm) or why for vm in sorted(left)} if wait else {}
+    stuck = {vm: reported.get(vm) or why for vm in sorted(left)} if wait else {}
     return DrainReport(node, tuple(sorted(before - left)), stuck)
 
 

@@ -90,13 +90,13 @@ async def repeated(context: Context, request: requests.Request[T], name: str) ->
 async def _ended(context: Context, name: str) -> OperationRow:
     """Forward the operation's progress events until it stops running."""
     clock = asyncio.get_running_loop().time
-    told, told_s = None, clock()
+    reported, reported_s = None, clock()
     while _runs(row := await context.agent.journal.find(name)):
-        if row.progress and row.progress != told:
-            told, told_s = row.progress, clock()
-            await context.emit(told)
-        elif clock() > told_s + QUIET_S:
-            told_s = clock()
+        if row.progress and row.progress != reported:
+            reported, reported_s = row.progress, clock()
+            await context.emit(reported)
+        elif clock() > reported_s + QUIET_S:
+            reported_s = clock()
             await context.emit(Event(time.time(), row.node, EventKind.VM_PROGRESS, row.subject, UNDER_WAY))
         await asyncio.sleep(POLL_S)
     return row

@@ -27,7 +27,7 @@ from lucos.environments.cluster_rules.messages import ApplyRules, PlanRules, Rul
 from lucos.environments.cluster_rules.record import CLUSTER_RULES, compiled
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, Surveyed
-from lucos.model.rules.script import LucRules, RulesChange, RulesProposal, RulesReport
+from lucos.model.rules.script import ClusterRules, RulesChange, RulesProposal, RulesReport
 from lucos.model.rules.terms import EARLIER_RELEASE
 from lucos.networks.settings import NETWORK_SETTINGS, NetworkSettings
 
@@ -40,16 +40,16 @@ async def show_rules(context: Context, _: requests.ShowRules) -> RulesReport:
     return await asyncio.to_thread(_report, found[0], await survey_of(context.agent))
 
 
-def _report(rules: LucRules, survey: Surveyed) -> RulesReport:
+def _report(rules: ClusterRules, survey: Surveyed) -> RulesReport:
     notes = (*not_there(*compiled(rules), survey), *_behind(rules, survey))
     against = Standing(survey, rules).against
-    said = tuple(map(str, rules.rules))
+    lines = tuple(map(str, rules.rules))
     return RulesReport(
-        rules.revision, rules.file, rules.by, rules.text, said, names_of(rules), against, notes
+        rules.revision, rules.file, rules.by, rules.text, lines, names_of(rules), against, notes
     )
 
 
-def _behind(rules: LucRules, survey: Surveyed) -> Iterator[str]:
+def _behind(rules: ClusterRules, survey: Surveyed) -> Iterator[str]:
     yield from (f"no answer from {host}" for host in survey.silent)
     for name, snapshot in sorted(survey.snapshots.items()):
         if (terms := snapshot.node.terms) is UNSET:
@@ -88,7 +88,7 @@ async def apply_rules(context: Context, request: requests.ApplyRules) -> list[Ou
 
 
 async def _read(change: RulesChange) -> RulesChange:
-    await asyncio.to_thread(compiled, LucRules())  # importing the parser would stall the loop
+    await asyncio.to_thread(compiled, ClusterRules())  # importing the parser would stall the loop
     return change if change.text is None else replace(change, text=cleaned(change.text))
 
 

@@ -47,7 +47,7 @@ async def with_progress(context: Context, work: Awaitable[Any], about: set[str])
     queue = log.follow()
     log.ask_peers(context.agent.present())
     task = asyncio.ensure_future(work)
-    said_s = task.get_loop().time()
+    reported_s = task.get_loop().time()
     try:
         while not task.done() or not queue.empty():
             getter = asyncio.ensure_future(queue.get())
@@ -60,10 +60,10 @@ async def with_progress(context: Context, work: Awaitable[Any], about: set[str])
                 event = getter.result()
                 ve, dot, name = event.subject.partition(".")
                 if event.subject in about or (dot and about & {f"{ve}.*", f"*.{name}"}):
-                    said_s = now_s
+                    reported_s = now_s
                     await context.emit(event)
-            if now_s >= said_s + QUIET_S:
-                said_s, subject = now_s, min(about, default="")
+            if now_s >= reported_s + QUIET_S:
+                reported_s, subject = now_s, min(about, default="")
                 await context.emit(
                     Event(time.time(), context.agent.node, EventKind.VM_PROGRESS, subject, UNDER_WAY)
                 )

@@ -20,7 +20,7 @@ from lucos.model.events import PROGRESS_KINDS
 EVENTS_S, MANY_EVENTS_S = 2.0, 10.0
 
 
-async def tell_events(agent: AgentComponents, request: requests.Events, emit: Emit) -> None:
+async def report_events(agent: AgentComponents, request: requests.Events, emit: Emit) -> None:
     log = agent.events
     queue = log.follow()
     try:
@@ -38,8 +38,8 @@ async def tell_events(agent: AgentComponents, request: requests.Events, emit: Em
         seen = {(e.time_s, e.node, e.kind, e.subject) for e in past}
         while request.follow:
             event = await queue.get()
-            told = (event.time_s, event.node, event.kind, event.subject) in seen
-            if not told and event.kind not in PROGRESS_KINDS:
+            reported = (event.time_s, event.node, event.kind, event.subject) in seen
+            if not reported and event.kind not in PROGRESS_KINDS:
                 await emit(event)
     finally:
         log.unfollow(queue)

@@ -137,13 +137,15 @@ def ways_to(ve: VirtualEnvironment, host: str, vm: str = "") -> dict[str, Detail
         + ("" if entry.address else ", the same at every host")
         for entry in mine
     ]
-    told = [spec.id for spec in ve.vms if spec.cloud_init and spec.interface and vm in ("", spec.id)]
+    with_cloud_init = [
+        spec.id for spec in ve.vms if spec.cloud_init and spec.interface and vm in ("", spec.id)
+    ]
     facts: dict[str, Detail] = {}
     if ports:
         facts["published"] = ports
     on_lan = [spec for spec in ve.vms if spec.cloud_init and address_of(spec) and vm in ("", spec.id)]
-    if told:
-        facts["log in"] = f"luc ssh {told[0]}"
+    if with_cloud_init:
+        facts["log in"] = f"luc ssh {with_cloud_init[0]}"
     elif on_lan:
         facts["log in"] = f"ssh {address_of(on_lan[0])}"
     allow = ve.network.allowed(vm) if ve.network and vm else None

@@ -29,12 +29,12 @@ async def nearness_of(agent: AgentContext, name: str) -> Nearness:
     assert isinstance(found, LookedUp)
     node = found.holders[0].node if found.holders else agent.node
     try:
-        told = await agent.runtime.ask(address(node, NEAR), partial(ExplainNear, ve=ve.name), TIMEOUT_S)
+        answer = await agent.runtime.ask(address(node, NEAR), partial(ExplainNear, ve=ve.name), TIMEOUT_S)
     except Unreachable:
         why = f"{node} decides for {ve.name}, and does not answer"
         raise Unreachable(
             why, hint=f"luc info @{node} shows it; an earlier release lacks the rule near"
         ) from None
-    assert isinstance(told, NearExplained)
+    assert isinstance(answer, NearExplained)
     waiting = (NearVm(vm.id, vm.near_to, "", "", f"{node} has yet to read the rule") for vm in ruled)
-    return told.nearness or Nearness(ve.name, node, tuple(waiting), ())
+    return answer.nearness or Nearness(ve.name, node, tuple(waiting), ())

@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 
 from lucos.agent.context import AgentContext
-from lucos.api.backups import OF_LUC, BackupRow, TargetAccess
+from lucos.api.backups import OF_CLUSTER, BackupRow, TargetAccess
 from lucos.backups.environments.retention import choose
 from lucos.backups.repository import Repository
 from lucos.backups.rows import rows_of, target_of
@@ -62,7 +62,7 @@ def _authorities_in(directory: Path) -> Authorities | None:
 def put_authority(directory: Path, access: TargetAccess, backup: str) -> BackupRow:
     """Create a successor of the backup's CA, for `luc cluster create` to use. Idempotent."""
     with Repository.open(target_of(access)) as repository:
-        row = choose(rows_of(repository), OF_LUC, backup)
+        row = choose(rows_of(repository), OF_CLUSTER, backup)
         old = parse_authorities(saved_in(repository, row.id).authorities)
     own = _authorities_in(directory)
     begun = own is not None and own.luc == old.luc and not old.has_or_had(bytes.fromhex(own.used))

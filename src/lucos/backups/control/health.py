@@ -9,7 +9,7 @@ from typing import NamedTuple
 from lucos.agent.context import AgentContext
 from lucos.agent.queries.trackers import documents_of
 from lucos.api.answers import Finding, Status
-from lucos.api.backups import OF_LUC
+from lucos.api.backups import OF_CLUSTER
 from lucos.backups.control import registry
 from lucos.backups.control.service import restores
 from lucos.backups.environments.records import DAMAGE, PRUNE, SCRUB, UPKEEP, State
@@ -98,7 +98,7 @@ async def examine_backups(agent: AgentContext) -> list[Finding]:
         more = Finding(agent.node, CHECK, Status.WARNING, f"{len(rest)} more", "luc backup schedule ls")
         found[NAMED_MAX:] = [more]
     if seen.targets and not found:
-        ves = {duty.state.name for duty in seen.duties if duty.schedules} - {OF_LUC, *UPKEEP}
+        ves = {duty.state.name for duty in seen.duties if duty.schedules} - {OF_CLUSTER, *UPKEEP}
         return [
             Finding(agent.node, CHECK, Status.OK, f"{counted(len(ves), 'VE')} with a schedule, none late")
         ]
@@ -132,7 +132,7 @@ def _judge(seen: Overview, now_s: float) -> Iterator[tuple[Status, str, str]]:
             yield Status.WARNING, why, f"luc backup prune --target {target}; {other}"
         elif name == SCRUB:
             yield Status.WARNING, why, f"it is retried within an hour; luc backup verify --target {target}"
-        elif name == OF_LUC:
+        elif name == OF_CLUSTER:
             yield status, f"{said(name)}: {why}", f"luc backup create --cluster --target {target}"
         else:
             yield status, f"{name}: {why}", f"luc backup create {name} --target {target}"

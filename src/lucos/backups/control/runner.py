@@ -22,7 +22,7 @@ from lucos.agent.controllers.controller import Controller
 from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.agent.operations.journal import Run
 from lucos.api import requests
-from lucos.api.backups import OF_LUC
+from lucos.api.backups import OF_CLUSTER
 from lucos.backups.control import registry
 from lucos.backups.control.health import overview
 from lucos.backups.control.messages import BACKUPS, AbortBackups, AskBackups, BackupsTold, ProbeTarget
@@ -47,7 +47,7 @@ AT_ONCE = 2
 """Concurrent VE backups per target. Prune, scrub and the cluster backup are exempt from this limit."""
 SESSIONS_S = 3600.0
 """How often a host clears the repository sessions of its dead processes, which block other hosts' prunes."""
-_BESIDE = (PRUNE, SCRUB, OF_LUC)
+_BESIDE = (PRUNE, SCRUB, OF_CLUSTER)
 _SCHEDULE = Caller("schedule", permissions=frozenset(Permission))
 
 log = logging.getLogger("lucos.agent")
@@ -107,7 +107,7 @@ class BackupRunner(Controller):
             self._begin(("+keys", ""), self._hand_over(targets))
         for known in targets:
             # One task per target: a hung share must not block the others.
-            self._begin(("+look", known.record.name), self._look(known))
+            self._begin(("+look", known.record.name), self._poll(known))
             self._begin(("+sessions", known.record.name), self._end_dead_sessions(known.record))
         error, self._defect = self._defect, None
         if error:
@@ -122,7 +122,7 @@ class BackupRunner(Controller):
         await hand_over(self._agent, [each.record.access for each in targets])
         self._had_targets = bool(targets)
 
-    async def _look(self, known: registry.Known) -> None:
+    async def _poll(self, known: registry.Known) -> None:
         agent, name = self._agent, known.record.name
         if not await self._is_runner(known):
             return
@@ -212,11 +212,11 @@ class BackupRunner(Controller):
         try:
             while not (await asyncio.wait([task], timeout=UNDER_WAY_S))[0]:
                 deliver(asker, UnderWay(call_id), BACKUPS)
-            told = BackupsTold(call_id, msgspec.json.encode(task.result()), warnings=tuple(warnings))
+            answer = BackupsTold(call_id, msgspec.json.encode(task.result()), warnings=tuple(warnings))
         except Exception as error:
-            told = BackupsTold(
+            answer = BackupsTold(
                 call_id, error=Failure.of(error if isinstance(error, LucError) else defect(error))
             )
         finally:
             task.cancel()
-        deliver(asker, told, BACKUPS)
+        deliver(asker, answer, BACKUPS)

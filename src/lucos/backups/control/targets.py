@@ -77,13 +77,13 @@ async def hosts_without(agent: AgentComponents, target: str) -> dict[str, str]:
 
     async def ask(node: str) -> str:
         try:
-            told = await agent.runtime.ask(
+            answer = await agent.runtime.ask(
                 address(node, BACKUPS), partial(ProbeTarget, target=target), PROBE_S + 5.0
             )
         except Unreachable:
             return "it does not answer, or runs an earlier release"
-        assert isinstance(told, BackupsTold)
-        return told.error.message if told.error else ""
+        assert isinstance(answer, BackupsTold)
+        return answer.error.message if answer.error else ""
 
     hosts, unknown = await all_hosts(agent)
     found = zip(hosts, await asyncio.gather(*map(ask, hosts)), strict=True)

@@ -86,8 +86,8 @@ def _unplugged(ve: VirtualEnvironment) -> VirtualEnvironment:
     """The VE without published ports and LANs. NICs are disconnected, as guests may have static IPs."""
 
     def changed(vm: VmSpec) -> VmSpec:
-        cards = tuple(LanLink("", mac=link.mac) for link in vm.links)
-        return replace(vm, lan=None, cards=cards, lan_allow=None, near=UNSET if vm.near == USERS else vm.near)
+        nics = tuple(LanLink("", mac=link.mac) for link in vm.links)
+        return replace(vm, lan=None, cards=nics, lan_allow=None, near=UNSET if vm.near == USERS else vm.near)
 
     return replace(ve, vms=tuple(map(changed, ve.vms)), publish=(), publish_udp=())
 
@@ -114,13 +114,13 @@ def copy_of(
 
     def copied(vm: VmSpec) -> VmSpec:
         # cloud-init sees a new instance, and would run the user's scripts again.
-        told = vm.cloud_init and (vm.cloud_init if vm.fresh else replace(vm.cloud_init, user_data=""))
+        cloud_init = vm.cloud_init and (vm.cloud_init if vm.fresh else replace(vm.cloud_init, user_data=""))
         return replace(
             vm,
             id=ids[vm.id],
             ve=name,
             uuid="",
-            cloud_init=told,
+            cloud_init=cloud_init,
             constraints=(),
             cards=tuple(LanLink("") for _ in vm.cards),
             disks=tuple(replace(disk, name=disks[disk.name], serial=disk.seen_as) for disk in vm.disks),

@@ -13,7 +13,7 @@ from hashlib import blake2b
 
 from msgspec.structs import replace
 
-from lucos.api.backups import OF_LUC, BackupRow
+from lucos.api.backups import OF_CLUSTER, BackupRow
 from lucos.common.errors import InputError, Refused, UnknownObject
 from lucos.common.plain import listed
 from lucos.model import VirtualEnvironment
@@ -25,7 +25,7 @@ BOARDS_MAX = 16
 
 
 def said(name: str) -> str:
-    return "the cluster" if name == OF_LUC else name
+    return "the cluster" if name == OF_CLUSTER else name
 
 
 def boards_of(ve: VirtualEnvironment) -> tuple[str, ...]:
@@ -75,7 +75,7 @@ def of_name(rows: Sequence[BackupRow], name: str) -> list[BackupRow]:
     exact = [row for row in rows if row.name == name]
     if found := exact or [row for row in rows if row.name.lower() == name.lower()]:
         return found
-    names = sorted({row.name for row in rows} - {OF_LUC, ""})
+    names = sorted({row.name for row in rows} - {OF_CLUSTER, ""})
     hint = f"it has backups of {listed(names)}" if names else "luc backup create VE makes one"
     raise UnknownObject(f"the target has no backup of {said(name)}", hint=hint)
 
@@ -105,7 +105,7 @@ def choose(rows: Sequence[BackupRow], name: str, backup: str = "", *, salvage: b
     """The backup with the id prefix `backup`, or the newest of a VE that only one cluster has backed up."""
     if not (name or backup):
         raise InputError("no VE and no backup is named", hint="luc backup ls lists them")
-    rows, listing = of_name(rows, name), "luc backup ls" + f" {name}" * (name not in ("", OF_LUC))
+    rows, listing = of_name(rows, name), "luc backup ls" + f" {name}" * (name not in ("", OF_CLUSTER))
     if backup:
         found = [row for row in rows if len(backup) >= ID_MIN and row.id.startswith(backup.lower())]
         if len(found) != 1:

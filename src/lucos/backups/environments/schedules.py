@@ -10,7 +10,7 @@ from functools import lru_cache
 
 import msgspec
 
-from lucos.api.backups import OF_LUC
+from lucos.api.backups import OF_CLUSTER
 from lucos.backups.environments.records import (
     DAMAGE,
     PRUNE,
@@ -27,7 +27,7 @@ from lucos.common.tomlfile import to_toml
 from lucos.model import VeState, VirtualEnvironment
 from lucos.model.ve.backup import Schedule
 
-OF_THE_LUC = Schedule(keep_last=3, keep_daily=14, keep_monthly=12)
+OF_THE_CLUSTER = Schedule(keep_last=3, keep_daily=14, keep_monthly=12)
 RETRY_FIRST_S, RETRY_MAX_S = 60.0, 3600.0
 CLOCKS_APART_S = 300.0
 _TABLE = re.compile(r"^[ \t]*\[ *backup *\].*(\n(?![ \t]*\[).*)*\n?", re.MULTILINE)
@@ -112,14 +112,14 @@ def duties(
     """
     names = [target.name for target in targets]
     asked: dict[tuple[str, str], list[tuple[str, Schedule]]] = {}
-    existing = {OF_LUC, *UPKEEP}
+    existing = {OF_CLUSTER, *UPKEEP}
     for ve in ves:
         existing.add(ve.name)
         for tag, schedule in _schedules_of(ve, tagged):
             for name in [schedule.target] if schedule.target else names or [""]:
                 asked.setdefault((name, ve.name), []).append((tag, schedule))
     for target in targets:
-        asked[target.name, OF_LUC] = [("", OF_THE_LUC)]
+        asked[target.name, OF_CLUSTER] = [("", OF_THE_CLUSTER)]
         if target.scrub_days:
             asked[target.name, SCRUB] = [("", Schedule())]
         if not target.append_only:

@@ -82,16 +82,16 @@ async def _relay(context: Context, request: requests.Request[T], node: str) -> T
         AskBackups, id=name, user=context.caller.name, op=request.op, request=msgspec.json.encode(request)
     )
     try:
-        told = await runtime.ask(to, asked, 4 * UNDER_WAY_S)
+        answer = await runtime.ask(to, asked, 4 * UNDER_WAY_S)
     except asyncio.CancelledError:
         runtime.deliver(to, AbortBackups(name), BACKUPS)
         raise
-    assert isinstance(told, BackupsTold)
-    for warning in told.warnings:
+    assert isinstance(answer, BackupsTold)
+    for warning in answer.warnings:
         await context.emit(warning)
-    if told.error:
-        raise told.error.error()
-    return msgspec.json.decode(told.result, type=request.result_type())
+    if answer.error:
+        raise answer.error.error()
+    return msgspec.json.decode(answer.result, type=request.result_type())
 
 
 async def rows_at(context: Context, target: TargetRecord) -> list[BackupRow]:

@@ -19,7 +19,7 @@ from lucos.agent.operations.trackers import managed
 from lucos.agent.queries.description import AGENT
 from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
-from lucos.api.backups import OF_LUC, BackupRow
+from lucos.api.backups import OF_CLUSTER, BackupRow
 from lucos.backups.control import cluster_backup, registry
 from lucos.backups.control.service import store_room
 from lucos.backups.control.targets import hosts_without, in_repository, job, note, probe
@@ -43,7 +43,7 @@ from lucos.model.actions import BY
 from lucos.model.events import EventKind
 from lucos.model.names import VE_NAME_RULE, is_ve_name
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.volume import OF_ASIDE, may_be_volume
+from lucos.model.vm.volume import TRASH_SUFFIX, may_be_volume
 from lucos.monitoring.alerts.messages import ALERTER, ReadReceivers
 from lucos.registry.client import put
 from lucos.registry.lease import Lease
@@ -100,7 +100,7 @@ async def _check_room(context: Context, row: BackupRow) -> None:
 
 
 async def ve_in(target: TargetRecord, row: BackupRow) -> VirtualEnvironment:
-    if row.name == OF_LUC:
+    if row.name == OF_CLUSTER:
         raise Refused(
             f"{row.id} is a backup of a cluster", hint="on a new host: luc cluster create --from-backup"
         )
@@ -156,8 +156,8 @@ async def restore(
     try:
         sources = {}
         for each, disk in volumes.items():
-            version = await fetch(disk, ids[each] + OF_ASIDE, "aside")
-            sources[each] = f"{ids[each]}{OF_ASIDE}@{version}"
+            version = await fetch(disk, ids[each] + TRASH_SUFFIX, "aside")
+            sources[each] = f"{ids[each]}{TRASH_SUFFIX}@{version}"
         outcomes = await managed(quiet(context), partial(CreateVe, ve=ve, sources=sources), {name})
     finally:
         for each in ids.values():
@@ -233,7 +233,7 @@ async def restore_luc(context: Context, request: requests.RestoreLuc) -> list[st
     opened = [each for each in opened if each.access.address == access.address.rstrip("/")] or opened
     moved = {each.key: replace(each, access=access) for each in opened if len(opened) == 1}
     rows = await in_repository(access, rows_of)
-    names = {*saved.ves, *(row.name for row in rows)} - {"", OF_LUC}
+    names = {*saved.ves, *(row.name for row in rows)} - {"", OF_CLUSTER}
     names |= {disk for row in rows for disk in row.disks if disk.endswith(OF_DISK)}
     for key, value in with_reservations(saved.records, names).items():
         await put(context.agent, key, moved.get(key, value))

@@ -12,7 +12,7 @@ from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import managed
 from lucos.agent.queries.trackers import documents_of, lineages_of
 from lucos.api import requests
-from lucos.api.backups import OF_LUC
+from lucos.api.backups import OF_CLUSTER
 from lucos.backups.control import cluster_backup, registry
 from lucos.backups.control.targets import in_repository, job, note
 from lucos.backups.environments.contents import DOCUMENT, IMAGE, kept_volumes, needed_images
@@ -52,7 +52,7 @@ async def run_backup(context: Context, request: requests.RunBackup) -> list[Outc
 
 async def _back_up(context: Context, target: TargetRecord, name: str, remark: str) -> Outcome:
     agent, by = context.agent, {BY: context.caller.name}
-    ve = await _ve_called(context, name) if name != OF_LUC else None
+    ve = await _ve_called(context, name) if name != OF_CLUSTER else None
     labels = {LUC: await registry.luc_id(agent), HOST: agent.node} | ({NOTE: remark} if remark else {})
     began_s = asyncio.get_running_loop().time()
     async with registry.attempt(
@@ -62,7 +62,7 @@ async def _back_up(context: Context, target: TargetRecord, name: str, remark: st
             numbers = [row.number for row in await rows_at(context, target) if row.name == name]
             labels[NUMBER] = str(max(numbers, default=0) + 1)
             backup = await (
-                _of_ve(context, target, ve, labels, own) if ve else _of_luc(context, target, labels)
+                _of_ve(context, target, ve, labels, own) if ve else _of_cluster(context, target, labels)
             )
         except LucError as error:
             note(agent, EventKind.BACKUP_FAILED, name, f"to {target.name}: {error.message}", **by)
@@ -83,9 +83,11 @@ async def _ve_called(context: Context, name: str) -> VirtualEnvironment:
     raise unknown("VE", name, known)
 
 
-async def _of_luc(context: Context, target: TargetRecord, labels: dict[str, str]) -> Backup:
+async def _of_cluster(context: Context, target: TargetRecord, labels: dict[str, str]) -> Backup:
     documents = {cluster_backup.DOCUMENT: await cluster_backup.collect(context.agent)}
-    return await in_repository(target.access, lambda it: it.write(OF_LUC, documents=documents, labels=labels))
+    return await in_repository(
+        target.access, lambda it: it.write(OF_CLUSTER, documents=documents, labels=labels)
+    )
 
 
 async def _of_ve(

@@ -12,7 +12,7 @@ from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
-from lucos.api.backups import OF_LUC, BackupRow, BackupsPruned, BackupVerification
+from lucos.api.backups import OF_CLUSTER, BackupRow, BackupsPruned, BackupVerification
 from lucos.backups.control import registry
 from lucos.backups.control.health import overview
 from lucos.backups.control.targets import in_repository, job, note
@@ -118,7 +118,7 @@ async def _plan(context: Context, target: TargetRecord, ve: str, keep: Keep | No
     rules = {d.state.name: [each for _, each in d.schedules] for d in duties if d.state.target == target.name}
 
     def rules_of(row: BackupRow) -> Sequence[Keep]:
-        lives = row.name == OF_LUC or (row.name in ves and is_of(row, ves[row.name]))
+        lives = row.name == OF_CLUSTER or (row.name in ves and is_of(row, ves[row.name]))
         return [keep] if keep else rules.get(row.name, ()) if lives and not row.foreign else ()
 
     return plan_prune(of_name(await rows_at(context, target), ve), rules_of)

@@ -64,17 +64,17 @@ class Index:
         known = dict(self._db.execute("SELECT name, size FROM packs"))
         self.sizes = list_packs(self._packs.objects)
         gone = iter(known.keys() - self.sizes.keys())
-        while lot := [*islice(gone, BATCH_PACKS)]:
+        while batch := [*islice(gone, BATCH_PACKS)]:
             with self._db:
-                for pack in lot:
+                for pack in batch:
                     self._forget(pack)
         new = [pack for pack, size_bytes in self.sizes.items() if known.get(pack) != size_bytes]
         for at in range(0, len(new), BATCH_PACKS):
             progress("reading the target's indexes", 0, 0)
-            lot = new[at : at + BATCH_PACKS]
-            found = [*self._packs.objects.threads.map(self._read, lot)]
+            batch = new[at : at + BATCH_PACKS]
+            found = [*self._packs.objects.threads.map(self._read, batch)]
             with self._db:
-                for pack, index in zip(lot, found, strict=True):
+                for pack, index in zip(batch, found, strict=True):
                     # A smaller one was thinned just now, and a larger one is cut off.
                     if index is not None and size_of(index) <= self.sizes[pack]:
                         self._insert(pack, index)

@@ -130,10 +130,10 @@ class Packs:
         by_pack: dict[bytes, dict[Wanted, None]] = {}
         for each in wanted:
             by_pack.setdefault(each.pack, {})[each] = None
-        lots = [*by_pack.items()]
-        others = [self.objects.threads.submit(self._read, *lot) for lot in lots[1:]]
+        batches = [*by_pack.items()]
+        others = [self.objects.threads.submit(self._read, *batch) for batch in batches[1:]]
         try:
-            found = self._read(*lots[0]) if lots else {}
+            found = self._read(*batches[0]) if batches else {}
         finally:
             wait(others)
         for other in others:

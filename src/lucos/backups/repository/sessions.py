@@ -45,7 +45,7 @@ class Session(msgspec.Struct, frozen=True):
 
 
 @ready
-class Begun(msgspec.Struct, frozen=True):
+class SessionRecord(msgspec.Struct, frozen=True):
     """A session's record.
 
     It avoids the chunks of `plans`. A restore `keeps` a stream, and has no `process`.
@@ -79,7 +79,7 @@ class Sessions:
         _running.add(session)
         try:
             own = Intent.own(_machine())
-            self._begin(Begun(Session(session, kind, name, own.host, own.started_s), own, (*plans,)))
+            self._begin(SessionRecord(Session(session, kind, name, own.host, own.started_s), own, (*plans,)))
             yield session
         finally:
             _running.discard(session)
@@ -92,7 +92,7 @@ class Sessions:
         """Begin a session during which no prune deletes a chunk of this stream."""
         own = Intent.own()
         session = Session(new_id(), "restore", name, own.host, own.started_s)
-        self._begin(Begun(session, keeps=stream))
+        self._begin(SessionRecord(session, keeps=stream))
         return session.id
 
     def end(self, session: str) -> None:
@@ -107,16 +107,16 @@ class Sessions:
         ):
             raise Refused(f"a prune has abandoned this session ({session})", hint="begin it again")
 
-    def open(self) -> dict[str, Begun]:
+    def open(self) -> dict[str, SessionRecord]:
         """The sessions that have not ended. Ends those of dead processes of this host."""
         names = self._names()
         ids = sorted({*_ids(names, _BEGUN)} - {*_ids(names, _ENDED)})
         found = {}
         for session, begun in self._objects.read_all(
-            lambda each: SESSIONS + each + _BEGUN, ids, Begun
+            lambda each: SESSIONS + each + _BEGUN, ids, SessionRecord
         ).items():
             if isinstance(begun, Damaged):
-                found[session] = Begun(Session(session, "unknown"))
+                found[session] = SessionRecord(Session(session, "unknown"))
             elif begun.process and _is_dead(session, begun.process):
                 self.end(session)
             else:
@@ -147,7 +147,7 @@ class Sessions:
     def delete_plans(self, plans: Iterable[str]) -> None:
         self._objects.delete(SESSIONS + plan + _PLAN for plan in plans)
 
-    def _begin(self, begun: Begun) -> None:
+    def _begin(self, begun: SessionRecord) -> None:
         self._objects.write(SESSIONS + begun.session.id + _BEGUN, begun)
 
     def _names(self) -> list[str]:

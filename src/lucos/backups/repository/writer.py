@@ -72,9 +72,10 @@ class Writer:
     def document(self, data: bytes) -> Stream:
         view = memoryview(data)
         chunks = [view[at : at + CHUNK_BYTES] for at in range(0, len(view), CHUNK_BYTES)]
-        lots = (chunks[first : first + FANOUT] for first in range(0, len(chunks), FANOUT))
+        batches = (chunks[first : first + FANOUT] for first in range(0, len(chunks), FANOUT))
         leaves = (
-            (number, dict(enumerate(map(digest, lot))), lot.__getitem__) for number, lot in enumerate(lots)
+            (number, dict(enumerate(map(digest, batch))), batch.__getitem__)
+            for number, batch in enumerate(batches)
         )
         return self._stream(len(data), CHUNK_BYTES, leaves)
 
@@ -112,8 +113,8 @@ class Writer:
                     yield number, self._page(self._place(hashes, read, chunk_bytes, page=False))
 
         def above(pages: Iterable[tuple[int, bytes]]) -> Iterator[tuple[int, bytes]]:
-            for number, lot in groupby(pages, lambda page: page[0] // FANOUT):
-                yield number, self._page({at % FANOUT: entry for at, entry in lot})
+            for number, batch in groupby(pages, lambda page: page[0] // FANOUT):
+                yield number, self._page({at % FANOUT: entry for at, entry in batch})
 
         pages = lowest()
         for _ in range(stream.level):

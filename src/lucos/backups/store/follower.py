@@ -53,14 +53,14 @@ class Follower:
         self._progress = progress
         self._done_bytes = self._room_bytes = 0
         self._damage: Damaged | None = None
-        self._report_s = self._look_s = 0.0
+        self._report_s = self._poll_s = 0.0
         self._writers: set[str] | None = None
 
     def run(self) -> None:
         """Copy all needed data, then delete the restore's record. A failure is saved in the record."""
         try:
             with suppress(_Unneeded):
-                self._look()
+                self._poll()
                 with Repository.open(self._targets.find(self._restore.place)) as repository:
                     self._copy(repository)
         except LucError as error:
@@ -113,11 +113,11 @@ class Follower:
             raise self._damage
 
     def _lacking(self, chunks: Iterator[tuple[int, Entry]]) -> Iterator[tuple[int, Entry]]:
-        while lot := [*islice(chunks, ASKED_MAX)]:
-            keys = [ref_of(entry).key for _, entry in lot]
+        while batch := [*islice(chunks, ASKED_MAX)]:
+            keys = [ref_of(entry).key for _, entry in batch]
             missing = self._missing(keys, verify=True)
-            self._advance(len(lot) - len(missing))
-            for chunk, key in zip(lot, keys, strict=True):
+            self._advance(len(batch) - len(missing))
+            for chunk, key in zip(batch, keys, strict=True):
                 if key in missing:
                     missing.remove(key)
                     yield chunk
@@ -150,23 +150,23 @@ class Follower:
         if time.monotonic() > self._report_s:
             self._report_s = time.monotonic() + REPORT_S
             self._save(self._damage.in_full if self._damage else "")
-            self._look()
+            self._poll()
 
     def _save(self, error: str) -> None:
         done_bytes = max(self._done_bytes, self._restore.state.done_bytes)
         state = msgspec.structs.replace(self._restore.state, done_bytes=done_bytes, error=error)
         save(self._blobs, msgspec.structs.replace(self._restore, state=state))
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Raise `_Unneeded` if the image was deleted, and no other image needs its data."""
         began_s = time.monotonic()
-        if began_s < self._look_s:
+        if began_s < self._poll_s:
             return
         if any(image.blob == self._restore.blob for image in Catalogue(self._blobs).all()):
             self._writers = None
         elif not self._is_needed():
             raise _Unneeded
-        self._look_s = began_s + CHECK_PAUSE_FACTOR * (time.monotonic() - began_s)
+        self._poll_s = began_s + CHECK_PAUSE_FACTOR * (time.monotonic() - began_s)
 
     def _is_needed(self) -> bool:
         """Whether any live version lacks a chunk, or somebody may be making one that does."""
@@ -179,8 +179,8 @@ class Follower:
         reach = Traversal(blobs)
         keys = (ChunkRef.unpack(entry).key for entries in reach.walk(compare=True) for entry in entries)
         try:
-            while lot := {*islice(keys, ASKED_MAX)}:
-                if self._missing(lot):
+            while batch := {*islice(keys, ASKED_MAX)}:
+                if self._missing(batch):
                     return True
             branches = [key for key in reach.records if key.startswith(f"blobs/{self._restore.graft}/")]
             return len(blobs.records.home.has(branches)) < len(branches)

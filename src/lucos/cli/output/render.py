@@ -177,8 +177,8 @@ def event_printer() -> Callable[[Event], None]:
     def tell(event: Event) -> None:
         if event.kind in PROGRESS_KINDS:
             words = re.sub(r"[\d.]+", "", event.text)
-            said, said_s = last.get(event.subject, ("", 0.0))
-            if words == said and 0.0 <= event.time_s - said_s < PROGRESS_S:
+            reported, reported_s = last.get(event.subject, ("", 0.0))
+            if words == reported and 0.0 <= event.time_s - reported_s < PROGRESS_S:
                 return
             last[event.subject] = words, event.time_s
         say(event_line(event, sys.stderr))

@@ -15,7 +15,7 @@ from lucos.cli.streams import READ_BYTES, pump, write_all
 DETACH = b"\x1d"  # ctrl-]
 
 
-def attach(line: socket.socket, said: bytes, vm: str) -> None:
+def attach(line: socket.socket, buffered: bytes, vm: str) -> None:
     """Relay the console until ctrl-] or a disconnect. Without a terminal, EOF on stdin does not detach."""
     keyboard, screen = sys.stdin.fileno(), sys.stdout.fileno()
     interactive = sys.stdin.isatty()
@@ -32,7 +32,7 @@ def attach(line: socket.socket, said: bytes, vm: str) -> None:
 
     # Treat a reset connection as closed.
     with key_by_key(raw=True), suppress(ConnectionResetError):
-        pump(line, said, typed(), partial(write_all, screen), half_close=False)
+        pump(line, buffered, typed(), partial(write_all, screen), half_close=False)
     if interactive:
         say(f"\nleft the console of {vm}; it runs on")
 

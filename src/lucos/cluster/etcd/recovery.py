@@ -49,8 +49,8 @@ def recover(config: AgentConfig) -> None:
 def _check(config: AgentConfig) -> None:
     node = config.agent.node
     if not member.keeps(config):
-        keepers = " or ".join(known(config).members) if config.registry.managed else "the hosts of your etcd"
-        raise Refused(f"{node} has no copy of the registry", hint=f"run luc cluster recover on {keepers}")
+        voters = " or ".join(known(config).members) if config.registry.managed else "the hosts of your etcd"
+        raise Refused(f"{node} has no copy of the registry", hint=f"run luc cluster recover on {voters}")
     if health(config).works:
         raise Refused(
             "the registry works: there is nothing to recover",

@@ -24,10 +24,10 @@ UPGRADE = "Debian 13 has etcd 3.5"
 def installed_release() -> str:
     """The release of this host's etcd; "" without one."""
     try:
-        said = run_program("etcd", "--version", check=False).stdout
+        output = run_program("etcd", "--version", check=False).stdout
     except (EnvironmentMissing, OSError):
         return ""
-    return ".".join(map(str, numbers(said)))
+    return ".".join(map(str, numbers(output)))
 
 
 def numbers(version: str) -> tuple[int, ...]:
@@ -44,30 +44,30 @@ def releases_of(members: Iterable[Member]) -> dict[str, str]:
     return {member.node: member.tags.get(ETCD_TAG, "") for member in members if RELAY_TAG not in member.tags}
 
 
-def registry_release(releases: Mapping[str, str], keepers: Collection[str]) -> str:
-    """The lowest etcd version among the members `keepers`; "" if it is unknown."""
-    return min((releases.get(host, "") for host in keepers), key=numbers, default="")
+def registry_release(releases: Mapping[str, str], voters: Collection[str]) -> str:
+    """The lowest etcd version among the members `voters`; "" if it is unknown."""
+    return min((releases.get(host, "") for host in voters), key=numbers, default="")
 
 
-def too_old(releases: Mapping[str, str], keepers: Collection[str]) -> list[str]:
+def too_old(releases: Mapping[str, str], voters: Collection[str]) -> list[str]:
     """The hosts whose etcd is known to be older than the registry's."""
-    least = numbers(registry_release(releases, keepers))
+    least = numbers(registry_release(releases, voters))
     return sorted(host for host, release in releases.items() if () < numbers(release) < least)
 
 
-def refuse_too_old(node: str, release: str, releases: Mapping[str, str], keepers: Collection[str]) -> None:
+def refuse_too_old(node: str, release: str, releases: Mapping[str, str], voters: Collection[str]) -> None:
     """Raise `Refused` if a new host is needed as a voter, but its etcd is too old.
 
     With three eligible hosts the cluster survives the loss of any one, and older hosts may join.
     """
-    unable = too_old({**releases, node: release}, keepers)
+    unable = too_old({**releases, node: release}, voters)
     able = releases.keys() - {*unable}
     if node in unable and node not in releases and seats_wanted(len(able)) == 1:
         raise Refused(
             (
                 f"{node} has etcd {release}, which cannot join the registry's etcd "
-                f"{registry_release(releases, keepers)}: the cluster would not survive the loss of "
-                f"{' or '.join(sorted(keepers))}"
+                f"{registry_release(releases, voters)}: the cluster would not survive the loss of "
+                f"{' or '.join(sorted(voters))}"
             ),
             hint=(
                 f"upgrade {node} ({UPGRADE}), or let three hosts with the newer etcd join first. "

@@ -55,8 +55,8 @@ def candidates(routes: Sequence[Any], links: Sequence[Any]) -> list[str]:
         found = [_source(route, links, version) for route in mine if route.get("metric", 0) == least]
         if any(found):
             return [address for address in dict.fromkeys(found) if address]
-    cards = [link for link in links if link and not _INNER.match(link["ifname"])]
-    return [address for version in (4, 6) for card in cards for address in _addresses(card, version)]
+    nics = [link for link in links if link and not _INNER.match(link["ifname"])]
+    return [address for version in (4, 6) for nic in nics for address in _addresses(nic, version)]
 
 
 def _source(route: Any, links: Sequence[Any], version: int) -> str:
@@ -105,8 +105,8 @@ def check_root(command: str) -> None:
 def check_programs(hypervisor: HypervisorSettings) -> None:
     """Raise `EnvironmentMissing` without etcd, or without what the hypervisor's driver needs."""
     if (program := hypervisor.program) and os.path.realpath(program).startswith(_HIDDEN):
-        said = f"the agent cannot see {program}: its unit hides home folders and temporary ones"
-        raise InputError(said, hint=f"install {program} /usr/local/sbin/, and give that path")
+        text = f"the agent cannot see {program}: its unit hides home folders and temporary ones"
+        raise InputError(text, hint=f"install {program} /usr/local/sbin/, and give that path")
     find_driver(hypervisor.driver).require(hypervisor)
     if shutil.which("etcd") is None:
         raise EnvironmentMissing("etcd is not installed", hint="apt install etcd-server")

@@ -17,10 +17,10 @@ from lucos.cluster.join.setup import SetupOptions
 from lucos.cluster.join.token import read_token
 from lucos.common.errors import Refused
 
-Say = Callable[[str], None]
+Echo = Callable[[str], None]
 
 
-def begin(directory: Path, options: SetupOptions, say: Say) -> AgentConfig:
+def begin(directory: Path, options: SetupOptions, say: Echo) -> AgentConfig:
     """Create a cluster with this host and start its services. An existing member stays in its cluster."""
     host_detection.check_root("luc cluster create")
     config = setup.member_config(directory)
@@ -36,7 +36,7 @@ def begin(directory: Path, options: SetupOptions, say: Say) -> AgentConfig:
     return config
 
 
-def share(directory: Path, say: Say) -> None:
+def share(directory: Path, say: Echo) -> None:
     """Make the registry and images of a host that was set up by hand available to other hosts.
 
     Restarts the agent. Does nothing if they are shared already, or if this host is in no cluster.
@@ -56,7 +56,7 @@ def share(directory: Path, say: Say) -> None:
         _start(config)
 
 
-def join(directory: Path, options: SetupOptions, address: str, token: str, say: Say) -> AgentConfig:
+def join(directory: Path, options: SetupOptions, address: str, token: str, say: Echo) -> AgentConfig:
     """Join the cluster of the agent at `address`, and start this host's services."""
     place, read = read_place(address), read_token(token)
     host_detection.check_root("luc cluster join")

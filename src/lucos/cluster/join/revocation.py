@@ -21,7 +21,7 @@ from lucos.common.clock import now_s, rng, unix_s
 from lucos.common.errors import LucError
 from lucos.model.events import EventKind
 
-LOOK_S = 10.0
+POLL_S = 10.0
 FIRST_READ_S = 2.0
 RETRY_S = 0.5
 ASKED_MAX = 16
@@ -138,14 +138,14 @@ class Exclusion(Controller):
             away = self._addresses.keys() - {self._node, *self._present()}
             if asked := rng().sample(sorted(away), min(len(away), ASKED_MAX)):
                 self._inquire(question, [self._addresses[host] for host in asked])
-            await self._look()
+            await self._poll()
             self._looked.set()
-            self.period_s = LOOK_S
+            self.period_s = POLL_S
         except LucError as error:
             log.info("cannot read the list of removed hosts: %s", error)
             self._inquire(question, ())
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         before, self._removed = self._removed, await self._roster.removals()
         mine = self._removed.get(self._node)
         if mine is not None and self._issued_s <= mine.time_s:

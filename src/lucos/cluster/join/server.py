@@ -209,7 +209,7 @@ class JoinServer:
         elif application.nat:
             self._check_relaying()
         else:
-            refuse_too_old(node, application.etcd, staying, _keepers(self._config))
+            refuse_too_old(node, application.etcd, staying, _voters(self._config))
         # Claim the name before reading the key files: from here on, a key rotation waits for the new host.
         await self._roster.claim(node, named(public, application.addresses[0]))
         removal = (await self._roster.removals()).get(node)
@@ -230,7 +230,7 @@ class JoinServer:
     def _check_authority(self) -> None:
         """Raise `Refused` without the CA key, which only registry members have."""
         if not self.may_invite:
-            others = _keepers(self._config)
+            others = _voters(self._config)
             raise Refused(
                 f"{self._config.agent.node} is not a registry member, and only those can invite",
                 hint=f"type luc cluster invite on {' or '.join(others) or 'another host'}",
@@ -299,7 +299,7 @@ class JoinServer:
         )
 
 
-def _keepers(config: AgentConfig) -> list[str]:
+def _voters(config: AgentConfig) -> list[str]:
     """The voters of the managed registry."""
     return sorted(known(config).members) if config.registry.managed else []
 

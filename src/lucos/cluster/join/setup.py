@@ -49,7 +49,7 @@ from lucos.model.host_port import at_port, is_address
 # Reserved for benchmarks (RFC 2544), so that no real network has it.
 TUNNEL_RANGE = IPv4Network("198.18.0.0/15")
 
-Say = Callable[[str], None]
+Echo = Callable[[str], None]
 
 
 class SetupOptions(msgspec.Struct, frozen=True):
@@ -89,7 +89,7 @@ def member_config(directory: Path) -> AgentConfig | None:
     return load_config(directory / CONFIG) if (directory / CONFIG).exists() else None
 
 
-def complete(options: SetupOptions, say: Say = lambda _: None) -> SetupOptions:
+def complete(options: SetupOptions, say: Echo = lambda _: None) -> SetupOptions:
     """Fill in the host's name and address, unless the user chose them."""
     host_detection.check_interfaces(read_lans(options.lans).lans.values())
     find_driver(options.hypervisor.driver)
@@ -182,7 +182,7 @@ def _share_images(state_dir: Path) -> None:
         own.rename(shared)
 
 
-def _set_images_aside(state_dir: Path) -> None:
+def _trash_images(state_dir: Path) -> None:
     """Rename the image store of a cluster that was left by force, so its image names do not carry over.
 
     Its chunks are hard-linked into the new store: a cluster recreated on another of the old hosts has the
@@ -225,7 +225,7 @@ def enter(directory: Path, options: SetupOptions, place: client.Place, token: To
     membership = client.join(place, token, greeting, key, options.node, options.addresses, nat=options.nat)
     if not heir:
         (state_dir / FORMER).unlink(missing_ok=True)
-    _set_images_aside(state_dir)
+    _trash_images(state_dir)
     config = _config(directory, options, membership, relay)
     draft.write("ca.pem", membership.ca.encode())
     draft.write("keyring", membership.keyring.encode())

@@ -32,11 +32,11 @@ class Exchange:
     """Requests and serves keys and certificates. Only registry members (`keepers()`) get a CA key."""
 
     def __init__(
-        self, agent: AgentContext, files: KeyFiles, keepers: Callable[[], Awaitable[Collection[str]]]
+        self, agent: AgentContext, files: KeyFiles, voters: Callable[[], Awaitable[Collection[str]]]
     ) -> None:
         self._agent = agent
         self._files = files
-        self._keepers = keepers
+        self._voters = voters
 
     async def fetch(self, key: str, hosts: Iterable[str]) -> bytes:
         """Fetch the secret with the id `key` from the first of `hosts` that has it. Raises `Unreachable`."""
@@ -88,7 +88,7 @@ class Exchange:
         if secret := self._files.keyring().get(key):
             return secret
         signer = self._signer(key)
-        if host not in await self._keepers():
+        if host not in await self._voters():
             raise Refused(f"{host} is not a registry member")
         return pki.key_text(signer.key)
 
@@ -108,8 +108,8 @@ class Exchange:
 def holders(agent: AgentContext, *first: str) -> list[str]:
     """The other hosts, in the order in which they are likely to have a secret."""
     present = [host for host in agent.present() if host != agent.node]
-    keepers = [*known(agent.config).members] if agent.config.registry.managed else []
-    return [host for host in (*first, *keepers, *present) if host in present or not agent.whole]
+    voters = [*known(agent.config).members] if agent.config.registry.managed else []
+    return [host for host in (*first, *voters, *present) if host in present or not agent.whole]
 
 
 async def request_web_certificate(agent: AgentContext, files: KeyFiles) -> bytes:

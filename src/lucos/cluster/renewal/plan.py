@@ -175,12 +175,12 @@ def duty(change: Change, has: HostKeys) -> Duty | None:
     return None
 
 
-def is_lost(change: Change, me: str, has: HostKeys, hosts: Collection[str], keepers: Collection[str]) -> bool:
+def is_lost(change: Change, me: str, has: HostKeys, hosts: Collection[str], voters: Collection[str]) -> bool:
     """Whether a secret that no host supplied is lost, so that the rotation must restart.
 
-    A host deletes the CA key when it stops being a registry member (`keepers`).
+    A host deletes the CA key when it stops being a registry member (`voters`).
     """
-    deleted = change.kind is Kind.AUTHORITY and change.maker not in keepers
+    deleted = change.kind is Kind.AUTHORITY and change.maker not in voters
     return bool(missing(change, has)) and (change.maker == me or change.maker not in hosts or deleted)
 
 

@@ -230,8 +230,8 @@ class Renewer(Controller):
                         plan.missing(change, has)[0], holders(self._agent, change.maker)
                     )
                 except Unreachable:
-                    hosts, keepers = await self._agent.roster.progress(), await self._keeper.keepers()
-                    if not plan.is_lost(change, self._agent.node, has, hosts, keepers):
+                    hosts, voters = await self._agent.roster.progress(), await self._keeper.keepers()
+                    if not plan.is_lost(change, self._agent.node, has, hosts, voters):
                         raise
                     await read.write(plan.ask(read.renewal, change.kind))
                     return False
@@ -285,7 +285,8 @@ class Renewer(Controller):
 
     async def _steps(self) -> dict[str, int]:
         return {
-            host: said.step if said else 0 for host, said in (await self._agent.roster.progress()).items()
+            host: answer.step if answer else 0
+            for host, answer in (await self._agent.roster.progress()).items()
         }
 
     async def _lead(self, read: Read) -> bool:

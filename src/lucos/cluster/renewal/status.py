@@ -29,7 +29,7 @@ async def key_state(agent: AgentContext) -> KeyState:
     read = await read_renewal(agent)
     renewal, files = await with_due(agent, read), KeyFiles(agent.config.security)
     progress = await agent.roster.progress() if renewal.change else {}
-    waiting = plan.awaited(renewal, {host: said.step if said else 0 for host, said in progress.items()})
+    waiting = plan.awaited(renewal, {host: answer.step if answer else 0 for host, answer in progress.items()})
     holdups = await asyncio.gather(*(_holdup(agent, host, progress[host]) for host in waiting[:NAMED_MAX]))
     changing = f"the {renewal.asked[0].label} is about to change" if renewal.asked else ""
     if change := renewal.change:

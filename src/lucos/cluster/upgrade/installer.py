@@ -234,6 +234,6 @@ class Installer(Controller):
 
 def _installed() -> tuple[str, str]:
     """The version of the package, "" unless it is wholly installed, and this host's architecture."""
-    said = package.run("dpkg-query", "--show", "--showformat=${db:Status-Status} ${Version}", NAME).stdout
-    state, _, version = said.partition(" ")
+    output = package.run("dpkg-query", "--show", "--showformat=${db:Status-Status} ${Version}", NAME).stdout
+    state, _, version = output.partition(" ")
     return version if state == "installed" else "", package.run("dpkg", "--print-architecture").stdout.strip()

@@ -227,7 +227,7 @@ class Rollout:
 
     def _wait(self, look: Callable[[], Trouble | None], limit_s: float, otherwise: str) -> None:
         limit_s = self.timeout_s or limit_s
-        since_s, said = self.now_s(), set()
+        since_s, reported = self.now_s(), set()
         while True:
             try:
                 trouble = look()
@@ -240,8 +240,8 @@ class Rollout:
             elif self.now_s() >= since_s + limit_s:
                 hint = "; ".join(filter(None, (trouble.hint, _AGAIN)))
                 raise OperationFailed(f"{otherwise}: {trouble.text}", hint=hint)
-            if (words := re.sub(r"\b[\d.]+", "", trouble.text)) not in said:
-                said.add(words)
+            if (words := re.sub(r"\b[\d.]+", "", trouble.text)) not in reported:
+                reported.add(words)
                 self.say(f"  waiting: {trouble.text}")
             self.sleep(POLL_S)
 

@@ -19,7 +19,7 @@ from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue, Reference
 from lucos.images.peers import Peers
 from lucos.images.stores import StoreAway
-from lucos.model.vm.volume import OF_ASIDE
+from lucos.model.vm.volume import TRASH_SUFFIX
 
 Made = tuple[dict[str, str], Mirror]
 """The metadata of a new disk's image, and the disk."""
@@ -32,11 +32,11 @@ class DiskCreator:
     """`recover(vm, fence)` commits a replica."""
 
     def __init__(
-        self, blobs: Blobs, lives: Generations, peers: Peers | None, recover: Callable[[str, str], None]
+        self, blobs: Blobs, generations: Generations, peers: Peers | None, recover: Callable[[str, str], None]
     ) -> None:
         self._blobs = blobs
         self._catalogue = Catalogue(blobs)
-        self._generations = lives
+        self._generations = generations
         self._peers = peers
         self._recover = recover
 
@@ -192,7 +192,7 @@ class DiskCreator:
         with self._blobs.keeping():
             with self._blobs.records.surely():
                 found = self._catalogue.resolve(image)
-            grown = found.image.name == vm or found.image.name.endswith(OF_ASIDE)
+            grown = found.image.name == vm or found.image.name.endswith(TRASH_SUFFIX)
             if 0 < size_bytes < found.version.size_bytes and not grown:
                 wanted, least = (f"{size / 2**30:.3g} GiB" for size in (size_bytes, found.version.size_bytes))
                 raise Refused(

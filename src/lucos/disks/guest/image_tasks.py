@@ -21,7 +21,7 @@ from lucos.images.blobs.catalogue import Catalogue, Named, unpack_name
 from lucos.images.blobs.pins import release_removed
 from lucos.images.blobs.tree import place
 from lucos.images.stores import NoObject, StoreFailed
-from lucos.model.vm.volume import OF_ASIDE, is_later, published_names
+from lucos.model.vm.volume import TRASH_SUFFIX, is_later, published_names
 
 FULL_BYTES = 2 << 30
 """A store with less free space is nearly full. Stores do not report their total size."""
@@ -102,7 +102,7 @@ class ImageTasks:
         self._add(image, copy.blob, about_for(image, _bare(named)))
 
     def _rename(self, source: str, image: str, fence: str, *, held: bool) -> None:
-        volumes = [name for name in (source, image) if not name.endswith(OF_ASIDE)]
+        volumes = [name for name in (source, image) if not name.endswith(TRASH_SUFFIX)]
         for name in volumes:
             self._generations.check(name, fence)
         old, new = self._named(source), self._named(image)
@@ -115,7 +115,7 @@ class ImageTasks:
         if new and not (old and old.blob == new.blob):
             # Unless the writer proves otherwise, the task is late, and the name is somebody else's by now.
             late = not any(is_later(fence, self._generations.writer(name)) for name in volumes)
-            if old and (not late or source.endswith(OF_ASIDE)):
+            if old and (not late or source.endswith(TRASH_SUFFIX)):
                 raise AlreadyExists(f"there is an image {image} already", hint=f"luc image rm {image}")
             if late:
                 return
@@ -136,7 +136,7 @@ class ImageTasks:
         Orphans come from an upload that raced with a rename, or from a task that `luc cluster recover` lost.
         """
         late = not any(is_later(fence, self._generations.writer(name)) for name in volumes)
-        if image.name.endswith(OF_ASIDE):
+        if image.name.endswith(TRASH_SUFFIX):
             stray = _COPY_OF not in image.about
         else:
             stray = image.about.get("of") == "vm" and not self._generations.is_taken(image.name)
@@ -206,7 +206,7 @@ class ImageTasks:
         self._generations.end(image, fence)
 
     def _remove(self, image: str) -> None:
-        if not image.endswith(OF_ASIDE):
+        if not image.endswith(TRASH_SUFFIX):
             raise Refused(f"{image} is not in the trash", hint=f"luc image rm {image}")
         for named in (*self._memories(image).values(), self._named(image)):
             if named:

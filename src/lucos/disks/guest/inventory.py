@@ -75,16 +75,16 @@ class Inventory:
         disk, and fails.
         """
         self._disks.resolve_handovers()
-        told, writers = msgspec.convert(machines or {}, dict[str, Label]), cache(self._writers)
+        labels, writers = msgspec.convert(machines or {}, dict[str, Label]), cache(self._writers)
         with self._lock:
             for name in self._names()[0]:  # may wait for the store, so no rename waits for this
-                self._label(name, told.get(name), writers)
+                self._label(name, labels.get(name), writers)
             with self._disks.renaming:
                 names, files = self._names()
                 uploads, found = self._disks.locks.uploads(), []
                 for name in names:
                     with suppress(FileNotFoundError, UnknownObject):  # it is being made or deleted
-                        label = self._label(name, told.get(name), writers)
+                        label = self._label(name, labels.get(name), writers)
                         found.append(self._describe(name, label, files, uploads.get(name)))
             self._labels = {name: self._labels[name] for name in names if name in self._labels}
             self._closed = {name: self._closed[name] for name in names if name in self._closed}
@@ -120,15 +120,15 @@ class Inventory:
         folders = sorted(name for name, is_folder in entries.items() if is_folder)
         return tuple(folders), entries.keys() - folders
 
-    def _label(self, name: str, told: Label | None, writers: Writers) -> Label:
+    def _label(self, name: str, labels: Label | None, writers: Writers) -> Label:
         folder = self._disks.folder(name)
         known = self._labels.get(name)
         if known is None or known.volume == NAMELESS:
             known = folder.label or known
-        if known is None or (told and known.volume == NAMELESS):
+        if known is None or (labels and known.volume == NAMELESS):
             if not (folder.exists or self._disks.served(name)):
                 return Label(NAMELESS)
-            known = told or guess_label(folder, writers)
+            known = labels or guess_label(folder, writers)
             with suppress(OSError):  # a full drive must be listed, too
                 self._disks.label(name, known)
         self._labels[name] = known

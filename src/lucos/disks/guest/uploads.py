@@ -11,7 +11,7 @@ from lucos.disks.mirrors import Mirror
 from lucos.disks.replicas.state import forget_state
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
-from lucos.model.vm.volume import NAMELESS, OF_ASIDE
+from lucos.model.vm.volume import NAMELESS, TRASH_SUFFIX
 
 
 class Uploads:
@@ -32,7 +32,7 @@ class Uploads:
             label = self._check(folder, image)
             mirror = self._disks.at_rest(disk)
             with mirror.abortable(abort):
-                if image.endswith(OF_ASIDE):
+                if image.endswith(TRASH_SUFFIX):
                     self._disks.creator.set_aside(mirror, image, label)
                     return self._commit(disk, mirror)
                 try:
@@ -43,7 +43,7 @@ class Uploads:
     def _check(self, folder: DiskFolder, image: str) -> Label:
         self._disks.check_over(folder)
         label = folder.label or Label(image)
-        if not image.endswith(OF_ASIDE) and (image != label.volume or image == NAMELESS):
+        if not image.endswith(TRASH_SUFFIX) and (image != label.volume or image == NAMELESS):
             raise Refused(f"the disk {folder.name} of {label.volume} cannot become the image {image}")
         return label
 

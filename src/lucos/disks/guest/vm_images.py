@@ -13,17 +13,17 @@ from lucos.images.blobs import CHUNK_BYTES, Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.formats.reader import DiskFile
 from lucos.images.formats.writer import export_disk
-from lucos.model.vm.volume import OF_ASIDE
+from lucos.model.vm.volume import TRASH_SUFFIX
 
 AS_LEFT, SNAPSHOT = "as the VM left it", "snapshot"
 """Notes of versions that stay until somebody removes them."""
 
 
 class VmImages:
-    def __init__(self, blobs: Blobs, lives: Generations) -> None:
+    def __init__(self, blobs: Blobs, generations: Generations) -> None:
         self._blobs = blobs
         self._catalogue = Catalogue(blobs)
-        self._generations = lives
+        self._generations = generations
         self.nvram = Nvram(blobs)
         self.transfers: dict[str, tuple[str, int, int]] = {}  # by VM: step, bytes done, and in all
         self._aborted: set[str] = set()
@@ -141,7 +141,7 @@ class VmImages:
 
 def about_for(image: str, about: dict[str, str]) -> dict[str, str]:
     """The metadata of a volume's image, derived from its origin's metadata `about`."""
-    return {**about, "of": "aside" if image.endswith(OF_ASIDE) else "vm"}
+    return {**about, "of": "aside" if image.endswith(TRASH_SUFFIX) else "vm"}
 
 
 def memory_of(image: str) -> str:

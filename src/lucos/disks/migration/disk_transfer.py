@@ -209,34 +209,34 @@ def _answering() -> Iterator[None]:
         raise StoreFailed(f"the disk service of the other host does not answer: {why}") from error
 
 
-def disk_handlers(keeper: DiskSource) -> Mapping[int, Handler]:
+def disk_handlers(host: DiskSource) -> Mapping[int, Handler]:
     def expect(frame: Frame, payload: bytearray) -> None:
-        keeper.expect(frame.key, msgspec.json.decode(payload, type=Expected))
+        host.expect(frame.key, msgspec.json.decode(payload, type=Expected))
 
     def freeze(frame: Frame, _: bytearray) -> bytes:
-        return msgspec.json.encode(keeper.freeze(frame.key, frame.offset == _BRIEF, id_of(frame.size_bytes)))
+        return msgspec.json.encode(host.freeze(frame.key, frame.offset == _BRIEF, id_of(frame.size_bytes)))
 
     def rename(frame: Frame, payload: bytearray) -> bytes:
         disk, label = msgspec.msgpack.decode(payload, type=tuple[str, Label])
-        return msgspec.msgpack.encode(keeper.rename(frame.key, _checked(disk), label))
+        return msgspec.msgpack.encode(host.rename(frame.key, _checked(disk), label))
 
     def probe(frame: Frame, payload: bytearray) -> None:
         asked = msgspec.msgpack.decode(payload, type=Probe)
         _checked(asked.disk or "none")
-        keeper.probe(frame.key, asked)
+        host.probe(frame.key, asked)
 
     def promote(frame: Frame, payload: bytearray) -> None:
         promotion = msgspec.msgpack.decode(payload, type=Promotion)
         _checked(promotion.disk)
-        keeper.promote(frame.key, promotion)
+        host.promote(frame.key, promotion)
 
     return {
         Op.DISK_EXPECT: handler(expect),
-        Op.DISK_CANCEL: handler(lambda frame, meeting: keeper.cancel(frame.key, meeting.decode())),
-        Op.DISK_READ: handler(lambda frame, _: keeper.read(frame.key, frame.offset, frame.size_bytes)),
+        Op.DISK_CANCEL: handler(lambda frame, meeting: host.cancel(frame.key, meeting.decode())),
+        Op.DISK_READ: handler(lambda frame, _: host.read(frame.key, frame.offset, frame.size_bytes)),
         Op.DISK_FREEZE: handler(freeze),
-        Op.DISK_RELEASE: handler(lambda frame, _: keeper.release(frame.key, id_of(frame.size_bytes))),
-        Op.DISK_THAW: handler(lambda frame, _: keeper.thaw(frame.key)),
+        Op.DISK_RELEASE: handler(lambda frame, _: host.release(frame.key, id_of(frame.size_bytes))),
+        Op.DISK_THAW: handler(lambda frame, _: host.thaw(frame.key)),
         Op.DISK_RENAME: handler(rename),
         Op.REPLICA_PROBE: handler(probe),
         Op.REPLICA_PROMOTE: handler(promote),

@@ -100,7 +100,7 @@ class Primary:
         self._destination: Follower | None = None
         self._destination_address, self._wanted_s = "", 0.0
         self._resyncs: list[Resync] = []
-        self._looking = RLock()  # for changes of these
+        self._polling = RLock()  # for changes of these
         self._recording = Lock()  # for changes of records
         self._reading = Lock()  # so that a block which was read later is sent later
         self._changed = Condition()
@@ -241,7 +241,7 @@ class Primary:
 
     def change(self, holder: Holder | None, policy: Policy) -> None:
         """Begin or end replication, or change its policy. After a `LucError` all is as before."""
-        with self._looking:
+        with self._polling:
             if holder is None and self.holder:
                 with self._recording:
                     self._keep_on_record([])
@@ -261,7 +261,7 @@ class Primary:
 
         Raises `LucError` if the copy has failed.
         """
-        with self._looking:
+        with self._polling:
             if self._closing.is_set():
                 raise OperationFailed("its disk was closed meanwhile")
             if address != self._destination_address:
@@ -291,7 +291,7 @@ class Primary:
 
     def cancel(self) -> None:
         """Cancel the pre-copy of a migration."""
-        with self._looking:
+        with self._polling:
             follower, self._destination = self._destination, None
             if follower and follower not in self._replicas:
                 self._remove(follower)
@@ -319,7 +319,7 @@ class Primary:
         """Stop replicating and save the state, once the disk takes no more writes."""
         self._end()
         self._thread.join()
-        with self._looking:
+        with self._polling:
             self._cut_all()
             for resync in self._resyncs:
                 resync.join()
@@ -328,9 +328,9 @@ class Primary:
 
     # --- In the background ------------------------------------------------------------------------------
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Keep the sessions alive, find a replica if one is lacking, and put it on record."""
-        with self._looking:
+        with self._polling:
             if self._closing.is_set() or monotonic() < self._superseded_s:
                 return
             if self._destination and monotonic() > self._wanted_s:
@@ -449,7 +449,7 @@ class Primary:
     def _run(self) -> None:
         pause_s = SOON_S
         while not self._closing.is_set():
-            self.look()
+            self.poll()
             failing = any(follower.link is None for follower in self._replicas)
             self._wake.wait(min(pause_s, POLL_S) if failing else POLL_S)
             if any(follower.failures for follower in self._followers):  # which may have woken it at once

@@ -25,8 +25,10 @@ class Holder:
     `prepare` makes the volume's image the one that a mirror is based on, which gives a replica its base.
     """
 
-    def __init__(self, lives: Generations, vm: str, disk: str, prepare: Callable[[Mirror], None]) -> None:
-        self._generations = lives
+    def __init__(
+        self, generations: Generations, vm: str, disk: str, prepare: Callable[[Mirror], None]
+    ) -> None:
+        self._generations = generations
         self._vm = vm
         self._disk = disk
         self._prepare = prepare

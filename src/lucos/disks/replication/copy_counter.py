@@ -16,7 +16,7 @@ from time import monotonic
 
 from lucos.common.errors import LucError, UnknownObject
 from lucos.common.plain import listed
-from lucos.disks.store.storage_hosts import Keepers
+from lucos.disks.store.storage_hosts import StorageHosts
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import unpack_name
 from lucos.images.blobs.maintenance.copy_count import CopyCount, generation_of
@@ -26,7 +26,7 @@ from lucos.model.vm.redundancy import SAFE_COPIES, UNCOUNTED, UNREPLICATED, Stor
 
 COPY_COUNT = "copy-count"
 """The file, beside the folder of the disks, that keeps the count while no service runs."""
-LOOK_S, LIST_MAX_S = 5.0, 60.0
+POLL_S, LIST_MAX_S = 5.0, 60.0
 SLICE_S = 0.5
 """A long count alternates work and pauses of this length, as this process also serves guests."""
 REST_FACTOR = 20
@@ -40,7 +40,7 @@ _FIX = "hosts restore the copies automatically; if this lasts: luc doctor --all,
 
 
 class ConfiguredHosts:
-    """Stands in for `Keepers` where the configuration lists the stores. Their URLs name the hosts."""
+    """Stands in for `StorageHosts` where the configuration lists the stores. Their URLs name the hosts."""
 
     def __init__(self, blobs: Blobs, *, offers: bool) -> None:
         self.offers = offers
@@ -48,16 +48,19 @@ class ConfiguredHosts:
 
 
 class CopyCounter:
-    """Counts the copies in the store that the hosts in `keepers` share. `repair` requests a repair pass."""
+    """Counts the copies in the store that the hosts in `storage_hosts` share.
+
+    `repair` requests a repair pass.
+    """
 
     def __init__(
         self,
         blobs: Blobs,
-        keepers: Keepers | ConfiguredHosts,
+        storage_hosts: StorageHosts | ConfiguredHosts,
         repair: Callable[[], None] = lambda: None,
         file: Path | None = None,
     ) -> None:
-        self._blobs, self._keepers, self._repair, self._file = blobs, keepers, repair, file
+        self._blobs, self._storage_hosts, self._repair, self._file = blobs, storage_hosts, repair, file
         self._count = CopyCount(blobs)
         if file:
             self._count.load(file)
@@ -101,13 +104,13 @@ class CopyCounter:
 
     @property
     def _present(self) -> set[str]:
-        return self._keepers.heard & self._keepers.staying
+        return self._storage_hosts.heard & self._storage_hosts.staying
 
     @property
     def _leads(self) -> bool:
-        if isinstance(self._keepers, ConfiguredHosts):
-            return self._keepers.offers
-        return min(self._present, default="") == self._keepers.node
+        if isinstance(self._storage_hosts, ConfiguredHosts):
+            return self._storage_hosts.offers
+        return min(self._present, default="") == self._storage_hosts.node
 
     # --- Verdicts ---------------------------------------------------------------------------------------
 
@@ -115,7 +118,7 @@ class CopyCounter:
         if monotonic() > self._probed_s + STALE_S:
             return UNCOUNTED
         if len(hosts := self._present.intersection(self._hosts.values())) < SAFE_COPIES:
-            if hosts and len(self._keepers.listed) < SAFE_COPIES:
+            if hosts and len(self._storage_hosts.listed) < SAFE_COPIES:
                 return f"{UNREPLICATED}, on {min(hosts)}"
             return f"the image store is only on {min(hosts)}" if hosts else "the image store does not answer"
         if set() in (short := self._short(versions)):
@@ -143,26 +146,29 @@ class CopyCounter:
             f"{listed([name for name in degraded if degraded[name] == why], 3)}: {why}"
             for why in sorted({*degraded.values()}, key=lambda why: (why == UNCOUNTED, why))
         ]
-        if silent := sorted(self._keepers.staying.difference(self._hosts.values())):
+        if silent := sorted(self._storage_hosts.staying.difference(self._hosts.values())):
             problems.insert(0, f"the image store on {listed(silent)} does not answer")
         others = "the image store is degraded" if len(risks) > NAMED_MAX else ""
         named = dict(islice(risks.items(), NAMED_MAX))
         fix = (
-            _FIX if isinstance(self._keepers, Keepers) else "luc doctor --all, then luc image verify --repair"
+            _FIX
+            if isinstance(self._storage_hosts, StorageHosts)
+            else "luc doctor --all, then luc image verify --repair"
         )
         return StoreCopies(
             "; ".join(problems),
             fix * bool(problems),
             named,
             others,
-            len(self._keepers.listed),
+            len(self._storage_hosts.listed),
             self._only_on(degraded),
-            uncounted=len(self._keepers.listed) > 1 and None in map(self._count.placements, self._versions()),
+            uncounted=len(self._storage_hosts.listed) > 1
+            and None in map(self._count.placements, self._versions()),
         )
 
     def _only_on(self, images: Collection[str]) -> dict[str, str]:
-        if images and len(self._keepers.listed) == 1:
-            return {min(self._keepers.listed): listed(sorted(images), LOSSES_MAX)}
+        if images and len(self._storage_hosts.listed) == 1:
+            return {min(self._storage_hosts.listed): listed(sorted(images), LOSSES_MAX)}
         found: dict[str, list[str]] = {}
         for name in sorted(images):
             short = self._short([version for versions in self._images[name] for version in versions])
@@ -175,7 +181,7 @@ class CopyCounter:
     def _run(self) -> None:
         done = False
         while not self._closing.is_set():
-            asked = self._wake.wait(LOOK_S if done else SLICE_S)
+            asked = self._wake.wait(POLL_S if done else SLICE_S)
             self._wake.clear()
             answered, self._answered = self._answered, Event()
             with self._counting:
@@ -198,7 +204,7 @@ class CopyCounter:
             except (LucError, OSError) as error:
                 text = f"the copies in the image store cannot be counted: {error}"
                 self._health = StoreCopies(
-                    text, "luc doctor --all", {}, UNCOUNTED, len(self._keepers.listed), uncounted=True
+                    text, "luc doctor --all", {}, UNCOUNTED, len(self._storage_hosts.listed), uncounted=True
                 )
         if done and self._pass_s == inf:
             # No repair can add a copy until a second host answers, which starts a pass.
@@ -208,17 +214,19 @@ class CopyCounter:
 
     def _advance(self, versions: list[Version]) -> bool:
         began_s = monotonic()
-        done = len(self._keepers.listed) < SAFE_COPIES or self._count.count(versions, began_s + SLICE_S)
+        done = len(self._storage_hosts.listed) < SAFE_COPIES or self._count.count(versions, began_s + SLICE_S)
         self._worked_s += monotonic() - began_s
         return done
 
     def _probe(self) -> None:
         providers, present = self._blobs.providers, self._present
-        if isinstance(self._keepers, ConfiguredHosts):
+        if isinstance(self._storage_hosts, ConfiguredHosts):
             hosts = {url: url for url in present}
         else:
             hosts = {
-                f"luc://{it.address}": node for node, it in self._keepers.listed.items() if node in present
+                f"luc://{it.address}": node
+                for node, it in self._storage_hosts.listed.items()
+                if node in present
             }
         asked = [provider for provider in providers.all if provider.store.name in hosts]
         asked.sort(key=lambda provider: (not provider.near, provider.site != providers.settings.site))
@@ -243,9 +251,9 @@ class CopyCounter:
 
     def _needs_repair(self) -> bool:
         """Whether to repair now: not while a host may only be rebooting, or a restore is copying."""
-        if isinstance(keepers := self._keepers, ConfiguredHosts):
+        if isinstance(storage_hosts := self._storage_hosts, ConfiguredHosts):
             return False
-        if len(self._hosts) < SAFE_COPIES or keepers.staying - keepers.heard - keepers.lost:
+        if len(self._hosts) < SAFE_COPIES or storage_hosts.staying - storage_hosts.heard - storage_hosts.lost:
             return False
         return any(self._short(self._versions())) and not keys_in(self._blobs.records.home, RESTORES)
 

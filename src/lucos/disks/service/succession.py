@@ -25,7 +25,7 @@ PREDECESSOR = "LUC_DISKS_PREDECESSOR"
 """The variable with the process id of the service that is to be replaced."""
 END_S = 20.0
 """Stop timeout of the old service, as in the unit. If it is killed, its disks get crash recovery."""
-_LOOK_S = 0.002
+_POLL_S = 0.002
 _SERVES = b"serves\n"
 
 
@@ -63,7 +63,7 @@ def succeed(pid: int, path: Path, user: QemuUser | None) -> socket.socket:
         path.hardlink_to(beside)
         _signal(pid, signal.SIGTERM)
         until_s = time.monotonic() + END_S
-        while not select.select([process], [], [], _LOOK_S)[0]:
+        while not select.select([process], [], [], _POLL_S)[0]:
             with suppress(FileExistsError):  # the old service deletes the path when it ends
                 path.hardlink_to(beside)
             if time.monotonic() > until_s:
@@ -84,7 +84,7 @@ def _signal(pid: int, number: signal.Signals) -> None:
             os.kill(each, number)
 
 
-def tell_starter() -> None:
+def notify_starter() -> None:
     """Let `replace_service` return."""
     with suppress(BrokenPipeError):
         os.write(sys.stdout.fileno(), _SERVES)

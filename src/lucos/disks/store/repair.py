@@ -10,7 +10,7 @@ from threading import Event
 
 import msgspec
 
-from lucos.disks.store.storage_hosts import Keepers
+from lucos.disks.store.storage_hosts import StorageHosts
 from lucos.images.stores import NoObject
 from lucos.model.ready import ready
 
@@ -18,14 +18,14 @@ RETRY_S = 300.0
 """Retry delay after a failed repair, for example on a full store."""
 MISSED_S = 21_600.0
 """Interval of routine repairs, which restore copies missed during brief outages."""
-MENDED = "mended"
-"""The record of type `Mended`."""
+REPAIR_RECORD = "mended"
+"""The record of type `RepairRecord`."""
 
 log = logging.getLogger("lucos.images")
 
 
 @ready
-class Mended(msgspec.Struct, frozen=True):
+class RepairRecord(msgspec.Struct, frozen=True):
     """The last complete repair ran `among` these hosts. The hosts `behind` have been unreachable since.
 
     `sites` has their sites at that time, if any.
@@ -37,28 +37,31 @@ class Mended(msgspec.Struct, frozen=True):
 
 
 class Repairer:
-    """Runs `command` to restore missing copies. Call `look` periodically, after refreshing `keepers`."""
+    """Runs `command` to restore missing copies.
 
-    def __init__(self, keepers: Keepers, command: Callable[[], Sequence[str]]) -> None:
-        self._keepers = keepers
+    Call `poll` periodically, after refreshing `storage_hosts`.
+    """
+
+    def __init__(self, storage_hosts: StorageHosts, command: Callable[[], Sequence[str]]) -> None:
+        self._storage_hosts = storage_hosts
         self._command = command
         self._process: subprocess.Popen[bytes] | None = None
-        self._aim = Mended()
+        self._aim = RepairRecord()
         self._replaced: set[str] = set()
         self._requested = Event()
         self._again_s = 0.0
         self._due_s = time.monotonic() + MISSED_S
 
     def request(self) -> None:
-        """Have the next `look` start a repair on this host. May be called from any thread."""
+        """Have the next `poll` start a repair on this host. May be called from any thread."""
         self._requested.set()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Start or poll a repair.
 
         Unless requested, only the first storage host repairs. Raises `StoreFailed`.
         """
-        keepers = self._keepers
+        storage_hosts = self._storage_hosts
         if self._process is not None:
             if self._process.poll() is None:
                 return
@@ -68,24 +71,24 @@ class Repairer:
                 self._again_s = self._due_s = time.monotonic() + RETRY_S
             self._process = None
             return
-        here = keepers.heard & keepers.staying
+        here = storage_hosts.heard & storage_hosts.staying
         requested = self._requested.is_set()
-        if not here or not (requested or min(here) == keepers.node) or time.monotonic() < self._again_s:
+        if not here or not (requested or min(here) == storage_hosts.node) or time.monotonic() < self._again_s:
             return
-        mended = self._read()
-        behind = mended.behind | (mended.among & keepers.listed.keys()) - here
-        if behind != mended.behind:
-            self._write(Mended(mended.among, behind, mended.sites))
-        came = here & behind or here - mended.among
-        went = mended.among - keepers.listed.keys() or keepers.lost - self._replaced
-        sites = {node: site for node, site in keepers.sites_of(here).items() if site}
-        moved = any(sites.get(node) != mended.sites.get(node) for node in here)
-        self._replaced &= keepers.lost
+        repair = self._read()
+        behind = repair.behind | (repair.among & storage_hosts.listed.keys()) - here
+        if behind != repair.behind:
+            self._write(RepairRecord(repair.among, behind, repair.sites))
+        came = here & behind or here - repair.among
+        went = repair.among - storage_hosts.listed.keys() or storage_hosts.lost - self._replaced
+        sites = {node: site for node, site in storage_hosts.sites_of(here).items() if site}
+        moved = any(sites.get(node) != repair.sites.get(node) for node in here)
+        self._replaced &= storage_hosts.lost
         if requested or came or went or moved or time.monotonic() > self._due_s:
             self._requested.clear()
             self._due_s = time.monotonic() + MISSED_S
             log.info("copies of images are made among %s", ", ".join(sorted(here)))
-            self._aim, self._replaced = Mended(frozenset(here), sites=sites), keepers.lost
+            self._aim, self._replaced = RepairRecord(frozenset(here), sites=sites), storage_hosts.lost
             self._process = subprocess.Popen(self._command(), stdin=subprocess.DEVNULL)
 
     def sites(self) -> list[str]:
@@ -93,9 +96,9 @@ class Repairer:
 
         With fewer than two, losing a site loses images. Raises `StoreFailed`.
         """
-        mended = self._read()
-        nodes = (mended.among - mended.behind) & self._keepers.heard & self._keepers.staying
-        return sorted({mended.sites.get(node, "") for node in nodes})
+        repair = self._read()
+        nodes = (repair.among - repair.behind) & self._storage_hosts.heard & self._storage_hosts.staying
+        return sorted({repair.sites.get(node, "") for node in nodes})
 
     def wait(self, timeout_s: float | None = None) -> bool:
         """Wait for the running repair. Returns whether there was one and it succeeded."""
@@ -110,11 +113,11 @@ class Repairer:
             self._process.wait()
             self._process = None
 
-    def _read(self) -> Mended:
+    def _read(self) -> RepairRecord:
         try:
-            return msgspec.json.decode(self._keepers.records.get(MENDED), type=Mended)
+            return msgspec.json.decode(self._storage_hosts.records.get(REPAIR_RECORD), type=RepairRecord)
         except NoObject:
-            return Mended()
+            return RepairRecord()
 
-    def _write(self, mended: Mended) -> None:
-        self._keepers.records.put([(MENDED, msgspec.json.encode(mended))])
+    def _write(self, repair: RepairRecord) -> None:
+        self._storage_hosts.records.put([(REPAIR_RECORD, msgspec.json.encode(repair))])

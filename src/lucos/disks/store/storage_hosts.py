@@ -19,7 +19,7 @@ from lucos.images.blobs.standby import Standby
 from lucos.images.stores import ChunkStore, Entry, NoObject, StoreAway, StoreFailed
 from lucos.model.ready import ready
 
-KEEPERS_MAX = 5
+STORAGE_HOSTS_MAX = 5
 ELSEWHERE_MIN = 2
 """Minimum of storage hosts outside the largest site, even beyond the maximum: a quorum if it is lost."""
 REREAD_S = 300.0
@@ -31,7 +31,7 @@ _HOSTS = "hosts/"
 
 
 @ready
-class Keeper(msgspec.Struct, frozen=True):
+class StorageHost(msgspec.Struct, frozen=True):
     """The `address` (host:port) of a host's store. One that `leaves` takes nothing more.
 
     Hosts of earlier releases do not tell their `site`.
@@ -48,7 +48,7 @@ def copies_among(hosts: int, used: int) -> tuple[int, int]:
     return replicas, max(1, min(replicas // 2 + 1, hosts - 1))
 
 
-class Keepers:
+class StorageHosts:
     """The storage hosts, as `node` at `site` sees them. `open_store` opens the store at an address."""
 
     def __init__(
@@ -60,17 +60,17 @@ class Keepers:
         self._open_store = open_store
         self._stores: dict[str, ChunkStore] = {}
         self._heard_s: dict[str, float] = {}
-        self.listed: dict[str, Keeper] = {}
+        self.listed: dict[str, StorageHost] = {}
         self.heard: set[str] = set()
         """The storage hosts that answered the last probe."""
         self._entries: list[Entry] = []
-        self._remembered: dict[str, Keeper] = {}
+        self._remembered: dict[str, StorageHost] = {}
         self._read_s = 0.0
         self._used: object = None
 
     @property
     def staying(self) -> set[str]:
-        return {node for node, keeper in self.listed.items() if not keeper.leaves}
+        return {node for node, host in self.listed.items() if not host.leaves}
 
     @property
     def lost(self) -> set[str]:
@@ -83,7 +83,7 @@ class Keepers:
         sites = {node: self.listed[node].site for node in nodes}
         return {} if None in sites.values() else {node: site or "" for node, site in sites.items()}
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Refresh the list of storage hosts, and probe each. Raises `StoreFailed`."""
         entries = [*self.records.list(_HOSTS)]
         # Every host polls, so usually one request must do. A host with a new address does not answer.
@@ -102,34 +102,35 @@ class Keepers:
             with suppress(NoObject):  # it left just now
                 found[entry.key] = self.records.get(entry.key)
         listed = {
-            key.removeprefix(_HOSTS): msgspec.json.decode(data, type=Keeper) for key, data in found.items()
+            key.removeprefix(_HOSTS): msgspec.json.decode(data, type=StorageHost)
+            for key, data in found.items()
         }
         if isinstance(self.records, Standby) and listed != self._remembered:
             with suppress(StoreFailed):  # a full drive must not stop the service; the next read does it
                 self.records.remember(_HOSTS, found)
                 self._remembered = listed
-        for node, keeper in listed.items():
-            if self.listed.get(node, Keeper("")).address != keeper.address:
-                self._stores[node] = self._open_store(keeper.address)
+        for node, host in listed.items():
+            if self.listed.get(node, StorageHost("")).address != host.address:
+                self._stores[node] = self._open_store(host.address)
                 self._heard_s[node] = time.monotonic()
         self.listed = listed
 
     def begin(self, address: str) -> None:
         """Refresh the list of storage hosts, and try to join it. Raises `StoreFailed`."""
-        self.look()
+        self.poll()
         with suppress(StoreFailed):
             self.join(address)
 
     def join(self, address: str) -> None:
         """Register this host's store at `address`, if it has one and more storage hosts are needed."""
-        own = Keeper(address, site=self._site)
+        own = StorageHost(address, site=self._site)
         if address and (self.listed[self.node] != own if self.node in self.listed else self._is_needed()):
             self.records.put([(_HOSTS + self.node, msgspec.json.encode(own))])
             self._entries = []
-            self.look()
+            self.poll()
 
     def _is_needed(self) -> bool:
-        if len(nodes := self.staying - self.lost) < KEEPERS_MAX:
+        if len(nodes := self.staying - self.lost) < STORAGE_HOSTS_MAX:
             return True
         sites = Counter(self.sites_of(nodes).values())
         most = max(sites.values(), default=0)
@@ -137,23 +138,23 @@ class Keepers:
 
     def leave(self) -> None:
         """Mark this host as leaving: its copies stay readable, but no longer count."""
-        keeper = msgspec.structs.replace(self.listed[self.node], leaves=True)
-        self.records.put([(_HOSTS + self.node, msgspec.json.encode(keeper))])
-        self.look()
+        host = msgspec.structs.replace(self.listed[self.node], leaves=True)
+        self.records.put([(_HOSTS + self.node, msgspec.json.encode(host))])
+        self.poll()
 
     def forget(self, node: str) -> None:
         """Remove `node` from the storage hosts."""
         self.records.delete([_HOSTS + node])
 
     def open(self) -> Blobs:
-        """Open the image store on the hosts that `look` has found."""
+        """Open the image store on the hosts that `poll` has found."""
         stores, settings, leaving = self._choice()
         blobs = Blobs(stores, settings, self.records, self.node)
         blobs.providers.use(stores, settings, leaving)
         return blobs
 
     def adjust(self, blobs: Blobs) -> None:
-        """Have `blobs` use the stores that the last `look` found."""
+        """Have `blobs` use the stores that the last `poll` found."""
         stores, settings, leaving = self._choice()
         if (used := ({store.name for store in stores}, settings, leaving)) != self._used:
             blobs.providers.use(stores, settings, leaving)

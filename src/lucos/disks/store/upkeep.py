@@ -11,7 +11,7 @@ from threading import Event, Lock, Thread
 from lucos.common.errors import LucError, Refused
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.store.repair import Repairer
-from lucos.disks.store.storage_hosts import Keepers
+from lucos.disks.store.storage_hosts import StorageHosts
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.maintenance.evacuation import evacuate
 from lucos.images.blobs.maintenance.garbage_collection import clear_dead
@@ -22,9 +22,9 @@ from lucos.images.blobs.standby_copies import Copies
 from lucos.images.peers import Peers
 from lucos.images.stores import FileStore, NoObject, StoreFailed
 
-LOOK_S = 5.0
+POLL_S = 5.0
 MANY_HOSTS = 10
-"""The polling interval grows by `LOOK_S` for each `MANY_HOSTS` other hosts."""
+"""The polling interval grows by `POLL_S` for each `MANY_HOSTS` other hosts."""
 
 HAND_OVER_S = 60.0
 """How long one `HandOver` request copies."""
@@ -80,7 +80,7 @@ class Upkeep:
     def _run(self) -> None:
         assert isinstance(self._standby, Standby)
         while not self._closing.is_set():
-            self._changed.wait(LOOK_S * (1 + self._peers.others / MANY_HOSTS))
+            self._changed.wait(POLL_S * (1 + self._peers.others / MANY_HOSTS))
             self._changed.clear()
             if self._standby.away:
                 continue
@@ -100,7 +100,7 @@ class SharedUpkeep:
         blobs: Blobs,
         disks: GuestDisks,
         peers: Peers,
-        keepers: Keepers,
+        storage_hosts: StorageHosts,
         repairer: Repairer,
         store: FileStore | None,
         address: str,
@@ -108,7 +108,7 @@ class SharedUpkeep:
         self._blobs = blobs
         self._disks = disks
         self._peers = peers
-        self._keepers = keepers
+        self._storage_hosts = storage_hosts
         self._repairer = repairer
         self._store = store
         self._address = address
@@ -135,11 +135,11 @@ class SharedUpkeep:
         if alone and self._store:
             with self._lock:
                 self._leaves_until_s = time.monotonic() + STAYS_S
-                self._keepers.look()
+                self._storage_hosts.poll()
                 stand_alone(self._blobs, self._store)
                 self._store.put([(WHOLE, b"")])
         elif (done_pct := self.hand_over_step(HAND_OVER_S)) < 100:
-            text = f"{self._keepers.node} has copied {done_pct}% of its images to other hosts"
+            text = f"{self._storage_hosts.node} has copied {done_pct}% of its images to other hosts"
             raise Refused(text, hint="repeat luc cluster leave to continue")
 
     def hand_over_step(self, duration_s: float = STEP_S) -> int:
@@ -162,7 +162,7 @@ class SharedUpkeep:
                         return done_pct
             except LucError as error:
                 self._rejoin()
-                text = f"{self._keepers.node} cannot hand over its images: {error.message}"
+                text = f"{self._storage_hosts.node} cannot hand over its images: {error.message}"
                 raise Refused(text, hint=error.hint or "luc doctor --all checks all hosts") from error
             return 100
 
@@ -172,37 +172,37 @@ class SharedUpkeep:
             self._rejoin()
 
     def _leave(self, store: FileStore) -> Iterator[int]:
-        keepers = self._keepers
-        keepers.look()
-        if keepers.node not in keepers.listed:
+        storage_hosts = self._storage_hosts
+        storage_hosts.poll()
+        if storage_hosts.node not in storage_hosts.listed:
             return
-        if not (keepers.heard & keepers.staying) - {keepers.node}:
+        if not (storage_hosts.heard & storage_hosts.staying) - {storage_hosts.node}:
             raise Refused("no other host that stores images answers", hint="try again in a minute")
-        keepers.leave()
-        keepers.adjust(self._blobs)
-        staying, takers = keepers.staying, keepers.staying & keepers.heard
+        storage_hosts.leave()
+        storage_hosts.adjust(self._blobs)
+        staying, takers = storage_hosts.staying, storage_hosts.staying & storage_hosts.heard
         self._repairer.close()  # a repair that runs still counts this host's copies
         while not store.seal():
             self._closing.wait(0.01)
             yield 0
         yield from evacuate(self._blobs, store)
-        keepers.look()
-        if changed := sorted((staying ^ keepers.staying) | (takers - keepers.heard)):
+        storage_hosts.poll()
+        if changed := sorted((staying ^ storage_hosts.staying) | (takers - storage_hosts.heard)):
             raise Refused(
                 f"{', '.join(changed)} joined, left or failed meanwhile", hint="repeat luc cluster leave"
             )
         store.put([(GIVEN, b"")])
-        keepers.forget(keepers.node)
+        storage_hosts.forget(storage_hosts.node)
 
     def _rejoin(self) -> None:
         with suppress(StoreFailed):  # the next look does it
             self._stay()
-            self._keepers.begin(self._address)
-            self._keepers.adjust(self._blobs)
+            self._storage_hosts.begin(self._address)
+            self._storage_hosts.adjust(self._blobs)
 
     def forget_host(self, node: str) -> None:
         """Forget a permanently removed host. Repair then replaces its copies."""
-        self._keepers.forget(node)
+        self._storage_hosts.forget(node)
         release(self._blobs, node)
 
     def close(self) -> None:
@@ -211,10 +211,10 @@ class SharedUpkeep:
         self._repairer.close()
 
     def _run(self) -> None:
-        while not self._closing.wait(LOOK_S * (1 + self._peers.others / MANY_HOSTS)):
+        while not self._closing.wait(POLL_S * (1 + self._peers.others / MANY_HOSTS)):
             try:
                 with self._lock:
-                    self._look()
+                    self._poll()
                 self._disks.catch_up()
             except (LucError, OSError, NoObject) as error:
                 log.warning("cannot find out which hosts keep images: %s", error)
@@ -226,15 +226,15 @@ class SharedUpkeep:
             self._store.unseal()
             self._store.delete([WHOLE, GIVEN])
 
-    def _look(self) -> None:
-        keepers = self._keepers
-        keepers.look()
+    def _poll(self) -> None:
+        storage_hosts = self._storage_hosts
+        storage_hosts.poll()
         if self.takes():
             if self._leaves_until_s:
                 self._stay()
-            keepers.join(self._address)
-        keepers.adjust(self._blobs)
+            storage_hosts.join(self._address)
+        storage_hosts.adjust(self._blobs)
         if self.takes():
-            self._repairer.look()
-        if isinstance(keepers.records, Standby):
-            keepers.records.settle()
+            self._repairer.poll()
+        if isinstance(storage_hosts.records, Standby):
+            storage_hosts.records.settle()

@@ -11,7 +11,7 @@ from contextlib import suppress
 from ipaddress import IPv4Network
 
 from lucos.common.errors import Refused
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.model import VirtualEnvironment
 from lucos.networks.settings import HOST_NETWORKS, NETWORK_SETTINGS, HostNetworks, NetworkSettings
 from lucos.resources.schedulers.queue import records as queue
@@ -57,13 +57,13 @@ class SubnetPool:
         )
 
 
-async def read_pool(luc: Luc, ves: Iterable[VirtualEnvironment]) -> SubnetPool:
-    record = await NETWORK_SETTINGS.record(luc.calls)
-    hosts = await HOST_NETWORKS.values(luc.calls)
-    jobs = [each.vjob for each in (await queue.read(luc.calls)).vjobs.values()]
+async def read_pool(ctx: TrackerContext, ves: Iterable[VirtualEnvironment]) -> SubnetPool:
+    record = await NETWORK_SETTINGS.record(ctx.calls)
+    hosts = await HOST_NETWORKS.values(ctx.calls)
+    jobs = [each.vjob for each in (await queue.read(ctx.calls)).vjobs.values()]
     return SubnetPool(
         NETWORK_SETTINGS.value(record) if record else NetworkSettings(),
-        [*hosts, HostNetworks(tuple(member.address for member in luc.members))],
+        [*hosts, HostNetworks(tuple(member.address for member in ctx.members))],
         [*ves, *(VirtualEnvironment(job.name, job.vms, network=job.network) for job in jobs)],
     )
 

@@ -17,7 +17,7 @@ from lucos.actors import Calls
 from lucos.common.errors import InputError, Refused
 from lucos.environments.addresses.lans import with_lans
 from lucos.environments.addresses.subnet_pool import SubnetPool, is_routed, read_pool
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve
 from lucos.environments.records.ves import VES
@@ -161,24 +161,24 @@ def _with_seed_of(known: VirtualEnvironment, ve: VirtualEnvironment) -> VirtualE
 
 
 async def give_addresses(
-    luc: Luc, survey: Surveyed, ve: VirtualEnvironment, pool: SubnetPool | None = None
+    ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment, pool: SubnetPool | None = None
 ) -> VirtualEnvironment:
     """Keep the VE's recorded addresses, and assign addresses to its new VMs or its new network."""
     _check_network(ve.network)
-    ve = with_lans(survey, ve, luc.world.random)
+    ve = with_lans(survey, ve, ctx.world.random)
     wanted = ve.network
     if wanted is None or find_ve(survey, ve.name):
         return keep_addresses(survey, ve)
-    await check_range(luc, survey, ve)
+    await check_range(ctx, survey, ve)
     others = [other for other in survey.ves if other.network]
-    number = await _next_number(luc.calls, {other.network.number for other in others if other.network})
-    subnet = wanted.subnet or (pool or await read_pool(luc, others)).take(ve, number, _prefix_for(luc, ve))
+    number = await _next_number(ctx.calls, {other.network.number for other in others if other.network})
+    subnet = wanted.subnet or (pool or await read_pool(ctx, others)).take(ve, number, _prefix_for(ctx, ve))
     subnet6 = wanted.subnet6 or (_range6(number) if _takes_ipv6(ve) else "")
-    network = replace(wanted, number=number, subnet=subnet, subnet6=subnet6, mtu=guest_mtu(luc.members))
+    network = replace(wanted, number=number, subnet=subnet, subnet6=subnet6, mtu=guest_mtu(ctx.members))
     return with_addresses(replace(ve, network=network), {})
 
 
-async def keep_network(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
+async def keep_network(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
     """Give a VE restored from a backup its original addresses.
 
     The NICs keep their MAC addresses even if the network gets another number.
@@ -188,21 +188,21 @@ async def keep_network(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> Vi
     used = {other.network.number for other in survey.ves if other.network}
     if (number := network.number) in {0, *used}:
         macs = {vm: interface.card_mac for vm, interface in held.items()} if number else network.macs
-        network = replace(network, number=await _next_number(luc.calls, used), macs=macs)
+        network = replace(network, number=await _next_number(ctx.calls, used), macs=macs)
     else:
-        await LAST_NUMBER.update(luc.calls, "", lambda last: max(last or 0, number))
-    network = replace(network, mtu=min(network.mtu, guest_mtu(luc.members)))
-    return with_addresses(replace(with_lans(survey, ve, luc.world.random), network=network), held)
+        await LAST_NUMBER.update(ctx.calls, "", lambda last: max(last or 0, number))
+    network = replace(network, mtu=min(network.mtu, guest_mtu(ctx.members)))
+    return with_addresses(replace(with_lans(survey, ve, ctx.world.random), network=network), held)
 
 
-async def check_range(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> None:
+async def check_range(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment) -> None:
     """Raise `Refused` if hosts route the VE's subnet and it overlaps a host or another routed VE."""
     if ve.network and is_routed(ve) and ve.network.subnet:
         ves = survey.ves
         if survey.partial:
-            ves = tuple(VES.value(record) for record in await VES.records(luc.calls))
+            ves = tuple(VES.value(record) for record in await VES.records(ctx.calls))
         others = [other for other in ves if other.name != ve.name and is_routed(other)]
-        check_apart([IPv4Network(ve.network.subnet)], _ranges_in_use(luc, others))
+        check_apart([IPv4Network(ve.network.subnet)], _ranges_in_use(ctx, others))
 
 
 def _takes_ipv6(ve: VirtualEnvironment) -> bool:
@@ -214,7 +214,7 @@ def _range6(network: int) -> str:
     return str(IPv6Network((0xFD6C_7563 << 96 | network << 64, 64)))
 
 
-def check_subnet6(luc: Luc, ve: VirtualEnvironment) -> None:
+def check_subnet6(ctx: TrackerContext, ve: VirtualEnvironment) -> None:
     """Raise `Refused` if routing the VE's IPv6 range could hide other addresses, or the MTU is too small."""
     subnet6 = IPv6Network(ve.network.subnet6 if ve.network and ve.network.subnet6 else "::/0")
     if not subnet6.subnet_of(_UNIQUE_LOCAL) or subnet6.prefixlen < 48:
@@ -224,14 +224,14 @@ def check_subnet6(luc: Luc, ve: VirtualEnvironment) -> None:
         why = f"its MTU is {ve.network.mtu}, and IPv6 needs {MTU_IPV6_MIN}"
         hint = "leave ipv6 out, or give the links between the hosts a larger MTU"
         raise Refused(f"{ve.name} cannot publish a port by IPv6: {why}", hint=hint)
-    for member in luc.members:
+    for member in ctx.members:
         with suppress(ValueError):
             check_apart([subnet6], {member.node: ip_network(member.address)})
 
 
-def _ranges_in_use(luc: Luc, ves: Iterable[VirtualEnvironment]) -> dict[str, IPv4Network]:
+def _ranges_in_use(ctx: TrackerContext, ves: Iterable[VirtualEnvironment]) -> dict[str, IPv4Network]:
     """Each host's address, and the subnets of these VEs."""
-    here = (member for member in luc.members if _is_ipv4(member.address))
+    here = (member for member in ctx.members if _is_ipv4(member.address))
     hosts = {m.node: IPv4Network(m.address) for m in here}
     return hosts | {ve.name: IPv4Network(ve.network.subnet) for ve in ves if ve.network}
 
@@ -270,11 +270,11 @@ def _range(network: Network | None) -> tuple[str, str, bool] | None:
     return (network.subnet, network.subnet6, network.uplink) if network else None
 
 
-def _prefix_for(luc: Luc, ve: VirtualEnvironment) -> int:
+def _prefix_for(ctx: TrackerContext, ve: VirtualEnvironment) -> int:
     """Choose the subnet's size. Published ports need an address for each host, even outside the view."""
-    if len(ve.vms) + (len(luc.members) if ve.published else 0) > 200:
+    if len(ve.vms) + (len(ctx.members) if ve.published else 0) > 200:
         return 32 - NUMBER_BITS
-    return 18 if ve.published and not luc.surveyor.whole else 24
+    return 18 if ve.published and not ctx.surveyor.whole else 24
 
 
 async def _next_number(calls: Calls, used: Container[int]) -> int:

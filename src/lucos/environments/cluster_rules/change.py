@@ -19,14 +19,14 @@ from lucos.environments.cluster_rules.conflicts import Standing, hosts_under, ne
 from lucos.environments.cluster_rules.followers import names_of, rebound, settle
 from lucos.environments.cluster_rules.messages import ApplyRules, PlanRules
 from lucos.environments.cluster_rules.record import CLUSTER_RULES, compiled, read_rules
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import locations, unknown
 from lucos.environments.placement import Posed, ask_solver, solution_of
 from lucos.environments.workflows.change import CHANGED, copied_mib
 from lucos.model import Outcome, Plan, VirtualEnvironment, VmState
 from lucos.model.events import EventKind
-from lucos.model.rules.script import HostFacts, LucRules, RulesChange, RulesProposal, written
+from lucos.model.rules.script import ClusterRules, HostFacts, RulesChange, RulesProposal, written
 from lucos.model.rules.terms import EARLIER_RELEASE, word_of
 from lucos.model.tags import changed_tags
 from lucos.placement.live import CPU
@@ -49,8 +49,8 @@ class _Draft(NamedTuple):
     """The rules `before` and `after` a change, and the VEs whose own rules it changes."""
 
     survey: Surveyed
-    before: LucRules
-    after: LucRules
+    before: ClusterRules
+    after: ClusterRules
     followers: list[VirtualEnvironment]
     notes: tuple[str, ...]
 
@@ -59,10 +59,10 @@ class _Draft(NamedTuple):
         return (self.before.text, self.before.hosts) != (self.after.text, self.after.hosts)
 
 
-async def plan_rules(luc: Luc, request: PlanRules) -> RulesProposal:
-    draft = await _draft(luc, request.change, request.removed)
+async def plan_rules(ctx: TrackerContext, request: PlanRules) -> RulesProposal:
+    draft = await _draft(ctx, request.change, request.removed)
     standing = Standing(draft.survey, draft.after, draft.followers)
-    posed = await _solved(luc, draft.survey, standing) if standing.against else None
+    posed = await _solved(ctx, draft.survey, standing) if standing.against else None
     plan = _plan_of(posed) if posed else Plan()
     old, new = (
         {(rule.hosts, str(rule).rpartition(" (")[0]): str(rule) for rule in rules.rules}
@@ -82,7 +82,7 @@ async def plan_rules(luc: Luc, request: PlanRules) -> RulesProposal:
     )
 
 
-def _changed_names(before: LucRules, after: LucRules) -> Iterator[str]:
+def _changed_names(before: ClusterRules, after: ClusterRules) -> Iterator[str]:
     old, new = names_of(before), names_of(after)
     for name, value in new.items():
         if old.get(name) != value:
@@ -90,9 +90,9 @@ def _changed_names(before: LucRules, after: LucRules) -> Iterator[str]:
     yield from (f"{name} is dropped" for name in old if name not in new)
 
 
-async def _draft(luc: Luc, change: RulesChange, removed: Collection[str]) -> _Draft:
+async def _draft(ctx: TrackerContext, change: RulesChange, removed: Collection[str]) -> _Draft:
     """Compile the change. Raises `Refused` with the VEs for which no placement satisfies the new rules."""
-    before, survey = await read_rules(luc.calls), await luc.survey()
+    before, survey = await read_rules(ctx.calls), await ctx.survey()
     if survey.silent:
         text = f"no answer from {listed(survey.silent, 5)}, whose VMs may be against the rules"
         raise Unreachable(text, hint="try again in a moment; luc host ls shows the hosts")
@@ -100,7 +100,7 @@ async def _draft(luc: Luc, change: RulesChange, removed: Collection[str]) -> _Dr
         before, hosts=_hosts(before, survey, change, removed), joining=(), behind=(), settled=False
     )
     if change.text is not None:
-        after = replace(after, text=change.text, file=change.file, by=luc.user)
+        after = replace(after, text=change.text, file=change.file, by=ctx.user)
     after, ves, hosts = compiled(replace(after, revision=before.revision + 1))
     earlier = sorted(name for name, host in survey.snapshots.items() if host.node.terms is UNSET)
     if earlier and after.rules:
@@ -111,7 +111,7 @@ async def _draft(luc: Luc, change: RulesChange, removed: Collection[str]) -> _Dr
     names, terms = names_of(after), hosts_under(after)
     followers, against = [], {}
     for ve in survey.ves:
-        await luc.calls.pause(0.0)
+        await ctx.calls.pause(0.0)
         try:
             changed = rebound(ve, names)
         except InputError as error:
@@ -136,13 +136,13 @@ def _check_present(survey: Surveyed, followers: Collection[VirtualEnvironment]) 
         raise Unreachable(text, hint=f"start {hosts} and try again; nothing has changed")
 
 
-def first_rules(survey: Surveyed) -> LucRules:
+def first_rules(survey: Surveyed) -> ClusterRules:
     """The initial rules of a cluster: an empty script, which defines only the site names."""
-    return LucRules(hosts=_hosts(LucRules(), survey, RulesChange(), ()), revision=1)
+    return ClusterRules(hosts=_hosts(ClusterRules(), survey, RulesChange(), ()), revision=1)
 
 
 def _hosts(
-    before: LucRules, survey: Surveyed, change: RulesChange, removed: Collection[str]
+    before: ClusterRules, survey: Surveyed, change: RulesChange, removed: Collection[str]
 ) -> dict[str, HostFacts]:
     """The hosts after a change, including those that are down.
 
@@ -161,7 +161,7 @@ def _hosts(
 
 
 def not_there(
-    rules: LucRules, ves: Collection[str], hosts: Collection[str], survey: Surveyed
+    rules: ClusterRules, ves: Collection[str], hosts: Collection[str], survey: Surveyed
 ) -> Iterator[str]:
     """Warnings about unknown `ves` and `hosts` in a script, which may be typing errors."""
     if absent := [host for host in hosts if host not in rules.hosts]:
@@ -178,9 +178,9 @@ def _refusal(against: dict[str, str], hint: str = _CONFLICT_HINT) -> Refused:
     return Refused("\n".join([f"these rules cannot hold for {listed(against, 50)}", *lines]), hint=hint)
 
 
-async def _solve(luc: Luc, survey: Surveyed, standing: Standing, ves: Collection[str]) -> Posed:
+async def _solve(ctx: TrackerContext, survey: Surveyed, standing: Standing, ves: Collection[str]) -> Posed:
     return await ask_solver(
-        luc.calls,
+        ctx.calls,
         survey,
         lambda _: standing.problem(ves),
         None,
@@ -188,16 +188,16 @@ async def _solve(luc: Luc, survey: Surveyed, standing: Standing, ves: Collection
     )
 
 
-async def _solved(luc: Luc, survey: Surveyed, standing: Standing) -> Posed:
+async def _solved(ctx: TrackerContext, survey: Surveyed, standing: Standing) -> Posed:
     """Solve for a plan that ends all violations. Raises `Refused` with the VEs that have no such plan."""
     ves = standing.ves
-    posed = await _solve(luc, survey, standing, ves)
+    posed = await _solve(ctx, survey, standing, ves)
     why = why_not(posed.answer)
     if not why or why.startswith(NO_ANSWER):
         return posed
     alone = {}
     for ve in ves if 1 < len(ves) <= EXPLAINED_MAX else ():
-        if own := why_not((await _solve(luc, survey, standing, [ve])).answer):
+        if own := why_not((await _solve(ctx, survey, standing, [ve])).answer):
             alone[ve] = own
     if alone or len(ves) == 1:
         raise _refusal(alone or {ves[0]: why})
@@ -212,8 +212,8 @@ def _plan_of(posed: Posed) -> Plan:
     return plan
 
 
-async def apply_rules(luc: Luc, request: ApplyRules) -> tuple[Outcome, ...]:
-    draft = await _draft(luc, request.change, request.removed)
+async def apply_rules(ctx: TrackerContext, request: ApplyRules) -> tuple[Outcome, ...]:
+    draft = await _draft(ctx, request.change, request.removed)
     standing = Standing(draft.survey, draft.after, draft.followers)
     if standing.against or request.plan.actions:
         if faults := check(standing.problem(standing.ves, overload=True), request.plan):
@@ -221,50 +221,50 @@ async def apply_rules(luc: Luc, request: ApplyRules) -> tuple[Outcome, ...]:
         if beyond := beyond_hosts(request.plan):
             raise Refused(f"hosts cannot carry out this plan, in which {beyond}", hint="plan again")
 
-    def changed(now: LucRules | None) -> LucRules:
+    def changed(now: ClusterRules | None) -> ClusterRules:
         revision = now.revision if now else 0
         if not revision == request.revision == draft.before.revision:
             text = f"the rules have the revision {revision}, not {request.revision}"
             raise Stale(f"{CHANGED}: {text}", hint="luc rules show says what they are now")
         return draft.after
 
-    await CLUSTER_RULES.update(luc.calls, "", changed)
+    await CLUSTER_RULES.update(ctx.calls, "", changed)
     change = request.change
     what = f"tags of {change.host}" if change.text is None else change.file or "a script"
     text = f"revision {draft.after.revision} ({what}), with {counted(len(draft.after.rules), 'rule')}"
-    luc.world.emit(EventKind.RULES_CHANGED, "rules", text, revision=draft.after.revision)
+    ctx.world.emit(EventKind.RULES_CHANGED, "rules", text, revision=draft.after.revision)
     # A host that misses this reads the rules before it takes a VM.
     hosts = (name for name, host in draft.survey.snapshots.items() if host.node.terms is not UNSET)
-    await luc.calls.replies({name: (address(name, RULES), ReadRules) for name in hosts}, TIMEOUT_S)
+    await ctx.calls.replies({name: (address(name, RULES), ReadRules) for name in hosts}, TIMEOUT_S)
     failures = []
     try:
-        await settle(luc)
+        await settle(ctx)
     except LucError as error:  # still migrate the VMs of the other VEs
         failures.append(f"{error.message}; hosts try again by themselves")
     try:
-        outcomes = await _move(luc, request.plan)
+        outcomes = await _move(ctx, request.plan)
     except LucError as error:
         failures.append(error.message)
     if failures:
-        luc.world.emit(EventKind.RULES_UNFINISHED, "rules", "; ".join(failures))
+        ctx.world.emit(EventKind.RULES_UNFINISHED, "rules", "; ".join(failures))
         raise OperationFailed("; ".join(failures), hint=_IN_FORCE)
     return outcomes
 
 
-async def _move(luc: Luc, plan: Plan) -> tuple[Outcome, ...]:
+async def _move(ctx: TrackerContext, plan: Plan) -> tuple[Outcome, ...]:
     """Carry out the plan. Schedulers and owners act meanwhile, so what is left gets further plans."""
     moved: dict[str, None] = {}
     errors: dict[str, str] = {}
     for left in reversed(range(PLANS_MAX)):
-        answers = await luc.carry_out(plan, {})
+        answers = await ctx.carry_out(plan, {})
         for step in plan.actions:
             moved[vm := step.action.vm] = None
             if (answer := answers.get(step.number)) and not answer.ok:
                 errors[vm] = answer.error
-        survey, standing = await _after_moves(luc)
+        survey, standing = await _after_moves(ctx)
         if not (standing.against and left):
             break
-        posed = await _solve(luc, survey, standing, standing.ves)
+        posed = await _solve(ctx, survey, standing, standing.ves)
         if why := why_not(posed.answer):
             errors = dict.fromkeys(standing.against, why) | errors
             break
@@ -278,10 +278,10 @@ async def _move(luc: Luc, plan: Plan) -> tuple[Outcome, ...]:
     return (*(outcome for outcome in done if outcome.vm not in stuck), *stuck.values())
 
 
-async def _after_moves(luc: Luc) -> tuple[Surveyed, Standing]:
+async def _after_moves(ctx: TrackerContext) -> tuple[Surveyed, Standing]:
     """Wait for migrations of violating VMs and migrations to banned hosts, then return the cluster state."""
     while True:
-        rules, survey = await read_rules(luc.calls), await luc.survey()
+        rules, survey = await read_rules(ctx.calls), await ctx.survey()
         standing = Standing(survey, rules)
         moving = (view for host in survey.snapshots.values() for view in host.vms if view.migrating_to)
         if not any(
@@ -290,4 +290,4 @@ async def _after_moves(luc: Luc) -> tuple[Surveyed, Standing]:
             for view in moving
         ):
             return survey, standing
-        await luc.calls.pause(POLL_S)
+        await ctx.calls.pause(POLL_S)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from lucos.environments.messages import Surveyed
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VirtualEnvironment, VmState
 from lucos.model.lifecycle import HOLDING
-from lucos.model.rules.script import LucRules, uses_names
+from lucos.model.rules.script import ClusterRules, uses_names
 from lucos.placement import cluster
 from lucos.placement.live import barred, judged, moment_of, problem_of
 from lucos.placement.preparation.contradictions import contradictions
@@ -26,7 +26,7 @@ class Standing:
     """
 
     def __init__(
-        self, survey: Surveyed, rules: LucRules, changed: Collection[VirtualEnvironment] = ()
+        self, survey: Surveyed, rules: ClusterRules, changed: Collection[VirtualEnvironment] = ()
     ) -> None:
         self._survey = survey
         self._nodes: dict[str, Node] = {}
@@ -87,7 +87,7 @@ class Standing:
         )
 
 
-def hosts_under(rules: LucRules) -> dict[str, Node]:
+def hosts_under(rules: ClusterRules) -> dict[str, Node]:
     """Every host in the rules, even if it is down, with the restrictions that apply to it."""
     return {
         name: Node(name, Resources(), terms=replace(rules.terms_of(name, facts.site), closed=""))

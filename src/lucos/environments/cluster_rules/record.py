@@ -6,26 +6,26 @@ import msgspec
 
 from lucos.actors import Calls
 from lucos.common.errors import InputError
-from lucos.model.rules.script import LucRules
+from lucos.model.rules.script import ClusterRules
 from lucos.placement.constraints import SIGNATURES
 from lucos.registry.table import Scope, Table
 
-CLUSTER_RULES = Table("rules/luc", LucRules, scope=Scope.CLUSTER, backed_up=True)
+CLUSTER_RULES = Table("rules/luc", ClusterRules, scope=Scope.CLUSTER, backed_up=True)
 # Below what etcd takes in one request.
 BYTES_MAX = 1024 * 1024
 
 
-async def read_rules(calls: Calls) -> LucRules:
+async def read_rules(calls: Calls) -> ClusterRules:
     """The rules in force; their revision is 0 if there never were any."""
-    return await CLUSTER_RULES.get(calls) or LucRules()
+    return await CLUSTER_RULES.get(calls) or ClusterRules()
 
 
-def compiled(rules: LucRules) -> tuple[LucRules, tuple[str, ...], tuple[str, ...]]:
-    """As `compile_luc_script`."""
+def compiled(rules: ClusterRules) -> tuple[ClusterRules, tuple[str, ...], tuple[str, ...]]:
+    """As `compile_cluster_script`."""
     # Imported here, so that an agent without rules does not load the parser.
-    from lucos.plasma.cluster_script import compile_luc_script
+    from lucos.plasma.cluster_script import compile_cluster_script
 
-    script = compile_luc_script(rules, SIGNATURES)
+    script = compile_cluster_script(rules, SIGNATURES)
     if len(msgspec.json.encode(script.rules)) > BYTES_MAX:
         words = f"its sets and rules have more than {BYTES_MAX >> 20} MiB"
         raise InputError(words, file=rules.file, hint="write fewer of them")

@@ -17,7 +17,7 @@ from lucos.environments.cluster_rules.messages import CatchUp, FollowRules
 from lucos.environments.cluster_rules.record import CLUSTER_RULES
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.model.events import EventKind
-from lucos.model.rules.script import LucRules
+from lucos.model.rules.script import ClusterRules
 from lucos.model.rules.terms import NO_TERMS, Terms
 from lucos.registry.client import TIMEOUT_S
 from lucos.registry.encoding import failure, record_of
@@ -29,7 +29,7 @@ FIRST_POLL_S, POLL_S = 2.0, 20.0
 TAKE_OVER_S = (60.0, 300.0)
 
 
-class _Look(Reminder, frozen=True):
+class _Poll(Reminder, frozen=True):
     pass
 
 
@@ -47,7 +47,7 @@ class RulesWatcher(Actor):
         self._reported = ""
         self._settled = 0  # the latest revision that all VEs follow
         self._caught_up = 0  # the one by which this host's VMs were checked
-        world.after(0.0, _Look())
+        world.after(0.0, _Poll())
 
     def receive(self, message: Message, sender: str) -> None:
         if self._calls.settle(message):
@@ -57,9 +57,9 @@ class RulesWatcher(Actor):
                 self.world.send(HOST, NewTerms(self._terms))
             case ReadRules(call_id=call_id):
                 perform(self._answer(call_id, sender))
-            case _Look():
+            case _Poll():
                 self.world.after(FIRST_POLL_S if self._terms is None else POLL_S, message)
-                perform(self._look())
+                perform(self._poll())
             case _:
                 pass
 
@@ -67,7 +67,7 @@ class RulesWatcher(Actor):
         self.world.send(sender, RulesRead(call_id, await self._read(READ_S)))
         await self._follow()
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         settled = self._settled  # of an earlier reading: an agent that starts must first find its VMs
         await self._read(TIMEOUT_S)
         await self._follow()
@@ -105,7 +105,7 @@ class RulesWatcher(Actor):
             self._take(rules)
         return ""
 
-    def _take(self, rules: LucRules | None) -> None:
+    def _take(self, rules: ClusterRules | None) -> None:
         terms = rules.terms_of(self.world.node, self._site) if rules else NO_TERMS
         if rules and rules.settled:
             self._settled = rules.revision

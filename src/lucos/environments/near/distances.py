@@ -73,7 +73,7 @@ async def round_trips_s(
     found: dict[str, dict[str, float]] = {}
     for each in wanted:
         found[each] = {
-            node: told.rtt_s[each] for node, told in answers.items() if told and each in told.rtt_s
+            node: answer.rtt_s[each] for node, answer in answers.items() if answer and each in answer.rtt_s
         }
         asked = range_in(each)
         found[each] |= {

@@ -10,7 +10,7 @@ import msgspec
 from lucos.common.backoff import Backoff
 from lucos.common.errors import LucError
 from lucos.common.plain import lasted
-from lucos.environments.context import Luc, outcome_of
+from lucos.environments.context import TrackerContext, outcome_of
 from lucos.environments.near.distances import Sites, round_trips_s
 from lucos.environments.near.messages import PortUse, UsersSeen
 from lucos.environments.near.policy import MARGIN, Account, Demand, Waits, users_waits
@@ -60,8 +60,8 @@ class _Vm(msgspec.Struct):
 class Follower:
     """Applies one VE's `near` rules. Call `take` with each report, and periodically `weigh`, then `act`."""
 
-    def __init__(self, luc: Luc, ve: VirtualEnvironment) -> None:
-        self._luc = luc
+    def __init__(self, ctx: TrackerContext, ve: VirtualEnvironment) -> None:
+        self._ctx = ctx
         self._ve = ve
         self._vms: dict[str, _Vm] = {}
         self._places: dict[str, _Place] = {}
@@ -69,9 +69,9 @@ class Follower:
         self._demand: dict[int, Demand] = {}  # since the last weighing
         self._entries: dict[str, tuple[UsersSeen, float]] = {}  # the last report of each host, and when
         self._measured_s: dict[str, dict[str, float]] = {}  # by address and host
-        self._look_s = 0.0
+        self._poll_s = 0.0
         self._search = _Retry()
-        self._looking = self._moving = False
+        self._polling = self._moving = False
         self.describe(ve)
 
     def describe(self, ve: VirtualEnvironment) -> None:
@@ -80,7 +80,7 @@ class Follower:
         kept = {vm.id for vm in ve.vms if vm.id in self._vms and vm.near == before[vm.id]}
         self._vms = {vm.id: self._vms[vm.id] if vm.id in kept else _Vm() for vm in ve.vms if vm.near_to}
         if ve != self._ve:
-            self._look_s, self._search = 0.0, _Retry()
+            self._poll_s, self._search = 0.0, _Retry()
         self._ve = ve
 
     def end(self) -> None:
@@ -89,7 +89,7 @@ class Follower:
 
     def take(self, seen: UsersSeen) -> None:
         self._entries.pop(seen.entry.node, None)
-        self._entries[seen.entry.node] = seen, self._luc.world.now_s()
+        self._entries[seen.entry.node] = seen, self._ctx.world.now_s()
         if len(self._entries) > ENTRIES_MAX:
             del self._entries[next(iter(self._entries))]
         site = seen.entry.site.lower()
@@ -101,7 +101,7 @@ class Follower:
     # --- weighing ---------------------------------------------------------------------------------------
 
     def weigh(self, span_s: float, view: Sites) -> None:
-        since_s = self._luc.world.now_s() - ENTRY_S
+        since_s = self._ctx.world.now_s() - ENTRY_S
         self._entries = {node: entry for node, entry in self._entries.items() if entry[1] > since_s}
         others = [seen.entry for seen, _ in self._entries.values() if seen.entry.node not in view.of]
         self._sites = Sites((*view.of.values(), *others)) if others else view
@@ -163,35 +163,35 @@ class Follower:
     # --- acting -----------------------------------------------------------------------------------------
 
     async def act(self) -> None:
-        if self._looking or self._ve.state is not VeState.RUNNING:
+        if self._polling or self._ve.state is not VeState.RUNNING:
             return
-        if self._luc.world.now_s() >= self._look_s or (not self._moving and self._choice()):
-            self._looking = True
-            await self._look()
-            self._looking = False
+        if self._ctx.world.now_s() >= self._poll_s or (not self._moving and self._choice()):
+            self._polling = True
+            await self._poll()
+            self._polling = False
         if not self._moving and (choice := self._choice()):
             self._moving = True
             await self._move(*choice)
             self._moving = False
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         """Locate the VMs on their last known hosts. Search all hosts for missing VMs, with back-off."""
-        luc = self._luc
-        self._look_s = luc.world.now_s() + POLL_S
+        ctx = self._ctx
+        self._poll_s = ctx.world.now_s() + POLL_S
         hosts = {node for place in self._places.values() for node in (place.node, place.moving_to) if node}
-        snapshots = await luc.surveyor.some_hosts(sorted(hosts))
+        snapshots = await ctx.surveyor.some_hosts(sorted(hosts))
         wanted = {vm.id for vm in self._ve.on}
         places = self._places_in(snapshots)
-        if wanted - places.keys() and luc.world.now_s() >= self._search.at_s:
-            places = self._places_in((await luc.look(self._ve.name)).snapshots)
-            self._search = self._search.failed("", luc.world.now_s()) if wanted - places.keys() else _Retry()
+        if wanted - places.keys() and ctx.world.now_s() >= self._search.at_s:
+            places = self._places_in((await ctx.poll(self._ve.name)).snapshots)
+            self._search = self._search.failed("", ctx.world.now_s()) if wanted - places.keys() else _Retry()
         for name, vm in self._vms.items():
             if name in places and places[name].site != vm.site:
                 vm.site = places[name].site
                 self._forget_leads(name)
         self._places = places
         addresses = {vm.near_to for vm in self._ve.vms if range_in(vm.near_to)}
-        self._measured_s = await round_trips_s(luc.calls, self._members(), addresses)
+        self._measured_s = await round_trips_s(ctx.calls, self._members(), addresses)
 
     def _places_in(self, snapshots: dict[str, Snapshot]) -> dict[str, _Place]:
         return {
@@ -202,7 +202,7 @@ class Follower:
         }
 
     def _members(self) -> list[Member]:
-        return list((self._sites.of | {member.node: member for member in self._luc.members}).values())
+        return list((self._sites.of | {member.node: member for member in self._ctx.members}).values())
 
     def _forget_leads(self, moved: str) -> None:
         """Reset the latency savings of a VM that changed site, and of the VMs that share its users."""
@@ -214,7 +214,7 @@ class Follower:
 
     def _choice(self) -> tuple[VmSpec, str] | None:
         """Choose the due migration with the highest ratio of saved latency to migration time."""
-        now_s, best = self._luc.world.now_s(), list[tuple[float, VmSpec, str]]()
+        now_s, best = self._ctx.world.now_s(), list[tuple[float, VmSpec, str]]()
         for spec, vm, place in self._running():
             move_s = {site: self._move_s(place, site) for site in vm.account.leads}
             due = vm.account.due(move_s, now_s, counted=spec.near_to == USERS)
@@ -228,11 +228,11 @@ class Follower:
         return max(best, key=lambda move: move[0])[1:] if best else None
 
     async def _move(self, spec: VmSpec, site: str) -> None:
-        luc, vm = self._luc, self._vms[spec.id]
+        ctx, vm = self._ctx, self._vms[spec.id]
         cause, known = self._cause(spec, site), [m.node for m in self._members() if m.site.lower() == site]
-        known = luc.world.random.sample(known, min(len(known), HOSTS_MAX))
+        known = ctx.world.random.sample(known, min(len(known), HOSTS_MAX))
         try:
-            move = await plan_move(luc, self._ve, spec.id, site, known)
+            move = await plan_move(ctx, self._ve, spec.id, site, known)
         except Busy as error:
             vm.refusals[site] = _Retry(error.message)
             return
@@ -243,9 +243,9 @@ class Follower:
             return
         if place := self._places.get(spec.id):
             self._places[spec.id] = msgspec.structs.replace(place, moving_to=move.destination)
-        answer = (await luc.act({spec.id: move}, {spec.id: move.source}, cause))[spec.id]
-        outcome, now_s = outcome_of(spec.id, move.source, answer, VmState.RUNNING), luc.world.now_s()
-        self._look_s = 0.0
+        answer = (await ctx.act({spec.id: move}, {spec.id: move.source}, cause))[spec.id]
+        outcome, now_s = outcome_of(spec.id, move.source, answer, VmState.RUNNING), ctx.world.now_s()
+        self._poll_s = 0.0
         if outcome.ok:
             vm.account.moved(now_s)
             vm.last_move, vm.moved_s = f"{move.source} -> {move.destination}: {cause}", now_s
@@ -253,15 +253,15 @@ class Follower:
             self._refused(spec.id, vm, site, outcome.error)
             if outcome.duration_s or answer is None:  # it has cost as much as a migration
                 vm.account.moved(now_s)
-        await self._look()
+        await self._poll()
 
     def _refused(self, name: str, vm: _Vm, site: str, why: str) -> None:
         retry = vm.refusals.get(site, _Retry())
         if not retry.wait_s:
-            self._luc.world.emit(
+            self._ctx.world.emit(
                 EventKind.NEAR_REFUSED, name, f"cannot move to {_site(site)}: {why}", site=site
             )
-        vm.refusals[site] = retry.failed(why, self._luc.world.now_s())
+        vm.refusals[site] = retry.failed(why, self._ctx.world.now_s())
 
     # --- explaining -------------------------------------------------------------------------------------
 
@@ -292,14 +292,14 @@ class Follower:
         if retry := vm.refusals.get(site):
             return f"cannot move to {_site(site)}: {retry.why}"
         move_s = self._move_s(place, site)
-        patience_s = vm.account.patience_s(move_s, self._luc.world.now_s())
-        said = f"{_site(site)} has been nearer for {lasted(lead.lasted_s)} of {lasted(patience_s)}"
+        patience_s = vm.account.patience_s(move_s, self._ctx.world.now_s())
+        text = f"{_site(site)} has been nearer for {lasted(lead.lasted_s)} of {lasted(patience_s)}"
         if spec.near_to == USERS and lead.saved_s < move_s:
-            said += f", and would have saved {lasted(lead.saved_s)} of the {lasted(move_s)} that a move takes"
-        return said
+            text += f", and would have saved {lasted(lead.saved_s)} of the {lasted(move_s)} that a move takes"
+        return text
 
     def explain(self) -> Nearness:
-        now_s, rows = self._luc.world.now_s(), []
+        now_s, rows = self._ctx.world.now_s(), []
         for spec in (spec for spec in self._ve.vms if spec.id in self._vms):
             vm, place = self._vms[spec.id], self._places.get(spec.id)
             last = vm.last_move and f"{lasted(now_s - vm.moved_s)} ago, {vm.last_move}"
@@ -317,7 +317,7 @@ class Follower:
             for node, rtt_s in sorted(measured_s.items())
             if node in self._sites.of
         )
-        return Nearness(self._ve.name, self._luc.world.node, tuple(rows), (*users, *addresses))
+        return Nearness(self._ve.name, self._ctx.world.node, tuple(rows), (*users, *addresses))
 
     def _sighting(self, seen: UsersSeen, use: PortUse, servers: Iterable[str]) -> Sighting:
         site = seen.entry.site.lower()

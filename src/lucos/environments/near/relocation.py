@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from lucos.common.errors import Refused
 from lucos.common.plain import listed
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, instances_of, locations
 from lucos.environments.placement import ask_solver, move_problem
@@ -21,22 +21,24 @@ HOSTS_MAX = 16
 BUSY_MAX = 2
 
 
-async def plan_move(luc: Luc, ve: VirtualEnvironment, vm: str, site: str, known: Iterable[str]) -> Migrate:
+async def plan_move(
+    ctx: TrackerContext, ve: VirtualEnvironment, vm: str, site: str, known: Iterable[str]
+) -> Migrate:
     """`known` are hosts of the site, maybe outside the view. Raises `LucError` if the VM must stay."""
-    survey = await luc.survey(ve.name, known)
+    survey = await ctx.survey(ve.name, known)
     try:
-        return await _plan(luc, survey, ve, vm, site)
-    except _NoRoom:
+        return await _plan(ctx, survey, ve, vm, site)
+    except _NoCapacity:
         if not survey.partial:
             raise
-    return await _plan(luc, await luc.survey(), ve, vm, site)
+    return await _plan(ctx, await ctx.survey(), ve, vm, site)
 
 
-class _NoRoom(Refused):
+class _NoCapacity(Refused):
     pass
 
 
-async def _plan(luc: Luc, survey: Surveyed, ve: VirtualEnvironment, vm: str, site: str) -> Migrate:
+async def _plan(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment, vm: str, site: str) -> Migrate:
     if find_ve(survey, ve.name) != ve:
         raise Busy(f"{ve.name} is being changed")
     instances, where = instances_of(survey, ve.name), locations(survey)
@@ -47,17 +49,17 @@ async def _plan(luc: Luc, survey: Surveyed, ve: VirtualEnvironment, vm: str, sit
     instance = instances[vm]
     there = [s for _, s in sorted(survey.snapshots.items()) if s.node.site.lower() == site]
     if there and all(s.node.refusal(ve.name) for s in there):
-        raise _NoRoom(there[0].node.refusal(ve.name))
+        raise _NoCapacity(there[0].node.refusal(ve.name))
     takers = [s for s in there if _spare_pct(s, instance) >= 0 and s.node.name != where[vm]]
     if not takers:
-        raise _NoRoom("no host there has capacity for it" if there else "no host there answers")
+        raise _NoCapacity("no host there has capacity for it" if there else "no host there answers")
     takers.sort(key=lambda s: (s.node.name != instance.replica, s.busy, -_spare_pct(s, instance)))
     # Rules may allow only hosts that are far down this order.
     hosts = [s.node.name for s in (takers if instance.spec.constraints else takers[:HOSTS_MAX])]
     needed = {*hosts, *(where[each] for each in instances)}
     survey = replace(survey, snapshots={node: survey.snapshots[node] for node in sorted(needed)})
     pose = partial(move_problem, ve=ve, vm=vm, hosts=tuple(hosts))
-    answer = (await ask_solver(luc.calls, survey, pose, None, 0.0)).answer
+    answer = (await ask_solver(ctx.calls, survey, pose, None, 0.0)).answer
     if why := why_not(answer):
         raise Refused(why)
     actions = [step.action for step in answer.solution.plan.actions] if answer and answer.solution else []

@@ -6,7 +6,7 @@ Idle until the host carries traffic or reconciles a VE with a `near` rule.
 from __future__ import annotations
 
 from lucos.actors import Actor, Message, Reminder, World, perform
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.environments.near.distances import Sites
 from lucos.environments.near.follower import Follower
 from lucos.environments.near.messages import (
@@ -34,8 +34,8 @@ class _Weigh(Reminder, frozen=True):
 class NearTracker(Actor):
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._luc = Luc(world)
-        self._observer = Observer(world, self._luc.calls)
+        self._ctx = TrackerContext(world)
+        self._observer = Observer(world, self._ctx.calls)
         self._followers: dict[str, Follower] = {}
         self._me: Member | None = None
         self._view: Sites | None = None
@@ -43,11 +43,11 @@ class NearTracker(Actor):
 
     def receive(self, message: Message, sender: str) -> None:
         # A question from this very actor has the id of an open call, and is not its answer.
-        if not isinstance(message, FindRoundTrips) and self._luc.calls.settle(message):
+        if not isinstance(message, FindRoundTrips) and self._ctx.calls.settle(message):
             return
         match message:
             case MembersChanged():
-                self._luc.members_changed(message)
+                self._ctx.members_changed(message)
                 self._me, self._view = message.members[0], None
             case TrafficReport() if self._me:
                 self._observer.take(message, self._me)
@@ -79,7 +79,7 @@ class NearTracker(Actor):
     def _follow(self, ves: tuple[VirtualEnvironment, ...]) -> None:
         before, self._followers = self._followers, {}
         for ve in ves:
-            self._followers[ve.name] = before.pop(ve.name) if ve.name in before else Follower(self._luc, ve)
+            self._followers[ve.name] = before.pop(ve.name) if ve.name in before else Follower(self._ctx, ve)
             self._followers[ve.name].describe(ve)
         for follower in before.values():
             follower.end()
@@ -92,7 +92,7 @@ class NearTracker(Actor):
         self._weighing = bool(self._followers)
         if self._weighing:
             self.world.after(WEIGH_S, _Weigh())
-        self._view = self._view or Sites(self._luc.members)
+        self._view = self._view or Sites(self._ctx.members)
         for follower in self._followers.values():
             follower.weigh(WEIGH_S, self._view)
             perform(follower.act())

@@ -74,7 +74,7 @@ class FloatingIps:
         match message:
             case AddressDue(address=address):
                 if address in self._wanted and address not in self._busy:
-                    perform(self._look(address))
+                    perform(self._poll(address))
             case MembersChanged():
                 self._members_changed(message)
             case AddressFree(address=address):
@@ -105,7 +105,7 @@ class FloatingIps:
             self._timers[address].cancel()
         self._timers[address] = self._world.after(delay_s, AddressDue(address))
 
-    async def _look(self, address: str) -> None:
+    async def _poll(self, address: str) -> None:
         """Take the address if it is free, or renew its lease."""
         self._busy.add(address)
         if self._back and address in self._held and address not in self._offered:
@@ -159,7 +159,7 @@ class FloatingIps:
             self._held.add(address)
             self._holders.pop(address, None)
             self._reported.pop(address, None)
-            if ve := self._wanted.get(address):  # else it was unpublished; `_look` drops it
+            if ve := self._wanted.get(address):  # else it was unpublished; `_poll` drops it
                 text = f"{self._world.node} has {address} now, at which {ve} publishes"
                 self._world.emit(EventKind.ADDRESS_HELD, self._world.node, text)
         return ttl_s / 4

@@ -14,7 +14,7 @@ from lucos.actors import Calls, address
 from lucos.actors.links import FindListeners, FindPlace, Listeners, Place
 from lucos.common.errors import LucError, Refused
 from lucos.environments.addresses.ve_networks import check_apart, check_subnet6, number_of
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.environments.messages import LookAgain
 from lucos.environments.publishing.floating_ips import ADDRESSES, PLACE_S
 from lucos.environments.records.ves import VES
@@ -114,24 +114,24 @@ class _Taken(Refused):
         self.ve = ve
 
 
-async def publish(luc: Luc, ve: VirtualEnvironment) -> None:
+async def publish(ctx: TrackerContext, ve: VirtualEnvironment) -> None:
     """Publish exactly the ports that `ve` lists, on all hosts.
 
     Raises `Refused` if another VE or a host's program has a port, or another machine has an address.
     """
     if any(entry.ipv6 for entry in ve.published):
-        check_subnet6(luc, ve)
+        check_subnet6(ctx, ve)
     wanted = Published(
         {entry.port: _entrance(ve, entry) for entry in ve.publish if not entry.address},
         {f"{entry.address}:{entry.port}": _entrance(ve, entry) for entry in ve.publish if entry.address},
         {ve.name: rows} if ve.published and (rows := _rows(ve)) else {},
         {f"{entry.address}:{entry.port}": _entrance(ve, entry) for entry in ve.publish_udp},
     )
-    calls = luc.calls
+    calls = ctx.calls
     had = await _published(calls)
     if wanted == had.of(ve.name):
         return
-    nodes = [member.node for member in luc.members]
+    nodes = [member.node for member in ctx.members]
     for protocol in (TCP, UDP):
         if new := wanted.everywhere(protocol).keys() - had.everywhere(protocol).keys():
             await _check_programs(calls, tuple(sorted(new)), protocol, nodes)
@@ -146,7 +146,7 @@ async def publish(luc: Luc, ve: VirtualEnvironment) -> None:
         raise
     # Number all hosts in one write. If each took its own number, their writes would conflict.
     await NUMBERS.update(calls, "", partial(_all_numbered, nodes))
-    _tell(luc)
+    _tell(ctx)
 
 
 async def _claim_from_lost(calls: Calls, ve: str, wanted: Published) -> None:
@@ -165,15 +165,15 @@ def _all_numbered(nodes: list[str], before: Numbers | None) -> Numbers:
     return with_numbers(known, [node for node in nodes if node not in known.hosts])
 
 
-async def unpublish(luc: Luc, ve: str) -> None:
-    await _claim(luc.calls, ve, Published())
-    _tell(luc)
+async def unpublish(ctx: TrackerContext, ve: str) -> None:
+    await _claim(ctx.calls, ve, Published())
+    _tell(ctx)
 
 
-def _tell(luc: Luc) -> None:
+def _tell(ctx: TrackerContext) -> None:
     """Notify the hosts in the view. Other hosts see the change at their next periodic read."""
-    for member in luc.members:
-        luc.world.send(address(member.node, PORTS), LookAgain())
+    for member in ctx.members:
+        ctx.world.send(address(member.node, PORTS), LookAgain())
 
 
 async def _published(calls: Calls) -> Published:

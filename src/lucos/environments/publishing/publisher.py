@@ -37,7 +37,7 @@ from lucos.resources.leases import LeaseSettings
 POLL_S, RETRY_S = 60.0, 3.0
 
 
-class _LookDue(Reminder, frozen=True):
+class _PollDue(Reminder, frozen=True):
     pass
 
 
@@ -47,18 +47,18 @@ class Publisher(Actor):
         self._calls = Calls(world)
         self._holding = FloatingIps(world, self._calls, lease)
         self._version = 0
-        self._looking = self._again = self._counting = False
+        self._polling = self._again = self._counting = False
         self._timer: Timer | None = None
         self._reported: dict[Protocol, dict[int, str]] = {}  # port -> local program that occupies it
         self._names: dict[str, str] = {}  # VM name -> address
-        perform(self._look())
+        perform(self._poll())
 
     def receive(self, message: Message, sender: str) -> None:
         if self._calls.settle(message) or self._holding.receive(message):
             return
         match message:
-            case _LookDue() | LookAgain():
-                perform(self._look())
+            case _PollDue() | LookAgain():
+                perform(self._poll())
             case NeedNumber(numbers=numbers) if not self._counting:
                 perform(self._count(numbers))
             case FindListeners():
@@ -68,12 +68,12 @@ class Publisher(Actor):
             case _:
                 pass
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         """Read what is published, if that has changed."""
         self._again = True
-        if self._looking:
+        if self._polling:
             return
-        self._looking, wait_s, done = True, POLL_S, False
+        self._polling, wait_s, done = True, POLL_S, False
         while self._again:
             self._again = False
             reply = await read_keys(self._calls, PUBLISHED.prefix)
@@ -82,12 +82,12 @@ class Publisher(Actor):
             done = not failure(reply) and (version == self._version or await self._follow())
             self._version = version if done else self._version
             wait_s = POLL_S * (0.5 + self.world.random.random()) if done else RETRY_S
-        self._looking = False
+        self._polling = False
         if done and self._version:  # every time, as other programs also write the hosts file
             self.world.send(LINKS, KnowNames(self._names))
         if self._timer:
             self._timer.cancel()
-        self._timer = self.world.after(wait_s, _LookDue())
+        self._timer = self.world.after(wait_s, _PollDue())
 
     async def _follow(self) -> bool:
         """Pass the recorded ports to the networks tracker. Returns False if the read fails."""

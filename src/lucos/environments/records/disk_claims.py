@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.common.errors import Refused, UnknownObject
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.records.ves import VES
 from lucos.model import DataDisk, VirtualEnvironment, VmSpec
@@ -41,43 +41,43 @@ class _Taken(Refused):
         self.vm = vm
 
 
-async def read_disks(luc: Luc, name: str = "") -> dict[str, DiskRecord]:
+async def read_disks(ctx: TrackerContext, name: str = "") -> dict[str, DiskRecord]:
     """All data disks, or the one of that name."""
-    found = (DISKS.value(record) for record in await DISKS.records(luc.calls, name))
+    found = (DISKS.value(record) for record in await DISKS.records(ctx.calls, name))
     return {record.disk.name: record for record in found if name in ("", record.disk.name)}
 
 
-async def claim(luc: Luc, ve: VirtualEnvironment) -> None:
+async def claim(ctx: TrackerContext, ve: VirtualEnvironment) -> None:
     """Record each VM as the owner of its data disks, and create the new disks with the VE's tags.
 
     Raises `Refused` when another VM owns one. `let_go` frees the disks taken before that.
     """
     for vm in ve.vms:
         for disk in vm.disks:
-            await claim_one(luc, disk, vm.id, ve.tags or ())
+            await claim_one(ctx, disk, vm.id, ve.tags or ())
 
 
-async def claim_unowned(luc: Luc, vms: Iterable[VmSpec]) -> None:
+async def claim_unowned(ctx: TrackerContext, vms: Iterable[VmSpec]) -> None:
     """As `claim`, for the disks that are not on record as these VMs' own."""
     for vm in vms:
         for disk in vm.disks:
-            record = (await read_disks(luc, disk.name)).get(disk.name)
+            record = (await read_disks(ctx, disk.name)).get(disk.name)
             if record is None or record.vm != vm.id:
-                await claim_one(luc, replace(disk, size_gib=0, image="") if record else disk, vm.id)
+                await claim_one(ctx, replace(disk, size_gib=0, image="") if record else disk, vm.id)
 
 
 async def create(
-    luc: Luc, disk: DataDisk, doing: str = "", tags: tuple[str, ...] = (), owner: str = ""
+    ctx: TrackerContext, disk: DataDisk, doing: str = "", tags: tuple[str, ...] = (), owner: str = ""
 ) -> bool:
     """Record a new disk. Returns False if the name is taken.
 
     The disk inherits any data that an earlier cluster left under its name: only `luc disk rm` removes data.
     """
-    record = DiskRecord(replace(disk, life=""), done=doing, owner=owner or luc.user, tags=tags)
-    return await DISKS.put(luc.calls, disk.name, record)
+    record = DiskRecord(replace(disk, life=""), done=doing, owner=owner or ctx.user, tags=tags)
+    return await DISKS.put(ctx.calls, disk.name, record)
 
 
-async def mark_busy(luc: Luc, name: str, doing: str) -> None:
+async def mark_busy(ctx: TrackerContext, name: str, doing: str) -> None:
     """Mark the disk busy, so that no VM can attach it. Raises `Refused` if it is attached or busy."""
 
     def begun(before: DiskRecord | None) -> DiskRecord:
@@ -91,7 +91,7 @@ async def mark_busy(luc: Luc, name: str, doing: str) -> None:
             )
         return replace(before, done=doing)
 
-    await DISKS.update(luc.calls, name, begun)
+    await DISKS.update(ctx.calls, name, begun)
 
 
 def undone(before: DiskRecord | None) -> DiskRecord | None:
@@ -99,29 +99,29 @@ def undone(before: DiskRecord | None) -> DiskRecord | None:
     return before and replace(before, done="")
 
 
-async def claim_one(luc: Luc, disk: DataDisk, vm: str, tags: tuple[str, ...] = ()) -> DataDisk:
+async def claim_one(ctx: TrackerContext, disk: DataDisk, vm: str, tags: tuple[str, ...] = ()) -> DataDisk:
     """As `claim`, for one disk. Returns the disk as recorded."""
     claimed = partial(_claimed, disk, vm)
-    if (disk.size_gib or disk.image) and not await read_disks(luc, disk.name):
-        await create(luc, disk, tags=tags)
+    if (disk.size_gib or disk.image) and not await read_disks(ctx, disk.name):
+        await create(ctx, disk, tags=tags)
     try:
-        record = await DISKS.update(luc.calls, disk.name, claimed)
+        record = await DISKS.update(ctx.calls, disk.name, claimed)
     except _Taken as taken:
-        if await _exists(luc, taken.vm):
+        if await _exists(ctx, taken.vm):
             raise
         # The host that removed that VM failed before it freed the disks.
-        await DISKS.update(luc.calls, disk.name, partial(_freed, taken.vm))
-        record = await DISKS.update(luc.calls, disk.name, claimed)
+        await DISKS.update(ctx.calls, disk.name, partial(_freed, taken.vm))
+        record = await DISKS.update(ctx.calls, disk.name, claimed)
     assert record is not None
     return record.disk
 
 
-async def let_go(luc: Luc, ve: str, kept: Iterable[VmSpec] = ()) -> None:
+async def let_go(ctx: TrackerContext, ve: str, kept: Iterable[VmSpec] = ()) -> None:
     """Free the data disks of a VE, except those that the `kept` VMs have."""
     has = {(disk.name, vm.id) for vm in kept for disk in vm.disks}
-    for name, record in (await read_disks(luc)).items():
+    for name, record in (await read_disks(ctx)).items():
         if ve_of(record.vm) == ve and (name, record.vm) not in has:
-            await DISKS.update(luc.calls, name, partial(_freed, record.vm))
+            await DISKS.update(ctx.calls, name, partial(_freed, record.vm))
 
 
 def has_disks(ve: VirtualEnvironment | None) -> bool:
@@ -159,9 +159,9 @@ def _freed(vm: str, before: DiskRecord | None) -> DiskRecord | None:
     return replace(before, vm="") if before and before.vm == vm else before
 
 
-async def _exists(luc: Luc, vm: str) -> bool:
+async def _exists(ctx: TrackerContext, vm: str) -> bool:
     """Whether the VM is on record, or its VE is locked."""
-    record = await VES.record(luc.calls, ve_of(vm))
+    record = await VES.record(ctx.calls, ve_of(vm))
     if record is None:
         return False
     return bool(record.holder) or any(each.id == vm for each in VES.value(record).vms)

@@ -69,9 +69,9 @@ def read_cloud_init(
         data, name = read("user_data", data), f"{data} "
     # A script's #! must be on the very first line.
     data = re.sub(r"\A(?:[ \t]*\n)++", "", data)
-    told = CloudInit(data, tuple(keys), table.user)
+    cloud_init = CloudInit(data, tuple(keys), table.user)
     size_bytes, most_bytes = (
-        len(msgspec.json.encode(told)),
+        len(msgspec.json.encode(cloud_init)),
         min(CLOUD_INIT_BYTES_MAX, CLOUD_INIT_BYTES_SUM_MAX // vms),
     )
     if size_bytes > most_bytes:
@@ -82,10 +82,12 @@ def read_cloud_init(
         from lucos.environments.vefile.user_data import check_user_data  # here, as few files need YAML
 
         try:
-            reading.warnings += [f"cloud-init.user_data: {each}" for each in check_user_data(told, name)]
+            reading.warnings += [
+                f"cloud-init.user_data: {each}" for each in check_user_data(cloud_init, name)
+            ]
         except InputError as error:
             raise wrong("user_data", error.message, error.hint) from None
-    return told
+    return cloud_init
 
 
 def _keys(given: str, read: Callable[[str, str], str], wrong: Wrong) -> list[str]:

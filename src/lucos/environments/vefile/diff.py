@@ -194,7 +194,7 @@ def _same_size(old: VmSpec, new: VmSpec) -> None:
 def _set_at_start(old: VmSpec, new: VmSpec) -> Iterator[tuple[str, object, object]]:
     """The settings that only a restart can change: field, current value, wanted value."""
     if old.links != new.links:
-        yield "the NICs", _cards(old), _cards(new)
+        yield "the NICs", _nics(old), _nics(new)
     if old.interface and new.interface:
         yield "mac", old.interface.card_mac, new.interface.card_mac
     for field, when in VM_FIELDS.items():
@@ -212,7 +212,7 @@ def _set_at_start(old: VmSpec, new: VmSpec) -> Iterator[tuple[str, object, objec
         yield "no", "CD drive", "cdrom"
 
 
-def _cards(vm: VmSpec) -> str:
+def _nics(vm: VmSpec) -> str:
     return f"[{', '.join(f'{link} {link.mac}'.strip() for link in vm.links)}]"
 
 

@@ -194,5 +194,5 @@ def _parse(kind: Callable[[str], T], text: str, what: str, places: Places, place
         return kind(text)
     except ValueError as error:
         why = str(error).partition(text)[2].strip(" '\"") if text else ""
-        said = f"must be {what}, not {text!r}{': it ' + why if why else ''}"
-        raise places.error(f"{place[0]}.{place[2]}: {said}", *place) from None
+        message = f"must be {what}, not {text!r}{': it ' + why if why else ''}"
+        raise places.error(f"{place[0]}.{place[2]}: {message}", *place) from None

@@ -14,7 +14,7 @@ from lucos.common.tomlfile import Places
 from lucos.model import LanLink
 from lucos.model.safe_strings import LanName
 
-CARDS_MAX = 10
+NICS_MAX = 10
 # VE networks use the first prefix for their VMs. libvirt uses the second for the host side of a NIC.
 RESERVED_MACS = ("02:00:", "fe:")
 _BROADCAST = IPv4Address("255.255.255.255")
@@ -30,7 +30,7 @@ class CardTable(msgspec.Struct, forbid_unknown_fields=True):
     mac: str = ""
 
 
-class Cards:
+class Nics:
     """`groups` has the NICs of each [[vm]], the main NIC first. `vms` maps each VM to its [[vm]]'s index.
 
     The results are by VM: `lan` has the main NIC, `further` the other NICs, and `macs` the MAC address in the
@@ -53,8 +53,8 @@ class Cards:
 
         for number, (group, *further) in enumerate(groups):
             fault = partial(fault_at, "vm", number)
-            if (cards := network + bool(group.lan) + len(further)) > CARDS_MAX:
-                why = f"{members[number][0]} has {cards} NICs, and a VM may have {CARDS_MAX}"
+            if (nics := network + bool(group.lan) + len(further)) > NICS_MAX:
+                why = f"{members[number][0]} has {nics} NICs, and a VM may have {NICS_MAX}"
                 raise fault("card", why, "the NICs in the VE's network and on its lan count, too")
             _check_gateway(group, fault)
             if group.lan:
@@ -63,19 +63,19 @@ class Cards:
                 raise fault("mac", "vm.mac needs a network", "add [network], or give the VM a lan")
             elif group.mac:
                 self.macs[members[number][0]] = self._mac(group.mac, members[number], fault)
-            for index, card in enumerate(further):
+            for index, nic in enumerate(further):
                 fault = partial(fault_at, f"vm.{number}.card", index)
-                if card.address and not card.lan:
+                if nic.address and not nic.lan:
                     raise fault("address", "a NIC without a LAN has no address", 'add lan = "office"')
-                _check_gateway(card, fault)
-                for vm, link in self._links(card, members[number], fault).items():
+                _check_gateway(nic, fault)
+                for vm, link in self._links(nic, members[number], fault).items():
                     self.further.setdefault(vm, []).append(link)
 
-    def _links(self, card: CardTable, vms: Sequence[str], fault: Fault) -> dict[str, LanLink]:
-        lan, mac = card.lan or "", card.mac and self._mac(card.mac, vms, fault)
-        if not card.address:
+    def _links(self, nic: CardTable, vms: Sequence[str], fault: Fault) -> dict[str, LanLink]:
+        lan, mac = nic.lan or "", nic.mac and self._mac(nic.mac, vms, fault)
+        if not nic.address:
             return dict.fromkeys(vms, LanLink(lan, mac=mac))
-        first, found = _address(card, fault), {}
+        first, found = _address(nic, fault), {}
         for turn, vm in enumerate(vms):
             address, hosts = first.ip + turn, first.network
             # RFC 3021: a /31 has no addresses for the network and for broadcasts.
@@ -83,7 +83,7 @@ class Cards:
             if address not in hosts or address in reserved:
                 raise fault("address", f"{address}, for {vm}, is no address of a machine in {hosts}", "")
             self._take("address", lan, str(address), vm, fault)
-            found[vm] = LanLink(lan, f"{address}/{hosts.prefixlen}", card.gateway, mac)
+            found[vm] = LanLink(lan, f"{address}/{hosts.prefixlen}", nic.gateway, mac)
         return found
 
     def _mac(self, text: str, vms: Sequence[str], fault: Fault) -> str:
@@ -114,34 +114,34 @@ def is_assignable(mac: str) -> bool:
     return bool(mac.strip("0:")) and not int(mac[:2], 16) & 1 and not mac.startswith(RESERVED_MACS)
 
 
-def _address(card: CardTable, fault: Fault) -> IPv4Interface:
+def _address(nic: CardTable, fault: Fault) -> IPv4Interface:
     try:
-        if "/" not in card.address:
+        if "/" not in nic.address:
             raise ValueError
-        return IPv4Interface(card.address)
+        return IPv4Interface(nic.address)
     except ValueError:
-        said = f"must be an IPv4 address with its prefix length, not {card.address!r}"
+        text = f"must be an IPv4 address with its prefix length, not {nic.address!r}"
         hint = 'on a LAN it is like address = "192.0.2.50/24"; without it DHCP gives one'
-        raise fault("address", f"vm.address: {said}", hint) from None
+        raise fault("address", f"vm.address: {text}", hint) from None
 
 
-def _check_gateway(card: CardTable, fault: Fault) -> None:
-    if not card.gateway:
+def _check_gateway(nic: CardTable, fault: Fault) -> None:
+    if not nic.gateway:
         return
-    if not (card.lan and card.address):
+    if not (nic.lan and nic.address):
         hint = "otherwise DHCP or network.uplink provides the gateway"
         raise fault("gateway", "gateway needs lan and address", hint)
-    own = _address(card, fault)
+    own = _address(nic, fault)
     try:
-        gateway = IPv4Address(card.gateway)
+        gateway = IPv4Address(nic.gateway)
     except ValueError:
-        raise fault("gateway", f"{card.gateway!r} is no IPv4 address", "") from None
+        raise fault("gateway", f"{nic.gateway!r} is no IPv4 address", "") from None
     if own.network.num_addresses == 1:
         if gateway == own.ip or not _is_unicast(gateway):
             raise fault("gateway", f"{gateway} cannot be the router of {own}", "")
     elif gateway not in own.network:
         hint = f'if it is on the LAN all the same, as with some hosters, write address = "{own.ip}/32"'
-        raise fault("gateway", f"{card.gateway!r} is no address in {own.network}", hint)
+        raise fault("gateway", f"{nic.gateway!r} is no address in {own.network}", hint)
 
 
 def _is_unicast(address: IPv4Address) -> bool:

@@ -28,7 +28,7 @@ from lucos.environments.vefile.network import (
     with_lan_rules,
     with_rules,
 )
-from lucos.environments.vefile.nics import Cards, CardTable
+from lucos.environments.vefile.nics import CardTable, Nics
 from lucos.environments.vefile.options import ReadOptions
 from lucos.model import (
     HOST_CPU,
@@ -279,13 +279,13 @@ def _described(
         binding = by_vm(constraints, ids)
     cloud_init = read_cloud_init(content.cloud_init, len(vms), places, Path(file).parent, reading)
     table = content.network or (NetworkTable() if content.publish else None)
-    cards = Cards([group.cards() for group in content.vm], ids, places, network=table is not None)
+    nics = Nics([group.cards() for group in content.vm], ids, places, network=table is not None)
     disks = _data_disks(content, ids, places)
     machines = [_machine(content, number, places) for number in range(len(content.vm))]
     reading.warnings += [
         f"network_boot of {group.name} has no effect: only a LAN can have a boot server; give it a lan"
         for group, (hardware, _) in zip(content.vm, machines, strict=True)
-        if hardware.boots_from_network and not any(card.lan for card in group.cards())
+        if hardware.boots_from_network and not any(nic.lan for nic in group.cards())
     ]
     durabilities = [_durability(content, number, places) for number in range(len(content.vm))]
     specs = []
@@ -304,14 +304,14 @@ def _described(
                 cloud_init=cloud_init,
                 cpu_model=group.cpu_model or content.ve.cpu_model or "",
                 fresh=(group.disk or content.ve.disk) is DiskLife.FRESH,
-                lan=cards.lan.get(full),
+                lan=nics.lan.get(full),
                 disks=tuple(disks.get(full, ())),
                 durability=durability or HOST,
                 waits_for_host=waits and not durability,
                 other_site=other_site,
                 hardware=hardware,
                 cdroms=cdroms,
-                cards=tuple(cards.further.get(full, ())),
+                cards=tuple(nics.further.get(full, ())),
                 limits=Limits(*msgspec.structs.astuple(group.limits)),
                 uuid=group.uuid.lower(),
                 unset=() if group.memory_mib else ("memory_mib",),
@@ -334,7 +334,7 @@ def _described(
         tuple(constraints),
         source=text,
         reliability=reliability,
-        network=network and replace(network, macs=cards.macs),
+        network=network and replace(network, macs=nics.macs),
         publish=of_protocol(ports, TCP),
         publish_udp=of_protocol(ports, UDP),
         tags=content.ve.tags and checked_tags(content.ve.tags),
@@ -386,10 +386,10 @@ def _machine(content: _File, number: int, places: Places) -> tuple[Hardware, tup
     cpus, parts = group.cpu_max or group.cpu, {"sockets": hardware.sockets, "threads": hardware.threads}
     if cpus % ((hardware.sockets or 1) * (hardware.threads or 1)):
         named = {key: amount for key, amount in parts.items() if amount}
-        said = " and ".join(f"{key} = {amount}" for key, amount in named.items())
+        text = " and ".join(f"{key} = {amount}" for key, amount in named.items())
         field = "cpu_max" if group.cpu_max else "cpu"
         raise places.error(
-            f"{field} {cpus} of {group.name} cannot be divided by {said}",
+            f"{field} {cpus} of {group.name} cannot be divided by {text}",
             *("vm", number, next((key for key in named if getattr(group, key)), field)),
             hint=f"{field} counts all threads of all cores of all sockets",
         )

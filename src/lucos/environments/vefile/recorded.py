@@ -20,16 +20,16 @@ def recorded_file(ve: VirtualEnvironment) -> VeFile:
 
 
 def _named_files(ve: VirtualEnvironment) -> dict[str, str]:
-    told = next((vm.cloud_init for vm in ve.vms if vm.cloud_init), None)
-    if told is None:
+    cloud_init = next((vm.cloud_init for vm in ve.vms if vm.cloud_init), None)
+    if cloud_init is None:
         return {}
     try:
         table = msgspec.convert(parse_toml(ve.source).get("cloud-init", {}), CloudInitTable)
     except (InputError, ValueError):  # a program has sent a record with a text of its own
         return {}
-    files = _key_files(table.ssh_keys, told.ssh_keys)
-    if table.user_data.strip() != told.user_data.strip():
-        files[table.user_data] = told.user_data
+    files = _key_files(table.ssh_keys, cloud_init.ssh_keys)
+    if table.user_data.strip() != cloud_init.user_data.strip():
+        files[table.user_data] = cloud_init.user_data
     return files
 
 

@@ -23,7 +23,7 @@ from lucos.common.errors import (
     Unreachable,
     from_wire,
 )
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.environments.messages import AdoptVm, ReleaseVm, Surveyed
 from lucos.environments.name_lookup import find_ve, instances_of, locations, unknown
 from lucos.environments.records.ves import Gone, amend, create
@@ -57,9 +57,9 @@ def ve_name(vm: str, asked: str = "") -> str:
     return name
 
 
-async def adopt(luc: Luc, request: AdoptVm) -> tuple[Outcome, ...]:
+async def adopt(ctx: TrackerContext, request: AdoptVm) -> tuple[Outcome, ...]:
     """Adopt a VM. The record is written first, so the reconciler can finish if this host fails."""
-    survey = await luc.survey()
+    survey = await ctx.survey()
     known = _adopted(survey, request.vm, request.node)
     if known and known.id in (where := locations(survey)):
         return (Outcome(known.id, True, VmState.RUNNING, where[known.id]),)
@@ -73,11 +73,11 @@ async def adopt(luc: Luc, request: AdoptVm) -> tuple[Outcome, ...]:
             raise AlreadyExists(f"a VE called {name} exists already", hint=hint)
         if why := survey.snapshots[node].node.rules_refusal(name):
             raise Refused(f"{request.vm} cannot be adopted: {why}", hint="luc rules show lists the rules")
-        await create(luc.calls, replace(ve, owner=luc.user))
-    async with luc.lock(name):
+        await create(ctx.calls, replace(ve, owner=ctx.user))
+    async with ctx.lock(name):
         (spec,) = ve.vms
         boot = {spec.id: Boot(spec.id, node)}
-        answers = await luc.act(boot, {spec.id: node}, "taken over from libvirt", specs={spec.id: spec})
+        answers = await ctx.act(boot, {spec.id: node}, "taken over from libvirt", specs={spec.id: spec})
         answer = answers[spec.id]
         if answer is None:
             hint = f"the adoption continues when {node} answers; luc release {name} cancels it"
@@ -85,17 +85,17 @@ async def adopt(luc: Luc, request: AdoptVm) -> tuple[Outcome, ...]:
         if not answer.ok:
             if not known:
                 with suppress(LucError):
-                    await amend(luc.calls, name, lambda _: None)
+                    await amend(ctx.calls, name, lambda _: None)
             raise from_wire(answer.kind, answer.error)
         await amend(
-            luc.calls, name, running, f"{spec.id} was taken over, but ", "luc adopt continues from here"
+            ctx.calls, name, running, f"{spec.id} was taken over, but ", "luc adopt continues from here"
         )
     return (Outcome(spec.id, True, VmState.RUNNING, node),)
 
 
-async def release(luc: Luc, request: ReleaseVm) -> tuple[Outcome, ...]:
+async def release(ctx: TrackerContext, request: ReleaseVm) -> tuple[Outcome, ...]:
     """Release a VM. The record is deleted first, so that no host adopts the VM again."""
-    survey = await luc.survey()
+    survey = await ctx.survey()
     vm = _adopted(survey, request.vm, "")
     if vm is None:
         adopted = {spec.ve for spec in _specs(survey) if spec.adopted}
@@ -108,12 +108,12 @@ async def release(luc: Luc, request: ReleaseVm) -> tuple[Outcome, ...]:
         raise Unreachable(
             f"{vm.id} may run on {' or '.join(survey.silent)}, which does not answer", hint=hint
         )
-    async with luc.lock(vm.ve):
+    async with ctx.lock(vm.ve):
         with suppress(Gone):
-            await amend(luc.calls, vm.ve, lambda _: None, f"{vm.id}: ")
+            await amend(ctx.calls, vm.ve, lambda _: None, f"{vm.id}: ")
         if not node:
             return (Outcome(vm.id, True, VmState.READY),)
-        answer = await luc.ask_host(node, partial(GiveBack, vm=vm.id), RELEASE_TIMEOUT_S)
+        answer = await ctx.ask_host(node, partial(GiveBack, vm=vm.id), RELEASE_TIMEOUT_S)
         if not answer.ok:
             raise OperationFailed(f"{vm.id}: {answer.error}", hint=f"luc release {vm.id} tries again")
     return (Outcome(vm.id, True, "released", node),)

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from lucos.actors import address
 from lucos.common.errors import InputError, RegistryFailed
 from lucos.common.plain import listed
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve
 from lucos.environments.records.ves import VES, decode
@@ -108,22 +108,22 @@ def waits_in(survey: Surveyed) -> dict[str, str]:
     return {ve.name: why for ve, why in reasons if why}
 
 
-async def held_back(luc: Luc, ve: VirtualEnvironment, survey: Surveyed) -> tuple[Outcome, ...]:
+async def held_back(ctx: TrackerContext, ve: VirtualEnvironment, survey: Surveyed) -> tuple[Outcome, ...]:
     """One outcome that says for what the VE waits; none if its VMs may start."""
     if not ve.after or not Guests(survey).is_down(ve):
         return ()
     ves, error = (
-        decode((await read_each(luc.calls, [VES.prefix]))[VES.prefix]) if survey.partial else (survey.ves, "")
+        decode((await read_each(ctx.calls, [VES.prefix]))[VES.prefix]) if survey.partial else (survey.ves, "")
     )
     if error:
         raise RegistryFailed(error)
     reasons = []
     for first in _predecessors(ve, {each.name: each for each in ves}):
-        seen = await luc.survey(first.name) if survey.partial else survey
+        seen = await ctx.survey(first.name) if survey.partial else survey
         guests = Guests(seen)
         reasons.append(guests.wait_for(ve, find_ve(seen, first.name) or first))
         booting = [vm.id for vm in first.on if vm.id in guests.booting]
         for node in sorted({guests.booting[vm] for vm in booting}):
             vms = tuple(vm for vm in booting if guests.booting[vm] == node)
-            luc.world.send(address(node, HOST), CheckBoots(vms))
+            ctx.world.send(address(node, HOST), CheckBoots(vms))
     return tuple(Outcome(ve.name, False, WAITING, error=why) for why in reasons if why)[:1]

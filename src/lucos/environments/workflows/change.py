@@ -17,7 +17,7 @@ from lucos.actors.ports import LEFT, SetSpec, SetWorkload
 from lucos.common.errors import AlreadyExists, LucError, Refused, Stale
 from lucos.common.plain import counted
 from lucos.environments.addresses.ve_networks import check_range, give_addresses, keep_addresses
-from lucos.environments.context import Luc, check_answers, outcome_of
+from lucos.environments.context import TrackerContext, check_answers, outcome_of
 from lucos.environments.durability import holder, volumes_of, with_durability
 from lucos.environments.machine_state import keep_sizes, with_boards
 from lucos.environments.messages import ApplyVe, PlanVe, Surveyed
@@ -71,22 +71,24 @@ _MAKE_ROOM = "free capacity with luc migrate or luc stop, then run luc plan agai
 CHANGED = "the cluster has changed since the plan was made"
 
 
-async def plan(luc: Luc, request: PlanVe) -> Proposal:
+async def plan(ctx: TrackerContext, request: PlanVe) -> Proposal:
     """Propose a plan from a partial survey, or from a full one if that is refused."""
     near: dict[str, str] = {}
     if request.ve:
-        lineages = await read_named(luc.calls, volumes_of(request.ve.vms))
-        near = {vm.id: host for vm in request.ve.vms if (host := holder(vm, lineages, luc.gone))}
-        survey = await luc.survey_for(request.ve, near.values())
+        lineages = await read_named(ctx.calls, volumes_of(request.ve.vms))
+        near = {vm.id: host for vm in request.ve.vms if (host := holder(vm, lineages, ctx.gone))}
+        survey = await ctx.survey_for(request.ve, near.values())
         try:
-            return await _propose(luc, request, survey, near)
+            return await _propose(ctx, request, survey, near)
         except Refused:
             if not survey.partial or survey.silent:  # more hosts would not help
                 raise
-    return await _propose(luc, request, await luc.survey(), near)
+    return await _propose(ctx, request, await ctx.survey(), near)
 
 
-async def _propose(luc: Luc, request: PlanVe, survey: Surveyed, near: Mapping[str, str]) -> Proposal:
+async def _propose(
+    ctx: TrackerContext, request: PlanVe, survey: Surveyed, near: Mapping[str, str]
+) -> Proposal:
     """Stopped VMs start `near` their disks, if all of them can."""
     ve, change, posed = request.ve, None, None
     pose: Pose
@@ -104,9 +106,9 @@ async def _propose(luc: Luc, request: PlanVe, survey: Surveyed, near: Mapping[st
         if fences := [Constraint("fence", (vm,), (near[vm],)) for vm in starting]:
             fenced = replace(ve, constraints=(*ve.constraints, *fences))
             at_home = partial(change_problem, ve=fenced, removed=change.removed)
-            posed = await ask_solver(luc.calls, survey, at_home, ve)
+            posed = await ask_solver(ctx.calls, survey, at_home, ve)
     if posed is None or why_not(posed.answer):
-        posed = await ask_solver(luc.calls, survey, pose, ve, overload=overload)
+        posed = await ask_solver(ctx.calls, survey, pose, ve, overload=overload)
     answer, problem = posed
     solution = solution_of(answer, problem, what)
     if beyond := beyond_hosts(solution.plan):
@@ -149,23 +151,23 @@ def _drain(rules: tuple[Constraint, ...], survey: Surveyed) -> Problem:
     return drain_problem(survey.snapshots, rules)
 
 
-async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
+async def apply(ctx: TrackerContext, request: ApplyVe) -> tuple[Outcome, ...]:
     """Record the goal, lift the old rules, carry out the plan, then set the new rules."""
     hosts = (node for step in request.plan.actions for node in nodes_of(step))
     booting = {step.action.vm for step in request.plan.actions if isinstance(step.action, Boot)}
     origins = origins_of(request.ve.vms).items()
     await store_origins(
-        luc, {name: image for name, image in origins if name in booting or name.endswith(OF_DISK)}
+        ctx, {name: image for name, image in origins if name in booting or name.endswith(OF_DISK)}
     )
     # The plan has chosen its hosts. Others matter only for the rules of other VEs whose VMs it moves.
     foreign = any(ve_of(step.action.vm) != request.ve.name for step in request.plan.actions)
-    survey = await luc.survey_for(request.ve, hosts, room=foreign)
+    survey = await ctx.survey_for(request.ve, hosts, room=foreign)
     known = find_ve(survey, request.ve.name)
     _check_revision(request, known)
     ve = await give_addresses(
-        luc, survey, with_durability(survey, keep_sizes(survey, with_rules(request.ve)))
+        ctx, survey, with_durability(survey, keep_sizes(survey, with_rules(request.ve)))
     )
-    await check_range(luc, survey, ve)
+    await check_range(ctx, survey, ve)
     change = _checked_difference(survey, ve)
     # Loads change from moment to moment, and make no plan invalid.
     _check_plan(request.plan, change_problem(survey, ve, change.removed, overload=True))
@@ -173,12 +175,12 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
     for vm in (vm for vm in sorted(moving) if vm in doing(survey, ve_of(vm), "checkpoint")):
         hint = "try again when it has finished; luc events shows its progress"
         raise Refused(f"{vm} cannot migrate while its checkpoint is in progress", hint=hint)
-    ve = with_owner(luc, ve, known)
-    if luc.confined:
-        await _check_moves(luc, request)
-    life = known.life if known else luc.calls.number()
+    ve = with_owner(ctx, ve, known)
+    if ctx.confined:
+        await _check_moves(ctx, request)
+    life = known.life if known else ctx.calls.number()
     restored, sleep = (known.restored, known.sleep) if known else (0, 0)
-    ve = with_boards(survey, replace(ve, life=life, restored=restored, sleep=sleep), luc.calls.number())
+    ve = with_boards(survey, replace(ve, life=life, restored=restored, sleep=sleep), ctx.calls.number())
     # During the change the record lists both old and new VMs, so every running VM is on record.
     wanted = {vm.id for vm in ve.vms}
     had = ({vm.id: vm for vm in known.vms} if known else {}) | change.before
@@ -188,66 +190,66 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
     goal = replace(both, state=_state(known), settled=False)
     submitted = counted(len(request.plan.actions), "action")
     if known is None:
-        luc.world.emit(EventKind.VE_SUBMITTED, ve.name, submitted)
+        ctx.world.emit(EventKind.VE_SUBMITTED, ve.name, submitted)
         try:
-            await create(luc.calls, goal)
+            await create(ctx.calls, goal)
         except AlreadyExists:
             raise Refused(f"{CHANGED}: somebody else has started {ve.name}") from None
-    async with luc.lock(ve.name) as lock:
+    async with ctx.lock(ve.name) as lock:
         if known and request.revision:  # another command may have had the lock first
-            _check_revision(request, await read(luc.calls, ve.name))
+            _check_revision(request, await read(ctx.calls, ve.name))
         try:
-            await reserve(luc, ve, known)
+            await reserve(ctx, ve, known)
         except LucError as error:
             if known is None:
-                await undo(luc, ve.name, {}, error.message)
+                await undo(ctx, ve.name, {}, error.message)
             raise
         if known is not None:
-            luc.world.emit(EventKind.VE_SUBMITTED, ve.name, submitted)
-            await overwrite(luc.calls, goal)
+            ctx.world.emit(EventKind.VE_SUBMITTED, ve.name, submitted)
+            await overwrite(ctx.calls, goal)
         own = {vm.id: LEFT for vm in known.vms if not vm.fresh} if known else {}
         if known or change.before:
             long = {vm for vm, mib in copied_mib(survey, request.plan).items() if mib >= LARGE_MIB}
             if long:
                 leased = {vm.id for vm in ve.vms if vm.leased} & locations(survey).keys()
-                perform(_yield_to_restarts(luc, ve.name, leased, long))
+                perform(_yield_to_restarts(ctx, ve.name, leased, long))
             try:
-                outcomes = await _change(luc, ve, change, request.plan, locations(survey), own)
+                outcomes = await _change(ctx, ve, change, request.plan, locations(survey), own)
             finally:
                 long.clear()
         else:
-            outcomes = await _start(luc, ve, request.plan)
+            outcomes = await _start(ctx, ve, request.plan)
         if all(outcome.ok for outcome in outcomes):
-            await amend(luc.calls, ve.name, partial(_done, both), f"{ve.name} is as described, but ", _AGAIN)
-            luc.world.emit(EventKind.VE_RUNNING, ve.name, f"{counted(len(ve.vms), 'VM')} as described")
+            await amend(ctx.calls, ve.name, partial(_done, both), f"{ve.name} is as described, but ", _AGAIN)
+            ctx.world.emit(EventKind.VE_RUNNING, ve.name, f"{counted(len(ve.vms), 'VM')} as described")
             if has_disks(known):
-                await let_go(luc, ve.name, both.vms)
+                await let_go(ctx, ve.name, both.vms)
             if leaving:
-                removals = await finish_endings(luc, ve.name)
+                removals = await finish_endings(ctx, ve.name)
                 if uploading := [each.vm for each in removals if each.state == WAITING]:
-                    await lock.during_copy(gather_disks(luc, uploading, inf))
-                    removals = await finish_endings(luc, ve.name)
+                    await lock.during_copy(gather_disks(ctx, uploading, inf))
+                    removals = await finish_endings(ctx, ve.name)
                 outcomes = _with_removals(outcomes, removals)
         return outcomes
 
 
-async def _yield_to_restarts(luc: Luc, ve: str, leased: set[str], long: set[str]) -> None:
+async def _yield_to_restarts(ctx: TrackerContext, ve: str, leased: set[str], long: set[str]) -> None:
     """Abort the `long` migrations once a `leased` VM is lost: they hold the lock that its failover needs.
 
     Returns when the caller empties `long`.
     """
     missed: set[str] = set()
     while leased:
-        await luc.calls.pause(WATCH_S)
+        await ctx.calls.pause(WATCH_S)
         if not long:
             return
-        survey = await luc.look(ve)
+        survey = await ctx.poll(ve)
         where = locations(survey)
         # Twice in a row, as a VM that has just moved may be in no snapshot.
         before, missed = missed, set() if survey.silent else leased - where.keys()
         if lost := before & missed:
             moving = {vm: where[vm] for vm in moves_of(survey) if vm in long}
-            await end_moves(luc, moving, f"{min(lost)} must start again first")
+            await end_moves(ctx, moving, f"{min(lost)} must start again first")
 
 
 def _with_removals(outcomes: tuple[Outcome, ...], removals: tuple[Outcome, ...]) -> tuple[Outcome, ...]:
@@ -275,7 +277,7 @@ def _check_plan(plan: Plan, problem: Problem) -> None:
         raise Refused(f"hosts cannot carry out this plan, in which {beyond}", hint=_MAKE_ROOM)
 
 
-async def _check_moves(luc: Luc, request: ApplyVe) -> None:
+async def _check_moves(ctx: TrackerContext, request: ApplyVe) -> None:
     """Refuse a confined user's plan if it has more migrations than the VE file needs.
 
     Only the count is compared, because the solver's choice depends on the load.
@@ -285,7 +287,7 @@ async def _check_moves(luc: Luc, request: ApplyVe) -> None:
     def moves(of: Plan) -> int:
         return sum(isinstance(it.action, Migrate | Shutdown) and it.action.vm in staying for it in of.actions)
 
-    if (asked := moves(request.plan)) and asked > moves((await plan(luc, PlanVe(0, request.ve))).plan):
+    if (asked := moves(request.plan)) and asked > moves((await plan(ctx, PlanVe(0, request.ve))).plan):
         raise Refused(
             f"this plan has migrations that the file of {request.ve.name} does not need",
             hint="luc plan shows what would be done now; only an admin can migrate VMs by hand",
@@ -299,39 +301,39 @@ def _state(known: VirtualEnvironment | None) -> VeState:
     return VeState.RUNNING if known.state is VeState.STOPPED else known.state
 
 
-async def _start(luc: Luc, ve: VirtualEnvironment, plan: Plan) -> tuple[Outcome, ...]:
+async def _start(ctx: TrackerContext, ve: VirtualEnvironment, plan: Plan) -> tuple[Outcome, ...]:
     where: dict[str, str] = {}
-    new = await new_volumes(luc, ve)
-    answers = await boot(luc, ve, plan, where)
+    new = await new_volumes(ctx, ve)
+    answers = await boot(ctx, ve, plan, where)
     outcomes = tuple(_outcome(step, answers) for step in plan.actions)
     if failed := [outcome for outcome in outcomes if not outcome.ok]:
-        await undo(luc, ve.name, where, failed[0].error, new)
+        await undo(ctx, ve.name, where, failed[0].error, new)
     return outcomes
 
 
 async def _change(
-    luc: Luc,
+    ctx: TrackerContext,
     ve: VirtualEnvironment,
     change: Difference,
     plan: Plan,
     where: dict[str, str],
     images: Mapping[str, str],
 ) -> tuple[Outcome, ...]:
-    await _tell(luc, _described(_loosened(change)), where, "rules")
+    await _tell(ctx, _described(_loosened(change)), where, "rules")
     # Added rules may not hold yet, so they bind only after the last action. The plan assumes the same.
     pending = set(change.rules_added)
-    answers = await luc.carry_out(plan, {vm.id: _unbound(vm, pending) for vm in ve.vms}, images=images)
+    answers = await ctx.carry_out(plan, {vm.id: _unbound(vm, pending) for vm in ve.vms}, images=images)
     outcomes = tuple(_outcome(step, answers) for step in plan.actions)
     if failed := [outcome for outcome in outcomes if not outcome.ok]:
-        luc.world.emit(EventKind.VE_UNFINISHED, ve.name, f"{failed[0].vm}: {failed[0].error}")
+        ctx.world.emit(EventKind.VE_UNFINISHED, ve.name, f"{failed[0].vm}: {failed[0].error}")
         return outcomes
     where = where | {outcome.vm: outcome.node for outcome in outcomes}
     # A workload from luc load stays, unless the file changes it.
     loads = {vm: spec.workload for vm, spec in change.before.items()}
     specs = {vm.id: replace(vm, workload=loads.get(vm.id, vm.workload)) for vm in ve.vms}
-    await _tell(luc, _described(specs), where, "new description")
+    await _tell(ctx, _described(specs), where, "new description")
     orders = {vm: partial(SetWorkload, vm=vm, workload=load) for vm, load in change.workloads.items()}
-    await _tell(luc, orders, where, "workload")
+    await _tell(ctx, orders, where, "workload")
     return outcomes
 
 
@@ -355,9 +357,9 @@ def _described(specs: Mapping[str, VmSpec]) -> dict[str, Callable[[int], Message
 
 
 async def _tell(
-    luc: Luc, orders: Mapping[str, Callable[[int], Message]], where: Mapping[str, str], what: str
+    ctx: TrackerContext, orders: Mapping[str, Callable[[int], Message]], where: Mapping[str, str], what: str
 ) -> None:
-    answers = await luc.ask_hosts(orders, where, ORDER_TIMEOUT_S)
+    answers = await ctx.ask_hosts(orders, where, ORDER_TIMEOUT_S)
     check_answers(answers, where, f"{{vm}} was not given its {what}: {{why}}", _AGAIN)
 
 

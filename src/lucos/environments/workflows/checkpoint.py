@@ -19,7 +19,7 @@ from lucos.actors.keeping import ImageTask, Verb
 from lucos.actors.ports import Checkpoint, Hold, LetGo, RenewHold
 from lucos.common.errors import LucError, OperationFailed, Refused, from_wire
 from lucos.common.plain import counted
-from lucos.environments.context import Luc, check_answers
+from lucos.environments.context import TrackerContext, check_answers
 from lucos.environments.durability import volumes_of
 from lucos.environments.machine_state import with_machines
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
@@ -54,20 +54,20 @@ _NOT_KEPT = "stopped, and its disk is not in the store: luc checkpoint restore l
 T = TypeVar("T")
 
 
-async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...]:
+async def make_checkpoint(ctx: TrackerContext, request: CheckpointVe) -> tuple[Outcome, ...]:
     name = request.ve
-    async with luc.lock(name) as lock:
+    async with ctx.lock(name) as lock:
         stored: set[str] = set()
         # More VMs may stop while the disks of the first ones are uploaded.
-        while (ve := await ves.read(luc.calls, name)) and (ve.on or request.time_s):
+        while (ve := await ves.read(ctx.calls, name)) and (ve.on or request.time_s):
             if (wanted := {*ve.off, *ve.stopping}) <= stored:
                 break
-            await lock.during_copy(unstored(luc, [vm for vm in ve.vms if vm.id in wanted]))
+            await lock.during_copy(unstored(ctx, [vm for vm in ve.vms if vm.id in wanted]))
             stored = wanted
         # Choose the number first. A restart of VMs takes the same number, which fails this checkpoint.
-        found = await read(luc.calls, name)
-        number, hold = next_number(found), luc.calls.number()
-        survey = await luc.survey(name)
+        found = await read(ctx.calls, name)
+        number, hold = next_number(found), ctx.calls.number()
+        survey = await ctx.survey(name)
         ve = resolve_ve(survey, name)
         if not (ve.on or (request.time_s and ve.off)):
             raise Refused(f"{name} has no VMs that run", hint=f"luc start {name}")
@@ -82,27 +82,27 @@ async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...
         vms = tuple(vm for vm in ve.vms if vm in running.vms or vm in off)
         ve = replace(running, vms=vms, off=tuple(vm.id for vm in off))
         # Before the upload, during which stopped VMs may start and names may pass to other volumes.
-        lineages = await read_named(luc.calls, volumes_of(vms))
+        lineages = await read_named(ctx.calls, volumes_of(vms))
         ids = {volume: each.current.id for volume, each in lineages.items() if each.current}
-        disks = await _keep_stopped(luc, off)
-        times_s, uploaded, notes = await lock.during_copy(_keep(luc, running, where, hold, request))
+        disks = await _keep_stopped(ctx, off)
+        times_s, uploaded, notes = await lock.during_copy(_keep(ctx, running, where, hold, request))
         disks = uploaded | disks
         ids = {volume: ids[volume] for volume in disks if volume in ids}
         time_s = max(times_s) or request.time_s
         checkpoint = VeCheckpoint(number, ve, time_s, request.note, disks, memory=request.memory, volumes=ids)
-        checkpoint = await with_ids(luc.calls, checkpoint)
-        current = await ves.read(luc.calls, name)
-        if current is None or await located(luc.calls, checkpoint) != disks:
+        checkpoint = await with_ids(ctx.calls, checkpoint)
+        current = await ves.read(ctx.calls, name)
+        if current is None or await located(ctx.calls, checkpoint) != disks:
             why = f"{name} or one of its disks was removed meanwhile"
             raise OperationFailed(f"the checkpoint was not recorded: {why}", hint="luc events shows when")
-        await _record(luc, checkpoint)
+        await _record(ctx, checkpoint)
         if ve.state is VeState.SLEEPING:  # its hosts note that the store has all of its disks
-            await check(luc.calls, (await read_named(luc.calls, disks)).values(), luc.gone)
+            await check(ctx.calls, (await read_named(ctx.calls, disks)).values(), ctx.gone)
         skew_ms = 1000.0 * (max(times_s) - min(times_s))
         text = f"checkpoint {number}: {counted(len(running.vms), 'VM')}, stopped within {skew_ms:.0f} ms"
-        luc.world.emit(EventKind.VE_CHECKPOINT, name, text, number=number, skew_ms=skew_ms)
+        ctx.world.emit(EventKind.VE_CHECKPOINT, name, text, number=number, skew_ms=skew_ms)
         with suppress(LucError):  # the next checkpoint deletes what remains
-            await forget(luc.calls, surplus((*found, checkpoint), current))
+            await forget(ctx.calls, surplus((*found, checkpoint), current))
     kept = (Outcome(vm, True, node=where[vm], image=disks[vm], note=note) for vm, note in notes.items())
     stopped = (
         Outcome(
@@ -116,21 +116,21 @@ async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...
     return (*kept, *stopped)
 
 
-async def _keep_stopped(luc: Luc, vms: Sequence[VmSpec]) -> dict[str, str]:
+async def _keep_stopped(ctx: TrackerContext, vms: Sequence[VmSpec]) -> dict[str, str]:
     """Snapshot the stopped VMs' volumes that are fully in the store. Returns their versions."""
     names = [name for vm in vms for name in volumes_of([vm]) if name != vm.id or not vm.fresh]
-    lineages, versions = await read_named(luc.calls, names), {}
+    lineages, versions = await read_named(ctx.calls, names), {}
     for name in names:
-        lineage = await finish_tasks(luc.calls, lineages[name]) if name in lineages else None
+        lineage = await finish_tasks(ctx.calls, lineages[name]) if name in lineages else None
         volume = lineage.current if lineage else None
         if not (volume and (volume.hosts or volume.state is VolumeState.LOST)):
             with suppress(Refused):  # a host of an earlier release has it still
-                versions[name] = (await change_image(luc.calls, ImageTask(Verb.SNAPSHOT, name))).version
+                versions[name] = (await change_image(ctx.calls, ImageTask(Verb.SNAPSHOT, name))).version
     return {name: f"{name}@{version}" for name, version in versions.items() if version}
 
 
 async def _keep(
-    luc: Luc, ve: VirtualEnvironment, where: Mapping[str, str], hold: int, request: CheckpointVe
+    ctx: TrackerContext, ve: VirtualEnvironment, where: Mapping[str, str], hold: int, request: CheckpointVe
 ) -> tuple[list[float], dict[str, str], dict[str, str]]:
     """Return each VM's pause time, the disks' versions and each VM's note. If one VM fails, release all."""
     if not ve.vms:
@@ -140,8 +140,8 @@ async def _keep(
         orders = {vm.id: partial(order, vm=vm.id) for vm in ve.vms}
         # A failover invalidates the checkpoint, so do not wait for the other uploads.
         vital = sorted({where[vm.id] for vm in ve.vms if vm.leased})
-        answers = await luc.ask_hosts(orders, where, timeout_s, vital=vital)
-        if None in answers.values() and (lost := [host for host in vital if host in luc.gone]):
+        answers = await ctx.ask_hosts(orders, where, timeout_s, vital=vital)
+        if None in answers.values() and (lost := [host for host in vital if host in ctx.gone]):
             raise OperationFailed(f"{lost[0]} did not answer; no checkpoint was made", hint="try again")
         check_answers(
             answers, where, "{vm}: {why}; no checkpoint was made", "luc doctor --all, then try again"
@@ -153,13 +153,13 @@ async def _keep(
         return await ask(partial(Hold, hold=hold, for_s=STILL_S, still=True), READY_S)
 
     try:
-        stood = await with_renewals(luc, {vm.id: where[vm.id] for vm in ve.vms}, hold, stand_still())
+        stood = await with_renewals(ctx, {vm.id: where[vm.id] for vm in ve.vms}, hold, stand_still())
         # All VMs are paused now. A host whose hold has expired refuses to save the disk.
-        take = partial(Checkpoint, note=request.note, hold=hold, memory=request.memory, by=luc.by)
+        take = partial(Checkpoint, note=request.note, hold=hold, memory=request.memory, by=ctx.by)
         kept = await ask(take, SILENCE_S)
     except OperationFailed:
         for vm in ve.vms:
-            luc.world.send(address(where[vm.id], HOST), LetGo(vm.id, hold))
+            ctx.world.send(address(where[vm.id], HOST), LetGo(vm.id, hold))
         raise
     times_s = [answer.time_s for answer in stood.values()]
     data = {image.partition("@")[0]: image for answer in kept.values() for image in answer.images}
@@ -167,16 +167,16 @@ async def _keep(
     return times_s, disks, {vm.id: kept[vm.id].note for vm in ve.vms}
 
 
-async def with_renewals(luc: Luc, where: Mapping[str, str], hold: int, work: Awaitable[T]) -> T:
+async def with_renewals(ctx: TrackerContext, where: Mapping[str, str], hold: int, work: Awaitable[T]) -> T:
     """Await `work`, and renew the hold on these VMs meanwhile."""
     working = True
 
     async def renew() -> None:
-        await luc.calls.pause(RENEW_S)
+        await ctx.calls.pause(RENEW_S)
         while working:
             for vm, node in where.items():
-                luc.world.send(address(node, HOST), RenewHold(vm, hold))
-            await luc.calls.pause(RENEW_S)
+                ctx.world.send(address(node, HOST), RenewHold(vm, hold))
+            await ctx.calls.pause(RENEW_S)
 
     perform(renew())
     try:
@@ -185,11 +185,11 @@ async def with_renewals(luc: Luc, where: Mapping[str, str], hold: int, work: Awa
         working = False
 
 
-async def _record(luc: Luc, checkpoint: VeCheckpoint) -> None:
+async def _record(ctx: TrackerContext, checkpoint: VeCheckpoint) -> None:
     try:
         # Its number may have been taken, and freed again, during the upload.
-        is_next = next_number(await read(luc.calls, checkpoint.ve.name)) <= checkpoint.number
-        counts = is_next and await write(luc.calls, checkpoint)
+        is_next = next_number(await read(ctx.calls, checkpoint.ve.name)) <= checkpoint.number
+        counts = is_next and await write(ctx.calls, checkpoint)
         why = "VMs were started again meanwhile, or another checkpoint came first"
     except LucError as error:
         counts, why = False, error.message
@@ -197,20 +197,20 @@ async def _record(luc: Luc, checkpoint: VeCheckpoint) -> None:
         raise OperationFailed(f"the checkpoint was not recorded: {why}", hint="try again")
 
 
-async def remove_checkpoint(luc: Luc, request: RemoveCheckpoint) -> tuple[Outcome, ...]:
-    async with luc.lock(request.ve):
-        survey = await luc.survey(request.ve)
+async def remove_checkpoint(ctx: TrackerContext, request: RemoveCheckpoint) -> tuple[Outcome, ...]:
+    async with ctx.lock(request.ve):
+        survey = await ctx.survey(request.ve)
         check_no_checkpoint(survey, request.ve)  # it would lose its number
         ve = find_ve(survey, request.ve)
-        found = await read(luc.calls, request.ve)
+        found = await read(ctx.calls, request.ve)
         chosen = choose(found, request.ve, request.number)
         if ve and ve.restored == chosen.number and ve.state in (VeState.RESTORING, VeState.WAITING):
             raise Refused(f"{ve.name} is being restored to it", hint="luc ve ls shows when it runs")
         # While the VE exists, a void record keeps the number from being reused.
-        if ve and not await write(luc.calls, VeCheckpoint(next_number(found), ve, void=True)):
+        if ve and not await write(ctx.calls, VeCheckpoint(next_number(found), ve, void=True)):
             raise Refused("a checkpoint was made meanwhile", hint="try again")
         try:
-            await forget(luc.calls, [each for each in found if each.void or each is chosen])
+            await forget(ctx.calls, [each for each in found if each.void or each is chosen])
         except LucError as error:
             hint = "repeat the command to delete the rest"
             raise from_wire(error.kind, error.message, hint) from None

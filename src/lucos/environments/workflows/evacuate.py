@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from lucos.environments.context import ACTION_TIMEOUT_S, Luc, outcome_of
+from lucos.environments.context import ACTION_TIMEOUT_S, TrackerContext, outcome_of
 from lucos.environments.messages import EmptyHost, Evacuate, ForgetHost, ListLosses, Surveyed
 from lucos.model import Migrate, Outcome, Plan, PlannedAction, Suspend, VirtualEnvironment, VmState
 from lucos.model.events import EventKind
@@ -25,57 +25,57 @@ SUSPENDS_AT_ONCE = 8
 _AWAKE = (VmState.RUNNING, VmState.PAUSED)
 
 
-async def empty_host(luc: Luc, request: EmptyHost) -> tuple[Outcome, ...]:
+async def empty_host(ctx: TrackerContext, request: EmptyHost) -> tuple[Outcome, ...]:
     def tell(name: str, progress: str) -> None:
-        luc.world.emit(EventKind.VM_PROGRESS, request.node, f"{said(name)}: {progress}")
+        ctx.world.emit(EventKind.VM_PROGRESS, request.node, f"{said(name)}: {progress}")
 
-    stuck = await wait_empty(luc.world, luc.calls, request.node, tell, evacuate=request.evacuate)
+    stuck = await wait_empty(ctx.world, ctx.calls, request.node, tell, evacuate=request.evacuate)
     return tuple(Outcome(name, False, node=request.node, error=why) for name, why in stuck.items())
 
 
-async def list_losses(luc: Luc, request: ListLosses) -> tuple[Outcome, ...]:
-    survey, lineages = await luc.look(), await read_lineages(luc.calls)
+async def list_losses(ctx: TrackerContext, request: ListLosses) -> tuple[Outcome, ...]:
+    survey, lineages = await ctx.poll(), await read_lineages(ctx.calls)
     silent = {
         host for it in lineages.values() for v in it.volumes for host in v.hosts
     } - survey.snapshots.keys()
-    lineages = await with_replicas(luc.calls, lineages, {*silent, request.node})
-    found = losses(lineages.values(), request.node, luc.absent(survey))
+    lineages = await with_replicas(ctx.calls, lineages, {*silent, request.node})
+    found = losses(lineages.values(), request.node, ctx.absent(survey))
     return tuple(Outcome(volume, True, note=text) for volume, text in found.items())
 
 
-async def forget_host(luc: Luc, request: ForgetHost) -> tuple[Outcome, ...]:
-    if request.node == luc.world.node:
-        luc.world.send(KEEPER, StopKeeping())
-    for name, lineage in (await read_lineages(luc.calls)).items():
+async def forget_host(ctx: TrackerContext, request: ForgetHost) -> tuple[Outcome, ...]:
+    if request.node == ctx.world.node:
+        ctx.world.send(KEEPER, StopKeeping())
+    for name, lineage in (await read_lineages(ctx.calls)).items():
         if any(request.node in (*volume.hosts, volume.replica) for volume in lineage.volumes):
-            notify(luc.world, await change(luc.calls, name, partial(Lineage.without_host, node=request.node)))
-    await ownership.forget_host(luc.calls, request.node)
+            notify(ctx.world, await change(ctx.calls, name, partial(Lineage.without_host, node=request.node)))
+    await ownership.forget_host(ctx.calls, request.node)
     return ()
 
 
-async def evacuate(luc: Luc, request: Evacuate) -> tuple[Outcome, ...]:
+async def evacuate(ctx: TrackerContext, request: Evacuate) -> tuple[Outcome, ...]:
     """Move the VMs of this host away. Those that cannot migrate are suspended until the host returns."""
-    here = luc.world.node
-    until_s = luc.world.now_s() + request.move_s
-    await luc.calls.reply(HOST, partial(SetDraining, draining=True, closing=True), ACTION_TIMEOUT_S)
+    here = ctx.world.node
+    until_s = ctx.world.now_s() + request.move_s
+    await ctx.calls.reply(HOST, partial(SetDraining, draining=True, closing=True), ACTION_TIMEOUT_S)
     outcomes: dict[str, Outcome] = {}
     stuck: set[str] = set()  # VMs that cannot migrate, or failed to
     while True:
-        survey = await luc.look()
+        survey = await ctx.poll()
         awake = _awake(survey, here)
         movable = awake - stuck
         busy = _busy(survey, here)
         movable -= busy
-        if not movable or len(survey.snapshots) < 2 or luc.world.now_s() >= until_s:
+        if not movable or len(survey.snapshots) < 2 or ctx.world.now_s() >= until_s:
             if not busy:
                 break
-            await luc.calls.pause(POLL_S)  # each action ends, or fails when it stalls
+            await ctx.calls.pause(POLL_S)  # each action ends, or fails when it stalls
             continue
-        moves = await _moves(luc, survey, movable)
+        moves = await _moves(ctx, survey, movable)
         # Give up on VMs that fit nowhere else or must wait for other migrations: that takes too long.
         stuck |= movable - {move.vm for move in moves}
         steps = (PlannedAction(n, move, reason=f"{here} shuts down") for n, move in enumerate(moves))
-        answers = await luc.carry_out(Plan(tuple(steps)), {})
+        answers = await ctx.carry_out(Plan(tuple(steps)), {})
         for number, move in enumerate(moves):
             answer = answers.get(number)
             if answer is not None and answer.ok:
@@ -88,7 +88,7 @@ async def evacuate(luc: Luc, request: Evacuate) -> tuple[Outcome, ...]:
         orders = {
             vm: partial(order, action=Suspend(vm, here)) for vm in left[first : first + SUSPENDS_AT_ONCE]
         }
-        asleep = await luc.ask_hosts(orders, dict.fromkeys(orders, here), ACTION_TIMEOUT_S, RESEND_S)
+        asleep = await ctx.ask_hosts(orders, dict.fromkeys(orders, here), ACTION_TIMEOUT_S, RESEND_S)
         outcomes |= {vm: outcome_of(vm, here, answer, VmState.SLEEPING) for vm, answer in asleep.items()}
     return tuple(outcomes.values())
 
@@ -108,15 +108,15 @@ def _awake(survey: Surveyed, here: str) -> set[str]:
     return {instance.spec.id for instance in ours if instance.state in _AWAKE}
 
 
-async def _moves(luc: Luc, survey: Surveyed, movable: set[str]) -> list[Migrate]:
+async def _moves(ctx: TrackerContext, survey: Surveyed, movable: set[str]) -> list[Migrate]:
     """The migrations of `movable` VMs that can start at once."""
-    here = survey.snapshots[luc.world.node].instances
+    here = survey.snapshots[ctx.world.node].instances
     leaving = VirtualEnvironment("", tuple(instance.spec for instance in here))
-    posed = await luc.placer.place(survey, _leave_problem, leaving)
+    posed = await ctx.placer.place(survey, _leave_problem, leaving)
     solution = posed.answer.solution if posed.answer else None
     ready = [step.action for step in solution.plan.actions if not step.depends_on] if solution else []
     moves = [action for action in ready if isinstance(action, Migrate) and action.vm in movable]
-    return [move for move in moves if move.source == luc.world.node]
+    return [move for move in moves if move.source == ctx.world.node]
 
 
 def _leave_problem(survey: Surveyed) -> Problem:

@@ -14,7 +14,7 @@ from lucos.actors.ports import HYPERVISOR, Sample, Sampled
 from lucos.common.backoff import Backoff
 from lucos.common.errors import Refused
 from lucos.compat.smbios_uuids import record_uuids
-from lucos.environments.context import ACTION_TIMEOUT_S, Luc, outcome_of
+from lucos.environments.context import ACTION_TIMEOUT_S, TrackerContext, outcome_of
 from lucos.environments.messages import ENVIRONMENTS, Managed, WakeVms
 from lucos.environments.name_lookup import find_ve
 from lucos.environments.workflows.boot_order import held_back
@@ -32,7 +32,7 @@ BACKOFF = Backoff(0.5, 20.0)
 async def resume_own_vms(world: World, calls: Calls, *, in_turn: bool) -> None:
     """When the agent starts: try until all VMs that went down with this host have resumed or ended."""
     wait_s = 0.0
-    said: dict[str, str] = {}
+    reported: dict[str, str] = {}
     while True:
         await calls.pause(wait_s)
         wait_s = BACKOFF.after(wait_s)
@@ -43,8 +43,8 @@ async def resume_own_vms(world: World, calls: Calls, *, in_turn: bool) -> None:
         asleep = [sample.spec for sample in reading.vms if sample.state is VmState.SLEEPING]
         answers = await _wake_in_turn(calls, asleep) if in_turn else [*(await _wake(calls, asleep)).values()]
         for outcome in (outcome for answer in answers if answer for outcome in answer.outcomes):
-            if outcome.state == WAITING and said.get(outcome.vm) != outcome.error:
-                said[outcome.vm], wait_s = outcome.error, BACKOFF.first_s
+            if outcome.state == WAITING and reported.get(outcome.vm) != outcome.error:
+                reported[outcome.vm], wait_s = outcome.error, BACKOFF.first_s
                 world.emit(EventKind.VE_WAITS, outcome.vm, outcome.error)
         if all(map(_is_done, answers)):
             return
@@ -77,10 +77,10 @@ async def _wake_in_turn(calls: Calls, vms: list[VmSpec]) -> list[Managed | None]
     return answers
 
 
-async def wake(luc: Luc, request: WakeVms) -> tuple[Outcome, ...]:
-    here, name = luc.world.node, request.ve
-    async with luc.lock(name) as lock:
-        survey = await luc.survey(name, (here,))
+async def wake(ctx: TrackerContext, request: WakeVms) -> tuple[Outcome, ...]:
+    here, name = ctx.world.node, request.ve
+    async with ctx.lock(name) as lock:
+        survey = await ctx.survey(name, (here,))
         snapshot = survey.snapshots.get(here)
         suspended = {
             view.instance.spec.id: view
@@ -91,9 +91,9 @@ async def wake(luc: Luc, request: WakeVms) -> tuple[Outcome, ...]:
         ve = find_ve(survey, name)
         if ve is None:
             # The queue resumes its batch jobs itself.
-            if await VJOBS.record(luc.calls, name):
+            if await VJOBS.record(ctx.calls, name):
                 return ()
-            return await _end(luc, dict.fromkeys(suspended, f"{name} ended while {here} was unreachable"))
+            return await _end(ctx, dict.fromkeys(suspended, f"{name} ended while {here} was unreachable"))
         elsewhere = {
             instance.spec.id: node
             for node, snapshot in survey.snapshots.items()
@@ -107,37 +107,37 @@ async def wake(luc: Luc, request: WakeVms) -> tuple[Outcome, ...]:
         off = known if ve.state in (VeState.STOPPED, VeState.TERMINATED) else {*ve.off, *ve.ending}
         gone |= {vm: f"it was stopped while {here} was unreachable" for vm in suspended if vm in off}
         if gone:
-            return await _end(luc, gone)
+            return await _end(ctx, gone)
         if ve.state not in (VeState.RUNNING, VeState.PAUSED):
             return ()
         if any(view.frozen for view in suspended.values()):
             raise Refused(f"{here} has not renewed its ownership records yet")
-        if suspended and (waits := await held_back(luc, ve, survey)):
+        if suspended and (waits := await held_back(ctx, ve, survey)):
             return waits
         wakes = {vm: (Resume(vm, here), f"{here} is back") for vm in suspended}
-        waking = _order(luc, wakes, VmState.RUNNING)
+        waking = _order(ctx, wakes, VmState.RUNNING)
         if ve.state is VeState.RUNNING:
             return await lock.during_copy(waking)
         woken = await waking
         pauses = {o.vm: (Pause(o.vm, here), "its VE is paused") for o in woken if o.ok}
         if pauses:
-            return await _order(luc, pauses, VmState.PAUSED)
+            return await _order(ctx, pauses, VmState.PAUSED)
         return woken
 
 
-async def _end(luc: Luc, vms: Mapping[str, str]) -> tuple[Outcome, ...]:
+async def _end(ctx: TrackerContext, vms: Mapping[str, str]) -> tuple[Outcome, ...]:
     """Kill these VMs on this host, each with its reason."""
-    return await _order(luc, {vm: (Kill(vm, luc.world.node), why) for vm, why in vms.items()}, VmState.KILLED)
+    return await _order(ctx, {vm: (Kill(vm, ctx.world.node), why) for vm, why in vms.items()}, VmState.KILLED)
 
 
 async def _order(
-    luc: Luc, actions: Mapping[str, tuple[AnyAction, str]], state: VmState
+    ctx: TrackerContext, actions: Mapping[str, tuple[AnyAction, str]], state: VmState
 ) -> tuple[Outcome, ...]:
     """Send this host an action for each VM, with its cause."""
-    here = luc.world.node
+    here = ctx.world.node
     orders = {
         vm: partial(Execute, action=action, cause=cause, returns=True)
         for vm, (action, cause) in actions.items()
     }
-    answers = await luc.ask_hosts(orders, dict.fromkeys(orders, here), ACTION_TIMEOUT_S, RESEND_S)
+    answers = await ctx.ask_hosts(orders, dict.fromkeys(orders, here), ACTION_TIMEOUT_S, RESEND_S)
     return tuple(outcome_of(vm, here, answer, state) for vm, answer in answers.items())

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from lucos.actors.ports import CutPower
 from lucos.common.errors import ErrorKind, InputError, LucError, Refused
 from lucos.compat.smbios_uuids import keep_uuids
-from lucos.environments.context import ACTION_TIMEOUT_S, LOST, Luc, outcome_of
+from lucos.environments.context import ACTION_TIMEOUT_S, LOST, TrackerContext, outcome_of
 from lucos.environments.durability import may_roll_back
 from lucos.environments.messages import ManageVms, MoveVm, StoreImages, Surveyed
 from lucos.environments.name_lookup import (
@@ -74,49 +74,53 @@ _VERBS: dict[str, Make | None] = {
 }
 
 
-async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
+async def manage(ctx: TrackerContext, request: ManageVms) -> tuple[Outcome, ...]:
     verb, target = request.verb, request.target
     if verb not in _VERBS:
         raise InputError(f"no such action: {verb}", hint=f"there are: {', '.join(_VERBS)}")
-    survey = await luc.survey(ve_of(target))
+    survey = await ctx.survey(ve_of(target))
     vms = resolve_target(survey, target, request.tags)
     name = ve_of(vms[0]) if vms else target
-    check_own(luc, find_ve(survey, name), target)
-    if _VERBS[verb] is Kill and (cut := await _cut_power(luc, survey, vms)):
+    check_own(ctx, find_ve(survey, name), target)
+    if _VERBS[verb] is Kill and (cut := await _cut_power(ctx, survey, vms)):
         left = locations(survey).keys() & set(vms) - {outcome.vm for outcome in cut}
         if verb == "kill" and not left:
             return cut  # the workflow that is stopping them holds the lock, and records their end
     if request.keep:
         if (ve := find_ve(survey, name)) and {*vms} <= {*ve.off}:
-            await gather_disks(luc, [vm.id for vm in ve.vms if vm.id in vms and not vm.fresh], inf)
+            await gather_disks(ctx, [vm.id for vm in ve.vms if vm.id in vms and not vm.fresh], inf)
     elif verb in ("shutdown", "kill", "remove"):
-        await _interrupt_apply(luc, survey, name, f"asked to {verb} {target}")
-    if verb == "kill" and (killed := await _kill_beside_transfer(luc, survey, name, vms, request)):
+        await _interrupt_apply(ctx, survey, name, f"asked to {verb} {target}")
+    if verb == "kill" and (killed := await _kill_beside_transfer(ctx, survey, name, vms, request)):
         return killed
-    async with luc.lock(name):
+    async with ctx.lock(name):
         # Survey again: the lock's previous holder may have moved VMs.
-        survey = await luc.survey(name)
+        survey = await ctx.survey(name)
         ve = find_ve(survey, name)
         if request.tags or (ve and target == name):
             vms = resolve_target(survey, target, request.tags)
         if verb == "note-off" and not _is_newly_off(survey, ve, target):
             return ()
         if verb in ("pause", "unpause"):
-            return await _hold(luc, survey, ve, vms, request)
+            return await _hold(ctx, survey, ve, vms, request)
         if ve and any(vm.adopted for vm in ve.vms):
-            return await _end_adopted(luc, survey, ve, request)
+            return await _end_adopted(ctx, survey, ve, request)
         if verb == "remove":
-            return await _remove(luc, survey, name, vms, request)
+            return await _remove(ctx, survey, name, vms, request)
         if ve is None:  # the VM is left over from a removed VE
-            return await end_vms(luc, survey, name, vms, _VERBS[verb], f"asked to {verb}", request.shutdown_s)
-        outcomes = await _stop(luc, survey, ve, vms, request)
+            return await end_vms(ctx, survey, name, vms, _VERBS[verb], f"asked to {verb}", request.shutdown_s)
+        outcomes = await _stop(ctx, survey, ve, vms, request)
     if verb in ("finish", "note-off"):
         return outcomes
-    return await _store_stopped(luc, survey, ve, outcomes, request)
+    return await _store_stopped(ctx, survey, ve, outcomes, request)
 
 
 async def _store_stopped(
-    luc: Luc, survey: Surveyed, ve: VirtualEnvironment, outcomes: tuple[Outcome, ...], request: ManageVms
+    ctx: TrackerContext,
+    survey: Surveyed,
+    ve: VirtualEnvironment,
+    outcomes: tuple[Outcome, ...],
+    request: ManageVms,
 ) -> tuple[Outcome, ...]:
     """Upload the disks that a stop must store, and note where the other disks stay."""
     ended = {outcome.vm for outcome in outcomes if has_ended(outcome)}
@@ -126,8 +130,8 @@ async def _store_stopped(
     # A VM that may restart from the store is promised what it had at its last start.
     stored = [vm for vm in off if everything or (vm.durability == HOST and may_roll_back(ve, vm))]
     # Without the lock: the disks may take hours, and their VMs may start again meanwhile.
-    unsafe = await unstored(luc, stored)
-    notes = await disk_locations(luc, [vm for vm in off if vm not in stored])
+    unsafe = await unstored(ctx, stored)
+    notes = await disk_locations(ctx, [vm for vm in off if vm not in stored])
     return tuple(
         replace(o, ok=False, error=f"it is off, but {unsafe[o.vm]}")
         if o.vm in unsafe
@@ -144,20 +148,20 @@ def _is_newly_off(survey: Surveyed, ve: VirtualEnvironment | None, vm: str) -> b
     return ve is not None and vm not in ve.off and vm not in locations(survey)
 
 
-async def update_images(luc: Luc, request: StoreImages) -> tuple[Outcome, ...]:
-    await store_images(luc.calls, request.images, partial(luc.world.emit, EventKind.VM_PROGRESS), luc.gone)
+async def update_images(ctx: TrackerContext, request: StoreImages) -> tuple[Outcome, ...]:
+    await store_images(ctx.calls, request.images, partial(ctx.world.emit, EventKind.VM_PROGRESS), ctx.gone)
     return ()
 
 
 async def _hold(
-    luc: Luc, survey: Surveyed, ve: VirtualEnvironment | None, vms: list[str], request: ManageVms
+    ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment | None, vms: list[str], request: ManageVms
 ) -> tuple[Outcome, ...]:
     """Pause or unpause VMs."""
     verb, where, off = request.verb, locations(survey), ve.off if ve else ()
     whole = ve is not None and request.target == ve.name
     vms = [vm for vm in vms if not (whole and vm in off)]
     make, state = (Pause, VmState.PAUSED) if verb == "pause" else (Unpause, VmState.RUNNING)
-    answers = await luc.act({vm: make(vm, where[vm]) for vm in vms if vm in where}, where, f"asked to {verb}")
+    answers = await ctx.act({vm: make(vm, where[vm]) for vm in vms if vm in where}, where, f"asked to {verb}")
     outcomes = tuple(
         Outcome(vm, True, VmState.READY)
         if vm not in where and vm in off
@@ -168,16 +172,18 @@ async def _hold(
     def after(record: VirtualEnvironment) -> VirtualEnvironment:
         with suppress(LucError):
             record = replace(record, state=after_ve_event(record.state, verb))
-        luc.world.emit(EventKind(f"ve.{record.state}"), record.name, f"after {verb}")
+        ctx.world.emit(EventKind(f"ve.{record.state}"), record.name, f"after {verb}")
         return record
 
     if ve and whole and all(outcome.ok or outcome.state == LOST for outcome in outcomes):
         with suppress(Gone):
-            await amend(luc.calls, ve.name, after, f"{ve.name}: done on its hosts, but ", AGAIN)
+            await amend(ctx.calls, ve.name, after, f"{ve.name}: done on its hosts, but ", AGAIN)
     return outcomes
 
 
-async def _record_goal(luc: Luc, ve: VirtualEnvironment, vms: list[str], state: VeState, field: str) -> None:
+async def _record_goal(
+    ctx: TrackerContext, ve: VirtualEnvironment, vms: list[str], state: VeState, field: str
+) -> None:
     """Record the `state` of the VE, or that some of its VMs are ending. The reconciler finishes the work."""
 
     def goal(record: VirtualEnvironment) -> VirtualEnvironment:
@@ -188,31 +194,31 @@ async def _record_goal(luc: Luc, ve: VirtualEnvironment, vms: list[str], state: 
         mine = (vm.id for vm in record.vms if vm.id in vms or vm.id in getattr(record, field))
         return replace(record, **{field: tuple(mine)})
 
-    await amend(luc.calls, ve.name, goal, f"{ve.name}: ")
+    await amend(ctx.calls, ve.name, goal, f"{ve.name}: ")
 
 
-async def _give_up_goal(luc: Luc, ve: VirtualEnvironment, outcomes: tuple[Outcome, ...]) -> bool:
+async def _give_up_goal(ctx: TrackerContext, ve: VirtualEnvironment, outcomes: tuple[Outcome, ...]) -> bool:
     """If the hosts have refused all that was asked, record the goal that the VE had before."""
     if any(has_ended(outcome) or outcome.state == UNCONFIRMED for outcome in outcomes):
         return False
     before = {field: getattr(ve, field) for field in ("state", "settled", "stopping", "deleting")}
-    await amend(luc.calls, ve.name, partial(replace, **before), f"{ve.name}: ", AGAIN)
+    await amend(ctx.calls, ve.name, partial(replace, **before), f"{ve.name}: ", AGAIN)
     return True
 
 
 async def _stop(
-    luc: Luc, survey: Surveyed, ve: VirtualEnvironment, vms: list[str], request: ManageVms
+    ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment, vms: list[str], request: ManageVms
 ) -> tuple[Outcome, ...]:
-    await keep_uuids(luc.calls, survey, ve)
-    await _record_goal(luc, ve, vms, VeState.STOPPED, "stopping")
+    await keep_uuids(ctx.calls, survey, ve)
+    await _record_goal(ctx, ve, vms, VeState.STOPPED, "stopping")
     make, cause = _VERBS[request.verb], f"asked to {request.verb}"
-    outcomes = await stop_vms(luc, survey, ve, vms, make, cause, request.shutdown_s)
-    await _give_up_goal(luc, ve, outcomes)
+    outcomes = await stop_vms(ctx, survey, ve, vms, make, cause, request.shutdown_s)
+    await _give_up_goal(ctx, ve, outcomes)
     return outcomes
 
 
 async def _remove(
-    luc: Luc, survey: Surveyed, name: str, vms: list[str], request: ManageVms
+    ctx: TrackerContext, survey: Surveyed, name: str, vms: list[str], request: ManageVms
 ) -> tuple[Outcome, ...]:
     ve, key, images = find_ve(survey, name), "", {}
     if request.keep:
@@ -220,48 +226,48 @@ async def _remove(
             raise Refused(f"{min(running)} is not stopped", hint=f"luc stop {request.target}")
         kept = [vm.id for vm in ve.vms if vm.id in vms and not vm.fresh] if ve else vms
         if ve:
-            await check_ended(luc, survey, ve, vms, "repeat this")
-        for vm, why in (await gather_disks(luc, kept)).items():
+            await check_ended(ctx, survey, ve, vms, "repeat this")
+        for vm, why in (await gather_disks(ctx, kept)).items():
             raise Refused(why, hint=f"wait for that host; luc start {vm} --from-store gives its data up")
-        images = await make_images(luc, ve, kept)
+        images = await make_images(ctx, ve, kept)
     if ve:
         if ve.state is not VeState.TERMINATED and (new := [vm for vm in vms if vm not in ve.deleting]):
-            key = await note_undo(luc.calls, Undo(Why.RM, ve, tuple(new)))
-        await _record_goal(luc, ve, vms, VeState.TERMINATED, "deleting")
-    outcomes = await remove_vms(luc, survey, name, vms, "asked to remove")
-    if ve and await _give_up_goal(luc, ve, outcomes) and key:
-        await drop_undo(luc.calls, key)
+            key = await note_undo(ctx.calls, Undo(Why.RM, ve, tuple(new)))
+        await _record_goal(ctx, ve, vms, VeState.TERMINATED, "deleting")
+    outcomes = await remove_vms(ctx, survey, name, vms, "asked to remove")
+    if ve and await _give_up_goal(ctx, ve, outcomes) and key:
+        await drop_undo(ctx.calls, key)
     return tuple(replace(outcome, image=images.get(outcome.vm, "")) for outcome in outcomes)
 
 
 async def _end_adopted(
-    luc: Luc, survey: Surveyed, ve: VirtualEnvironment, request: ManageVms
+    ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment, request: ManageVms
 ) -> tuple[Outcome, ...]:
     """Stop an adopted VM, which removes it from the cluster. libvirt keeps its disks."""
     if request.verb == "remove":
         hint = f"luc release {request.target} leaves it to libvirt"
         raise Refused(f"{request.target} was adopted from libvirt, which has its disks", hint=hint)
     vms, cause = [vm.id for vm in ve.vms], f"asked to {request.verb}"
-    await _record_goal(luc, ve, vms, VeState.TERMINATED, "deleting")
-    outcomes = await end_vms(luc, survey, ve.name, vms, _VERBS[request.verb], cause, request.shutdown_s)
+    await _record_goal(ctx, ve, vms, VeState.TERMINATED, "deleting")
+    outcomes = await end_vms(ctx, survey, ve.name, vms, _VERBS[request.verb], cause, request.shutdown_s)
     if all(map(has_ended, outcomes)):
-        await remove_from_record(luc, ve, vms)
+        await remove_from_record(ctx, ve, vms)
     else:
-        await _give_up_goal(luc, ve, tuple(replace(outcome, state="") for outcome in outcomes))
+        await _give_up_goal(ctx, ve, tuple(replace(outcome, state="") for outcome in outcomes))
     return outcomes
 
 
-async def _cut_power(luc: Luc, survey: Surveyed, vms: Collection[str]) -> tuple[Outcome, ...]:
+async def _cut_power(ctx: TrackerContext, survey: Surveyed, vms: Collection[str]) -> tuple[Outcome, ...]:
     """Power off the VMs that are shutting down. Needs no lock, and lets the VE's lock holder finish."""
     views = (view for snapshot in survey.snapshots.values() for view in snapshot.vms)
     ending = [view.instance.spec.id for view in views if view.doing == "shutdown"]
     orders, where = {vm: partial(CutPower, vm=vm) for vm in ending if vm in vms}, locations(survey)
-    answers = await luc.ask_hosts(orders, where, ACTION_TIMEOUT_S) if orders else {}
+    answers = await ctx.ask_hosts(orders, where, ACTION_TIMEOUT_S) if orders else {}
     return tuple(Outcome(vm, True, VmState.KILLED, where[vm]) for vm, a in answers.items() if a and a.ok)
 
 
 async def _kill_beside_transfer(
-    luc: Luc, survey: Surveyed, name: str, vms: list[str], request: ManageVms
+    ctx: TrackerContext, survey: Surveyed, name: str, vms: list[str], request: ManageVms
 ) -> tuple[Outcome, ...]:
     """Kill VMs without the lock, if a suspend, resume or restore keeps it for a transfer of memory.
 
@@ -270,24 +276,24 @@ async def _kill_beside_transfer(
     if not doing(survey, name, "suspend", "resume"):
         return ()
     with suppress(Refused):
-        async with luc.lock(name):
+        async with ctx.lock(name):
             return ()
-    survey = await luc.survey(name)
+    survey = await ctx.survey(name)
     ve = find_ve(survey, name)
     is_new = ve is None or (ve.state is VeState.WAITING and not ve.restored)  # a fleet of clones
     if ve is None or is_new or not doing(survey, name, "suspend", "resume"):
         return ()
-    return await _store_stopped(luc, survey, ve, await _stop(luc, survey, ve, vms, request), request)
+    return await _store_stopped(ctx, survey, ve, await _stop(ctx, survey, ve, vms, request), request)
 
 
-async def _interrupt_apply(luc: Luc, survey: Surveyed, name: str, cause: str) -> None:
+async def _interrupt_apply(ctx: TrackerContext, survey: Surveyed, name: str, cause: str) -> None:
     """Abort the migrations of large disks for which `luc apply` holds the VE's lock."""
     ve, here = find_ve(survey, name), instances_of(survey, name)
     long = [vm for vm, node in moves_of(survey).items() if vm in here and move_cost(here[vm], node).large]
     if long and ve and not ve.settled:
-        record = await VES.record(luc.calls, name)
+        record = await VES.record(ctx.calls, name)
         if record and record.holder:
-            await end_moves(luc, {vm: host_of(survey, vm) for vm in long}, cause)
+            await end_moves(ctx, {vm: host_of(survey, vm) for vm in long}, cause)
 
 
 def moves_of(survey: Surveyed) -> dict[str, str]:
@@ -296,18 +302,18 @@ def moves_of(survey: Surveyed) -> dict[str, str]:
     return {view.instance.spec.id: view.migrating_to for view in views if view.migrating_to}
 
 
-async def end_moves(luc: Luc, where: Mapping[str, str], cause: str) -> None:
+async def end_moves(ctx: TrackerContext, where: Mapping[str, str], cause: str) -> None:
     """Abort these VMs' migrations, by ordering a migration to their current hosts."""
-    await luc.act({vm: Migrate(vm, node, node) for vm, node in where.items()}, where, cause)
+    await ctx.act({vm: Migrate(vm, node, node) for vm, node in where.items()}, where, cause)
 
 
-async def _move_anywhere(luc: Luc, request: MoveVm) -> tuple[Outcome]:
+async def _move_anywhere(ctx: TrackerContext, request: MoveVm) -> tuple[Outcome]:
     """Migrate a VM to any host, preferring the least disk copying. Each host checks capacity and rules."""
-    survey = await luc.survey(ve_of(request.vm), room=True)
+    survey = await ctx.survey(ve_of(request.vm), room=True)
     vm = resolve_vm(survey, request.vm)
     here, instance = host_of(survey, vm), instances_of(survey)[vm]
     if survey.partial and instance.replica and instance.replica not in survey.snapshots:
-        survey = await luc.survey(ve_of(vm), (instance.replica,), room=True)
+        survey = await ctx.survey(ve_of(vm), (instance.replica,), room=True)
 
     def rank(name: str) -> tuple[int, bool, float]:
         there = survey.snapshots[name]
@@ -323,7 +329,7 @@ async def _move_anywhere(luc: Luc, request: MoveVm) -> tuple[Outcome]:
             refusals[lack.message] = None
             continue
         action = {vm: Migrate(vm, here, node)}
-        answer = (await luc.act(action, {vm: here}, "asked to migrate", force=request.force))[vm]
+        answer = (await ctx.act(action, {vm: here}, "asked to migrate", force=request.force))[vm]
         if answer is None or answer.ok or answer.kind != ErrorKind.REFUSED:
             outcome = outcome_of(vm, node, answer, VmState.RUNNING)
             return (outcome if outcome.ok else replace(outcome, node=here),)
@@ -332,15 +338,15 @@ async def _move_anywhere(luc: Luc, request: MoveVm) -> tuple[Outcome]:
     raise Refused(f"no host takes {vm}: {why}", hint=f"luc migrate {vm} HOST also takes one that lacks CPU")
 
 
-async def move(luc: Luc, request: MoveVm) -> tuple[Outcome]:
+async def move(ctx: TrackerContext, request: MoveVm) -> tuple[Outcome]:
     if not request.node:
-        return await _move_anywhere(luc, request)
-    survey = await luc.survey(ve_of(request.vm), (request.node,))
+        return await _move_anywhere(ctx, request)
+    survey = await ctx.survey(ve_of(request.vm), (request.node,))
     vm, node = resolve_vm(survey, request.vm), request.node
     where = locations(survey)
     if where.get(vm) == node and vm in moves_of(survey):
-        await end_moves(luc, {vm: node}, "asked to stay")
-        survey = await luc.look(ve_of(vm), (node,))
+        await end_moves(ctx, {vm: node}, "asked to stay")
+        survey = await ctx.poll(ve_of(vm), (node,))
         where = locations(survey)
         if going := moves_of(survey).get(vm):
             hint = f"luc events says why; luc host undrain {node} if that host is drained"
@@ -349,14 +355,14 @@ async def move(luc: Luc, request: MoveVm) -> tuple[Outcome]:
         return (Outcome(vm, True, VmState.RUNNING, node),)
     check_move(survey, vm, node)
     action = {vm: Migrate(vm, where[vm], node)}
-    until_s = luc.world.now_s() + DROPPING_S
+    until_s = ctx.world.now_s() + DROPPING_S
     while True:
-        answers = await luc.act(action, where, "asked to migrate", force=request.force, overbook=True)
+        answers = await ctx.act(action, where, "asked to migrate", force=request.force, overbook=True)
         outcome = outcome_of(vm, node, answers[vm], VmState.RUNNING)
         if outcome.ok:
             return (outcome,)
-        survey = await luc.look(ve_of(vm), (node,))
-        if vm not in survey.dropped.get(node, ()) or luc.world.now_s() > until_s:
+        survey = await ctx.poll(ve_of(vm), (node,))
+        if vm not in survey.dropped.get(node, ()) or ctx.world.now_s() > until_s:
             return (replace(outcome, node=where[vm]),)
         # The destination still has a stale copy from before it was lost, and will drop it soon.
-        await luc.calls.pause(RETRY_S)
+        await ctx.calls.pause(RETRY_S)

@@ -13,7 +13,7 @@ from lucos.actors.conversation import together
 from lucos.actors.keeping import ImageTask, Verb
 from lucos.common.errors import Refused
 from lucos.compat.checkpoint_volumes import record_volume_ids
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, ve_of
 from lucos.environments.publishing.ports import unpublish
@@ -32,9 +32,9 @@ from lucos.volumes.records import AT_ONCE, change, change_image, finish_tasks, l
 from lucos.volumes.transfers import StillCopying, held_disks, notify, wait_stored
 
 
-async def retire(luc: Luc, names: Collection[str], why: Why, undo: str = "") -> None:
+async def retire(ctx: TrackerContext, names: Collection[str], why: Why, undo: str = "") -> None:
     """Move volumes to the trash, which frees their names. No VM may be using them."""
-    calls = luc.calls
+    calls = ctx.calls
     lineages = await read_named(calls, names)
     await together([partial(finish_tasks, calls, each) for each in lineages.values() if each.busy], AT_ONCE)
     current = {name: each.current for name, each in lineages.items() if each.current}
@@ -44,7 +44,7 @@ async def retire(luc: Luc, names: Collection[str], why: Why, undo: str = "") -> 
         name for name, image in images.items() if not image.version and (name in current or not image.open)
     }
 
-    held = await held_disks(calls, lineages.values(), luc.gone)
+    held = await held_disks(calls, lineages.values(), ctx.gone)
 
     async def identify(name: str) -> tuple[str, str]:
         """Create the record of a volume that an earlier release left untracked. Returns name and id."""
@@ -56,7 +56,7 @@ async def retire(luc: Luc, names: Collection[str], why: Why, undo: str = "") -> 
         if name in empty:
             step = partial(_without_current, written=bool(images[name].writer))
         lineage = await change(calls, name, step)
-        notify(luc.world, lineage)
+        notify(ctx.world, lineage)
         await finish_tasks(calls, lineage)
 
     ids = {name: volume.id for name, volume in current.items()}
@@ -72,87 +72,91 @@ def _without_current(lineage: Lineage, *, written: bool) -> Lineage:
     return lineage.queue(Verb.FORGET, lineage.name) if written else lineage
 
 
-async def gather_disks(luc: Luc, vms: Collection[str], patience_s: float = COPY_S) -> dict[str, str]:
+async def gather_disks(
+    ctx: TrackerContext, vms: Collection[str], patience_s: float = COPY_S
+) -> dict[str, str]:
     """Wait until the store has the disks of ended VMs. Returns why some are out of reach.
 
     Raises `StillCopying` after `patience_s`. The default suits a caller that has the VE's lock.
     """
 
     def tell(vm: str, progress: str) -> None:
-        luc.world.emit(EventKind.VM_PROGRESS, vm, progress)
+        ctx.world.emit(EventKind.VM_PROGRESS, vm, progress)
 
-    obstacles = await wait_stored(luc.calls, vms, tell, luc.gone, patience_s=patience_s)
+    obstacles = await wait_stored(ctx.calls, vms, tell, ctx.gone, patience_s=patience_s)
     for obstacle in obstacles.values():
         if not obstacle.silent:
             raise Refused(obstacle.text, hint="luc doctor says what is wrong")
     missing = {vm: obstacle.text for vm, obstacle in obstacles.items()}
-    for vm, lineage in (await read_named(luc.calls, vms)).items():
+    for vm, lineage in (await read_named(ctx.calls, vms)).items():
         if lineage.busy:
-            await finish_tasks(luc.calls, lineage)
+            await finish_tasks(ctx.calls, lineage)
         if lineage.current and lineage.current.state is VolumeState.LOST:
             missing[vm] = f"the newest data of {said(vm)} was on a host that is gone"
     return missing
 
 
-async def make_images(luc: Luc, ve: VirtualEnvironment | None, vms: Collection[str]) -> dict[str, str]:
+async def make_images(
+    ctx: TrackerContext, ve: VirtualEnvironment | None, vms: Collection[str]
+) -> dict[str, str]:
     """Publish uploaded disks as images that belong to the VE's owner. Returns the image names by VM."""
     owner = ve.owner if ve else ""
-    account = await ACCOUNTS.record(luc.calls, owner) if owner else None
+    account = await ACCOUNTS.record(ctx.calls, owner) if owner else None
     if ve and account and ve.name not in ACCOUNTS.value(account).names:
         owner = ""  # an unrelated account has this name, and would get the images
-    made = [await change_image(luc.calls, ImageTask(Verb.PUBLISH, source=vm, owner=owner)) for vm in vms]
+    made = [await change_image(ctx.calls, ImageTask(Verb.PUBLISH, source=vm, owner=owner)) for vm in vms]
     return {vm: "".join(answer.images) for vm, answer in zip(vms, made, strict=True)}
 
 
 async def remove_vms(
-    luc: Luc, survey: Surveyed, name: str, vms: Collection[str], cause: str, *, keep: bool = False
+    ctx: TrackerContext, survey: Surveyed, name: str, vms: Collection[str], cause: str, *, keep: bool = False
 ) -> tuple[Outcome, ...]:
     """Kill VMs and remove them from the record. The caller has the VE's lock, and has recorded the goal.
 
     With `keep`, their disks become images. An unreachable disk stays in the trash until a user deletes it.
     """
     ve = find_ve(survey, name)
-    outcomes = await end_vms(luc, survey, name, vms, Kill, cause)
+    outcomes = await end_vms(ctx, survey, name, vms, Kill, cause)
     ended = [outcome.vm for outcome in outcomes if has_ended(outcome)]
     images: dict[str, str] = {}
     orphans: Collection[str] = ()
     if keep and ve:
         kept = [vm.id for vm in ve.vms if vm.id in ended and not vm.fresh]
         try:
-            orphans = await gather_disks(luc, kept)
+            orphans = await gather_disks(ctx, kept)
         except StillCopying as wait:
             return tuple(
                 Outcome(o.vm, False, WAITING, error=wait.message) if o.vm in kept else o for o in outcomes
             )
-        images = await make_images(luc, ve, [vm for vm in kept if vm not in orphans])
-    keys = await undo_key_of(luc.calls, name, ended) if ended and not keep else {}
+        images = await make_images(ctx, ve, [vm for vm in kept if vm not in orphans])
+    keys = await undo_key_of(ctx.calls, name, ended) if ended and not keep else {}
     for key in sorted({keys.get(vm, "") for vm in ended}):
-        await retire(luc, [vm for vm in ended if keys.get(vm, "") == key and vm not in orphans], Why.RM, key)
-    await retire(luc, orphans, Why.ORPHAN)
+        await retire(ctx, [vm for vm in ended if keys.get(vm, "") == key and vm not in orphans], Why.RM, key)
+    await retire(ctx, orphans, Why.ORPHAN)
     if ve and ended:
         if len(ended) == len(ve.vms):
-            await park_checkpoints(luc.calls, name, max(keys.values(), default=""))
-        await remove_from_record(luc, ve, ended)
+            await park_checkpoints(ctx.calls, name, max(keys.values(), default=""))
+        await remove_from_record(ctx, ve, ended)
     return tuple(_with_disks(ve, images, o) if o.ok and ve else o for o in outcomes)
 
 
-async def remove_from_record(luc: Luc, ve: VirtualEnvironment, vms: Collection[str]) -> None:
+async def remove_from_record(ctx: TrackerContext, ve: VirtualEnvironment, vms: Collection[str]) -> None:
     """Remove ended VMs from the record. Removing the last one ends the VE."""
 
     def without(record: VirtualEnvironment) -> VirtualEnvironment | None:
         left = only(record, {vm.id for vm in record.vms} - {*vms})
         if left is None:
             whole = record.state is VeState.TERMINATED
-            luc.world.emit(EventKind.VE_TERMINATED, ve.name, "after remove" if whole else "its last VM ended")
+            ctx.world.emit(EventKind.VE_TERMINATED, ve.name, "after remove" if whole else "its last VM ended")
         return left
 
     with suppress(Gone):
-        await amend(luc.calls, ve.name, without, f"{ve.name}: done on its hosts, but ", AGAIN)
+        await amend(ctx.calls, ve.name, without, f"{ve.name}: done on its hosts, but ", AGAIN)
     left = [vm for vm in ve.vms if vm.id not in vms]
     if ve.published and not left:
-        await unpublish(luc, ve.name)
+        await unpublish(ctx, ve.name)
     if has_disks(ve):
-        await let_go(luc, ve.name, left)
+        await let_go(ctx, ve.name, left)
 
 
 def only(ve: VirtualEnvironment, kept: Collection[str]) -> VirtualEnvironment | None:
@@ -172,18 +176,18 @@ def _with_disks(ve: VirtualEnvironment, images: Mapping[str, str], outcome: Outc
     return replace(outcome, note=note, image=images.get(outcome.vm, ""))
 
 
-async def finish_endings(luc: Luc, name: str) -> tuple[Outcome, ...]:
+async def finish_endings(ctx: TrackerContext, name: str) -> tuple[Outcome, ...]:
     """Finish the pending stops and removals in the VE's record. The caller holds the VE's lock."""
     outcomes: tuple[Outcome, ...] = ()
     for field in ("deleting", "leaving", "stopping"):
-        survey = await luc.survey(name)
+        survey = await ctx.survey(name)
         ve = find_ve(survey, name)
         if ve is None or not ve.ending:
             break
         if field == "stopping" and ve.stopping:
-            outcomes += await stop_vms(luc, survey, ve, ve.stopping, None, "asked to shutdown")
+            outcomes += await stop_vms(ctx, survey, ve, ve.stopping, None, "asked to shutdown")
         elif vms := getattr(ve, field):
             outcomes += await remove_vms(
-                luc, survey, name, vms, f"{name} no longer includes it", keep=field == "leaving"
+                ctx, survey, name, vms, f"{name} no longer includes it", keep=field == "leaving"
             )
     return tuple(replace(o, ok=True, error="") if has_ended(o) else o for o in outcomes)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from lucos.actors.ports import LAST, LEFT
 from lucos.common.errors import LucError, Refused
-from lucos.environments.context import Luc, check_answers
+from lucos.environments.context import TrackerContext, check_answers
 from lucos.environments.durability import holder, may_roll_back, out_of_reach, volumes_of
 from lucos.environments.machine_state import cold, for_drivers, on_any_driver, with_board, with_machine_of
 from lucos.environments.messages import Surveyed, SwitchVe
@@ -60,7 +60,7 @@ class Restarter:
 
     def __init__(
         self,
-        luc: Luc,
+        ctx: TrackerContext,
         ve: VirtualEnvironment,
         survey: Surveyed,
         here: Mapping[str, Instance],
@@ -72,7 +72,7 @@ class Restarter:
         self.behind: set[str] = set()
         self.waiting: tuple[Outcome, ...] = ()
         self._lineages: dict[str, Lineage] = {}
-        self._luc = luc
+        self._ctx = ctx
         self._ve = ve
         self._survey = survey
         self._here = here
@@ -80,7 +80,7 @@ class Restarter:
         self._suspended = _vms_in_state(here, VmState.SLEEPING)
         self._with_memory: frozenset[str] = frozenset()  # VMs of `images` that resume saved memory
         self._saved: dict[str, VmSpec] = {}
-        self._seed = luc.calls.number()
+        self._seed = ctx.calls.number()
         self._leaving: dict[str, str] | None = None  # VMs that resume elsewhere -> present host
         self._near: dict[str, str] = {}  # VM -> the host that has not yet stored its disks
         self._fenced = True  # if False, `_near` is only a preference
@@ -108,10 +108,10 @@ class Restarter:
             if vm in leaving or self._request.event == "start":
                 continue
             how = "resumes from" if vm in self._with_memory else "starts again from"
-            self._luc.world.emit(
+            self._ctx.world.emit(
                 EventKind.VM_LOST, vm, f"it was lost, and {how} {_ORIGINS.get(image, image)}"
             )
-        await kill_vms(self._luc, leaving, "it resumes on another host")
+        await kill_vms(self._ctx, leaving, "it resumes on another host")
         return resume_plan(paused, starts)
 
     def as_placed(self) -> VirtualEnvironment:
@@ -134,19 +134,19 @@ class Restarter:
             return all(host.lacks(spec.cpu_model, spec.machine, vendor=spec.vendor) for host in hosts)
 
         if self._survey.partial and any(map(without_host, vms)):
-            self._survey = await self._luc.survey()
+            self._survey = await self._ctx.survey()
         return set(filter(without_host, vms))
 
     async def _choose_images(self, lost: Sequence[str]) -> None:
         ve = self._ve
         specs = [vm for vm in ve.vms if vm.id in lost]
-        lineages = await read_named(self._luc.calls, volumes_of(specs))
-        self._lineages = await with_replicas(self._luc.calls, lineages, self._luc.absent(self._survey))
+        lineages = await read_named(self._ctx.calls, volumes_of(specs))
+        self._lineages = await with_replicas(self._ctx.calls, lineages, self._ctx.absent(self._survey))
         # A VE that has not started yet uses the checkpoint that it was restored to.
         begins = ve.state is VeState.WAITING
         unreached = self._classify(specs)
         asked = lost and (begins or ve.sleep or (self.behind and not self._from_image))
-        origins = await newest(self._luc.calls, ve) if asked else Origins({})
+        origins = await newest(self._ctx.calls, ve) if asked else Origins({})
         self.data |= origins.data
         self._saved |= origins.saved
         asleep = frozenset(vm for vm in origins.asleep if self._has_slept(vm))
@@ -169,7 +169,7 @@ class Restarter:
 
     def _classify(self, specs: Sequence[VmSpec]) -> dict[str, str]:
         """Fill `behind`. Returns the other VMs whose newest data is out of reach, with the reason."""
-        absent, unreached = self._luc.absent(self._survey), {}
+        absent, unreached = self._ctx.absent(self._survey), {}
         started = self._request.event == "start"
         for vm in specs:
             why, gone = out_of_reach(vm, self._lineages, absent), vm.id in self._request.lost
@@ -180,11 +180,11 @@ class Restarter:
         return unreached
 
     async def _find_holders(self, specs: Sequence[VmSpec]) -> None:
-        absent = self._luc.absent(self._survey)
+        absent = self._ctx.absent(self._survey)
         own = (vm for vm in specs if self.images.get(vm.id) in (LEFT, LAST))
         near = {vm.id: host for vm in own if (host := holder(vm, self._lineages, absent))}
         if self._survey.partial and (others := {*near.values()} - self._survey.snapshots.keys()):
-            self._survey = await self._luc.survey(self._ve.name, sorted(others), room=True)
+            self._survey = await self._ctx.survey(self._ve.name, sorted(others), room=True)
         self._near = {vm: host for vm, host in near.items() if host in self._survey.snapshots}
 
     def _unsaved_mib(self, vm: VmSpec) -> int:
@@ -228,7 +228,7 @@ class Restarter:
             await self._let_leave()
         while why_not((posed := await self._place()).answer):
             if self._survey.partial:
-                self._survey = await self._luc.survey()
+                self._survey = await self._ctx.survey()
             elif self._near and self._fenced:
                 self._fenced = False
             elif self._leaving is None and self._suspended:
@@ -245,7 +245,7 @@ class Restarter:
 
     async def _let_leave(self) -> None:
         """Allow suspended VMs whose memory is in the store to resume on other hosts."""
-        origins = await newest(self._luc.calls, self._ve)
+        origins = await newest(self._ctx.calls, self._ve)
         self._leaving = {vm: node for vm, node in self._suspended.items() if vm in origins.asleep}
         self._with_memory |= self._leaving.keys()
         self.images |= {vm: origins.images[vm] for vm in self._leaving}
@@ -297,11 +297,11 @@ class Restarter:
         overload = None if sleeps or (fences and self._fenced) else partial(pose, overload=True)
         if not sleeps and max(sizes_mib.values(), default=0) >= LARGE_MIB:
             pose, overload = partial(pose, overload=True), None
-        return await self._luc.placer.place(without(self._survey, self._leaving or ()), pose, ve, overload)
+        return await self._ctx.placer.place(without(self._survey, self._leaving or ()), pose, ve, overload)
 
     async def _free(self, vm: str) -> None:
         try:
-            await ownership.free(self._luc.calls, vm)
+            await ownership.free(self._ctx.calls, vm)
         except LucError as error:
             raise Refused(error.message, hint=RETRY_HINT) from None
 
@@ -317,12 +317,12 @@ def starts_of(plan: Plan, with_memory: Iterable[str]) -> list[Boot | Resume]:
     return [Resume(each.vm, each.node) if each.vm in with_memory else each for each in starts]
 
 
-async def kill_vms(luc: Luc, where: Mapping[str, str], cause: str) -> None:
+async def kill_vms(ctx: TrackerContext, where: Mapping[str, str], cause: str) -> None:
     """Kill these VMs and clear their ownership records, so that other hosts may start them."""
-    answers = await luc.act({vm: Kill(vm, node) for vm, node in where.items()}, where, cause)
+    answers = await ctx.act({vm: Kill(vm, node) for vm, node in where.items()}, where, cause)
     check_answers(answers, where, "{vm} did not end: {why}", RETRY_HINT)
     for vm in answers:
-        await ownership.give_up(luc.calls, vm, where[vm])
+        await ownership.give_up(ctx.calls, vm, where[vm])
 
 
 def resume_plan(paused: Mapping[str, str], starts: Sequence[Boot | Resume] = ()) -> Plan:

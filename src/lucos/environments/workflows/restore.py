@@ -15,7 +15,7 @@ from lucos.actors.conversation import together
 from lucos.common.errors import LucError, Refused
 from lucos.environments.addresses.ve_networks import check_range
 from lucos.environments.cluster_rules.followers import renewed
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.environments.machine_state import cold, for_drivers, on_any_driver, with_boards
 from lucos.environments.messages import RestoreVe
 from lucos.environments.name_lookup import check_still, doing, find_ve, locations, ve_of, without
@@ -38,35 +38,35 @@ from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_named
 from lucos.volumes.transfers import held_disks, notify
 
 
-async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
+async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...]:
     name = request.ve
-    async with luc.lock(name):
-        survey = await luc.survey()
-        checkpoint = choose(await read(luc.calls, name), name, request.number)
+    async with ctx.lock(name):
+        survey = await ctx.survey()
+        checkpoint = choose(await read(ctx.calls, name), name, request.number)
         before = find_ve(survey, name)
         ending = {vm: node for vm, node in locations(survey).items() if ve_of(vm) == name}
         check_still(survey, name)
-        versions = await _versions(luc, checkpoint)
-        disks = await read_disks(luc) if has_disks(checkpoint.ve) else {}
-        ve = owned_as(before, _as_it_was(checkpoint, versions, disks, life=luc.calls.number()))
+        versions = await _versions(ctx, checkpoint)
+        disks = await read_disks(ctx) if has_disks(checkpoint.ve) else {}
+        ve = owned_as(before, _as_it_was(checkpoint, versions, disks, life=ctx.calls.number()))
         # Saved memory can resume only with the volume that it was saved with.
         same = {vm for vm, version in versions.items() if version == checkpoint.disks[vm]}
         woken = {vm.id for vm in ve.vms if checkpoint.memory and can_resume(checkpoint, vm)} & same
         ve = replace(ve, vms=tuple(vm if vm.id in woken else cold(vm) for vm in ve.vms))
-        ve = await renewed(luc, with_boards(survey, ve, ve.life))
-        await check_range(luc, survey, ve)
+        ve = await renewed(ctx, with_boards(survey, ve, ve.life))
+        await check_range(ctx, survey, ve)
         placed = on_any_driver(replace(ve, vms=ve.on), {vm.id for vm in ve.on} - woken)
-        posed = await luc.placer.start(without(survey, ending), placed)
+        posed = await ctx.placer.start(without(survey, ending), placed)
         starts = starts_of(solution_of(*posed, f"{name} cannot be placed").plan, woken)
         ve = for_drivers(survey, ve, starts)
         try:
-            await claim(luc, ve)
-            await publish(luc, ve)
+            await claim(ctx, ve)
+            await publish(ctx, ve)
             if before:
-                await check_ended(luc, survey, before, [vm.id for vm in before.vms], "try again", "lost")
+                await check_ended(ctx, survey, before, [vm.id for vm in before.vms], "try again", "lost")
         except LucError:
             if has_disks(ve):
-                await let_go(luc, name, before.vms if before else ())
+                await let_go(ctx, name, before.vms if before else ())
             raise
         mine = {*(vm.id for vm in ve.vms), *(disk.kept for vm in ve.vms for disk in vm.disks)}
         versions = {volume: version for volume, version in versions.items() if volume in mine}
@@ -82,34 +82,34 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
         )
         if doing(survey, name, "checkpoint"):
             # Take its number, which fails it: the disks that it uploads are about to go to the trash.
-            await write(luc.calls, VeCheckpoint(next_number(await read(luc.calls, name)), goal, void=True))
+            await write(ctx.calls, VeCheckpoint(next_number(await read(ctx.calls, name)), goal, void=True))
         if before and before.state is not VeState.RESTORING:
-            await note_undo(luc.calls, Undo(Why.RESTORE, before, (*versions, *dropped)))
+            await note_undo(ctx.calls, Undo(Why.RESTORE, before, (*versions, *dropped)))
         if before is None:
-            await create(luc.calls, goal)
+            await create(ctx.calls, goal)
             # A lock needs a record, so take it again now that one exists.
-            luc.locks.release(name)
-            await luc.locks.take(name)
-            await claim(luc, ve)  # other VEs could take its disks while it had no record
+            ctx.locks.release(name)
+            await ctx.locks.take(name)
+            await claim(ctx, ve)  # other VEs could take its disks while it had no record
         else:
-            await amend(luc.calls, name, lambda _: goal)
-        luc.world.emit(EventKind.VE_RESTORING, name, f"to checkpoint {checkpoint.number}")
-        await kill_vms(luc, ending, "its VE is restored")
-        undo = max((await undo_key_of(luc.calls, name, versions, Why.RESTORE)).values(), default="")
-        held = await held_disks(luc.calls, (await read_named(luc.calls, versions)).values(), luc.gone)
-        await together([partial(_revert, luc, *each, undo, held) for each in versions.items()], AT_ONCE)
+            await amend(ctx.calls, name, lambda _: goal)
+        ctx.world.emit(EventKind.VE_RESTORING, name, f"to checkpoint {checkpoint.number}")
+        await kill_vms(ctx, ending, "its VE is restored")
+        undo = max((await undo_key_of(ctx.calls, name, versions, Why.RESTORE)).values(), default="")
+        held = await held_disks(ctx.calls, (await read_named(ctx.calls, versions)).values(), ctx.gone)
+        await together([partial(_revert, ctx, *each, undo, held) for each in versions.items()], AT_ONCE)
         # A checkpoint of an earlier release lacks the VMs that were stopped, so their disks do not expire.
-        await retire(luc, dropped, Why.ORPHAN, undo)
-        await overwrite(luc.calls, ve, RETRY_HINT)
-        outcomes, _ = await execute_plan(luc, ve, resume_plan({}, starts), versions, whole=True)
+        await retire(ctx, dropped, Why.ORPHAN, undo)
+        await overwrite(ctx.calls, ve, RETRY_HINT)
+        outcomes, _ = await execute_plan(ctx, ve, resume_plan({}, starts), versions, whole=True)
         if has_disks(before):
-            await let_go(luc, name, ve.vms)
+            await let_go(ctx, name, ve.vms)
     return (*outcomes, *(Outcome(vm, True, VmState.READY, image=versions.get(vm, "")) for vm in ve.off))
 
 
-async def _versions(luc: Luc, checkpoint: VeCheckpoint) -> dict[str, str]:
+async def _versions(ctx: TrackerContext, checkpoint: VeCheckpoint) -> dict[str, str]:
     """The checkpoint's versions in the store, without those of data disks that were deleted since."""
-    versions = await located(luc.calls, checkpoint)
+    versions = await located(ctx.calls, checkpoint)
     for name in checkpoint.disks:
         if name not in versions and not name.endswith(OF_DISK):
             why = f"checkpoint {checkpoint.number} is not whole any more: {said(name)} was deleted"
@@ -121,7 +121,7 @@ async def _versions(luc: Luc, checkpoint: VeCheckpoint) -> dict[str, str]:
     }
 
 
-async def _revert(luc: Luc, name: str, version: str, undo: str, held: Container[str]) -> None:
+async def _revert(ctx: TrackerContext, name: str, version: str, undo: str, held: Container[str]) -> None:
     def step(lineage: Lineage) -> Lineage:
         volume = lineage.current
         if volume and volume.origin == version and not volume.begun:
@@ -130,9 +130,9 @@ async def _revert(luc: Luc, name: str, version: str, undo: str, held: Container[
         first = not any(each.undo == undo for each in lineage.aside)
         return lineage.revert(version, Why.RESTORE, undo if first else "", held)
 
-    lineage = await change(luc.calls, name, step)
-    notify(luc.world, lineage)
-    await finish_tasks(luc.calls, lineage)
+    lineage = await change(ctx.calls, name, step)
+    notify(ctx.world, lineage)
+    await finish_tasks(ctx.calls, lineage)
 
 
 def _as_it_was(

@@ -18,7 +18,7 @@ from lucos.common.errors import (
 )
 from lucos.common.plain import counted
 from lucos.environments.addresses.ve_networks import check_range, give_addresses
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.environments.durability import with_durability
 from lucos.environments.machine_state import keep_sizes, with_boards
 from lucos.environments.messages import RunVe, Surveyed, SwitchVe
@@ -43,35 +43,35 @@ from lucos.volumes.records import look_up, read_named
 PLACEMENTS_MAX = 3
 
 
-async def run(luc: Luc, request: RunVe) -> tuple[Outcome, ...]:
-    await store_origins(luc, origins_of(request.ve.vms))
-    survey = await _look_for(luc, request.ve)
-    ve = replace(with_rules(request.ve), life=luc.calls.number())
+async def run(ctx: TrackerContext, request: RunVe) -> tuple[Outcome, ...]:
+    await store_origins(ctx, origins_of(request.ve.vms))
+    survey = await _look_for(ctx, request.ve)
+    ve = replace(with_rules(request.ve), life=ctx.calls.number())
     ve = with_boards(survey, with_durability(survey, keep_sizes(survey, ve)), ve.life)
     known = find_ve(survey, ve.name)
-    ve = with_owner(luc, ve, known)
+    ve = with_owner(ctx, ve, known)
     if known:
         check_not_ending(known)
         if known.state is VeState.STOPPED:
-            return await _start_again(luc, survey, known, ve)
+            return await _start_again(ctx, survey, known, ve)
         hint = "luc apply makes it what the file says; or choose another name"
         raise AlreadyExists(f"a VE called {ve.name} exists already", hint=hint)
     check_placeable(survey, ve)
-    ve = await give_addresses(luc, survey, ve)
-    await create(luc.calls, ve)
-    luc.world.emit(EventKind.VE_SUBMITTED, ve.name, counted(len(ve.vms), "VM"))
-    async with luc.lock(ve.name):
+    ve = await give_addresses(ctx, survey, ve)
+    await create(ctx.calls, ve)
+    ctx.world.emit(EventKind.VE_SUBMITTED, ve.name, counted(len(ve.vms), "VM"))
+    async with ctx.lock(ve.name):
         where: dict[str, str] = {}
         new: list[str] = []
         try:
-            await reserve(luc, ve)
-            new = await new_volumes(luc, ve)
-            await _place_and_boot(luc, ve, survey, where)
-            await amend(luc.calls, ve.name, running, f"{ve.name} was started, but ")
+            await reserve(ctx, ve)
+            new = await new_volumes(ctx, ve)
+            await _place_and_boot(ctx, ve, survey, where)
+            await amend(ctx.calls, ve.name, running, f"{ve.name} was started, but ")
         except LucError as error:
-            error.hint = await undo(luc, ve.name, where, error.message, new) or error.hint
+            error.hint = await undo(ctx, ve.name, where, error.message, new) or error.hint
             raise
-        luc.world.emit(EventKind.VE_RUNNING, ve.name, f"{counted(len(ve.vms), 'VM')} running")
+        ctx.world.emit(EventKind.VE_RUNNING, ve.name, f"{counted(len(ve.vms), 'VM')} running")
     return tuple(Outcome(vm, True, VmState.RUNNING, node) for vm, node in where.items())
 
 
@@ -84,28 +84,28 @@ def check_not_ending(ve: VirtualEnvironment) -> None:
         raise Refused(f"{name} is being {what}, and a host has yet to confirm that", hint=hint)
 
 
-async def new_volumes(luc: Luc, ve: VirtualEnvironment) -> list[str]:
+async def new_volumes(ctx: TrackerContext, ve: VirtualEnvironment) -> list[str]:
     """The VMs of a new VE that have no leftover volume under their names, such as from an earlier cluster."""
-    lineages = await read_named(luc.calls, [vm.id for vm in ve.vms])
+    lineages = await read_named(ctx.calls, [vm.id for vm in ve.vms])
     names = [vm.id for vm in ve.vms if not (vm.id in lineages and lineages[vm.id].current)]
     with suppress(Unreachable):
-        return [name for name, image in (await look_up(luc.calls, names)).images.items() if not image.version]
+        return [name for name, image in (await look_up(ctx.calls, names)).images.items() if not image.version]
     return []
 
 
-async def _look_for(luc: Luc, ve: VirtualEnvironment) -> Surveyed:
+async def _look_for(ctx: TrackerContext, ve: VirtualEnvironment) -> Surveyed:
     """Survey the nearby hosts, or all hosts if the VE cannot be placed on the nearby ones."""
-    survey = await luc.survey_for(ve)
+    survey = await ctx.survey_for(ve)
     if survey.partial:
         try:
             check_placeable(survey, ve)
         except LucError:
-            return await luc.survey()
+            return await ctx.survey()
     return survey
 
 
 async def _start_again(
-    luc: Luc, survey: Surveyed, known: VirtualEnvironment, ve: VirtualEnvironment
+    ctx: TrackerContext, survey: Surveyed, known: VirtualEnvironment, ve: VirtualEnvironment
 ) -> tuple[Outcome, ...]:
     """Restart a stopped VE with its existing disks and the settings in its current file."""
     if left := {vm.id for vm in known.vms} - {vm.id for vm in ve.vms}:
@@ -113,57 +113,61 @@ async def _start_again(
         raise Refused(f"{ve.name} has the VM {min(left)}, which the file does not describe", hint=hint)
     check_disks(known, ve)
     check_placeable(survey, ve)
-    ve = await give_addresses(luc, survey, ve)
-    await check_range(luc, survey, ve)
-    async with luc.lock(ve.name):
-        await reserve(luc, ve, known)
-        await overwrite(luc.calls, replace(ve, state=known.state, off=known.off, life=known.life))
+    ve = await give_addresses(ctx, survey, ve)
+    await check_range(ctx, survey, ve)
+    async with ctx.lock(ve.name):
+        await reserve(ctx, ve, known)
+        await overwrite(ctx.calls, replace(ve, state=known.state, off=known.off, life=known.life))
         if has_disks(known):
-            await let_go(luc, ve.name, ve.vms)
-    outcomes = await switch(luc, SwitchVe(0, ve.name, "start"))
+            await let_go(ctx, ve.name, ve.vms)
+    outcomes = await switch(ctx, SwitchVe(0, ve.name, "start"))
     if failed := [outcome for outcome in outcomes if not outcome.ok]:
         hint = f"it is tried again until luc stop {ve.name}"
         raise OperationFailed(f"{failed[0].vm}: {failed[0].error}", hint=hint)
     return outcomes
 
 
-async def reserve(luc: Luc, ve: VirtualEnvironment, before: VirtualEnvironment | None = None) -> None:
+async def reserve(
+    ctx: TrackerContext, ve: VirtualEnvironment, before: VirtualEnvironment | None = None
+) -> None:
     """Reserve the VE's published ports and data disks. A refusal restores those of `before`."""
-    await _free_names(luc, ve, before)
-    await publish(luc, ve)
+    await _free_names(ctx, ve, before)
+    await publish(ctx, ve)
     try:
-        await claim(luc, ve)
+        await claim(ctx, ve)
     except LucError:
         if before:
-            await let_go(luc, ve.name, before.vms)
-            await publish(luc, before)
+            await let_go(ctx, ve.name, before.vms)
+            await publish(ctx, before)
         raise
 
 
-async def _free_names(luc: Luc, ve: VirtualEnvironment, before: VirtualEnvironment | None) -> None:
+async def _free_names(ctx: TrackerContext, ve: VirtualEnvironment, before: VirtualEnvironment | None) -> None:
     """Free stale ownership records: a dead host may still own a removed VM of the same name."""
     new = {vm.id for vm in ve.vms if vm.leased} - {vm.id for vm in (before.vms if before else ())}
-    for record in await ownership.VMS.records(luc.calls, f"{ve.name}.") if new else ():
+    for record in await ownership.VMS.records(ctx.calls, f"{ve.name}.") if new else ():
         if (vm := ownership.VMS.name(record.key)) in new:
             with suppress(Refused):  # if the old owner keeps it, the boot is refused later
-                await ownership.free(luc.calls, vm)
+                await ownership.free(ctx.calls, vm)
 
 
-async def _place_and_boot(luc: Luc, ve: VirtualEnvironment, survey: Surveyed, where: dict[str, str]) -> None:
+async def _place_and_boot(
+    ctx: TrackerContext, ve: VirtualEnvironment, survey: Surveyed, where: dict[str, str]
+) -> None:
     """Place and boot the VMs. Fills `where` as `boot` does, even when this raises."""
     cut_off: set[str] = set()
     for placement in range(1, PLACEMENTS_MAX + 1):
         seen = locations(survey)
         if lost := [vm for vm in where if vm not in seen]:
             raise OperationFailed(f"{lost[0]} was lost on {where[lost[0]]}", hint="luc events says why")
-        posed = await luc.placer.start(survey, ve)
+        posed = await ctx.placer.start(survey, ve)
         if survey.partial and why_not(posed.answer):
-            survey = await luc.survey()
-            posed = await luc.placer.start(survey, ve)
+            survey = await ctx.survey()
+            posed = await ctx.placer.start(survey, ve)
         solution = solution_of(*posed, f"{ve.name} cannot be placed")
         boots = [step.action for step in solution.plan.actions if isinstance(step.action, Boot)]
         steps = (PlannedAction(number, action, reason="asked to run") for number, action in enumerate(boots))
-        answers = await boot(luc, ve, Plan(tuple(steps)), where)
+        answers = await boot(ctx, ve, Plan(tuple(steps)), where)
         failed = {boots[n]: answer for n, answer in sorted(answers.items()) if not (answer and answer.ok)}
         if not failed:
             return
@@ -175,7 +179,7 @@ async def _place_and_boot(luc: Luc, ve: VirtualEnvironment, survey: Surveyed, wh
             hint = "luc host ls shows whether it is alive"
             raise OperationFailed(f"{action.vm}: {action.node} did not answer", hint=hint)
         # Other VMs have taken a host's capacity meanwhile: survey again and place the rest.
-        survey = await luc.survey_for(ve)
+        survey = await ctx.survey_for(ve)
         cut_off |= {action.node for action, answer in failed.items() if answer and answer.lacks_registry}
         if others := {node: each for node, each in survey.snapshots.items() if node not in cut_off}:
             survey = replace(
@@ -191,36 +195,38 @@ def _closed(snapshot: Snapshot) -> Snapshot:
 
 
 async def boot(
-    luc: Luc, ve: VirtualEnvironment, plan: Plan, where: dict[str, str]
+    ctx: TrackerContext, ve: VirtualEnvironment, plan: Plan, where: dict[str, str]
 ) -> dict[int, Executed | None]:
     """Carry out the plan of a new VE. `where` gets the VMs that run or may do so, for `undo`."""
-    answers = await luc.carry_out(plan, {vm.id: vm for vm in ve.vms}, boot_at_once=True)
+    answers = await ctx.carry_out(plan, {vm.id: vm for vm in ve.vms}, boot_at_once=True)
     begun = {number for number, answer in answers.items() if answer is None or answer.ok or answer.unsure}
     actions = (step.action for step in plan.actions if step.number in begun)
     where |= {action.vm: action.node for action in actions if isinstance(action, Boot)}
     return answers
 
 
-async def undo(luc: Luc, name: str, where: Mapping[str, str], why: str, new: Collection[str] = ()) -> str:
+async def undo(
+    ctx: TrackerContext, name: str, where: Mapping[str, str], why: str, new: Collection[str] = ()
+) -> str:
     """Roll back a failed start: kill the VMs that may have booted; remove the record and `new` volumes.
 
     VMs that may still run stay on record, to be deleted: their kill failed, or their host does not answer.
     Returns a hint that says so.
     """
     kills = {vm: Kill(vm, node, discard=True) for vm, node in where.items()}
-    answers = await luc.act(kills, where, f"{name} failed to start")
+    answers = await ctx.act(kills, where, f"{name} failed to start")
     silent = {where[vm] for vm, answer in answers.items() if answer is None}
     left = {vm for vm, answer in answers.items() if not (answer and answer.gone)}
-    luc.world.emit(EventKind.VE_REFUSED, name, why)
+    ctx.world.emit(EventKind.VE_REFUSED, name, why)
     with suppress(LucError):
         with suppress(LucError):  # they then stay without a VM, and luc disk ls shows them
-            await retire(luc, [vm for vm in new if vm not in left], Why.RM)
+            await retire(ctx, [vm for vm in new if vm not in left], Why.RM)
         await amend(
-            luc.calls, name, lambda ve: only(replace(ve, state=VeState.TERMINATED, settled=False), left)
+            ctx.calls, name, lambda ve: only(replace(ve, state=VeState.TERMINATED, settled=False), left)
         )
         if not left:
-            await unpublish(luc, name)
-            await let_go(luc, name)
+            await unpublish(ctx, name)
+            await let_go(ctx, name)
     when = f"once {', '.join(sorted(silent))} answers" if silent else "once its last VM has ended"
     return f"{name} is removed {when}; luc ve ls shows it until then" if left else ""
 

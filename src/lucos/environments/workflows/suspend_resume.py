@@ -15,7 +15,7 @@ from lucos.actors import address
 from lucos.actors.ports import LAST, LEFT
 from lucos.common.errors import LucError, OperationFailed, Refused, RegistryFailed
 from lucos.common.plain import counted
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.environments.durability import out_of_reach, volumes_of
 from lucos.environments.machine_state import with_machines
 from lucos.environments.messages import CheckpointVe, Surveyed, SwitchVe
@@ -67,17 +67,17 @@ _WANTED = {
 }
 
 
-async def switch(luc: Luc, request: SwitchVe) -> tuple[Outcome, ...]:
-    if request.event == "start" and (known := await read(luc.calls, request.ve)):
+async def switch(ctx: TrackerContext, request: SwitchVe) -> tuple[Outcome, ...]:
+    if request.event == "start" and (known := await read(ctx.calls, request.ve)):
         starting = {*known.off}.intersection(request.restart or known.off)
-        await store_origins(luc, origins_of([vm for vm in known.vms if vm.id in starting]))
-    async with luc.lock(request.ve):
+        await store_origins(ctx, origins_of([vm for vm in known.vms if vm.id in starting]))
+    async with ctx.lock(request.ve):
         # Resumed VMs may need other hosts.
-        survey = await luc.survey(request.ve, room=request.event != "suspend")
+        survey = await ctx.survey(request.ve, room=request.event != "suspend")
         ve, endings = resolve_ve(survey, request.ve), tuple[Outcome, ...]()
         if ve.ending and not request.event:
-            endings = await finish_endings(luc, ve.name)
-            survey = await luc.survey(request.ve, room=True)
+            endings = await finish_endings(ctx, ve.name)
+            survey = await ctx.survey(request.ve, room=True)
             left = find_ve(survey, ve.name)
             if left is None or left.state not in _WANTED or (left.settled and not request.restart):
                 return endings
@@ -85,12 +85,12 @@ async def switch(luc: Luc, request: SwitchVe) -> tuple[Outcome, ...]:
         ve = with_machines(survey, ve)
         here = instances_of(survey, ve.name)
         if request.event == "start":
-            ve, request = await _start(luc, ve, here, survey, request)
+            ve, request = await _start(ctx, ve, here, survey, request)
         elif request.event:
-            ve = await _record_goal(luc, ve, request.event, here, survey)
+            ve = await _record_goal(ctx, ve, request.event, here, survey)
         elif ve.state not in _WANTED:
             raise Refused(f"{ve.name} is {ve.state}")
-        elif (request.lost or here) and not ve.sleep and (waits := await held_back(luc, ve, survey)):
+        elif (request.lost or here) and not ve.sleep and (waits := await held_back(ctx, ve, survey)):
             return (*endings, *waits)
         lost, whole = _missing(survey, ve, here, request)
         images: Mapping[str, str] = {}
@@ -103,32 +103,32 @@ async def switch(luc: Luc, request: SwitchVe) -> tuple[Outcome, ...]:
             if serving and not request.event:  # a resume may still wait for its turn on its host
                 loading += [vm for host in survey.snapshots.values() for vm in host.starting if vm in lost]
             here = {vm: instance for vm, instance in here.items() if vm not in loading}
-            waking = Restarter(luc, ve, survey, here, request)
+            waking = Restarter(ctx, ve, survey, here, request)
             plan = await waking.plan([vm for vm in lost if vm not in loading])
             ve = waking.as_placed()
             # The command that recorded the VE may have ended before it took the data disks.
-            await claim_unowned(luc, (vm for vm in ve.vms if vm.id in waking.images))
+            await claim_unowned(ctx, (vm for vm in ve.vms if vm.id in waking.images))
             images, whole = waking.images | waking.data, whole and waking.whole
             behind, endings = waking.behind, (*endings, *waking.waiting)
             if LEFT in images.values():
                 # Start a new life: earlier checkpoints are older than the disks that the VMs boot from.
-                ve = replace(ve, life=luc.calls.number())
+                ve = replace(ve, life=ctx.calls.number())
             if serving and not request.event and VmState.PAUSED not in states:
-                plan, begun = await _start_large_resumes(luc, ve, plan, images, behind)
+                plan, begun = await _start_large_resumes(ctx, ve, plan, images, behind)
                 loading += begun
             whole = whole and not loading
             if not request.event:
                 endings += tuple(Outcome(vm, False, WAITING, error="loading its memory") for vm in loading)
         else:
             plan = _stop_plan(ve, here)
-        outcomes, done = await execute_plan(luc, ve, plan, images, whole=whole, lost=behind)
+        outcomes, done = await execute_plan(ctx, ve, plan, images, whole=whole, lost=behind)
     if done and ve.state is VeState.SLEEPING and all(vm.id in here for vm in ve.on):
-        return await _keep(luc, ve.name, outcomes)
+        return await _keep(ctx, ve.name, outcomes)
     return (*outcomes, *endings)
 
 
 async def _start_large_resumes(
-    luc: Luc, ve: VirtualEnvironment, plan: Plan, images: Mapping[str, str], lost: Collection[str]
+    ctx: TrackerContext, ve: VirtualEnvironment, plan: Plan, images: Mapping[str, str], lost: Collection[str]
 ) -> tuple[Plan, list[str]]:
     """Start resuming large VMs; the reconciler follows up. Returns the remaining plan, and those VMs."""
     specs = {vm.id: vm for vm in ve.vms}
@@ -141,13 +141,13 @@ async def _start_large_resumes(
         cause, image = f"{ve.name} is to be running", images.get(action.vm, "")
         # Sent once: a repeated order could arrive after another workflow has stopped the VM.
         order = Execute(0, action, cause, spec, rest=True, overbook=True, image=image)
-        luc.world.send(address(action.node, HOST), order)
-    await luc.calls.pause(COPY_S)  # for the next survey to show them
+        ctx.world.send(address(action.node, HOST), order)
+    await ctx.calls.pause(COPY_S)  # for the next survey to show them
     return resume_plan({}, [each for each in starts if each not in large]), [each.vm for each in large]
 
 
 async def _start(
-    luc: Luc, ve: VirtualEnvironment, here: Collection[str], survey: Surveyed, request: SwitchVe
+    ctx: TrackerContext, ve: VirtualEnvironment, here: Collection[str], survey: Surveyed, request: SwitchVe
 ) -> tuple[VirtualEnvironment, SwitchVe]:
     """Record that the VMs in `restart`, or all, must run. Returns the new record and request."""
     wanted = set(request.restart) or {vm.id for vm in ve.vms}
@@ -157,12 +157,12 @@ async def _start(
         raise Refused(f"{min(going)} is being deleted", hint="luc events says what that waits for")
     missing = [vm for vm in ve.vms if vm.id in wanted and vm.id not in here]
     unleased = [vm.id for vm in missing if not vm.leased]
-    await check_ended(luc, survey, ve, unleased, f"luc start {min(unleased, default='')} --from-store")
+    await check_ended(ctx, survey, ve, unleased, f"luc start {min(unleased, default='')} --from-store")
     lineages = await with_replicas(
-        luc.calls, await read_named(luc.calls, volumes_of(missing)), luc.absent(survey)
+        ctx.calls, await read_named(ctx.calls, volumes_of(missing)), ctx.absent(survey)
     )
     for vm in missing:
-        if vm.id not in request.lost and (why := out_of_reach(vm, lineages, luc.absent(survey))):
+        if vm.id not in request.lost and (why := out_of_reach(vm, lineages, ctx.absent(survey))):
             raise Refused(
                 why,
                 hint=(
@@ -175,18 +175,18 @@ async def _start(
     stopping = tuple(vm for vm in others if vm not in wanted)
     off = tuple(vm.id for vm in ve.vms if vm.id in ve.off and vm.id not in wanted)
     ve = replace(ve, state=VeState.RUNNING, settled=False, off=off, stopping=stopping)
-    await overwrite(luc.calls, ve)
+    await overwrite(ctx.calls, ve)
     return ve, replace(request, restart=tuple(sorted(wanted)))
 
 
 async def _record_goal(
-    luc: Luc, ve: VirtualEnvironment, event: str, here: Mapping[str, Instance], survey: Surveyed
+    ctx: TrackerContext, ve: VirtualEnvironment, event: str, here: Mapping[str, Instance], survey: Surveyed
 ) -> VirtualEnvironment:
     goal = after_ve_event(ve.state, event)
     _check_whole(ve, here, survey, waking=goal is VeState.RUNNING)
-    sleep = luc.calls.number() if goal is VeState.SLEEPING else ve.sleep
+    sleep = ctx.calls.number() if goal is VeState.SLEEPING else ve.sleep
     ve = replace(ve, state=goal, settled=False, sleep=sleep)
-    await overwrite(luc.calls, ve)
+    await overwrite(ctx.calls, ve)
     return ve
 
 
@@ -207,7 +207,7 @@ def _missing(
 
 
 async def execute_plan(
-    luc: Luc,
+    ctx: TrackerContext,
     ve: VirtualEnvironment,
     plan: Plan,
     images: Mapping[str, str],
@@ -223,7 +223,7 @@ async def execute_plan(
     wanted = _WANTED[ve.state]
     plan = _explained(plan, f"{ve.name} is to be {wanted}")
     specs = {vm.id: _with_origins(vm, images, lost=vm.id in lost) for vm in ve.vms}
-    answers = await luc.carry_out(plan, specs, images=images, rest=True)
+    answers = await ctx.carry_out(plan, specs, images=images, rest=True)
     outcomes = _outcomes(plan, answers, images, wanted)
     done = whole and all(outcome.ok for outcome in outcomes)
 
@@ -234,11 +234,11 @@ async def execute_plan(
         sleep = 0 if done and state is VeState.RUNNING else record.sleep
         return replace(record, vms=ve.vms, state=state, settled=done, sleep=sleep, life=ve.life)
 
-    await amend(luc.calls, ve.name, after, f"{ve.name}: done on its hosts, but ")
+    await amend(ctx.calls, ve.name, after, f"{ve.name}: done on its hosts, but ")
     if done or outcomes:  # else it was a reconciler's retry that changed nothing
         failures = (outcome.error for outcome in outcomes if not outcome.ok)
         text = counted(len(outcomes), "VM") if done else next(failures, "not all of its hosts answer")
-        luc.world.emit(EventKind(f"ve.{wanted}") if done else EventKind.VE_UNFINISHED, ve.name, text)
+        ctx.world.emit(EventKind(f"ve.{wanted}") if done else EventKind.VE_UNFINISHED, ve.name, text)
     return outcomes, done
 
 
@@ -269,13 +269,13 @@ def _outcomes(
     return tuple(outcomes.values())
 
 
-async def _keep(luc: Luc, name: str, outcomes: tuple[Outcome, ...]) -> tuple[Outcome, ...]:
+async def _keep(ctx: TrackerContext, name: str, outcomes: tuple[Outcome, ...]) -> tuple[Outcome, ...]:
     """Checkpoint the suspended VE, so that it can resume without its present hosts."""
     try:
-        kept = await make_checkpoint(luc, CheckpointVe(0, name))
+        kept = await make_checkpoint(ctx, CheckpointVe(0, name))
     except LucError as error:
         with suppress(RegistryFailed):
-            if (ve := await read(luc.calls, name)) is None or ve.state is not VeState.SLEEPING:
+            if (ve := await read(ctx.calls, name)) is None or ve.state is not VeState.SLEEPING:
                 text = f"{name} was resumed or stopped before its memory was in the store"
                 raise OperationFailed(text, hint="luc ve ls shows its state") from None
         text = f"{name} is suspended, and can resume only on its present hosts: {error.message}"

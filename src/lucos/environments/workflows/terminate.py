@@ -13,7 +13,7 @@ from lucos.actors import address
 from lucos.actors.conversation import together
 from lucos.common.errors import LucError, Refused
 from lucos.common.plain import listed
-from lucos.environments.context import LOST, Luc, outcome_of
+from lucos.environments.context import LOST, TrackerContext, outcome_of
 from lucos.environments.durability import volumes_of
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, hidden, instances_of, locations
@@ -50,7 +50,7 @@ def has_ended(outcome: Outcome) -> bool:
 
 
 async def may_run(
-    luc: Luc, survey: Surveyed, ve: VirtualEnvironment, vms: Collection[str], ended: str = ""
+    ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment, vms: Collection[str], ended: str = ""
 ) -> dict[str, Doubt]:
     """For each of these VMs that no host reports, why it may still be running.
 
@@ -59,9 +59,9 @@ async def may_run(
     """
     where = locations(survey)
     missing = [vm for vm in ve.vms if vm.id in vms and vm.id not in where]
-    lineages = await read_named(luc.calls, [vm.id for vm in missing])
+    lineages = await read_named(ctx.calls, [vm.id for vm in missing])
     coming = {vm: node for node, host in survey.snapshots.items() for vm in (*host.incoming, *host.starting)}
-    until_s = luc.world.now_s() + ownership.FREE_S + 2 * RETRY_S
+    until_s = ctx.world.now_s() + ownership.FREE_S + 2 * RETRY_S
 
     async def why(vm: VmSpec) -> Doubt | None:
         volume = lineages[vm.id].current if vm.id in lineages else None
@@ -71,7 +71,7 @@ async def may_run(
         if vm.id in ve.off and not held:
             return None
         if vm.leased and not (volume and held and not volume.leased):
-            return await _revoke(luc, survey, vm.id, until_s, ended)
+            return await _revoke(ctx, survey, vm.id, until_s, ended)
         return _may_run_unleased(survey, vm, volume)
 
     found = await together([partial(why, vm) for vm in missing], AT_ONCE)
@@ -79,10 +79,15 @@ async def may_run(
 
 
 async def check_ended(
-    luc: Luc, survey: Surveyed, ve: VirtualEnvironment, vms: Collection[str], then: str, ended: str = ""
+    ctx: TrackerContext,
+    survey: Surveyed,
+    ve: VirtualEnvironment,
+    vms: Collection[str],
+    then: str,
+    ended: str = "",
 ) -> None:
     """Raise `Refused` if one of these VMs may run unreported. `then` is the next step, for the hint."""
-    for vm, doubt in (await may_run(luc, survey, ve, vms, ended)).items():
+    for vm, doubt in (await may_run(ctx, survey, ve, vms, ended)).items():
         host = doubt.host or "HOST"
         hint = f"wait until it is back; if it is off permanently: luc host rm {host}, then {then}"
         if doubt.coming:
@@ -90,20 +95,20 @@ async def check_ended(
         raise Refused(f"{vm}{doubt.why.removeprefix('it')}", hint=hint)
 
 
-async def _revoke(luc: Luc, survey: Surveyed, vm: str, until_s: float, ended: str) -> Doubt | None:
+async def _revoke(ctx: TrackerContext, survey: Surveyed, vm: str, until_s: float, ended: str) -> Doubt | None:
     if vm in survey.away:
         if survey.away[vm][1] != VmState.SLEEPING:
             return _hidden(survey, vm)
-        await ownership.fence(luc.world, luc.calls, [vm])  # its host reads that before it resumes the VM
+        await ownership.fence(ctx.world, ctx.calls, [vm])  # its host reads that before it resumes the VM
         return None
     while True:
         try:
-            await ownership.free(luc.calls, vm, ended)
+            await ownership.free(ctx.calls, vm, ended)
         except Refused as error:
-            if luc.world.now_s() >= until_s:
+            if ctx.world.now_s() >= until_s:
                 host = error.hosts[0] if isinstance(error, ownership.StillOwned) else ""
                 return Doubt(f"{error.message.replace(vm, 'it')}, which does not answer", host)
-            await luc.calls.pause(RETRY_S)
+            await ctx.calls.pause(RETRY_S)
         else:
             return None
 
@@ -130,7 +135,7 @@ def _may_run_unleased(survey: Surveyed, vm: VmSpec, volume: Volume | None) -> Do
 
 
 async def end_vms(
-    luc: Luc,
+    ctx: TrackerContext,
     survey: Surveyed,
     name: str,
     vms: Collection[str],
@@ -142,8 +147,8 @@ async def end_vms(
     ve, where, here = find_ve(survey, name), locations(survey), instances_of(survey, name)
     runs = {vm for vm, instance in here.items() if instance.state is VmState.RUNNING}
     actions = {vm: (make or (Shutdown if vm in runs else Kill))(vm, where[vm]) for vm in vms if vm in where}
-    answers = await luc.act(actions, where, cause, shutdown_s=shutdown_s)
-    doubts = await may_run(luc, survey, ve, vms) if ve else {}
+    answers = await ctx.act(actions, where, cause, shutdown_s=shutdown_s)
+    doubts = await may_run(ctx, survey, ve, vms) if ve else {}
 
     def outcome(vm: str) -> Outcome:
         if vm in doubts:
@@ -157,7 +162,7 @@ async def end_vms(
 
 
 async def stop_vms(
-    luc: Luc,
+    ctx: TrackerContext,
     survey: Surveyed,
     ve: VirtualEnvironment,
     vms: Collection[str],
@@ -166,16 +171,16 @@ async def stop_vms(
     shutdown_s: float = 0.0,
 ) -> tuple[Outcome, ...]:
     """End VMs, and record them as off. The caller has the VE's lock, and has recorded the goal."""
-    outcomes = await end_vms(luc, survey, ve.name, vms, make, cause, shutdown_s)
+    outcomes = await end_vms(ctx, survey, ve.name, vms, make, cause, shutdown_s)
     if ended := {outcome.vm for outcome in outcomes if has_ended(outcome)}:
         with suppress(Gone):
             await amend(
-                luc.calls, ve.name, partial(_off, luc, ended), f"{ve.name}: done on its hosts, but ", AGAIN
+                ctx.calls, ve.name, partial(_off, ctx, ended), f"{ve.name}: done on its hosts, but ", AGAIN
             )
     saved_often = {vm.id: vm for vm in ve.vms if every_s(vm.durability)}
     for outcome in (each for each in outcomes if each.ok and each.node and each.vm in saved_often):
         names = tuple(volumes_of([saved_often[outcome.vm]]))
-        luc.world.send(address(outcome.node, KEEPER), CheckVolumes(0, names, store=names))
+        ctx.world.send(address(outcome.node, KEEPER), CheckVolumes(0, names, store=names))
     fresh, note = {vm.id for vm in ve.vms if vm.fresh}, 'its disk is deleted, as its file says disk = "fresh"'
     return tuple(
         replace(o, note=f"{o.note}; {note}".removeprefix("; ")) if o.ok and o.vm in fresh else o
@@ -183,7 +188,7 @@ async def stop_vms(
     )
 
 
-def _off(luc: Luc, ended: set[str], ve: VirtualEnvironment) -> VirtualEnvironment:
+def _off(ctx: TrackerContext, ended: set[str], ve: VirtualEnvironment) -> VirtualEnvironment:
     """Mark VMs as off in the record. When the last one is off, the VE is stopped."""
     off = tuple(vm.id for vm in ve.vms if vm.id in ended or vm.id in ve.off)
     ve = replace(ve, off=off, stopping=tuple(vm for vm in ve.stopping if vm not in ended))
@@ -193,7 +198,7 @@ def _off(luc: Luc, ended: set[str], ve: VirtualEnvironment) -> VirtualEnvironmen
         or (ve.state is VeState.STOPPED and ve.settled)
     ):
         return ve
-    luc.world.emit(
+    ctx.world.emit(
         EventKind.VE_STOPPED,
         ve.name,
         "after stop" if ve.state is VeState.STOPPED else "its last VM was stopped",
@@ -206,12 +211,12 @@ def _kept_volumes(vms: Collection[VmSpec]) -> dict[str, str]:
     return {name: vm.id for vm in vms for name in volumes_of([vm]) if name != vm.id or not vm.fresh}
 
 
-async def disk_locations(luc: Luc, vms: Collection[VmSpec]) -> dict[str, str]:
+async def disk_locations(ctx: TrackerContext, vms: Collection[VmSpec]) -> dict[str, str]:
     """Have the hosts record these VMs as stopped. Returns, by VM, a note on disks that are not uploaded."""
     owners, hosts = _kept_volumes(vms), dict[str, list[str]]()
     with suppress(LucError):  # the VMs are off all the same
-        lineages = await read_named(luc.calls, owners)
-        await check(luc.calls, lineages.values(), luc.gone)
+        lineages = await read_named(ctx.calls, owners)
+        await check(ctx.calls, lineages.values(), ctx.gone)
         for name, lineage in lineages.items():
             hosts.setdefault(owners[name], []).extend(lineage.current.hosts[-1:] if lineage.current else ())
     return {
@@ -221,14 +226,14 @@ async def disk_locations(luc: Luc, vms: Collection[VmSpec]) -> dict[str, str]:
     }
 
 
-async def unstored(luc: Luc, vms: Collection[VmSpec]) -> dict[str, str]:
+async def unstored(ctx: TrackerContext, vms: Collection[VmSpec]) -> dict[str, str]:
     """Upload the volumes of stopped VMs to the store. Returns, by VM, why an upload failed."""
     owners = _kept_volumes(vms)
 
     def tell(name: str, progress: str) -> None:
-        luc.world.emit(EventKind.VM_PROGRESS, owners[name], progress)
+        ctx.world.emit(EventKind.VM_PROGRESS, owners[name], progress)
 
-    obstacles = await wait_stored(luc.calls, owners, tell, luc.gone)
+    obstacles = await wait_stored(ctx.calls, owners, tell, ctx.gone)
     return {
         owners[name]: f"{each.text}; {listed(each.hosts)} stores it as soon as it can"
         for name, each in obstacles.items()

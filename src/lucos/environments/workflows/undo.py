@@ -14,7 +14,7 @@ from lucos.common.errors import OperationFailed, Refused, UnknownObject
 from lucos.common.plain import listed
 from lucos.environments.addresses.ve_networks import check_range
 from lucos.environments.cluster_rules.followers import renewed
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.environments.machine_state import cold
 from lucos.environments.messages import Surveyed, SwitchVe, UndoVe
 from lucos.environments.name_lookup import check_still, find_ve, ve_of
@@ -36,62 +36,64 @@ from lucos.volumes.records import read_named
 _BY_HAND = "luc trash ls lists its disks, and luc trash restore disk brings one back"
 
 
-async def undo_command(luc: Luc, request: UndoVe) -> tuple[Outcome, ...]:
+async def undo_command(ctx: TrackerContext, request: UndoVe) -> tuple[Outcome, ...]:
     name = ve_of(request.ve)
-    async with luc.lock(name) as lock:
+    async with ctx.lock(name) as lock:
         # Everything is checked before the upload, and again after it.
-        *_, fetched = await _prepare(luc, name)
-        await lock.during_copy(fetch(luc, fetched))
-        survey, ve, back, key, undo, volumes = await _prepare(luc, name)
+        *_, fetched = await _prepare(ctx, name)
+        await lock.during_copy(fetch(ctx, fetched))
+        survey, ve, back, key, undo, volumes = await _prepare(ctx, name)
         if {each.id for each in volumes.values()} != {each.id for each in fetched.values()}:
             raise Refused(f"{name} was changed while its disks were fetched", hint="luc events shows how")
         now = find_ve(survey, name)
         if now and undo.command is Why.RESTORE:
-            await _switch_off(luc, survey, now)
-            await retire(luc, sorted({vm.id for vm in now.vms} - {vm.id for vm in ve.vms}), Why.REPLACED)
+            await _switch_off(ctx, survey, now)
+            await retire(ctx, sorted({vm.id for vm in now.vms} - {vm.id for vm in ve.vms}), Why.REPLACED)
         for volume_name, volume in volumes.items():
-            await recover_volume(luc, volume_name, volume.id, replaces=undo.command is Why.RESTORE)
-        await unpark_checkpoints(luc.calls, key)
-        await (overwrite if now else create)(luc.calls, ve)
-        await drop_undo(luc.calls, key)
-        await delete_volumes(luc, {n: [volume.id] for n, volume in volumes.items()}, spare=True)
-        await reserve(luc, ve, now)
-        await let_go(luc, name, ve.vms)
-        luc.world.emit(EventKind.VE_UNDONE, name, f"the last {undo.command} is undone")
+            await recover_volume(ctx, volume_name, volume.id, replaces=undo.command is Why.RESTORE)
+        await unpark_checkpoints(ctx.calls, key)
+        await (overwrite if now else create)(ctx.calls, ve)
+        await drop_undo(ctx.calls, key)
+        await delete_volumes(ctx, {n: [volume.id] for n, volume in volumes.items()}, spare=True)
+        await reserve(ctx, ve, now)
+        await let_go(ctx, name, ve.vms)
+        ctx.world.emit(EventKind.VE_UNDONE, name, f"the last {undo.command} is undone")
     ran = () if undo.ve.state is VeState.STOPPED else tuple(vm for vm in back if vm not in undo.ve.off)
-    started = await switch(luc, SwitchVe(0, name, "start", ran)) if ran else ()
+    started = await switch(ctx, SwitchVe(0, name, "start", ran)) if ran else ()
     return (*started, *(Outcome(vm, True, VmState.READY) for vm in back if vm not in ran))
 
 
 async def _prepare(
-    luc: Luc, name: str
+    ctx: TrackerContext, name: str
 ) -> tuple[Surveyed, VirtualEnvironment, list[str], str, Undo, dict[str, Volume]]:
     """Check that the undo is possible. Returns a survey, and the results of `_as_it_was` and `_last`."""
-    survey = await luc.survey()
+    survey = await ctx.survey()
     now = find_ve(survey, name)
-    key, undo, volumes = await _last(luc, name, now)
-    disks = await read_disks(luc)
+    key, undo, volumes = await _last(ctx, name, now)
+    disks = await read_disks(ctx)
     ve, back = _as_it_was(undo, now, disks)
-    await _check(luc, survey, undo, now, disks, volumes)
-    ve = await renewed(luc, ve)
-    await check_range(luc, survey, ve)
+    await _check(ctx, survey, undo, now, disks, volumes)
+    ve = await renewed(ctx, ve)
+    await check_range(ctx, survey, ve)
     return survey, ve, back, key, undo, volumes
 
 
-async def _last(luc: Luc, name: str, now: VirtualEnvironment | None) -> tuple[str, Undo, dict[str, Volume]]:
+async def _last(
+    ctx: TrackerContext, name: str, now: VirtualEnvironment | None
+) -> tuple[str, Undo, dict[str, Volume]]:
     """The undo record of the last effective command, with the volumes that it moved to the trash."""
     if now and (now.state in (VeState.TERMINATED, VeState.RESTORING) or now.deleting):
         raise Refused(
             f"the last command on {name} has not ended yet", hint="luc events says what it waits for"
         )
-    undos = await read_undos(luc.calls, name)
+    undos = await read_undos(ctx.calls, name)
     for key, undo in reversed(undos.items()):
-        lineages = await read_named(luc.calls, undo.volumes)
+        lineages = await read_named(ctx.calls, undo.volumes)
         volumes = {n: volume for n, each in lineages.items() for volume in each.aside if volume.undo == key}
         untouched = now and {vm.id for vm in now.vms} >= {vm.id for vm in undo.ve.vms}
         if volumes or not untouched:
             return key, undo, volumes
-        await drop_undo(luc.calls, key)
+        await drop_undo(ctx.calls, key)
         if len(undos) > 1:
             why = f"the last {undo.command} of {name} has left nothing to take back"
             raise Refused(why, hint=f"luc trash restore ve {name} once more takes back the command before it")
@@ -125,7 +127,7 @@ def _as_it_was(
 
 
 async def _check(
-    luc: Luc,
+    ctx: TrackerContext,
     survey: Surveyed,
     undo: Undo,
     now: VirtualEnvironment | None,
@@ -148,13 +150,13 @@ async def _check(
                 raise Refused(f"the disk {disk} was deleted, or another VE has it", hint=_BY_HAND)
         check_still(survey, name)
         if now:
-            await check_ended(luc, survey, now, [vm.id for vm in now.vms], f"luc trash restore ve {name}")
+            await check_ended(ctx, survey, now, [vm.id for vm in now.vms], f"luc trash restore ve {name}")
 
 
-async def _switch_off(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> None:
-    await amend(luc.calls, ve.name, lambda record: replace(record, state=VeState.STOPPED, settled=False))
+async def _switch_off(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment) -> None:
+    await amend(ctx.calls, ve.name, lambda record: replace(record, state=VeState.STOPPED, settled=False))
     for outcome in await stop_vms(
-        luc, survey, ve, [vm.id for vm in ve.vms], Kill, "its restore is taken back"
+        ctx, survey, ve, [vm.id for vm in ve.vms], Kill, "its restore is taken back"
     ):
         if not has_ended(outcome):
             raise OperationFailed(

@@ -175,9 +175,9 @@ def _pairs(those: Iterable[tuple[str, object]], tap_of: Callable[[str], str] = l
 
 async def leases(guests: Iterable[LanGuest]) -> dict[str, str]:
     """The address that DHCP last gave each of these guests, by MAC address."""
-    said = (await run("nft", "-j", "list", "set", "bridge", "luc_lan", "leased"))[0]
+    output = (await run("nft", "-j", "list", "set", "bridge", "luc_lan", "leased"))[0]
     found: dict[str, tuple[int, str]] = {}
-    for entry in json.loads(said or "{}").get("nftables", ()):
+    for entry in json.loads(output or "{}").get("nftables", ()):
         for element in entry.get("set", {}).get("elem", ()):
             tap, address = element["elem"]["val"]["concat"]
             known = element["elem"].get("expires", 0), str(IPv4Address(address))

@@ -32,8 +32,8 @@ class Forwarding:
             if not _is_on(name):
                 self._closed[name] = await self._devices() if wanted else ()
             elif name not in self._closed:
-                told = (await run("nft", "list", "set", "inet", "luc", name))[0] if which("nft") else ""
-                self._closed[name] = tuple(re.findall(r'"([^"]+)"', told))
+                output = (await run("nft", "list", "set", "inet", "luc", name))[0] if which("nft") else ""
+                self._closed[name] = tuple(re.findall(r'"([^"]+)"', output))
         devices, devices6 = self._closed["closed"], self._closed["closed6"]
         if (devices, devices6) != (self._last.devices, self._last.devices6):
             bridges = (link["ifname"] for link in await read("ip", "link", "show", "type", "bridge"))

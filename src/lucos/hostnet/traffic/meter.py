@@ -120,7 +120,7 @@ class TrafficMeter:
             await asyncio.gather(self._task, return_exceptions=True)
 
     async def _keep_reporting(self) -> None:
-        handshakes, said = None, ""
+        handshakes, output = None, ""
         try:
             handshakes = Handshakes()
         except OSError as error:
@@ -130,8 +130,8 @@ class TrafficMeter:
                 try:
                     await _nft("-f", "-", given=TRAFFIC_RULES)
                 except LucError as error:
-                    if said != (said := error.message):
-                        log.warning("the traffic of VMs is not counted: %s", said)
+                    if output != (output := error.message):
+                        log.warning("the traffic of VMs is not counted: %s", output)
                     await asyncio.sleep(REPORT_S)
                 else:
                     with suppress(LucError):
@@ -155,10 +155,10 @@ class TrafficMeter:
 
 
 async def _nft(*arguments: str, given: str = "") -> str:
-    said, complaints = await run("nft", *arguments, given=given)
-    if complaints:
-        raise OperationFailed(f"nftables: {complaints.strip()}")
-    return said
+    output, errors = await run("nft", *arguments, given=given)
+    if errors:
+        raise OperationFailed(f"nftables: {errors.strip()}")
+    return output
 
 
 def _counts(listed: str) -> Iterator[Count]:

@@ -48,10 +48,10 @@ def user_of(described: Described) -> QemuUser:
     try:
         entry = pwd.getpwnam(described.user)
     except KeyError:
-        said = (
+        text = (
             f"the hypervisor {described.name} runs guests as {described.user}, but this host has no such user"
         )
-        raise EnvironmentMissing(said, hint=f"useradd --system {described.user}") from None
+        raise EnvironmentMissing(text, hint=f"useradd --system {described.user}") from None
     return QemuUser(entry.pw_uid, entry.pw_gid)
 
 

@@ -47,7 +47,7 @@ def board_of(spec: VmSpec, disk: str, program: Described) -> Board:
         spec.uuid or disk,
         " ".join(words_of(spec)),
         disks_of(spec, disk),
-        tuple(_cards(spec)),
+        tuple(_nics(spec)),
     )
 
 
@@ -56,7 +56,7 @@ def disks_of(spec: VmSpec, disk: str) -> tuple[Disk, ...]:
     return (Disk(disk), *seed, *(Disk(data.life, data.seen_as) for data in spec.disks))
 
 
-def _cards(spec: VmSpec) -> Iterator[Card]:
+def _nics(spec: VmSpec) -> Iterator[Card]:
     if link := spec.interface:
         yield Card(link.card_mac, ve_tap(link.mac), bridge_of(link.network), link.mtu)
     for lan in spec.links:

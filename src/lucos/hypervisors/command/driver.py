@@ -45,8 +45,8 @@ def running(settings: HypervisorSettings) -> dict[str, str]:
 
 def _check_program(settings: HypervisorSettings) -> list[Finding]:
     program, accel = Program(settings.program), asyncio.run(choose_accel(settings)).accel
-    said = program.call("check", {"accel": accel}, Checked, _CHECK_S).findings
-    found = [Finding("", "", each.status, one_line(each.text), one_line(each.fix)) for each in said]
+    answer = program.call("check", {"accel": accel}, Checked, _CHECK_S).findings
+    found = [Finding("", "", each.status, one_line(each.text), one_line(each.fix)) for each in answer]
     if any(finding.status is Status.ERROR for finding in found):
         return found
     described = program.describe(accel)

@@ -36,7 +36,7 @@ _ARRIVING = (Phase.INCOMING, Phase.TAKING)
 _ENDS = ("", *ENDS)
 _IN_DOUBT = "it waits for its migration destination to confirm or deny the takeover"
 
-Tell = Callable[[str, VmSpec, str, str], None]
+OnProgress = Callable[[str, VmSpec, str, str], None]
 """Takes a VM's disk and spec, and `change` and `detail` of `DomainChanged`. Any thread calls it."""
 
 log = logging.getLogger(__name__)
@@ -66,7 +66,7 @@ class Processes(Machines):
         accel: str,
         user: QemuUser,
         disks: Disks,
-        tell: Tell,
+        tell: OnProgress,
         moved: Callable[[str, float], None],
     ) -> None:
         super().__init__(settings)

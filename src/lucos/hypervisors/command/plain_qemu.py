@@ -47,12 +47,12 @@ class Monitor:
         mine = os.urandom(4).hex()
         self._file.write(json.dumps({"execute": command, "arguments": arguments or {}, "id": mine}).encode())
         self._file.flush()
-        while (said := self._read()).get("id") != mine:
-            if "event" in said:
-                self._events.append(said)
-        if "error" in said:
-            raise Failure(f"QEMU refuses {command}: {said['error']['desc']}")
-        return said["return"]
+        while (answer := self._read()).get("id") != mine:
+            if "event" in answer:
+                self._events.append(answer)
+        if "error" in answer:
+            raise Failure(f"QEMU refuses {command}: {answer['error']['desc']}")
+        return answer["return"]
 
     def event(self) -> Json:
         return self._events.pop(0) if self._events else self._read()
@@ -143,11 +143,11 @@ def describe(request: Json) -> Json:
 def start(request: Json) -> Json:
     folder = request["folder"]
     run(QEMU, *(word for option in options(request) for word in option))
-    for card in request["vm"]["cards"]:
-        if card["tap"]:
+    for nic in request["vm"]["cards"]:
+        if nic["tap"]:
             # A bridge takes the lowest address of its ports, so the tap gets a high one.
-            link = ["address", "fe" + card["mac"][2:], *(["mtu", str(card["mtu"])] if card["mtu"] else [])]
-            run("ip", "link", "set", card["tap"], *link, "master", card["bridge"], "up")
+            link = ["address", "fe" + nic["mac"][2:], *(["mtu", str(nic["mtu"])] if nic["mtu"] else [])]
+            run("ip", "link", "set", nic["tap"], *link, "master", nic["bridge"], "up")
     qemu = Monitor(request)
     wanted = [{"capability": name, "state": True} for name in ("events", "auto-converge")]
     qemu.ask("migrate-set-capabilities", {"capabilities": wanted})
@@ -200,13 +200,13 @@ def options(request: Json) -> Iterator[tuple[str, ...]]:
         yield "-blockdev", json.dumps(source | node)
         more = ",bootindex=1" * (number == 0) + (disk["serial"] and f",serial={text(disk['serial'])}")
         yield "-device", f"virtio-blk-pci,drive=disk{number},iothread=io,werror=stop,rerror=stop{more}"
-    for number, card in enumerate(vm["cards"]):
+    for number, nic in enumerate(vm["cards"]):
         virtio = hardware["card_model"] == "virtio"
-        device = f"{'virtio-net-pci' if virtio else 'e1000e'},mac={card['mac']},romfile="
-        if card["tap"]:
+        device = f"{'virtio-net-pci' if virtio else 'e1000e'},mac={nic['mac']},romfile="
+        if nic["tap"]:
             vhost = ",vhost=on" * (virtio and kvm and os.path.exists("/dev/vhost-net"))
-            yield "-netdev", f"tap,id=net{number},ifname={card['tap']},script=no,downscript=no{vhost}"
-            device += f",netdev=net{number}" + f",host_mtu={card['mtu']}" * bool(virtio and card["mtu"])
+            yield "-netdev", f"tap,id=net{number},ifname={nic['tap']},script=no,downscript=no{vhost}"
+            device += f",netdev=net{number}" + f",host_mtu={nic['mtu']}" * bool(virtio and nic["mtu"])
         yield "-device", device
     if request["memory_from"]:
         yield "-incoming", "defer"
@@ -216,30 +216,30 @@ def watch(request: Json) -> None:
     def tell(event: str, **more: object) -> None:
         print(json.dumps({"event": event, **more}), flush=True)
 
-    def tell_state() -> None:
+    def report_state() -> None:
         status = qemu.ask("query-status")["status"]
         if status != "inmigrate":
             tell("loaded")
         if event := {"shutdown": "off", "guest-panicked": "panic", "io-error": "disk-failed"}.get(status):
             tell(event)
 
-    def tell_ports() -> None:
+    def notify_ports() -> None:
         for each in qemu.ask("query-chardev"):
             if each["label"] in PORTS:
                 tell("port", port=PORTS[each["label"]], open=each["frontend-open"])
 
     qemu = Monitor(request, "events")
-    tell_ports()
+    notify_ports()
     tell("watching")
-    tell_state()
+    report_state()
     while True:
-        said = qemu.event()
-        if said.get("event") == "RESET":
+        answer = qemu.event()
+        if answer.get("event") == "RESET":
             tell("reset")
-        if said.get("event") in ("VSERPORT_CHANGE", "MIGRATION", "RESET"):
-            tell_ports()
-        if said.get("event") in ("STOP", "MIGRATION"):
-            tell_state()
+        if answer.get("event") in ("VSERPORT_CHANGE", "MIGRATION", "RESET"):
+            notify_ports()
+        if answer.get("event") in ("STOP", "MIGRATION"):
+            report_state()
 
 
 def resume(request: Json) -> None:
@@ -347,9 +347,9 @@ def main() -> int:
             raise Failure(f"its operations are {', '.join(each.__name__ for each in OPERATIONS)}")
         print(json.dumps(operation(json.load(sys.stdin)) or {}))
     except (Failure, OSError) as error:
-        said = error.args if isinstance(error, Failure) else (str(error),)
+        answer = error.args if isinstance(error, Failure) else (str(error),)
         if operation is not watch:
-            print(json.dumps(dict(zip(("error", "hint"), said, strict=False))))
+            print(json.dumps(dict(zip(("error", "hint"), answer, strict=False))))
         return 1
     return 0
 

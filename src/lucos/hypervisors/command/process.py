@@ -178,8 +178,8 @@ class Process:
                     f"the process of {self.vm} has ended", hint="the agent's log may say why"
                 )
             if event not in self._heard:
-                said = f"{self._program.path} watch did not print the event {event}"
-                raise OperationFailed(said, hint="the agent's log may say why")
+                text = f"{self._program.path} watch did not print the event {event}"
+                raise OperationFailed(text, hint="the agent's log may say why")
 
     def end(self, change: str = "", why: str = "") -> None:
         """Kill the process and wait for its exit. Only the first caller's `change` is reported."""
@@ -254,10 +254,10 @@ class Process:
                 elif found:
                     return
 
-    def _hear(self, said: protocol.Event) -> None:
-        match said.event:
+    def _hear(self, event: protocol.Event) -> None:
+        match event.event:
             case "port":
-                (self.open_ports.add if said.open else self.open_ports.discard)(said.port)
+                (self.open_ports.add if event.open else self.open_ports.discard)(event.port)
             case "disk-failed":
                 self.disk_failed = True
             case "reset":
@@ -273,7 +273,7 @@ class Process:
                 self.end("crashed", PANIC)
             case "watching" | "loaded":
                 with self._news:
-                    self._heard.add(said.event)
+                    self._heard.add(event.event)
                     self._news.notify_all()
 
     # --- Memory -------------------------------------------------------------------------------------

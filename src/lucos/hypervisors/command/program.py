@@ -32,8 +32,8 @@ class Program:
         self.path = path
         example = "luc driver example FILE writes one for plain QEMU"
         if not os.path.isabs(path):
-            said = f"the absolute path of its program, not {path!r}" if path else "a program"
-            raise EnvironmentMissing(f"the driver command needs {said}", hint=example)
+            text = f"the absolute path of its program, not {path!r}" if path else "a program"
+            raise EnvironmentMissing(f"the driver command needs {text}", hint=example)
         if not os.path.isfile(path):
             raise EnvironmentMissing(f"the hypervisor's program {path} is absent", hint=example)
         if not os.access(path, os.X_OK):
@@ -45,14 +45,14 @@ class Program:
         with open(path, "rb") as file:
             first = file.readline(256)
         if first.startswith((b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")) or first.endswith(b"\r\n"):
-            said = "a byte order mark or the line ends of Windows"
-            raise EnvironmentMissing(f"{path} was saved with {said}", hint=f"dos2unix {path}")
+            text = "a byte order mark or the line ends of Windows"
+            raise EnvironmentMissing(f"{path} was saved with {text}", hint=f"dos2unix {path}")
 
     def describe(self, accel: str) -> Described:
         found = self.call("describe", {"accel": accel}, Described)
         if found.protocol != VERSION:
-            said = f"{self.path} speaks protocol {found.protocol}, and this release speaks {VERSION}"
-            raise EnvironmentMissing(said, hint="docs/reference/hypervisors.md describes it")
+            text = f"{self.path} speaks protocol {found.protocol}, and this release speaks {VERSION}"
+            raise EnvironmentMissing(text, hint="docs/reference/hypervisors.md describes it")
         if found.name == "libvirt":
             raise EnvironmentMissing(f"{self.path} calls itself libvirt", hint="give it a name of its own")
         return found
@@ -79,11 +79,11 @@ class Program:
                     if max(_size(out), _size(err)) > OUTPUT_BYTES_MAX:
                         raise OperationFailed(f"{self.path} {operation} printed more than 1 MiB")
                     attend()
-            said = os.pread(out.fileno(), OUTPUT_BYTES_MAX, 0)
+            text = os.pread(out.fileno(), OUTPUT_BYTES_MAX, 0)
             if code := process.wait():
                 tail = os.pread(err.fileno(), 400, max(_size(err) - 400, 0))
-                raise self._failure(operation, code, said, tail)
-        return self.decode(operation, said.strip() or b"{}", answer)
+                raise self._failure(operation, code, text, tail)
+        return self.decode(operation, text.strip() or b"{}", answer)
 
     def decode(self, operation: str, said: bytes, answer: type[T]) -> T:
         try:

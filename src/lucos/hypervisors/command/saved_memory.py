@@ -58,11 +58,13 @@ def head_of(path: Path) -> Head:
 
 def renew(path: Path, disk: str, spec: VmSpec) -> None:
     """See `Machines._renew`."""
-    head, lives = head_of(path), {data.name: data.life for data in spec.disks}
+    head, generations = head_of(path), {data.name: data.life for data in spec.disks}
     was = head.record
-    if lives.keys() != {data.name for data in was.spec.disks}:
+    if generations.keys() != {data.name for data in was.spec.disks}:
         raise Refused(f"{spec.id} had other data disks when its memory was saved", hint=f"luc stop {spec.ve}")
-    spec = replace(was.spec, disks=tuple(replace(data, life=lives[data.name]) for data in was.spec.disks))
+    spec = replace(
+        was.spec, disks=tuple(replace(data, life=generations[data.name]) for data in was.spec.disks)
+    )
     record = replace(was, disk=disk, spec=spec, board=replace(was.board, disks=disks_of(spec, disk)))
     with path.open("r+b") as file:
         room_bytes = len(file.readline()) - 1

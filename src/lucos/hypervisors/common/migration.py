@@ -167,7 +167,7 @@ class Migrations:
         with suppress(LucError):  # the VM has left, or libvirtd is down
             while tries and (progress := await self.progress(vm)) is not None:
                 try:
-                    pace.look(_now_s(), progress)
+                    pace.poll(_now_s(), progress)
                 except OperationFailed as error:
                     why, tries = error.message, tries - 1
                     await self.abort(vm)
@@ -209,7 +209,7 @@ class Migrations:
             with suppress(LucError):  # libvirtd is restarting
                 progress = await self.progress(vm)
             try:
-                pace.look(_now_s(), progress)
+                pace.poll(_now_s(), progress)
             except OperationFailed as error:
                 await self._end(vm, copying, error)
                 return

@@ -98,7 +98,7 @@ class ProgressMonitor:
                         known = True
                     step = await self._read(vm, what, names) or plain
             try:
-                tell(detector.look(now_s(), step))
+                tell(detector.poll(now_s(), step))
             except OperationFailed as stall:
                 return stall
             await asyncio.sleep(report_pause_s(now_s() - began_s))

@@ -18,7 +18,7 @@ from lucos.model import VmSpec
 from lucos.model.vm.durability import REPLICATED, every_s
 from lucos.model.vm.limits import USUAL_SHARES
 
-LOOK_S, RETRY_S = 5.0, 30.0
+POLL_S, RETRY_S = 5.0, 30.0
 _AT_ONCE = 2
 
 log = logging.getLogger(__name__)
@@ -56,7 +56,7 @@ class Writeback:
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             with suppress(LucError):  # libvirtd is restarting
                 here = await self._call("saving", lambda d: d.machines(asleep=False))
                 wanted = {uuid: spec for uuid, spec in here if every_s(spec.durability)}
@@ -94,7 +94,7 @@ class Writeback:
                         self._disks.save_nvram(uuid, spec)
 
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             with suppress(LucError):
                 await self._call("saving", save)
 

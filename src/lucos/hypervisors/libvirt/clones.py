@@ -48,7 +48,7 @@ echo {boot} >/run/luc-boot-id
 mount --bind /run/luc-boot-id /proc/sys/kernel/random/boot_id
 """
 # The files come first: networkd would bring the old address back when the link goes up.
-_CARD = """\
+_NIC = """\
 for file in /etc/netplan/* /etc/network/interfaces.d/* /run/systemd/network/*; do
 [ ! -f "$file" ] || sed -i '{replacements}' "$file"
 done
@@ -86,8 +86,8 @@ async def clone(
         order = RunCommand(0, vm, clone_script(template, spec), for_s=_IDENTITY_S)
         ran = await commands.run(order)
         if ran.code != 0:
-            said = ran.err_tail or (f"exit code {ran.code}" if ran.code else "the script timed out")
-            raise OperationFailed(f"{vm}: its identity cannot be set: {said}")
+            text = ran.err_tail or (f"exit code {ran.code}" if ran.code else "the script timed out")
+            raise OperationFailed(f"{vm}: its identity cannot be set: {text}")
     except BaseException:
         with suppress(LucError):
             await call(vm, lambda d: d.kill(vm))
@@ -139,14 +139,14 @@ def clone_script(template: VmSpec, spec: VmSpec) -> str:
         _RESEED.format(seed=secrets.token_hex(32), boot=uuid4())
         + f"date -s @{time.time():.0f} >/dev/null || :\n"  # the clock stood still since the checkpoint
         + identity_script(spec, seed and host_key(seed, spec.id).private, uuid4().hex)
-        + (_card(template.interface, spec.interface) if template.interface and spec.interface else "")
+        + (_nic(template.interface, spec.interface) if template.interface and spec.interface else "")
         + _HOOK.format(join(words_of(spec)))
     )
 
 
-def _card(old: Interface, new: Interface) -> str:
+def _nic(old: Interface, new: Interface) -> str:
     pairs = zip((old.card_mac, *old.addresses), (new.card_mac, *new.addresses), strict=True)
-    return _CARD.format(
+    return _NIC.format(
         old_mac=old.card_mac,
         mac=new.card_mac,
         addresses=join(new.addresses),

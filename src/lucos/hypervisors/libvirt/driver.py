@@ -84,12 +84,12 @@ def check_libvirt(uri: str) -> list[Finding]:
 
 def check_qemu() -> list[Finding]:
     try:
-        said = run_program(QEMU, "--version", check=False).stdout
+        output = run_program(QEMU, "--version", check=False).stdout
     except EnvironmentMissing:
         return [error(f"{QEMU} is absent", f"apt install {PACKAGES}")]
     sources = [*Path("/etc/apt").glob("sources.list"), *Path("/etc/apt/sources.list.d").glob("*")]
     text = "\n".join(source.read_text(errors="replace") for source in sources)
-    return judge_qemu(said, platform.freedesktop_os_release().get("VERSION_CODENAME", ""), text)
+    return judge_qemu(output, platform.freedesktop_os_release().get("VERSION_CODENAME", ""), text)
 
 
 def check_firmware() -> list[Finding]:
@@ -101,11 +101,11 @@ def check_firmware() -> list[Finding]:
     return [ok("UEFI, secure boot and TPM")]
 
 
-def judge_qemu(said: str, codename: str, sources: str) -> list[Finding]:
-    """`said` is the output of `qemu --version`, `codename` Debian's release, `sources` apt's lists."""
-    found = re.search(r"version (\d+)\.(\d+)", said)
+def judge_qemu(output: str, codename: str, sources: str) -> list[Finding]:
+    """`output` is the output of `qemu --version`, `codename` Debian's release, `sources` apt's lists."""
+    found = re.search(r"version (\d+)\.(\d+)", output)
     if found is None:
-        return [warning(f"QEMU does not say its version: {said[:80]!r}", f"{QEMU} --version")]
+        return [warning(f"QEMU does not say its version: {output[:80]!r}", f"{QEMU} --version")]
     if int(found[1]) < QEMU_MIN:
         fix = backports(sources) if codename == "bookworm" else f"apt install {PACKAGES}"
         return [error(f"QEMU {found[1]}.{found[2]} corrupts guests that write while they migrate", fix)]
@@ -140,6 +140,6 @@ def check_domain(uri: str) -> list[Finding]:
         except module.libvirtError as failure:
             if "already" in str(failure) and _NAME in str(failure):
                 return [ok("another luc doctor is running this check")]
-            said = " ".join(str(failure).split())
-            return [error(f"libvirt cannot start a VM: {said}", "journalctl -u libvirtd -u virtlogd")]
+            output = " ".join(str(failure).split())
+            return [error(f"libvirt cannot start a VM: {output}", "journalctl -u libvirtd -u virtlogd")]
     return [ok("libvirt starts a VM")]

@@ -118,7 +118,7 @@ class SimulatedHypervisor(Actor):
                     waiting.due, waiting.since_s = False, self.world.now_s()
                     if self._last_readings[asker].version != self._host.version:
                         self._node.deliver(actor_of(asker), self._address, self._changes(asker, call_id))
-                    self._host.watcher = self._look
+                    self._host.watcher = self._poll
             case Guard(until_s=until_s, vms=vms, call_id=call_id):
                 self._fleet.guard(self.world.node, until_s, vms)
                 if call_id:
@@ -295,14 +295,18 @@ class SimulatedHypervisor(Actor):
 
     def _changes(self, asker: str, call_id: int) -> Sampled:
         """A partial reading: the VMs that changed since the asker's last reading."""
-        told, present = self._last_readings[asker], self._host.domains
-        vms = self._fleet.sample(self.world.node, told.version)
-        told.version = self._host.version
+        reported, present = self._last_readings[asker], self._host.domains
+        vms = self._fleet.sample(self.world.node, reported.version)
+        reported.version = self._host.version
         for sample in vms:
-            told.vms[sample.spec.id] = None
-        gone = () if told.vms.keys() <= present.keys() else tuple(vm for vm in told.vms if vm not in present)
+            reported.vms[sample.spec.id] = None
+        gone = (
+            ()
+            if reported.vms.keys() <= present.keys()
+            else tuple(vm for vm in reported.vms if vm not in present)
+        )
         for vm in gone:
-            del told.vms[vm]
+            del reported.vms[vm]
         now_s, others = self.world.now_s(), self._host.others
         return Sampled(call_id, now_s, vms, partial=True, gone=gone, others=others)
 
@@ -314,7 +318,7 @@ class SimulatedHypervisor(Actor):
             # Small changes may be held back only if a single sender waits for readings.
             self._host.calm_pct = request.calm_pct if len(self._waiting) == 1 else None
             self._node.before[actor_of(sender)] = partial(self._catch_up, sender)
-            self._look()
+            self._poll()
 
     def _catch_up(self, asker: str, source: str) -> None:
         """Before `asker` gets a message from `source`, deliver the changes that `calm_pct` held back."""
@@ -325,7 +329,7 @@ class SimulatedHypervisor(Actor):
         if waiting is not None and self._last_readings[asker].version != host.version:
             self._node.deliver(actor_of(asker), self._address, self._changes(asker, waiting.call_id))
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Schedule a reading for each requester with stale data. Keep watching the host for the others."""
         for asker, waiting in self._waiting.items():
             if waiting.due or self._last_readings[asker].version == self._host.version:
@@ -336,4 +340,4 @@ class SimulatedHypervisor(Actor):
             delay_s = (periods - waited) * waiting.period_s
             self.world.after(delay_s, SimulatedSampleDue(asker, waiting.call_id))
         if not all(waiting.due for waiting in self._waiting.values()):
-            self._host.watcher = self._look
+            self._host.watcher = self._poll

@@ -11,7 +11,7 @@ from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObjec
 from lucos.hypervisors.simulated.disks import Disks
 from lucos.hypervisors.simulated.guests import Guests
 from lucos.hypervisors.simulated.host import Domain, Host
-from lucos.hypervisors.simulated.progress import LongActions, Tell
+from lucos.hypervisors.simulated.progress import LongActions, OnProgress
 from lucos.hypervisors.simulated.store import Instant, Store
 from lucos.model import VmState
 
@@ -84,7 +84,7 @@ class Checkpoints:
         *,
         memory: bool = False,
         only: str = "",
-        tell: Tell = lambda _: None,
+        tell: OnProgress = lambda _: None,
     ) -> None:
         """Publish the disks as they are now, or `only` that data disk. Raises like `hold`.
 

@@ -19,12 +19,12 @@ from lucos.actors.ports import LAST, LEFT
 from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.simulated.guests import Guests
 from lucos.hypervisors.simulated.host import Disk, Domain, FleetSettings, Host
-from lucos.hypervisors.simulated.progress import Tell, Then
+from lucos.hypervisors.simulated.progress import OnProgress, Then
 from lucos.hypervisors.simulated.store import Instant, Replica, Store, Version, Writer
 from lucos.model import VmSpec, VmState
 from lucos.model.vm.data_disk import DataDisk
 from lucos.model.vm.durability import HOST, REPLICATED, every_s
-from lucos.model.vm.volume import OF_ASIDE, is_later, may_commit
+from lucos.model.vm.volume import TRASH_SUFFIX, is_later, may_commit
 
 STEP_S = 5.0
 """The interval at which a long copy reports progress and detects faults."""
@@ -122,7 +122,7 @@ class Disks:
         self._numbers, self._writes = count(1), count(1)
         guests.ended = self._end_vm
         store.promoted = self._promote
-        self._simulation.network.listeners.append(self.look)
+        self._simulation.network.listeners.append(self.poll)
 
     def of(self, domain: Domain) -> Sequence[HostDisk]:
         disks = self.on.get(domain.host)
@@ -148,7 +148,7 @@ class Disks:
         self._store.drop_replicas(host.name)
         self.leaving.discard(host.name)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Resume copies and replace replicas after a host or link has failed or recovered."""
         for disk in list(self._fetching):
             del self._fetching[disk]
@@ -362,14 +362,19 @@ class Disks:
             self._delete(disk)
 
     def save(
-        self, host: Host, name: str, image: str, tell: Tell, done: Callable[[int, LucError | None], None]
+        self,
+        host: Host,
+        name: str,
+        image: str,
+        tell: OnProgress,
+        done: Callable[[int, LucError | None], None],
     ) -> None:
         """Handle a `StoreDisk`. `done` gets the version. Raises a `LucError` if the upload cannot start."""
         disk, store = self._find(host, name), self._store
         if not (disk.ended or disk.left):
             raise Refused(f"the disk {name} on {host.name} has not ended")
         store.require(host)
-        aside = image.endswith(OF_ASIDE)
+        aside = image.endswith(TRASH_SUFFIX)
         if not aside:
             self.check(disk)
         disk.served = True
@@ -398,7 +403,7 @@ class Disks:
         if not self._may_commit(disk):
             raise Superseded(f"{disk.volume} began again elsewhere: this is what it was before")
 
-    def upload(self, disks: Sequence[HostDisk], tell: Tell, then: Then) -> None:
+    def upload(self, disks: Sequence[HostDisk], tell: OnProgress, then: Then) -> None:
         """Simulate the upload of one host's disks to the store. Incomplete disks are awaited."""
         if not disks:
             then(None)

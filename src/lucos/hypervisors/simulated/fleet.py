@@ -24,7 +24,7 @@ from lucos.hypervisors.simulated.guest_program import Program
 from lucos.hypervisors.simulated.guests import Guests
 from lucos.hypervisors.simulated.host import Domain, FleetSettings, Host, Listener
 from lucos.hypervisors.simulated.migration import Finish, Migrations
-from lucos.hypervisors.simulated.progress import LongActions, Tell
+from lucos.hypervisors.simulated.progress import LongActions, OnProgress
 from lucos.hypervisors.simulated.store import Store
 from lucos.model import (
     AnyAction,
@@ -214,8 +214,8 @@ class SimulatedFleet:
     def crash_host(self, name: str) -> None:
         """Power off: the agent and all that was in memory is gone; suspended VMs are on disk."""
         self._guests.set_power(self._hosts[name], Power.OFF, disks_stay=self.settings.disks_stay)
-        self._migrations.look()
-        self.disks.look()
+        self._migrations.poll()
+        self.disks.poll()
         if name in self.simulation.nodes:
             self.simulation.nodes[name].crash()
 
@@ -223,8 +223,8 @@ class SimulatedFleet:
         """Power on again, with the agent."""
         if not self._hosts[name].up:
             self._guests.set_power(self._hosts[name], Power.ON)
-            self._migrations.look()
-            self.disks.look()
+            self._migrations.poll()
+            self.disks.poll()
         if name in self.simulation.nodes:
             self.simulation.nodes[name].start()
 
@@ -326,7 +326,11 @@ class SimulatedFleet:
         self.long.cut.add(domain)
 
     def perform(
-        self, host: str, request: Perform, done: Callable[[Performed], None], tell: Tell = lambda _: None
+        self,
+        host: str,
+        request: Perform,
+        done: Callable[[Performed], None],
+        tell: OnProgress = lambda _: None,
     ) -> None:
         """Carry out the action, and `tell` its progress. `done` is called once, unless the host crashes."""
         started_s, here = self.simulation.now_s, self._hosts[host]
@@ -351,7 +355,7 @@ class SimulatedFleet:
 
     # --- Changes of state ---------------------------------------------------------------------------
 
-    def _change(self, host: Host, request: Perform, finish: Callable[..., None], tell: Tell) -> None:
+    def _change(self, host: Host, request: Perform, finish: Callable[..., None], tell: OnProgress) -> None:
         action, vm = request.action, request.action.vm
         if isinstance(action, Boot):
             if request.spec is None or request.spec.id != vm:

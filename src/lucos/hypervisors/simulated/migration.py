@@ -18,7 +18,7 @@ from lucos.hypervisors.simulated.disks import STEP_S, Disks
 from lucos.hypervisors.simulated.guests import Guests
 from lucos.hypervisors.simulated.host import Domain, FleetSettings, Host
 from lucos.hypervisors.simulated.precopy import PreCopy
-from lucos.hypervisors.simulated.progress import Tell
+from lucos.hypervisors.simulated.progress import OnProgress
 from lucos.hypervisors.timeouts import MigrationProgress
 from lucos.model import Migrate, VmState, after_vm_event
 from lucos.model.migration_cost import COPIES_MAX
@@ -113,7 +113,7 @@ class Migrations:
         self._sharing = False
         self._backbones: dict[str, tuple[Link, Link]] = {}
         self._under_way: dict[Domain, _Migration] = {}
-        self._simulation.network.listeners.append(self.look)
+        self._simulation.network.listeners.append(self.poll)
         self._cpu = cpu
         self._disks = disks
         # What a host's CPU can copy is shared like a link.
@@ -138,7 +138,7 @@ class Migrations:
 
     # --- Beginning and end ----------------------------------------------------------------------------
 
-    def start(self, host: Host, request: Perform, action: Migrate, finish: Finish, tell: Tell) -> None:
+    def start(self, host: Host, request: Perform, action: Migrate, finish: Finish, tell: OnProgress) -> None:
         """Start a migration. Raises a `LucError` if that is not possible."""
         leaving, vm = host.idle_domain(action.vm, uploaded=True), action.vm
         after_vm_event(leaving.state, "migrate")
@@ -163,7 +163,7 @@ class Migrations:
         destination.notify(arriving, "incoming", host.name)
         self._copy_disks(m, disks_s, tell)
 
-    def _copy_disks(self, m: _Migration, left_s: float, tell: Tell) -> None:
+    def _copy_disks(self, m: _Migration, left_s: float, tell: OnProgress) -> None:
         """Simulate the disk pre-copy, then start the memory transfer. The timeout covers only the memory."""
         if self._under_way.get(m.leaving) is not m:
             return
@@ -266,7 +266,7 @@ class Migrations:
 
     # --- Network partitions ---------------------------------------------------------------------------
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Recheck all migrations after a host crashed or returned, or the network was cut or healed."""
         for m in list(self._under_way.values()):
             if m.leaving in self._under_way:

@@ -9,7 +9,7 @@ from lucos.common.errors import LucError, OperationFailed
 from lucos.hypervisors.simulated.host import Domain, FleetSettings
 from lucos.hypervisors.timeouts import StallDetector, Step, power_cut, report_pause_s, shutting_down
 
-Tell = Callable[[str], None]
+OnProgress = Callable[[str], None]
 Then = Callable[[LucError | None], None]
 
 
@@ -33,7 +33,7 @@ class LongActions:
         self.flushes_s: dict[str, float] = {}
         self.cut: set[Domain] = set()
 
-    def transfer(self, domain: Domain, ways: tuple[str, ...], tell: Tell, then: Then) -> None:
+    def transfer(self, domain: Domain, ways: tuple[str, ...], tell: OnProgress, then: Then) -> None:
         """Run the memory transfer phases `ways` in sequence. A phase without a rate takes no time."""
         ways = tuple(way for way in ways if self._rates_mibps[way])
         if not ways:
@@ -51,7 +51,7 @@ class LongActions:
                 then(OperationFailed(f"aborted while {ways[0]} its memory"))
                 return
             try:
-                tell(detector.look(simulation.now_s, Step(f"{ways[0]} its memory", done_mib, total_mib)))
+                tell(detector.poll(simulation.now_s, Step(f"{ways[0]} its memory", done_mib, total_mib)))
             except OperationFailed as stall:
                 then(stall)
                 return
@@ -61,7 +61,7 @@ class LongActions:
 
         go_on(0.0)
 
-    def flush(self, vm: str, tell: Tell, then: Callable[[], None], elapsed_s: float = 0.0) -> None:
+    def flush(self, vm: str, tell: OnProgress, then: Callable[[], None], elapsed_s: float = 0.0) -> None:
         """Wait for the writes of a VM that freezes or pauses."""
         if elapsed_s >= self.flushes_s.get(vm, 0.0):
             then()
@@ -70,7 +70,9 @@ class LongActions:
         pause_s = report_pause_s(elapsed_s)
         self._simulation.schedule(pause_s, lambda: self.flush(vm, tell, then, elapsed_s + pause_s))
 
-    def shut_down(self, domain: Domain, timeout_s: float, tell: Tell, then: Callable[[str], None]) -> None:
+    def shut_down(
+        self, domain: Domain, timeout_s: float, tell: OnProgress, then: Callable[[str], None]
+    ) -> None:
         """Wait for a guest to shut down. `then` gets the note of `Performed`."""
         simulation, began_s = self._simulation, self._simulation.now_s
 

@@ -11,7 +11,7 @@ from lucos.actors.keeping import BEHIND, ImageTask, StoredImage, Verb
 from lucos.actors.simulated import Simulation
 from lucos.common.errors import AlreadyExists, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.simulated.host import Disk, Domain, Host
-from lucos.model.vm.volume import OF_ASIDE, is_later, published_names
+from lucos.model.vm.volume import TRASH_SUFFIX, is_later, published_names
 
 
 class Instant(msgspec.Struct, frozen=True):
@@ -183,7 +183,7 @@ class Store:
         match task.verb:
             case Verb.COPY:
                 self._copy(host, task)
-            case Verb.REMOVE if not task.image.endswith(OF_ASIDE):
+            case Verb.REMOVE if not task.image.endswith(TRASH_SUFFIX):
                 raise Refused(f"{task.image} is not the image of a volume that is in the trash")
             case Verb.REMOVE:
                 self.remove(task.image)
@@ -204,7 +204,7 @@ class Store:
         return latest.number, made
 
     def _fenced(self, host: Host, task: ImageTask) -> None:
-        name = task.source if task.verb is Verb.RENAME and task.image.endswith(OF_ASIDE) else task.image
+        name = task.source if task.verb is Verb.RENAME and task.image.endswith(TRASH_SUFFIX) else task.image
         if is_later(self.writer(name), task.fence):
             return
         if task.verb is Verb.FORGET:
@@ -256,7 +256,9 @@ class Store:
     def _rename(self, source: str, name: str) -> None:
         if source not in self.images:
             return
-        if name in self.images and name.endswith(OF_ASIDE):  # luc cluster recover has lost an earlier task
+        if name in self.images and name.endswith(
+            TRASH_SUFFIX
+        ):  # luc cluster recover has lost an earlier task
             self._publish(name)
         elif name in self.images:
             raise AlreadyExists(f"image {name} exists")

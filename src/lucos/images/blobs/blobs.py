@@ -311,7 +311,7 @@ class Blobs:
                         missing.append((index, view[at : at + size]))
                 else:
                     missing.append((index, self._merged(latest, index, view, at, size_bytes)))
-            new = {index: ref for lot in self._upload(after, missing) for index, ref in lot.items()}
+            new = {index: ref for batch in self._upload(after, missing) for index, ref in batch.items()}
             kept.update({index * size - begin: ref for index, ref in new.items()})
             return after, chunks | new
 
@@ -340,15 +340,15 @@ class Blobs:
         draft = None
         rest: Chunks = {}
         leaves: set[int] = set()
-        with self.intents.held() as intent, closing(self._upload(version, chunks)) as lots:
+        with self.intents.held() as intent, closing(self._upload(version, chunks)) as batches:
             fields = msgspec.structs.replace(version, blob=uuid.uuid4().hex[:16], note="", intent=intent)
-            for lot in lots:
+            for batch in batches:
                 if len(rest) >= DRAFT_CHUNKS or len(leaves) >= DRAFT_LEAVES:
                     if not (draft := self.versions.create(fields, draft or base, rest)):
                         raise Refused(f"there is a blob {fields.blob} already")
                     rest, leaves = {}, set()
-                rest |= lot
-                leaves.update(index // FANOUT for index in lot)
+                rest |= batch
+                leaves.update(index // FANOUT for index in batch)
         return draft, rest
 
     def _upload(self, version: Version, chunks: Iterable[tuple[int, Data]]) -> Generator[Chunks]:

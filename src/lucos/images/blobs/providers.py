@@ -282,23 +282,23 @@ class Providers:
                 for key in there:
                     holders[key].append(provider)
         # Each round gives chunks that lack copies to the next providers that did not fail.
-        while lots := self._batches(holders, [provider for provider in order if provider not in failures]):
-            for provider, failure in self.each(lots, partial(_put, lots, data, small)).items():
+        while batches := self._batches(holders, [provider for provider in order if provider not in failures]):
+            for provider, failure in self.each(batches, partial(_put, batches, data, small)).items():
                 if isinstance(failure, StoreFailed):
                     failures[provider] = failure
                     continue
-                for key in lots[provider]:
+                for key in batches[provider]:
                     holders[key].append(provider)
         fewest = min(map(len, holders.values()), default=self.quorum)
         if fewest < self.quorum:
             first = next(iter(failures.values()))
             if len(self.all) == 1:
                 raise first
-            said = "; ".join(failure.message for failure in failures.values())
+            text = "; ".join(failure.message for failure in failures.values())
             kind = (
                 StoreFull if any(isinstance(each, StoreFull) for each in failures.values()) else StoreFailed
             )
-            raise kind(f"{fewest} of {self.quorum} copies could be made: {said}", hint=first.hint)
+            raise kind(f"{fewest} of {self.quorum} copies could be made: {text}", hint=first.hint)
         return [
             ref._replace(providers=bytes([p.mark for p in holders[ref.key][:3]]).ljust(3, b"\0"))
             for ref, _ in chunks
@@ -406,15 +406,15 @@ class Providers:
         self, holders: dict[str, list[Provider]], order: list[Provider]
     ) -> dict[Provider, list[str]]:
         """Which chunks each provider should get, so that all have enough copies if that can be."""
-        lots: dict[Provider, list[str]] = {}
+        batches: dict[Provider, list[str]] = {}
         for key, have in holders.items():
             for provider in self.to_add(have, order):
-                lots.setdefault(provider, []).append(key)
-        return lots
+                batches.setdefault(provider, []).append(key)
+        return batches
 
 
-def _put(lots: dict[Provider, list[str]], data: dict[str, Data], small: bool, provider: Provider) -> None:
-    provider.put_chunks([(key, data[key]) for key in lots[provider]], small=small)
+def _put(batches: dict[Provider, list[str]], data: dict[str, Data], small: bool, provider: Provider) -> None:
+    provider.put_chunks([(key, data[key]) for key in batches[provider]], small=small)
 
 
 class WrongData(Exception):

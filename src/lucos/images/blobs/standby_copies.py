@@ -64,17 +64,17 @@ class Copies:
         wanted = None if crowded else (names, [*versions])
         if wanted == self._kept and time.monotonic() < self._again_s:
             return
-        needed, lots = {*names}, []
+        needed, batches = {*names}, []
         reach = Reach(self._blobs)
         for version in () if crowded else versions.values():
             # What it shares with those before it is among theirs.
             reach.records, reach.chunks = set(), set()
             reach.add(version)
-            lots.append((version, reach.records, reach.chunks))
+            batches.append((version, reach.records, reach.chunks))
             needed |= {*reach.records, *reach.chunks, whole_key(version.root)}
         self._drop(needed)
         self._copies.put(names.items())
-        whole = all(self._copy(*lot, closing) for lot in lots)
+        whole = all(self._copy(*batch, closing) for batch in batches)
         if closing.is_set():
             return
         if crowded or not whole:

@@ -248,9 +248,9 @@ def _ask(url: str, begin: int = 0) -> HTTPResponse:
         return cast(HTTPResponse, build_opener(_Redirects).open(request, timeout=STALLED_S))
     except HTTPError as error:
         error.close()
-        said = f"{url}: its server says {error.code} {error.reason}"
+        text = f"{url}: its server says {error.code} {error.reason}"
         kind = Unreachable if error.code >= 500 or error.code in (408, 429) else InputError
-        raise kind(said) from None
+        raise kind(text) from None
     except URLError as error:
         if isinstance(error.reason, ssl.SSLCertVerificationError):
             raise InputError(

@@ -95,12 +95,12 @@ def check_unused(path: Path, kept_in: Node) -> None:
             raise _unreadable(path, error.message) from None
 
 
-def _unreadable(path: Path, said: str) -> InputError:
+def _unreadable(path: Path, output: str) -> InputError:
     """Translate an error message of qemu-img into an `InputError`."""
     for words, why, hint in _REASONS:
-        if words in said:
+        if words in output:
             return InputError(why, file=str(path), hint=hint.format(path))
-    return broken(path, said)
+    return broken(path, output)
 
 
 def broken(path: Path, why: str) -> InputError:

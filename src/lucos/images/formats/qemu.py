@@ -70,13 +70,13 @@ def convert(fd: int, target: Path, format: str, progress: Progress) -> None:
 @contextmanager
 def _started(arguments: Sequence[str], pass_fds: Sequence[int], fine: tuple[int, ...]) -> Iterator[IO[bytes]]:
     # Not a pipe, which would need draining, and not a file, as the drive may be full.
-    with open(os.memfd_create("complaints"), "w+b") as complaints:
+    with open(os.memfd_create("complaints"), "w+b") as errors:
         try:
             process = subprocess.Popen(
                 ("qemu-img", *arguments),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
-                stderr=complaints,
+                stderr=errors,
                 pass_fds=pass_fds,
             )
         except FileNotFoundError:
@@ -91,11 +91,11 @@ def _started(arguments: Sequence[str], pass_fds: Sequence[int], fine: tuple[int,
                 process.kill()
                 raise
         if process.returncode not in fine:
-            complaints.seek(0)
-            raise QemuFailed(_last_error_line(complaints.read().decode(errors="replace")))
+            errors.seek(0)
+            raise QemuFailed(_last_error_line(errors.read().decode(errors="replace")))
 
 
-def _last_error_line(complaints: str) -> str:
+def _last_error_line(errors: str) -> str:
     """`qemu-img: Could not open 'json:{...}': Image is corrupt` -> `Image is corrupt`."""
-    last = (complaints.strip() or "qemu-img failed without a word").splitlines()[-1]
+    last = (errors.strip() or "qemu-img failed without a word").splitlines()[-1]
     return re.sub(r"^(qemu-img: )?(.*'(json|file):.*?': )?", "", last)

@@ -355,8 +355,8 @@ class FileStore:
     def _put_files(self, objects: Iterable[tuple[str, Data]], *, vouch: bool) -> None:
         writes = []
         try:
-            for lot in _batches(objects):  # whatever fails, the files of those before are removed
-                writes.append(self._threads.submit(self._write, lot, vouch=vouch))  # noqa: PERF401
+            for batch in _batches(objects):  # whatever fails, the files of those before are removed
+                writes.append(self._threads.submit(self._write, batch, vouch=vouch))  # noqa: PERF401
             written = [file for write in writes for file in write.result()]
             changed: set[str] = set()
             for temporary, target in written:
@@ -519,5 +519,5 @@ def _remove(paths: Iterable[str]) -> None:
 
 def _batches(items: Iterable[Item]) -> Iterator[list[Item]]:
     source = iter(items)
-    while lot := list(islice(source, SYNC_BATCH)):
-        yield lot
+    while batch := list(islice(source, SYNC_BATCH)):
+        yield batch

@@ -297,8 +297,8 @@ class Packs:
         plain_file.drop_cached(fd)
         sync_folders([self._folder])
         records = ((b"\0" + name, place) for name, place in whole_records(fd, pack, start))
-        while lot := [*islice(records, 8 * ROWS)]:
-            tables.enter(pack, lot[-1][1].end, lot)
+        while batch := [*islice(records, 8 * ROWS)]:
+            tables.enter(pack, batch[-1][1].end, batch)
         tables.enter(pack, end, ())
         return end
 

@@ -79,10 +79,10 @@ _NOTICED = (
     EventKind.HYPERVISOR_CONNECTION_LOST,
 )
 
-Say = Callable[[str], None]
+Echo = Callable[[str], None]
 
 
-def run_campaign(seed: int, count: int, report: Path | None = None, say: Say = print) -> Report:
+def run_campaign(seed: int, count: int, report: Path | None = None, say: Echo = print) -> Report:
     """Run a campaign in a new lab and write the report. Raises `OperationFailed` if anything was lost."""
     with closing(Library(STORE.parent)) as images:
         install_mini(images, progress=say)
@@ -98,7 +98,7 @@ def run_campaign(seed: int, count: int, report: Path | None = None, say: Say = p
     return found
 
 
-def run_on(ground: Ground, seed: int, count: int, report: Path | None = None, say: Say = print) -> Report:
+def run_on(ground: Ground, seed: int, count: int, report: Path | None = None, say: Echo = print) -> Report:
     """Run a campaign on hosts that have the image `mini`, write the report and print its summary."""
     if missing := [kind for kind in Kind if kind not in ground.kinds]:
         say(f"faults left out: {', '.join(missing)}")
@@ -121,7 +121,7 @@ def run_on(ground: Ground, seed: int, count: int, report: Path | None = None, sa
 class Campaign:
     """Runs two VEs on the hosts of `ground`, or in a new lab if there is no `ground`."""
 
-    def __init__(self, name: str, seed: int, say: Say, ground: Ground | None = None) -> None:
+    def __init__(self, name: str, seed: int, say: Echo, ground: Ground | None = None) -> None:
         self.report = Report(seed)
         self._say = say
         self._name = name

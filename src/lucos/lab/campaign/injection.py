@@ -11,7 +11,7 @@ from pathlib import Path
 from lucos.common.errors import LucError
 from lucos.hypervisors.common.guest.channels import ask_guest
 from lucos.hypervisors.libvirt.xml.domain import GUEST_PORT
-from lucos.lab.campaign.testbed import DISK_MIB, GUESTS, Ground, Mend
+from lucos.lab.campaign.testbed import DISK_MIB, GUESTS, Ground, Heal
 from lucos.simulator.campaign import Fault, Kind
 
 _BALLAST = f"{GUESTS}/ballast"
@@ -33,14 +33,14 @@ class Injection:
         targets = sorted(self._awake()) if guest else self._ground.targets(fault.kind)
         return targets[fault.pick % len(targets)]
 
-    def inflict(self, kind: Kind, target: str) -> Mend:
+    def inflict(self, kind: Kind, target: str) -> Heal:
         """Inject the fault. Return a function that repairs it."""
         match kind:
             case Kind.GUEST_KILLED:
                 if host := self._awake().get(target):
                     self._ground.kill_guest(host, int(self._pid_file(host, target).read_text()))
             case Kind.GUEST_HUNG:
-                self._tell_guest(target, "hang")
+                self._notify_guest(target, "hang")
             case Kind.DISK_FULL:
                 return self._fill_disk(target)
             case Kind.DISK_NEARLY_FULL:
@@ -59,7 +59,7 @@ class Injection:
     def _pid_file(self, host: str, vm: str) -> Path:
         return self._ground.run_dir(host) / f"libvirt/qemu/{vm}.pid"
 
-    def _tell_guest(self, vm: str, command: str) -> bool:
+    def _notify_guest(self, vm: str, command: str) -> bool:
         """Send a command to a guest. Return whether it answered."""
         host = self._awake().get(vm)
         channels = self._ground.run_dir(host) / "libvirt/qemu/channel" if host else None
@@ -71,17 +71,17 @@ class Injection:
                 return True
         return False
 
-    def _fill_disk(self, host: str) -> Mend:
+    def _fill_disk(self, host: str) -> Heal:
         """Fill the host's disk, then make a guest write until it stops answering."""
         with suppress(LucError):  # dd is meant to fail with a full disk
             self._ground.run(host, "dd", "if=/dev/zero", f"of={_BALLAST}", "bs=1M", f"count={2 * DISK_MIB}")
         here = [vm for vm, its in self._awake().items() if its == host]
         for number in range(_WRITES_MAX if here else 0):
-            if not self._tell_guest(here[0], f"write note{number} {'x' * 8000}"):
+            if not self._notify_guest(here[0], f"write note{number} {'x' * 8000}"):
                 break
         return partial(self._ground.run, host, "rm", "-f", _BALLAST)
 
-    def _slow_link(self, host: str) -> Mend:
+    def _slow_link(self, host: str) -> Heal:
         """Throttle the host's egress to 4 Mbit/s, with a queue that delays all packets."""
         queue = ("dev", self._ground.link, "root")
         slow = ("tbf", "rate", "4mbit", "burst", "32kbit", "latency", "300ms")

@@ -14,7 +14,7 @@ from lucos.api.client import Client
 from lucos.common.errors import LucError
 from lucos.images.blobs.maintenance.verify import verify
 from lucos.lab import cgroups, lab
-from lucos.lab.campaign.testbed import DISK_MIB, DRIVE, ON_DRIVE, Mend
+from lucos.lab.campaign.testbed import DISK_MIB, DRIVE, ON_DRIVE, Heal
 from lucos.lab.host import STORE, agent_group, agent_pid, guests_group, inside
 from lucos.lab.processes import run
 from lucos.lab.record import Host, read_record, write_record
@@ -70,7 +70,7 @@ class LabTestbed:
             case _:
                 return list(self.hosts)
 
-    def inflict(self, kind: Kind, target: str) -> Mend:
+    def inflict(self, kind: Kind, target: str) -> Heal:
         name = self._name
         match kind:
             case Kind.AGENT_KILLED:
@@ -112,7 +112,7 @@ class LabTestbed:
         return lost + sorted(damaged.intersection(checkpoints))
 
 
-def _hang_agent(one: Host) -> Mend:
+def _hang_agent(one: Host) -> Heal:
     pid, group = agent_pid(one), agent_group(one)
     if pid is None:
         return lambda: None

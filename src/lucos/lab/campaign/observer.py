@@ -102,14 +102,14 @@ class Observer:
                 if file.seek(0, os.SEEK_END) < at:  # the log was truncated
                     at, rest = 0, b""
                 file.seek(at)
-                said = file.read()
+                output = file.read()
         except FileNotFoundError:
             self._read.pop(log, None)
             return []
-        if not said:
+        if not output:
             return []
-        *lines, rest = (rest + said).split(b"\n")
-        self._read[log] = at + len(said), rest
+        *lines, rest = (rest + output).split(b"\n")
+        self._read[log] = at + len(output), rest
         return [line.decode(errors="replace") for line in lines]
 
     def _judge(self, vm: str, stamp: Stamp) -> None:
@@ -117,13 +117,13 @@ class Observer:
 
         Numbers need not grow: the last tick on the host that a guest has left may be read after the next one.
         """
-        said, again = self._stamps[vm], (vm, stamp.boot, stamp.number) in self._counted
+        output, again = self._stamps[vm], (vm, stamp.boot, stamp.number) in self._counted
         self._counted.add((vm, stamp.boot, stamp.number))
-        if not said:
+        if not output:
             return
-        last = said[-1]
+        last = output[-1]
         if stamp.boot != last.boot:
-            again = any(earlier.boot == stamp.boot for earlier in said)
+            again = any(earlier.boot == stamp.boot for earlier in output)
         if again:
             self.ran_twice.append(
                 f"{vm} said {stamp.number} of boot {stamp.boot[:8]} on {stamp.host} after "

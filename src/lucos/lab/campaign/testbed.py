@@ -15,7 +15,7 @@ DRIVE, GUESTS = "/var/lib/luc/drive", "/var/lib/luc/guests"
 ON_DRIVE = "for each in guests replicas; do mkdir drive/$each; ln -s drive/$each $each; done"
 """Run in /var/lib/luc. A replica becomes a disk by a rename, so both folders must be on one file system."""
 
-Mend = Callable[[], None]
+Heal = Callable[[], None]
 
 
 class Ground(Protocol):
@@ -49,7 +49,7 @@ class Ground(Protocol):
         """The hosts or sites that a fault of this kind can hit."""
         ...
 
-    def inflict(self, kind: Kind, target: str) -> Mend:
+    def inflict(self, kind: Kind, target: str) -> Heal:
         """Break a daemon, a host or the network. Return a function that repairs it."""
         ...
 

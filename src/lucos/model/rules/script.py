@@ -28,7 +28,7 @@ class HostFacts(msgspec.Struct, frozen=True, omit_defaults=True):
     tags: tuple[str, ...] = ()
 
 
-class LucRule(msgspec.Struct, frozen=True, omit_defaults=True):
+class ClusterRule(msgspec.Struct, frozen=True, omit_defaults=True):
     """A cluster rule: a `bar` or a `limit` for `hosts`, or with `outside` for all other hosts."""
 
     hosts: tuple[str, ...]
@@ -41,7 +41,7 @@ class LucRule(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 @ready
-class LucRules(msgspec.Struct, frozen=True, omit_defaults=True):
+class ClusterRules(msgspec.Struct, frozen=True, omit_defaults=True):
     """The `text` of the administrator's script, and the `rules` and `names` it compiles to for these `hosts`.
 
     `names`: the variables that VEs may use. Each is a number, a host, or a list of such values.
@@ -53,7 +53,7 @@ class LucRules(msgspec.Struct, frozen=True, omit_defaults=True):
     text: str = ""
     file: str = ""
     hosts: dict[str, HostFacts] = {}
-    rules: tuple[LucRule, ...] = ()
+    rules: tuple[ClusterRule, ...] = ()
     names: dict[str, Any] = {}
     revision: int = 0
     by: str = ""

@@ -12,7 +12,7 @@ from lucos.model.ready import ready
 Firmware = Literal["bios", "uefi", "secure-boot"]
 Machine = Literal["pc", "q35"]
 DiskBus = Literal["virtio", "scsi", "sata"]
-CardModel = Literal["virtio", "e1000e"]
+NicModel = Literal["virtio", "e1000e"]
 Clock = Literal["utc", "local"]
 System = Literal["windows", "other"]
 NetworkBoot = Literal["never", "first", "last"]
@@ -32,7 +32,7 @@ class Hardware(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     tpm: bool | None = None
     machine: Machine | None = None
     disk_bus: DiskBus | None = None
-    card_model: CardModel | None = None
+    card_model: NicModel | None = None
     clock: Clock | None = None
     os: System | None = None
     sockets: Parts | None = None

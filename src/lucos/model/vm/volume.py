@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from itertools import count
 from typing import NamedTuple
 
-OF_ASIDE = "+aside"
+TRASH_SUFFIX = "+aside"
 """The image of a volume in the trash is named by the volume's id and this suffix."""
 NAMELESS = "lost+found"
 """The volume name of a disk whose VM is unknown."""

@@ -192,7 +192,7 @@ class Alerter(Controller):
             self._watching = bool(self._receivers)
         elif self._line()[0] != self._node:
             await self._stand_by()
-        elif sight := await self._look():
+        elif sight := await self._poll():
             objects = sum(1 + len(snapshot.vms) for snapshot in sight.survey.snapshots.values())
             self.period_s += objects * ROUND_PER_OBJECT_S
             await self._round(sight)
@@ -208,7 +208,7 @@ class Alerter(Controller):
                 self._unshared = entries != self._saved.entries
                 self._merge(answer.entries)
 
-    async def _look(self) -> Sight | None:
+    async def _poll(self) -> Sight | None:
         survey: Surveyed | None = await self._ask(ENVIRONMENTS, Survey, SURVEY_S)
         reply = await self._ask(
             REGISTRY, partial(RegistryGet, prefix=NAMES.prefix, keys_only=True), TIMEOUT_S
@@ -295,11 +295,11 @@ class Alerter(Controller):
 
     async def status(self, request: AskAlerts) -> AlertsTold:
         if not self._receivers:
-            told = AlertsTold(0)
+            answer = AlertsTold(0)
         elif (first := self._line()[0]) == self._node:
-            told = AlertsTold(0, first, tuple(self._ledger.rows()), dict(self._failing))
+            answer = AlertsTold(0, first, tuple(self._ledger.rows()), dict(self._failing))
         else:  # cannot loop: each hop goes to an earlier host on the ring
-            told = await self._ask(address(first, ALERTER), AskAlerts, ANSWER_S) or AlertsTold(0)
-        if request.look and not told.node and (sight := await self._look()):
-            told = AlertsTold(0, self._node, tuple(Ledger().glance(sight)))
-        return replace(told, call_id=request.call_id)
+            answer = await self._ask(address(first, ALERTER), AskAlerts, ANSWER_S) or AlertsTold(0)
+        if request.look and not answer.node and (sight := await self._poll()):
+            answer = AlertsTold(0, self._node, tuple(Ledger().glance(sight)))
+        return replace(answer, call_id=request.call_id)

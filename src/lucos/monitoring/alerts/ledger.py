@@ -147,8 +147,8 @@ class Ledger:
 
     def mark_sent(self, receiver: str, entries: Iterable[Entry], now_s: float) -> None:
         name = frozenset([receiver])
-        told = (replace(it, told_over=name) if it.over_s else replace(it, told=name) for it in entries)
-        self.merge(told, now_s)
+        reported = (replace(it, told_over=name) if it.over_s else replace(it, told=name) for it in entries)
+        self.merge(reported, now_s)
 
 
 _FIRST = (AlertKind.REGISTRY, AlertKind.HOST_LOST, AlertKind.DISK, AlertKind.HOST_CLOSED)

@@ -15,17 +15,19 @@ ANSWER_S, EVALUATE_S = 4.0, 40.0
 
 async def ask_sender(agent: AgentContext, *, look: bool = False) -> AlertsTold:
     with suppress(Unreachable):
-        told = await agent.runtime.ask(
+        answer = await agent.runtime.ask(
             ALERTER, partial(AskAlerts, look=look), EVALUATE_S if look else ANSWER_S
         )
-        assert isinstance(told, AlertsTold)
-        return told
+        assert isinstance(answer, AlertsTold)
+        return answer
     return AlertsTold(0)
 
 
 async def examine_alerts(agent: AgentContext) -> list[Finding]:
-    told = await ask_sender(agent)
+    answer = await ask_sender(agent)
     return [
-        Finding(told.node, "alerts", Status.ERROR, f"{name} gets no alerts: {why}", f"luc alert test {name}")
-        for name, why in sorted(told.failing.items())
+        Finding(
+            answer.node, "alerts", Status.ERROR, f"{name} gets no alerts: {why}", f"luc alert test {name}"
+        )
+        for name, why in sorted(answer.failing.items())
     ]

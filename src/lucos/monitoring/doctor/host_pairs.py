@@ -79,12 +79,12 @@ def judge_stopped(nodes: Iterable[str]) -> list[Finding]:
     return [Finding(node, "agent", Status.WARNING, text, fix.format(node)) for node in nodes]
 
 
-def judge_voters(node: str, releases: Mapping[str, str], keepers: Collection[str]) -> list[Finding]:
+def judge_voters(node: str, releases: Mapping[str, str], voters: Collection[str]) -> list[Finding]:
     """Warn if the cluster has too few voters for its size. `releases` has each host's etcd version."""
-    if len(keepers) >= seats_wanted(len(releases)):
+    if len(voters) >= seats_wanted(len(releases)):
         return []
-    few = f"the registry is on only {len(keepers)} of {len(releases)} hosts"
-    unable, needed = too_old(releases, keepers), registry_release(releases, keepers)
+    few = f"the registry is on only {len(voters)} of {len(releases)} hosts"
+    unable, needed = too_old(releases, voters), registry_release(releases, voters)
     found = [
         Finding(
             host,

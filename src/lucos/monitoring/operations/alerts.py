@@ -61,8 +61,8 @@ async def _try(context: Context, receiver: Receiver, hint: str) -> None:
 
 @operation(requests.Alerts, needs=Permission.LOOK)
 async def alerts(context: Context, request: requests.Alerts) -> list[AlertRow]:
-    if (told := await ask_sender(context.agent, look=True)).node:
-        return [row for row in told.rows if request.all or not row.over_s]
+    if (answer := await ask_sender(context.agent, look=True)).node:
+        return [row for row in answer.rows if request.all or not row.over_s]
     raise Unreachable("the survey of the hosts has timed out", hint="luc doctor says why")
 
 

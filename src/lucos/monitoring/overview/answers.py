@@ -30,14 +30,14 @@ class Answers:
     def __init__(self, watcher: Watcher, owner: Owner | None, *, simulated: bool) -> None:
         self._watcher, self._owner, self._simulated = watcher, owner, simulated
 
-    async def _look(self, *, fresh: bool) -> tuple[Picture, Summary]:
-        picture, owner = await self._watcher.look(fresh=fresh), self._owner
+    async def _poll(self, *, fresh: bool) -> tuple[Picture, Summary]:
+        picture, owner = await self._watcher.poll(fresh=fresh), self._owner
         if owner is None:
             return picture, picture.summary
         return picture, await self._watcher.derived(picture, owner, partial(Summary, picture.census, owner))
 
     async def overview(self, request: requests.Overview) -> LucOverview:
-        picture, summary = await self._look(fresh=request.fresh)
+        picture, summary = await self._poll(fresh=request.fresh)
         hosts, here = summary.shown.get(request.site, []), self._watcher.questions
         return LucOverview(
             node=here.node,
@@ -59,14 +59,14 @@ class Answers:
         )
 
     async def vms(self, request: requests.VmWindow) -> VmRows:
-        picture, summary = await self._look(fresh=request.fresh)
+        picture, summary = await self._poll(fresh=request.fresh)
         select = partial(select_vms, summary.vms, summary.texts, picture.census.hosts.values(), request)
         key, first = (self._owner, replace(request, offset=0, count=0, fresh=False)), request.offset
         rows = await self._watcher.derived(picture, key, select)
         return VmRows(len(rows), first, rows[first : first + request.count], picture.began_s is not None)
 
     async def hosts(self, request: requests.HostWindow) -> HostRows:
-        picture, summary = await self._look(fresh=request.fresh)
+        picture, summary = await self._poll(fresh=request.fresh)
         key, first = (self._owner, replace(request, offset=0, count=0, fresh=False)), request.offset
         rows = await self._watcher.derived(picture, key, partial(select_hosts, summary.hosts, request))
         return HostRows(len(rows), first, rows[first : first + request.count], picture.began_s is not None)
@@ -77,7 +77,7 @@ class Answers:
             raise InputError("a history is that of a VM or of a host", hint="give either vm or node")
         if self._owner is not None and not request.vm:
             raise Forbidden(f"{self._owner.name} sees only the loads of own VMs", hint="give vm")
-        watcher, picture = self._watcher, await self._watcher.look()
+        watcher, picture = self._watcher, await self._watcher.poll()
         # End early enough that every host has a sample in the last step. Otherwise a sum would dip there.
         span, until_s = SPANS[request.span], time.time() - SAMPLE_S - 1.0
         hosts = self._holders(picture, request)
@@ -86,11 +86,11 @@ class Answers:
         subject = picture.census.subjects.get(request.vm, request.vm)
         question = partial(AskLoads, vm=subject, span=request.span, until_s=until_s)
         asked = {host: (address(host, LOADS), question) for host in hosts if picture.census.answers(host)}
-        told = await watcher.questions.replies(asked, WAIT_S)
-        parts = (each.steps for each in told.values() if each)
+        answer = await watcher.questions.replies(asked, WAIT_S)
+        parts = (each.steps for each in answer.values() if each)
         if request.vm:
             return series_of(parts, span, until_s, fmean), []
-        return series_of(parts, span, until_s, sum), [host for host in hosts if not told.get(host)]
+        return series_of(parts, span, until_s, sum), [host for host in hosts if not answer.get(host)]
 
     def _holders(self, picture: Picture, request: requests.LoadHistory) -> list[str]:
         """The hosts to ask for a history. Each stores a VM's history for the time that the VM ran there."""

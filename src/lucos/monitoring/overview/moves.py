@@ -46,8 +46,8 @@ class Moves:
         query = partial(QueryEvents, limit=EVENTS_ASKED)
         asked = {h: (address(h, EVENTS), partial(query, since_s=self._read_s.get(h, 0.0))) for h in hosts}
         earlier = list(self._moving.values())
-        for host, told in (await self._questions.replies(asked, ANSWER_S)).items():
-            if told and (own := [event for event in told.events if event.node == host]):
+        for host, answer in (await self._questions.replies(asked, ANSWER_S)).items():
+            if answer and (own := [event for event in answer.events if event.node == host]):
                 self._read_s[host] = own[-1].time_s
                 self._take(own)
         # If the source host died, no event records the migration's end.
@@ -78,9 +78,9 @@ class Moves:
     async def _ask_progress(self, census: Census) -> None:
         rows = {r.vm: r for r in self.shown(census, None) if r.state == MOVING and census.answers(r.source)}
         asked = {vm: (address(row.source, AGENT), partial(AskProgress, vm=vm)) for vm, row in rows.items()}
-        for vm, told in (await self._questions.replies(asked, ANSWER_S)).items():
-            if told and told.done_pct is not None:
-                detail = f"{told.done_pct:.0f} % of its memory is copied"
+        for vm, answer in (await self._questions.replies(asked, ANSWER_S)).items():
+            if answer and answer.done_pct is not None:
+                detail = f"{answer.done_pct:.0f} % of its memory is copied"
                 self._moving[vm, rows[vm].source] = replace(rows[vm], detail=detail)
 
 

@@ -82,7 +82,7 @@ class Watcher:
         self._threads = ThreadPoolExecutor(3, "overview")
         self._deriving = asyncio.Lock()
         self._hurry, self._surveyed = asyncio.Event(), asyncio.Condition()
-        self._looked_s = 0.0
+        self._polled_s = 0.0
         self._task: asyncio.Task[None] | None = None
 
     async def close(self) -> None:
@@ -91,8 +91,8 @@ class Watcher:
             await asyncio.wait([self._task])
         self._threads.shutdown(wait=False)
 
-    async def look(self, *, fresh: bool = False) -> Picture:
-        self._looked_s = now_s = self.questions.now_s()
+    async def poll(self, *, fresh: bool = False) -> Picture:
+        self._polled_s = now_s = self.questions.now_s()
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._watch())
         if fresh:
@@ -126,7 +126,7 @@ class Watcher:
             async with asyncio.TaskGroup() as tasks:
                 reading = tasks.create_task(self._read_records())
                 backups = tasks.create_task(self._follow_backups(reading))
-                while self.questions.now_s() < self._looked_s + IDLE_S:
+                while self.questions.now_s() < self._polled_s + IDLE_S:
                     if reading.done():
                         reading = tasks.create_task(self._read_records())
                     cpu_s = await self._survey(reading)

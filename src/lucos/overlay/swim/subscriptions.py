@@ -41,11 +41,11 @@ class Subscriptions:
         mine = self._identity.record.coordinate
         moved = False
         for node, member in members.items():
-            now, told = member.coordinate, self._told.get(node)
+            now, reported = member.coordinate, self._told.get(node)
             if now is None or mine is None:
                 continue
             least_s = max(MOVED_S, MOVED_PART * distance_s(mine, now))
-            moved = moved or told is None or moved_s(told, now) > least_s
+            moved = moved or reported is None or moved_s(reported, now) > least_s
         if moved:
             self._told = {n: m.coordinate for n, m in members.items() if m.coordinate is not None}
             message = self._view()

@@ -234,10 +234,10 @@ class _Explanation:
 def _describe(planned: PlannedAction, *, first: bool) -> str:
     action, verb = planned.action, kind_of(planned.action).replace("_", " ")
     when = f"from {planned.start_s:.6g} to {planned.end_s:.6g} s"
-    said = f"{'The plan' if first else 'Then it'} does #{planned.number}: {verb} {where(planned)}, {when}"
+    text = f"{'The plan' if first else 'Then it'} does #{planned.number}: {verb} {where(planned)}, {when}"
     amounts = ", ".join(amount_text(n, rc) for rc, n in getattr(action, "amounts", ()))
-    said += f", with {amounts}" if amounts else ""
-    return f"{said}.\n  {planned.reason}" if planned.reason else f"{said}."
+    text += f", with {amounts}" if amounts else ""
+    return f"{text}.\n  {planned.reason}" if planned.reason else f"{text}."
 
 
 def _shared_nodes(one: PlannedAction, other: PlannedAction) -> list[str]:

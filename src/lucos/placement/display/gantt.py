@@ -214,13 +214,13 @@ class _Picture:
         y, step = _TOP + _ROW * i, row.step
         x, end = self._x(step.start_s), self._x(step.end_s)
         first = not i or self._rows[i - 1].name != row.name
-        said = f"#{step.number} {row.kind} {one_line(step.action.vm)} {_span(step)}\n{one_line(step.reason)}"
+        text = f"#{step.number} {row.kind} {one_line(step.action.vm)} {_span(step)}\n{one_line(step.reason)}"
         name, what = escape(_fit(row.name, 22).strip()), escape(_fit(row.what, 24).strip())
         return [
             f'<text x="16" y="{y + 15}" fill="#222" font-weight="600">{name}</text>' if first else "",
             f'<text x="{_LEFT - 12}" y="{y + 15}" text-anchor="end" fill="#445">{what}</text>',
             f'<rect x="{x}" y="{y + 4}" width="{max(end - x, 2):.1f}" height="{_ROW - 8}" rx="3" '
-            f'fill="{_COLOURS[row.kind][1]}"><title>{escape(said)}</title></rect>',
+            f'fill="{_COLOURS[row.kind][1]}"><title>{escape(text)}</title></rect>',
             f'<text x="{max(end, x + 2) + 6:.1f}" y="{y + 15}" fill="#667" font-size="11" '
             f'stroke="#fff" stroke-width="3" paint-order="stroke">{_span(step)}</text>',
         ]

@@ -284,7 +284,7 @@ def commands(problem: Exported, plan: Plan) -> list[str]:
         if not action.vm:
             continue
         kind, number = problem.proxmox[action.vm]
-        home, said = where[action.vm], []
+        home, text = where[action.vm], []
         path = f"/nodes/{home}/{kind}/{number}"
         if isinstance(action, Migrate):
             how = (
@@ -292,17 +292,17 @@ def commands(problem: Exported, plan: Plan) -> list[str]:
                 if kind == "lxc"
                 else "--online 1 --with-local-disks 1"
             )
-            said = [f"pvesh create {quote(f'{path}/migrate')} --target {quote(action.destination)} {how}"]
+            text = [f"pvesh create {quote(f'{path}/migrate')} --target {quote(action.destination)} {how}"]
             where[action.vm] = action.destination
         elif isinstance(action, Boot) and home:
-            said = [f"pvesh create {quote(f'{path}/migrate')} --target {quote(action.node)}"] * (
+            text = [f"pvesh create {quote(f'{path}/migrate')} --target {quote(action.node)}"] * (
                 home != action.node
             )
-            said.append(f"pvesh create {quote(f'/nodes/{action.node}/{kind}/{number}/status/start')}")
+            text.append(f"pvesh create {quote(f'/nodes/{action.node}/{kind}/{number}/status/start')}")
             where[action.vm] = action.node
         elif isinstance(action, Boot):
-            said = [f"# {number} was on a node that is down: HA restarts it, or recover it on {action.node}"]
+            text = [f"# {number} was on a node that is down: HA restarts it, or recover it on {action.node}"]
         elif isinstance(action, Shutdown):
-            said = [f"pvesh create {quote(f'{path}/status/shutdown')}"]
-        lines += said or [f"# by hand: {type(action).__name__.lower()} {number}"]
+            text = [f"pvesh create {quote(f'{path}/status/shutdown')}"]
+        lines += text or [f"# by hand: {type(action).__name__.lower()} {number}"]
     return [one_line(line) for line in lines]

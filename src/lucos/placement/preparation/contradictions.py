@@ -154,19 +154,19 @@ class _Places:
         key = tuple(number for rule in own for number in (meaning_of(rule).excludes, id(_nodes_in(rule))))
         if key not in self._known:
             self._known[key] = self._narrowed(own)
-        left, told, closing = self._known[key]
-        return left, [*(own[i] for i in told), *closing]
+        left, reported, closing = self._known[key]
+        return left, [*(own[i] for i in reported), *closing]
 
     def _narrowed(self, own: list[Constraint]) -> tuple[frozenset[str], list[int], Iterable[Constraint]]:
-        left, told = frozenset(self._cluster.nodes), []
+        left, reported = frozenset(self._cluster.nodes), []
         for number, rule in sorted(enumerate(own), key=lambda pair: meaning_of(pair[1]).excludes):
             names = _nodes_in(rule)
             smaller = left.difference(names) if meaning_of(rule).excludes else left.intersection(names)
             if left and smaller != left:
                 left = smaller
-                told.append(number)
+                reported.append(number)
         closing = {id(rule): rule for node, rule in self._closed.items() if node in left}
-        return left.difference(self._closed), told, closing.values()
+        return left.difference(self._closed), reported, closing.values()
 
     def _runs(self, vm: str) -> bool:
         """Whether the VM runs in every result."""
@@ -176,12 +176,12 @@ class _Places:
 
     def nowhere(self) -> Iterator[str]:
         """VMs to which fences, bans and closed hosts leave no host."""
-        told: set[tuple[int, ...]] = set()
+        reported: set[tuple[int, ...]] = set()
         for vm in dict.fromkeys([*self._by_vm, *self._starts]) if self._cluster.nodes else ():
             left, rules = self._left(vm)
             key = tuple(map(id, rules))
-            if not left and vm not in self._stops and key not in told:
-                told.add(key)
+            if not left and vm not in self._stops and key not in reported:
+                reported.add(key)
                 yield f"{' and '.join(map(named, rules))} leave {vm} no node to run on"
 
     def rooted(self) -> Iterator[str]:

@@ -56,7 +56,7 @@ from lucos.resources.host.admission import Admission
 from lucos.resources.host.boots import Boots
 from lucos.resources.host.conditions import Conditions
 from lucos.resources.host.guest_heartbeat import Heartbeats, Pulse
-from lucos.resources.host.incidents import Risks, tell_change
+from lucos.resources.host.incidents import Risks, report_change
 from lucos.resources.host.inventory import Inventory
 from lucos.resources.host.orders import Order, Orders
 from lucos.resources.host.settings import HostSettings
@@ -180,8 +180,8 @@ class Host(Actor):
                 self._ticks.came()
                 self._monitor.quiet = False
                 self._inventory.expire(self.world.now_s())
-                self._look()
-                self._tell_flights()
+                self._poll()
+                self._report_flights()
                 self._wait()
             case Tick():
                 self.world.after(self._settings.period_s, Tick())
@@ -243,7 +243,7 @@ class Host(Actor):
             case Unreserve(vm=vm):
                 if self._inventory.reservations.pop(vm, None):
                     self._leases.ended(vm)
-                    self._tell_flights()
+                    self._report_flights()
             case SetDraining():
                 self._set_draining(message, sender)
             case StepAside(call_id=call_id):
@@ -273,12 +273,12 @@ class Host(Actor):
             return
         self._sampled_s = self.world.now_s()
         self._inventory.update(answer, self._sampled_s)
-        self._leases.look()
+        self._leases.poll()
         self._platforms.tell()
-        self._heartbeats.look()
-        self._boots.look()
-        self._look()
-        self._tell_flights()
+        self._heartbeats.poll()
+        self._boots.poll()
+        self._poll()
+        self._report_flights()
 
     def _wait(self) -> None:
         """Ask the port to report changes. Also tick each period while time alone can change the verdict."""
@@ -291,8 +291,8 @@ class Host(Actor):
         if not (self._monitor.calm or self._monitor.quiet) or self._inventory.awaited():
             self._ticks.after()
 
-    def _look(self) -> None:
-        self._monitor.look(self._flights, bool(self._admission.granted))
+    def _poll(self) -> None:
+        self._monitor.poll(self._flights, bool(self._admission.granted))
 
     def _domain_changed(self, message: DomainChanged) -> None:
         vm = message.vm
@@ -301,8 +301,8 @@ class Host(Actor):
             case "arrived":
                 self._inventory.arrived(vm, message.spec, self.world.now_s())
             case "left" | "stopped" | "crashed" as how:
-                told = how == "left" or (vm in self._flights and self._flights[vm].what in _ENDINGS)
-                self._leases.ended(vm, "" if told else silent or how)
+                reported = how == "left" or (vm in self._flights and self._flights[vm].what in _ENDINGS)
+                self._leases.ended(vm, "" if reported else silent or how)
                 self._inventory.gone(vm, self.world.now_s())
                 self._monitor.park(vm, False)
             case "migration-failed":
@@ -312,14 +312,14 @@ class Host(Actor):
             case _:
                 pass
         by = self._orders.reboots.pop(vm, "") if message.change == "rebooted" else ""
-        tell_change(
+        report_change(
             on_behalf(self.world, by), message, here=bool(self._inventory.get(vm)), asked=vm in self._flights
         )
-        self._tell_flights()
+        self._report_flights()
 
     # --- actions in flight ---------------------------------------------------------------------------
 
-    def _tell_flights(self) -> None:
+    def _report_flights(self) -> None:
         self._volumes.settle(self._inventory.reservations)
         counts = self._flights.counts(self._inventory)
         if counts != self._reported:
@@ -330,7 +330,7 @@ class Host(Actor):
         """Repeat admission for a queued start, as capacity may be gone. Returns whether the start began."""
         del self._flights[order.action.vm]
         self._execute(order, sender, waited=True)
-        self._tell_flights()
+        self._report_flights()
         begun = order.action.vm in self._flights
         if not begun and (urgent := self._urgent.pop(order.action.vm, None)):
             self._kill_after_resume(*urgent)
@@ -356,7 +356,7 @@ class Host(Actor):
         destination = order.action.destination if isinstance(order.action, Migrate) else ""
         what = type(order.action).__name__.lower()
         self._flights[vm] = Flight(what, order.partition, destination, call, order.brings)
-        self._tell_flights()
+        self._report_flights()
         if isinstance(order.action, Suspend) and self._orders.closing:
             self._leases.lengthen()
         if isinstance(order.action, Migrate):
@@ -515,7 +515,7 @@ class Host(Actor):
         if isinstance(order.action, Shutdown) and (sample := self._inventory.get(vm)):
             limit_s = order.shutdown_s or sample.spec.shutdown_timeout_s
 
-        def told(progress: str) -> None:
+        def reported(progress: str) -> None:
             self.world.emit(
                 EventKind.MIGRATION_PROGRESS if destination else EventKind.VM_PROGRESS, vm, progress
             )
@@ -541,7 +541,7 @@ class Host(Actor):
             ),
             timeout_s + MARGIN_S,
             lambda answer: self._finish(order, sender, answer),
-            told=told,
+            told=reported,
         )
 
     def _finish(
@@ -607,7 +607,7 @@ class Host(Actor):
                     order.cause,
                 )
             if answer.ok and isinstance(action, Boot | Resume) and (order.overbook or order.returns):
-                self._admission.tell_overload(vm)
+                self._admission.report_overload(vm)
             text = f"{order.cause}{'' if answer.ok else ': ' + answer.error}"
             if answer.note:
                 text += f": {answer.note}"
@@ -620,7 +620,7 @@ class Host(Actor):
         )
         self._flights.keep((sender, order.call_id), executed)
         self.world.send(sender, executed)
-        self._tell_flights()
+        self._report_flights()
         self._boots.finished(order, ok=answer.ok)
         if urgent := self._urgent.pop(vm, None):
             (self._kill_after_resume if isinstance(action, Resume) else self._execute)(*urgent)
@@ -643,7 +643,7 @@ class Host(Actor):
 
     def _reserve(self, request: Reserve, sender: str) -> None:
         def admitted(error: str) -> None:
-            self._tell_flights()
+            self._report_flights()
             settings = self._settings
             self.world.send(
                 sender,
@@ -681,4 +681,4 @@ class Host(Actor):
             text = "all its VMs leave" if order.draining else "takes VMs again"
             on_behalf(self.world, order.by).emit(kind, self.world.node, text)
         self.world.send(sender, Executed(order.call_id, True))
-        self._look()
+        self._poll()

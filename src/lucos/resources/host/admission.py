@@ -100,7 +100,7 @@ class Admission:
         else:
             self._terms.confirm(lambda: self._no_room(spec, order.overbook), then)
 
-    def tell_overload(self, vm: str) -> None:
+    def report_overload(self, vm: str) -> None:
         """Emit `node.overbooked` if CPU is short here now that `vm` has been admitted."""
         inventory, here = self._inventory, self._world.node
         load_pct = (inventory.load(self._world.now_s()) + inventory.reserved()).cpu_pct
@@ -148,7 +148,7 @@ class Admission:
                 inventory.reservations.pop(vm, None)
                 self._leases.ended(vm)
             elif request.overbook:
-                self.tell_overload(vm)
+                self.report_overload(vm)
             then(answer.error)
 
         def claimed(why: str, kind: ErrorKind = ErrorKind.REFUSED) -> None:

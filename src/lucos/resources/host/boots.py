@@ -46,7 +46,7 @@ class Boots:
         self._up_by_s = {vm: by_s for vm, by_s in self._up_by_s.items() if by_s > now_s}
         return tuple(self._up_by_s)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Detect a host restart from the first reading, in which all VMs are then suspended."""
         if self._at_once and self._recovers_until_s is None:
             back = {sample.state for sample in self._inventory.samples()} == {VmState.SLEEPING}

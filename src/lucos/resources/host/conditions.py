@@ -30,7 +30,7 @@ EVICT_READINGS = 5
 """Additional bad readings before VMs are evicted, because a large file may be temporary."""
 
 
-class MakeRoom(Reminder, frozen=True):
+class FreeSpace(Reminder, frozen=True):
     """To the environments tracker, at each reading: migrate VMs with `lack_mib` of disks off this host."""
 
     lack_mib: int
@@ -82,7 +82,7 @@ class Conditions:
             self._follow(kind, condition)
         self._evicting = self._evicting + 1 if drive and drive.evicts else 0
         if self._evicting >= WORSE_READINGS[ConditionKind.DISK] + EVICT_READINGS:
-            self._world.send(ENVIRONMENTS, MakeRoom(symptoms.lack_bytes(probed.drives) >> 20))
+            self._world.send(ENVIRONMENTS, FreeSpace(symptoms.lack_bytes(probed.drives) >> 20))
         return tuple(shown for course in self._histories.values() if (shown := course.shown()))
 
     def _lost(self, counted: dict[str, int]) -> Counter[str]:

@@ -88,7 +88,7 @@ class Heartbeats:
         """Why a VM that should have a heartbeat has none, or ""."""
         return self._guests[vm].note if vm in self._guests else ""
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Start pinging new VMs. Called after each reading of the inventory."""
         for sample in self._inventory.present() if self._inventory.traits.beating else ():
             if sample.spec.heartbeat_s and sample.spec.id not in self._guests:

@@ -27,7 +27,7 @@ class Risks:
         self._reported = at_risk
 
 
-def tell_change(world: World, message: DomainChanged, *, here: bool, asked: bool) -> None:
+def report_change(world: World, message: DomainChanged, *, here: bool, asked: bool) -> None:
     """Emit the event of a change, if it has one.
 
     `here`: the VM is on this host; `asked`: an action on it is under way.

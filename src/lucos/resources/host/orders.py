@@ -103,7 +103,7 @@ class Orders:
         if isinstance(order, Reboot | Hold | Checkpoint):
             under_way.setdefault(vm, flight)
 
-        def told(progress: str) -> None:
+        def on_progress(progress: str) -> None:
             if vm in under_way or isinstance(order, SetSpec):
                 self._world.emit(EventKind.VM_PROGRESS, vm, progress)
             if isinstance(order, Hold) and self._world.now_s() > began_s + FLUSH_MAX_S:
@@ -138,7 +138,7 @@ class Orders:
             else:
                 ready = replace(order, volumes=answer.volumes) if isinstance(order, SetSpec) else order
                 call_id = self._calls.ask(
-                    HYPERVISOR, lambda c: replace(ready, call_id=c), timeout_s, done, told=told
+                    HYPERVISOR, lambda c: replace(ready, call_id=c), timeout_s, done, told=on_progress
                 )
 
         def claimed(why: str, kind: ErrorKind = ErrorKind.REFUSED) -> None:

@@ -54,7 +54,7 @@ class Volumes:
         def answered(answer: VolumesPrepared | None) -> None:
             then(answer or VolumesPrepared(0, error="the volume manager did not answer in time"))
 
-        def told(progress: str) -> None:
+        def on_progress(progress: str) -> None:
             if asker:
                 self._world.send(asker[0], UnderWay(asker[1]))
             if progress:
@@ -64,7 +64,7 @@ class Volumes:
         if purpose is Purpose.EXPECT:
             self._expected.add(spec.id)
         question = partial(PrepareVolumes, purpose=purpose, spec=spec, image=image, only=only, source=source)
-        self._calls.ask(KEEPER, question, SILENCE_S, answered, told=told)
+        self._calls.ask(KEEPER, question, SILENCE_S, answered, told=on_progress)
 
     def done(self, vm: str, *, failed: bool) -> None:
         if vm in self._prepared:

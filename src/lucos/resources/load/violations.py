@@ -73,7 +73,7 @@ class Monitor:
         self.parked = dict.fromkeys(filter(None, parked), world.now_s())
         self._mark(draining="draining" in marks, online="standby" not in marks)
 
-    def look(self, busy: Container[str], granted: bool) -> None:
+    def poll(self, busy: Container[str], granted: bool) -> None:
         """Check for violations. VMs in `busy` have an action under way; `granted`: a plan runs here."""
         now_s, world, inventory = self._world.now_s(), self._world, self._inventory
         ruled = inventory.ruled

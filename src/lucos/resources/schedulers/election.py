@@ -292,9 +292,9 @@ class Election:
         self._world.save(msgspec.msgpack.encode(claim))
         self._asked, self._silent = {}, {}
         others = self.present()
-        told = dict.fromkeys(others[:2])
-        told.update(dict.fromkeys(self._world.random.sample(others, min(FANOUT, len(others)))))
-        for name in told:
+        recipients = dict.fromkeys(others[:2])
+        recipients.update(dict.fromkeys(self._world.random.sample(others, min(FANOUT, len(others)))))
+        for name in recipients:
             if name not in (but, claim.leader):
                 self._send(name, Follow(claim))
         self._answer_askers()

@@ -141,8 +141,8 @@ class Adviser:
                 large += [name] * (not hosts)
             elif (moves := moves + 1) <= self._settings.moves_max:
                 wishes.due[name], self._offered_s[name] = hosts, now_s
-        self._tell_unmet(large, "disks", lambda name: _why_waits(vms[name]))
-        self._tell_unmet(near, "near", lambda _: "its rule near chooses its site")
+        self._report_unmet(large, "disks", lambda name: _why_waits(vms[name]))
+        self._report_unmet(near, "near", lambda _: "its rule near chooses its site")
         return wishes
 
     def _allowed(self, vm: Instance, hosts: Hosts) -> Hosts:
@@ -160,14 +160,14 @@ class Adviser:
         for name in arrived:
             rest_s = move_cost(vms[name]).duration_s + self._settings.rest_s
             self._rests_s[name] = self._world.now_s() + rest_s
-        self._tell_unmet(
+        self._report_unmet(
             [name for name in wishes.due if vms[name].node and name not in arrived],
             "room",
             lambda name: why or f"rules or a lack of capacity keep it from {listed(wishes.due[name], 3)}",
         )
         return not why
 
-    def _tell_unmet(self, names: Iterable[str], cause: str, why: Callable[[str], str]) -> None:
+    def _report_unmet(self, names: Iterable[str], cause: str, why: Callable[[str], str]) -> None:
         if new := [name for name in names if self._unmet.get(name) != cause]:
             self._unmet |= dict.fromkeys(new, cause)
             more = f"; likewise {listed(new[1:], 3)}" if new[1:] else ""

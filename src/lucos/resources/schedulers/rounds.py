@@ -26,9 +26,9 @@ from lucos.resources.repair_problem import (
     RepairPolicy,
     drain_problem,
     may_overload,
+    report_unresolved,
     short_of,
     solve_deadline_s,
-    tell_unresolved,
     why_not,
 )
 
@@ -268,7 +268,7 @@ class Round:
     def _end(self, outcome: Outcome, text: str = "") -> None:
         self._over = True
         if outcome is Outcome.UNSOLVED:
-            tell_unresolved(self._world, self._snapshots, text)
+            report_unresolved(self._world, self._snapshots, text)
         if outcome is not Outcome.NOTHING:
             told = f"{outcome}: {text}" if text else str(outcome)
             lasted_s = round(self._world.now_s() - self._began_s, 6)

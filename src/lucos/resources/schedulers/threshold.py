@@ -21,7 +21,7 @@ from lucos.resources.repair_problem import (
     holding,
     overloaded,
     repair_problem,
-    tell_unresolved,
+    report_unresolved,
     unwanted,
 )
 from lucos.resources.schedulers.control_loop import Controlled, LoopSettings
@@ -63,7 +63,7 @@ class Threshold(Controlled):
         full = {name: s for name, s in snapshots.items() if overloaded(s) and moves.share(name) > 1}
         full = {name: snapshot for name, snapshot in full.items() if name not in moves.waiting}
         why = f"no host has capacity below {self._mine.upper:.0%} of its CPU"
-        tell_unresolved(self.world, full, f"{why} and on its drive" if moves.drive_lacked else why)
+        report_unresolved(self.world, full, f"{why} and on its drive" if moves.drive_lacked else why)
         return moves.plan()
 
     def _lasted_s(self, snapshots: dict[str, Snapshot]) -> dict[str, float]:

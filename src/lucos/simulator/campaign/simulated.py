@@ -23,7 +23,7 @@ from lucos.model import (
 )
 from lucos.model.events import EventKind
 from lucos.simulator.campaign.faults import Fault, Kind, Meanwhile, draw
-from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.cluster import SimulatedCluster
 
 HOSTS, SITES = 4, 2
 HELD_S = 15.0
@@ -61,7 +61,7 @@ class SimulatedCampaign:
         self.seed = seed
         self.faults = draw(seed, count)
         room = Resources(200.0, 1024.0)
-        self.luc = SimulatedLuc.small(seed, HOSTS, sites=SITES, capacity=room, disks_stay=True)
+        self.luc = SimulatedCluster.small(seed, HOSTS, sites=SITES, capacity=room, disks_stay=True)
         self.simulation = self.luc.simulation
         self.ves = {ve.name: ve for ve in (_ve("shop", 3, memory=True), _ve("blog", 2, memory=False))}
         self.vms = [vm.id for ve in self.ves.values() for vm in ve.vms]
@@ -105,40 +105,40 @@ class SimulatedCampaign:
 
     def _break(self, fault: Fault) -> Callable[[], None]:
         """Inject the fault. Return a function that repairs it."""
-        luc, names, network = self.luc, self.luc.names, self.simulation.network
+        cluster, names, network = self.luc, self.luc.names, self.simulation.network
         host = names[fault.pick % HOSTS]
         others = [name for name in names if name != host]
         node = self.simulation.nodes[host]
-        running = sorted(luc.fleet.running()) or self.vms
+        running = sorted(cluster.fleet.running()) or self.vms
         vm = running[fault.pick % len(running)]
         match fault.kind:
             case Kind.AGENT_KILLED:
                 node.crash()
                 return node.start
             case Kind.AGENT_STOPPED:
-                luc.stop_agent(host)
+                cluster.stop_agent(host)
                 return node.start
             case Kind.AGENT_HUNG:
                 node.stall(HELD_S)
             case Kind.GUEST_KILLED:
-                luc.fleet.crash_vm(vm)
+                cluster.fleet.crash_vm(vm)
             case Kind.GUEST_HUNG:
-                luc.fleet.hang_vm(vm)
+                cluster.fleet.hang_vm(vm)
             case Kind.HOST_KILLED:
-                luc.crash_host(host)
-                return partial(luc.repair_host, host)
+                cluster.crash_host(host)
+                return partial(cluster.repair_host, host)
             case Kind.HOST_CUT:
                 network.cut([host], others)
-                luc.registry.cut_off.add(host)
+                cluster.registry.cut_off.add(host)
             case Kind.SITES_CUT:
-                far = [name for name in names if luc.fleet.host(name).site != "s1"]
+                far = [name for name in names if cluster.fleet.host(name).site != "s1"]
                 network.cut(far, [name for name in names if name not in far])
-                luc.registry.cut_off.update(far)
+                cluster.registry.cut_off.update(far)
             case Kind.ONEWAY_CUT:
                 network.cut([host], others, oneway=True)
-                luc.registry.cut_off.add(host)
+                cluster.registry.cut_off.add(host)
             case Kind.REGISTRY_KILLED:
-                luc.registry.unavailable = True
+                cluster.registry.unavailable = True
             case _:
                 pass
         return self._heal
@@ -190,7 +190,8 @@ class SimulatedCampaign:
 
     def _fail(self, text: str) -> NoReturn:
         raise CampaignFailed(
-            f"{text}\nseed {self.seed}; replay: pytest tests/invariants/test_campaign.py --run-seed {self.seed} -s"
+            f"{text}\nseed {self.seed}; "
+            f"replay: pytest tests/invariants/test_campaign.py --run-seed {self.seed} -s"
         )
 
 

@@ -140,37 +140,37 @@ class DvmsCase(Case):
     def ledger(self) -> Ledger:
         return Ledger()
 
-    def account(self, ledger: Ledger, told: Told) -> tuple[Hashable, str]:
-        moves, absorbed, law = ledger.moves, ledger.absorbed, ""
-        for event in told.emitted:
+    def account(self, ledger: Ledger, effects: Told) -> tuple[Hashable, str]:
+        moves, absorbed, invariant = ledger.moves, ledger.absorbed, ""
+        for event in effects.emitted:
             data = dict(event.data)
             if event.kind == EventKind.MIGRATION_START:
                 if any(m.vm == event.subject and m.source in m.bound for m in moves):
-                    law = f"invariant 2: {event.subject} is moved twice at once"
+                    invariant = f"invariant 2: {event.subject} is moved twice at once"
                 ends = data["source"], data["destination"]
                 bound = tuple(n for n in ends if (n, data["partition"]) not in ledger.forgot)
                 moves = (*moves, MoveOrder(event.subject, data["partition"], *ends, bound))
             elif event.kind in (EventKind.MIGRATION_END, EventKind.MIGRATION_FAILED):
-                moves = tuple(m for m in moves if (m.vm, m.source) != (event.subject, told.node))
-        for sent in told.sent:
+                moves = tuple(m for m in moves if (m.vm, m.source) != (event.subject, effects.node))
+        for sent in effects.sent:
             if isinstance(sent.letter.message, HandOver):
                 pair = str(sent.letter.message.to), str(sent.letter.message.isp)
                 if pair[::-1] in absorbed:
-                    law = f"invariant 2: {pair[0]} and {pair[1]} absorb each other"
+                    invariant = f"invariant 2: {pair[0]} and {pair[1]} absorb each other"
                 absorbed = tuple(sorted({*absorbed, pair}))
-        law = law or self._regranted(told, absorbed)
-        return ledger._replace(moves=tuple(sorted(moves)), absorbed=absorbed), law
+        invariant = invariant or self._regranted(effects, absorbed)
+        return ledger._replace(moves=tuple(sorted(moves)), absorbed=absorbed), invariant
 
-    def _regranted(self, told: Told, absorbed: tuple[tuple[str, str], ...]) -> str:
+    def _regranted(self, effects: Told, absorbed: tuple[tuple[str, str], ...]) -> str:
         """Invariant 1: a grant ends or is handed over before the next, and its version only grows."""
-        before, after = told.facts_before, told.facts
+        before, after = effects.facts_before, effects.facts
         if before.granted == after.granted:
             if after.granted and after.version < before.version:
-                return f"invariant 1: {told.node} goes back to version {after.version} of {after.granted}"
+                return f"invariant 1: {effects.node} goes back to version {after.version} of {after.granted}"
             return ""
-        ended = any(e.subject == before.granted for e in told.emitted)
+        ended = any(e.subject == before.granted for e in effects.emitted)
         if before.granted and after.granted and not ended and (after.granted, before.granted) not in absorbed:
-            return f"invariant 1: {told.node} leaves {before.granted} for {after.granted}"
+            return f"invariant 1: {effects.node} leaves {before.granted} for {after.granted}"
         return ""
 
     def crashed(self, ledger: Ledger, node: str, facts: tuple[DvmsFacts, ...]) -> Hashable:

@@ -97,14 +97,14 @@ class Explorer:
                 continue
             for move, bounds in self.moves(*here):
                 moves += 1
-                after, law = self.take(here[0], move)
-                if not law and _covered(met.setdefault(after, []), bounds):
+                after, invariant = self.take(here[0], move)
+                if not invariant and _covered(met.setdefault(after, []), bounds):
                     continue
                 calm: list[Move] = []
-                law = law or self._check_quiescence(after, calm)
-                if law:
+                invariant = invariant or self._check_quiescence(after, calm)
+                if invariant:
                     path = (*_path(origin, here), move)
-                    finding = Finding(law, (*path, *calm), len(path))
+                    finding = Finding(invariant, (*path, *calm), len(path))
                     break
                 there = after, bounds
                 origin[there] = here, move
@@ -151,8 +151,8 @@ class Explorer:
         """The state after `move`, and the invariant that it violates ("" for none)."""
         taken = self._taken.get((number, move))
         if taken is None:
-            after, law = self._take(self.states[number], move)
-            taken = self._taken[number, move] = self._number(after), law
+            after, invariant = self._take(self.states[number], move)
+            taken = self._taken[number, move] = self._number(after), invariant
         return taken
 
     def _number(self, state: State) -> int:
@@ -174,10 +174,10 @@ class Explorer:
             ledger = self.case.crashed(ledger, name, self._facts(state))
         self._post(mail, nodes, move, outcome)
         world = tuple(facts[node] for node in nodes)
-        told = Told(name, facts[outcome.node], facts[before], outcome.sent, outcome.emitted, world)
-        ledger, law = self.case.account(ledger, told)
+        effects = Told(name, facts[outcome.node], facts[before], outcome.sent, outcome.emitted, world)
+        ledger, invariant = self.case.account(ledger, effects)
         after = State(tuple(nodes), _sorted(mail), ledger)
-        return after, outcome.error or law or self._law(after)
+        return after, outcome.error or invariant or self._law(after)
 
     def _step(self, state: State, move: Move) -> tuple[list[int], Outcome]:
         """The hosts' states at the time of `move`, and the outcome at its host."""
@@ -194,10 +194,10 @@ class Explorer:
 
     def _law(self, state: State) -> str:
         key = (*(self.steps.facts_number[node] for node in state.nodes), state.ledger)
-        law = self._laws.get(key)
-        if law is None:
-            law = self._laws[key] = self.case.broken(self._facts(state), state.ledger)
-        return law
+        invariant = self._laws.get(key)
+        if invariant is None:
+            invariant = self._laws[key] = self.case.broken(self._facts(state), state.ledger)
+        return invariant
 
     def _post(
         self, mail: dict[Lane, tuple[int, ...]], nodes: list[int], move: Move, outcome: Outcome
@@ -274,9 +274,9 @@ class Explorer:
                 return "left in peace, it never comes to rest"
             seen[number] = None
             path.append(self._fault_free_move(self.states[number]))
-            number, law = self.take(number, path[-1])
-            if law:
-                return law
+            number, invariant = self.take(number, path[-1])
+            if invariant:
+                return invariant
         self._quiescing.update(seen)
         return ""
 

@@ -132,20 +132,22 @@ class RingCase(Case):
     def ledger(self) -> Ledger:
         return Ledger(self._swim.ledger())
 
-    def account(self, ledger: Ledger, told: Told) -> tuple[Ledger, str]:
-        swim = told._replace(facts=told.facts.swim, facts_before=told.facts_before.swim)
-        incarnations, law = self._swim.account(ledger.incarnations, swim)
-        ends = [event for event in told.emitted if event.kind == EventKind.LOOKUP_END]
+    def account(self, ledger: Ledger, effects: Told) -> tuple[Ledger, str]:
+        swim = effects._replace(facts=effects.facts.swim, facts_before=effects.facts_before.swim)
+        incarnations, invariant = self._swim.account(ledger.incarnations, swim)
+        ends = [event for event in effects.emitted if event.kind == EventKind.LOOKUP_END]
         owners: tuple[str, ...] = ()
-        if ends or any(f.waiting for f in told.world):
-            owners = tuple(sorted({*ledger.owners, self._owner(told.world)}))
+        if ends or any(f.waiting for f in effects.world):
+            owners = tuple(sorted({*ledger.owners, self._owner(effects.world)}))
         for event in ends:
             # A host that has met no peer yet returns an empty result with 0 hops.
             alone = not event.subject and dict(event.data)["hops"] == "0"
             if not alone and event.subject not in owners:
-                law = f"lookups: {event.subject or 'nobody'} is named, the owner was {' or '.join(owners)}"
+                invariant = (
+                    f"lookups: {event.subject or 'nobody'} is named, the owner was {' or '.join(owners)}"
+                )
             owners = ()
-        return Ledger(incarnations, owners), law
+        return Ledger(incarnations, owners), invariant
 
     def _owner(self, world: tuple[RingFacts, ...]) -> str:
         """The first living node at or after the key; a newcomer from when a living neighbour knows it."""

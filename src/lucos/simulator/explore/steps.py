@@ -99,24 +99,24 @@ class Steps:
         if what == CRASH:
             node.crash()
             return self._outcome(node)
-        said = error = ""
+        text = error = ""
         try:
             if what == FIRE:
                 alarm = node.fire()
-                said = f"{alarm.actor}: {alarm.message}"
+                text = f"{alarm.actor}: {alarm.message}"
             else:
                 node.deliver(self.letters[what])
         except Exception as raised:
             error = f"{node.name} fails: {type(raised).__name__}: {raised}"
-        return self._outcome(node, said, error)
+        return self._outcome(node, text, error)
 
-    def _outcome(self, node: ExploredNode, said: str = "", error: str = "") -> Outcome:
+    def _outcome(self, node: ExploredNode, text: str = "", error: str = "") -> Outcome:
         sent, emitted = tuple(node.sent), tuple(node.emitted)
         node.sent, node.emitted = [], []
         mailed = tuple(
             Mailed(self._index[s.to], s.channel, self.letter(s.letter)) for s in sent if s.to in self._index
         )
-        return Outcome(self._number(node), mailed, sent, emitted, said, error)
+        return Outcome(self._number(node), mailed, sent, emitted, text, error)
 
     def _number(self, node: ExploredNode) -> int:
         digest = self._digester.digest(node)

@@ -92,20 +92,20 @@ class SwimCase(Case):
         """The highest incarnation that each node ever had."""
         return tuple(0 for _ in self.nodes)
 
-    def account(self, ledger: tuple[int, ...], told: Told) -> tuple[tuple[int, ...], str]:
-        after, before = told.facts, told.facts_before
+    def account(self, ledger: tuple[int, ...], effects: Told) -> tuple[tuple[int, ...], str]:
+        after, before = effects.facts, effects.facts_before
         if not after.up:
             return ledger, ""
-        index, law = self.nodes.index(told.node), ""
+        index, invariant = self.nodes.index(effects.node), ""
         highest = ledger[index]
         if after.incarnation < highest or (not before.up and after.incarnation == highest):
-            law = f"incarnations: {told.node} has {after.incarnation} after {highest}"
+            invariant = f"incarnations: {effects.node} has {after.incarnation} after {highest}"
         known = {v.node: v for v in before.view}
         for view in after.view:
             old = known.get(view.node)
             if old and (view.incarnation, RANKS[view.status]) < (old.incarnation, RANKS[old.status]):
-                law = f"merging: {told.node} falls back from {old} to {view}"
-        return (*ledger[:index], max(highest, after.incarnation), *ledger[index + 1 :]), law
+                invariant = f"merging: {effects.node} falls back from {old} to {view}"
+        return (*ledger[:index], max(highest, after.incarnation), *ledger[index + 1 :]), invariant
 
     def broken(self, facts: tuple[SwimFacts, ...], _ledger: tuple[int, ...]) -> str:
         up = {f.name: f.incarnation for f in facts if f.up}

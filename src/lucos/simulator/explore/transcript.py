@@ -52,12 +52,12 @@ def story(explorer: Explorer, path: Iterable[Move], explored: int) -> str:
         state, name = explorer.states[number], nodes[move.node]
         if move.kind == "ring":
             time_s += steps.alarm_s[state.nodes[move.node]] or 0.0
-        number, law = explorer.take(number, move)
+        number, invariant = explorer.take(number, move)
         lines.append(f"{time_s:8.3f} {_say(explorer, move, name)}")
         for event in explorer.told(state, move):
             lines.append(f"{'':8}   {name}: {event.kind} {event.subject}: {event.text}"[:TEXT_MAX])
-        if law:
-            lines.append(f"{'':8} ! {law}")
+        if invariant:
+            lines.append(f"{'':8} ! {invariant}")
     return "\n".join(lines)
 
 
@@ -74,10 +74,10 @@ def _say(explorer: Explorer, move: Move, name: str) -> str:
 
 def tell(explorer: Explorer, finding: Finding) -> str:
     """Format a counterexample: the invariant, the shortest path, and the command to replay it."""
-    law, path = finding.law, encode(explorer, finding)
-    told: Sequence[str] = (
-        f"{explorer.case.name}: {law}",
+    invariant, path = finding.law, encode(explorer, finding)
+    effects: Sequence[str] = (
+        f"{explorer.case.name}: {invariant}",
         story(explorer, finding.path, finding.explored),
         f"replay: pytest tests/invariants/test_explore.py --explore-path {path} -s",
     )
-    return "\n".join(told)
+    return "\n".join(effects)

@@ -10,7 +10,7 @@ from lucos.common.errors import InputError
 from lucos.common.texts import suggestion
 from lucos.environments.cluster_rules.record import compiled
 from lucos.model import Node, Resources
-from lucos.model.rules.script import HostFacts, LucRules
+from lucos.model.rules.script import ClusterRules, HostFacts
 from lucos.model.tags import Tag
 from lucos.simulator.inputs.fields import Table
 from lucos.simulator.platform import HostPlan
@@ -26,7 +26,7 @@ class RulesTable(Table, frozen=True):
     tags: dict[Tag, tuple[str, ...]] = {}
 
 
-def rules_of(table: RulesTable, hosts: Sequence[HostPlan]) -> LucRules | None:
+def rules_of(table: RulesTable, hosts: Sequence[HostPlan]) -> ClusterRules | None:
     """Compile [rules], or return None if it is empty. Raises `InputError`, also for an unknown host."""
     if not (table.plasma or table.tags):
         return None
@@ -35,7 +35,7 @@ def rules_of(table: RulesTable, hosts: Sequence[HostPlan]) -> LucRules | None:
         for host in hosts
     }
     _check_known([host for named in table.tags.values() for host in named], facts)
-    rules, _, named = compiled(LucRules(table.plasma, "rules.plasma", facts, revision=1))
+    rules, _, named = compiled(ClusterRules(table.plasma, "rules.plasma", facts, revision=1))
     _check_known(named, facts)
     return rules
 
@@ -47,7 +47,7 @@ def _check_known(named: Sequence[str], hosts: dict[str, HostFacts]) -> None:
             raise InputError(f"there is no host {host}{suggestion(host, hosts)}", hint=hint)
 
 
-def under_rules(hosts: Sequence[HostPlan], rules: LucRules | None, ve: str) -> Sequence[HostPlan]:
+def under_rules(hosts: Sequence[HostPlan], rules: ClusterRules | None, ve: str) -> Sequence[HostPlan]:
     """The hosts with the capacity that the rules leave to the VMs of this VE."""
     if rules is None:
         return hosts

@@ -13,8 +13,8 @@ from typing import Literal, NamedTuple
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.resources.schedulers.dvms.messages import Isp
-from lucos.simulator.cluster import SimulatedLuc
-from lucos.simulator.invariants.rules import RulesLaw
+from lucos.simulator.cluster import SimulatedCluster
+from lucos.simulator.invariants.rules import RulesInvariant
 
 GRANT_S_MAX = 600.0
 BROKEN_MAX = 20
@@ -24,7 +24,7 @@ GRANTS_SWEEP_S = 60.0
 Mode = Literal["every-event", "light"]
 
 
-class LawBroken(AssertionError):
+class InvariantViolated(AssertionError):
     """An invariant was violated. The message has its number and the simulated time."""
 
 
@@ -36,7 +36,7 @@ class _Order(NamedTuple):
     born: tuple[int, int]
 
 
-class Laws:
+class Invariants:
     """Checks the invariants of `luc` from now on. `lost` has the VMs of hosts passed to `host_crashes`.
 
     1. Both hosts of a migration stay granted to the DVMS partition that ordered it, unless their agent
@@ -46,14 +46,14 @@ class Laws:
     4. Each VM runs exactly once, unless its host crashed.
     5. `check_relieved`: no host is in violation.
     8. A data disk is attached to one VM at most.
-    11. `RulesLaw`, if the cluster has placement rules.
+    11. `RulesInvariant`, if the cluster has placement rules.
 
     Invariants 1 and 3 apply only to hosts whose scheduler is DVMS. In `light` mode nothing is raised:
     `broken` holds the first `BROKEN_MAX` violations.
     """
 
-    def __init__(self, luc: SimulatedLuc, mode: Mode = "every-event") -> None:
-        self._luc = luc
+    def __init__(self, luc: SimulatedCluster, mode: Mode = "every-event") -> None:
+        self._cluster = luc
         self._simulation = luc.simulation
         self._mode = mode
         self.vms: set[str] = set()
@@ -71,7 +71,7 @@ class Laws:
             EventKind.PARTITION_SOLVED: self._plan_found,
         }
         self._simulation.listeners.append(self._hear)
-        self.rules = RulesLaw(luc, self.fail) if luc.platform.rules is not None else None
+        self.rules = RulesInvariant(luc, self.fail) if luc.platform.rules is not None else None
         if mode == "every-event":
             self._simulation.after_each.append(self._after_event)
 
@@ -85,7 +85,7 @@ class Laws:
 
     def host_crashes(self, node: str) -> None:
         """Call just before crashing a host. Marks as lost the VMs that run only there, or run nowhere."""
-        running = self._luc.fleet.running()
+        running = self._cluster.fleet.running()
         self.lost |= {vm for vm, where in running.items() if where == [node]}
         self.lost |= {vm for vm in self.vms if vm not in running}
 
@@ -96,7 +96,7 @@ class Laws:
             if len(self.broken) < BROKEN_MAX and told not in self.broken:
                 self.broken.append(told)
             return
-        raise LawBroken(told)
+        raise InvariantViolated(told)
 
     # --- what is heard ------------------------------------------------------------------------------
 
@@ -153,7 +153,7 @@ class Laws:
         if not order.partition:
             return
         for node, born in zip(order.ends, order.born, strict=True):
-            dvms = self._luc.dvms(node) if self._simulation.nodes[node].generation == born else None
+            dvms = self._cluster.dvms(node) if self._simulation.nodes[node].generation == born else None
             if dvms is not None and (dvms.grant is None or str(dvms.grant.isp) != order.partition):
                 held = f"granted to {dvms.grant.isp}" if dvms.grant else "free"
                 text = f"{vm} moves {' -> '.join(order.ends)} for {order.partition}, {node} is {held}"
@@ -161,7 +161,7 @@ class Laws:
 
     def _check_moves(self) -> None:
         moved: set[str] = set()
-        for vm, source, destination in self._luc.fleet.migrations():
+        for vm, source, destination in self._cluster.fleet.migrations():
             if vm in moved:
                 self.fail(2, f"{vm} is in two moves at once")
             moved.add(vm)
@@ -173,20 +173,20 @@ class Laws:
         """Invariant 1: no host follows two leaders that are applying plans."""
         applying: dict[str, list[Isp]] = {}
         for name in list(self._leaders):
-            dvms = self._luc.dvms(name)
+            dvms = self._cluster.dvms(name)
             if dvms is None or dvms.leading is None:
                 del self._leaders[name]
             elif dvms.leading.execution is not None:
                 for member in dvms.leading.members:
                     applying.setdefault(member, []).append(dvms.leading.isp)
         for member, isps in applying.items():
-            theirs = self._luc.dvms(member) if len(isps) > 1 else None
+            theirs = self._cluster.dvms(member) if len(isps) > 1 else None
             if theirs and theirs.grant and isps.count(theirs.grant.isp) > 1:
                 self.fail(1, f"{member} serves two leaders of {theirs.grant.isp}")
 
     def _check_grants(self) -> None:
-        for name in self._luc.names:
-            dvms = self._luc.dvms(name)
+        for name in self._cluster.names:
+            dvms = self._cluster.dvms(name)
             if dvms is None or dvms.grant is None:
                 continue
             lasted_s = self._simulation.now_s - dvms.grant.since_s
@@ -194,7 +194,7 @@ class Laws:
                 self.fail(3, f"{name} is granted to {dvms.grant.isp} for {lasted_s:.0f} s")
 
     def _check_doubled(self) -> None:
-        broken = self._luc.fleet.broken
+        broken = self._cluster.fleet.broken
         for text in broken[self._broken_seen :]:
             self.fail(4, text)
         self._broken_seen = len(broken)
@@ -202,24 +202,24 @@ class Laws:
     def check_vms(self) -> None:
         """Invariants 4 and 8: each VM runs exactly once, and no data disk is attached twice."""
         self._check_doubled()
-        running = self._luc.fleet.running()
+        running = self._cluster.fleet.running()
         for vm, where in running.items():
             if len(where) > 1:
                 self.fail(4, f"{vm} runs on {' and '.join(where)}")
-        for disk, vms in self._luc.fleet.data_disks().items():
+        for disk, vms in self._cluster.fleet.data_disks().items():
             if len(vms) > 1:
                 self.fail(8, f"{' and '.join(sorted(vms))} have the disk {disk}")
         # A VM in its downtime runs nowhere for an instant; it must not for longer.
-        in_move = {vm for vm, _, _ in self._luc.fleet.migrations()}
+        in_move = {vm for vm, _, _ in self._cluster.fleet.migrations()}
         # A plan resumes a VM that it suspended to free capacity, or the host violates invariant 5.
-        for vm in sorted(self.vms - self.lost - in_move - self._luc.fleet.asleep() - running.keys()):
+        for vm in sorted(self.vms - self.lost - in_move - self._cluster.fleet.asleep() - running.keys()):
             self.fail(4, f"{vm} is lost")
 
     def granted(self) -> list[str]:
         """Nodes that are granted to a partition, and which."""
         found = []
-        for name in self._luc.names:
-            dvms = self._luc.dvms(name)
+        for name in self._cluster.names:
+            dvms = self._cluster.dvms(name)
             if dvms is not None and dvms.grant is not None:
                 found.append(f"{name}: {dvms.grant.isp} ({dvms.grant.phase})")
         return found
@@ -233,8 +233,8 @@ class Laws:
     def violations(self) -> list[str]:
         """Nodes in violation as their own monitors see it."""
         found = []
-        for name in self._luc.names:
-            host = self._luc.host(name)
+        for name in self._cluster.names:
+            host = self._cluster.host(name)
             if host is not None and host.violation:
                 found.append(f"{name}: {host.violation}")
         return found

@@ -13,7 +13,7 @@ from lucos.actors.links import Neighbour
 from lucos.environments.records.ves import VES
 from lucos.hypervisors.simulated.host import Domain
 from lucos.model import VeState, VmState
-from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.outputs.metrics import spread_of
 from lucos.simulator.workload.owners import Owners, Wish
 
@@ -24,15 +24,15 @@ CUT_OFF_S = 60.0
 Fail = Callable[[int, str], None]
 
 
-class VeLaws:
+class VeInvariants:
     """Checks all VEs every `CHECK_S`. `fail` gets the number of a violated invariant and a description.
 
     6. Each VE reaches the state that its owner requested, within `LATE_S` of the request or of a failure.
     7. Each running VM reaches all other VMs of its VE, within `CUT_OFF_S`.
     """
 
-    def __init__(self, luc: SimulatedLuc, owners: Owners, fail: Fail) -> None:
-        self._luc = luc
+    def __init__(self, cluster: SimulatedCluster, owners: Owners, fail: Fail) -> None:
+        self._cluster = cluster
         self._owners = owners
         self._fail = fail
         self._wishes: dict[str, Wish] = {}
@@ -40,14 +40,14 @@ class VeLaws:
         self._since_s: dict[tuple[int, str], float] = {}  # by invariant and VE
         self._reached: dict[str, object] = {}  # by VE, the state when invariant 7 last held
         self._took_s = {6: array("d"), 7: array("d")}
-        luc.simulation.schedule(CHECK_S, self._look)
+        cluster.simulation.schedule(CHECK_S, self._poll)
 
     def summary(self) -> dict[str, Any]:
         """Statistics of how long VEs differed from their requested state, and VMs were unreachable."""
         return {"not_as_asked": spread_of(self._took_s[6]), "not_reached": spread_of(self._took_s[7])}
 
-    def _look(self) -> None:
-        self._luc.simulation.schedule(CHECK_S, self._look)
+    def _poll(self) -> None:
+        self._cluster.simulation.schedule(CHECK_S, self._poll)
         for name, wish in self._owners.wishes.items():
             if self._wishes.get(name) is not wish:
                 self._wishes[name] = wish
@@ -57,24 +57,24 @@ class VeLaws:
             self._note(6, name, LATE_S, self._missing(wish, places))
             self._note(7, name, CUT_OFF_S, self._unreached(name, places))
 
-    def _note(self, law: int, name: str, patience_s: float, wrong: Iterator[str]) -> None:
-        now_s, first = self._luc.simulation.now_s, next(wrong, None)
+    def _note(self, invariant: int, name: str, patience_s: float, wrong: Iterator[str]) -> None:
+        now_s, first = self._cluster.simulation.now_s, next(wrong, None)
         if first is None:
-            if (since_s := self._since_s.pop((law, name), None)) is not None:
-                self._took_s[law].append(now_s - since_s)
+            if (since_s := self._since_s.pop((invariant, name), None)) is not None:
+                self._took_s[invariant].append(now_s - since_s)
             return
-        lasts_s = now_s - self._since_s.setdefault((law, name), now_s)
+        lasts_s = now_s - self._since_s.setdefault((invariant, name), now_s)
         if lasts_s > patience_s:
-            self._fail(law, f"{name} for {lasts_s:.0f} s: {first}")
+            self._fail(invariant, f"{name} for {lasts_s:.0f} s: {first}")
 
     def _places(self, wish: Wish) -> dict[str, Domain]:
         """The VMs that run."""
-        lives = ((vm, life) for vm in self._vms[wish.ve.name] for life in self._luc.fleet.lives(vm))
+        lives = ((vm, life) for vm in self._vms[wish.ve.name] for life in self._cluster.fleet.lives(vm))
         return {vm: life for vm, life in lives if life.state is VmState.RUNNING}
 
     def _missing(self, wish: Wish, places: dict[str, Domain]) -> Iterator[str]:
         """Why a VE is not what its owner wants."""
-        record = self._luc.registry.records.get(VES.key(wish.ve.name))
+        record = self._cluster.registry.records.get(VES.key(wish.ve.name))
         wanted = {vm.id for vm in wish.ve.vms} if wish.state is VeState.RUNNING else set()
         for vm in sorted(wanted ^ places.keys()):
             yield f"{vm} runs on {places[vm].host.name}" if vm in places else f"{vm} does not run"
@@ -84,7 +84,7 @@ class VeLaws:
     def _neighbours(self, life: Domain) -> tuple[Neighbour, ...]:
         """The forwarding entries that a VM's host has for the VM's network."""
         link = life.spec.interface
-        for segment in self._luc.segments.get(life.host.name, ()):
+        for segment in self._cluster.segments.get(life.host.name, ()):
             if link and segment.network == link.network:
                 return segment.neighbours
         return ()

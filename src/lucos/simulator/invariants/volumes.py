@@ -1,6 +1,7 @@
 """Invariants of volumes, checked against the data on the simulated hosts and in the store.
 
-Guests write through `VolumeLaws.write`, which numbers each write. The test declares the owner's requests.
+Guests write through `VolumeInvariants.write`, which numbers each write.
+The test declares the owner's requests.
 Volume records are read only to learn what is registered, never to locate data.
 """
 
@@ -15,8 +16,8 @@ from lucos.hypervisors.simulated.host import Disk, Domain
 from lucos.model import VmState
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import REPLICATED
-from lucos.model.vm.volume import OF_ASIDE
-from lucos.simulator.cluster import SimulatedLuc
+from lucos.model.vm.volume import TRASH_SUFFIX
+from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.invariants.ves import Fail
 from lucos.volumes.lineage import Lineage, Volume
 from lucos.volumes.records import VOLUMES
@@ -24,7 +25,7 @@ from lucos.volumes.records import VOLUMES
 Writes = frozenset[int]
 
 
-class VolumeLaws:
+class VolumeInvariants:
     """Checks after each event that changes a disk, an image, a volume's record, or where VMs run.
 
     9. Flushed data is in its volume, in the trash, deleted by its owner, or on permanently lost hosts. No VM
@@ -34,9 +35,9 @@ class VolumeLaws:
     `latest` has the data of each volume's last writer, and `began` the data that this writer started with.
     """
 
-    def __init__(self, luc: SimulatedLuc, fail: Fail) -> None:
-        self._luc = luc
-        self._store, self._disks = luc.fleet.store, luc.fleet.disks
+    def __init__(self, cluster: SimulatedCluster, fail: Fail) -> None:
+        self._cluster = cluster
+        self._store, self._disks = cluster.fleet.store, cluster.fleet.disks
         self._fail = fail
         self.lineages: dict[str, Lineage] = {}
         self.latest: dict[str, Disk] = {}
@@ -56,9 +57,9 @@ class VolumeLaws:
         self._twice: set[str] = set()  # volumes that an unfinished command may also roll back
         self._promised: dict[str, Writes] = {}
         self._changes = -1
-        luc.registry.on_write.append(self._record_changed)
-        luc.fleet.on_run.append(self._run_changed)
-        luc.simulation.after_each.append(self.check)
+        cluster.registry.on_write.append(self._record_changed)
+        cluster.fleet.on_run.append(self._run_changed)
+        cluster.simulation.after_each.append(self.check)
 
     # --- What guests and owners do --------------------------------------------------------------------
 
@@ -118,14 +119,14 @@ class VolumeLaws:
 
     def _record_changed(self, key: str) -> None:
         if key.startswith(VOLUMES.prefix):
-            name, record = key.split("/")[1], self._luc.registry.records.get(key)
+            name, record = key.split("/")[1], self._cluster.registry.records.get(key)
             self._note_given_up()
             self.lineages.pop(name, None)
             if record:
                 lineage = self.lineages[name] = VOLUMES.value(record)
                 for volume in lineage.volumes:
                     if volume.state is VolumeState.ASIDE:
-                        self._trashed_s.setdefault(volume.id, self._luc.simulation.now_s)
+                        self._trashed_s.setdefault(volume.id, self._cluster.simulation.now_s)
                     elif not volume.why and not self.records_lost:
                         self._trashed_s.pop(volume.id, None)
             self._changes = -1
@@ -140,7 +141,7 @@ class VolumeLaws:
             self._check_kept()
 
     def _check_writers(self) -> None:
-        for text in self._luc.fleet.broken:
+        for text in self._cluster.fleet.broken:
             self._fail(10, text)
         writers: dict[str, HostDisk] = {}
         for domain, disk in self.in_use():
@@ -167,7 +168,7 @@ class VolumeLaws:
         elif missing or self._allowed.get(name):
             self._allowed.pop(name, None)
         self.latest[name], self.began[name] = disk.data, writes
-        self._began_s[name] = self._luc.simulation.now_s
+        self._began_s[name] = self._cluster.simulation.now_s
 
     def _check_kept(self) -> None:
         missing = set(self._owed)
@@ -187,7 +188,7 @@ class VolumeLaws:
                 self._fail(9, f"the write {number} to {name} is nowhere: lost are {sorted(missing)}")
 
     def _is_on_record(self, image: str) -> bool:
-        if self.records_lost or not image.endswith(OF_ASIDE):
+        if self.records_lost or not image.endswith(TRASH_SUFFIX):
             return True
         for lineage in self.lineages.values():
             if any(v.image == image and v.state is not VolumeState.DELETED for v in lineage.aside):
@@ -210,9 +211,9 @@ class VolumeLaws:
                 )
 
     def _may_delete(self, volume: Volume) -> bool:
-        kept_s = self._luc.simulation.now_s - self._trashed_s.get(volume.id, inf)
+        kept_s = self._cluster.simulation.now_s - self._trashed_s.get(volume.id, inf)
         crowded = volume.undoable and self.crowded
-        return volume.id in self._deleted or crowded or kept_s >= self._luc.volumes.limit_s(volume)
+        return volume.id in self._deleted or crowded or kept_s >= self._cluster.volumes.limit_s(volume)
 
     def writes_of(self, lineage: Lineage, volumes: Iterable[Volume], *, own: bool = False) -> set[int]:
         """The writes that these volumes hold, on hosts and in the store.

@@ -12,7 +12,7 @@ from pathlib import Path
 from lucos.common.errors import InputError
 from lucos.hypervisors.simulated.host import Domain, Host
 from lucos.model import VmState
-from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.outputs.service_levels import Service
 
 HOSTS, VMS = "hosts.csv", "vms.csv"
@@ -43,17 +43,17 @@ class _Steps:
 
 
 class LoadTables:
-    """Writes both tables of `luc` to `directory` from now on, until `close`; also a context manager.
+    """Writes both tables of `cluster` to `directory` from now on, until `close`; also a context manager.
 
     `cpus` has each VM's virtual CPUs, which may be fractional. Pass demand changes to `want`, to cover VMs
     that are down. Raises `InputError` if the files cannot be written.
     """
 
     def __init__(
-        self, directory: Path, luc: SimulatedLuc, service: Service, cpus: Mapping[str, float]
+        self, directory: Path, cluster: SimulatedCluster, service: Service, cpus: Mapping[str, float]
     ) -> None:
-        self._fleet, self._simulation, self._service = luc.fleet, luc.simulation, service
-        self._begin_s = self._at_s = luc.simulation.now_s
+        self._fleet, self._simulation, self._service = cluster.fleet, cluster.simulation, service
+        self._begin_s = self._at_s = cluster.simulation.now_s
         self._cpus = dict(cpus)
         self._seen: dict[str, dict[str, float]] = {}  # by host: its running VMs, and what they want
         try:
@@ -61,11 +61,11 @@ class LoadTables:
             self._vms = _Steps(directory / VMS, "time_s,vm,cpu_pct,cpus,host")
         except OSError as error:
             raise InputError(f"cannot write to {directory}: {error.strerror}") from None
-        for name in luc.names:
-            self._load(luc.fleet.host(name))
-        luc.fleet.on_load.append(self._load)
-        luc.fleet.on_run.append(self._turn)
-        luc.fleet.on_end.append(self._end)
+        for name in cluster.names:
+            self._load(cluster.fleet.host(name))
+        cluster.fleet.on_load.append(self._load)
+        cluster.fleet.on_run.append(self._turn)
+        cluster.fleet.on_end.append(self._end)
 
     def __enter__(self) -> LoadTables:
         return self
@@ -83,12 +83,12 @@ class LoadTables:
 
     def want(self, wanted_pct: Mapping[str, float]) -> None:
         """Record new CPU demands, in percent of a core, for VMs that are down."""
-        self._look()
+        self._poll()
         for vm, cpu_pct in wanted_pct.items() if self._service.away else ():
             if vm in self._service.away:
                 self._put(vm, cpu_pct, "")
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Flush the pending rows if simulated time has advanced."""
         if self._simulation.now_s > self._at_s:
             self._write()
@@ -100,7 +100,7 @@ class LoadTables:
         self._vms.write(at_s)
 
     def _load(self, host: Host) -> None:
-        self._look()
+        self._poll()
         given_pct = host.demand_pct * host.share
         watts = f"{host.meter.watts:.7g}" if host.meter else ""
         self._hosts.put(host.name, f"{host.power},{host.demand_pct:.7g},{given_pct:.7g},{watts}")
@@ -113,14 +113,14 @@ class LoadTables:
 
     def _turn(self, domain: Domain) -> None:
         if domain.state is not VmState.RUNNING:
-            self._look()
+            self._poll()
             vm = domain.spec.id
             self._seen[domain.host.name].pop(vm, None)
             self._put(vm, self._service.away.get(vm, 0.0), "")
 
     def _end(self, vm: str) -> None:
         if not any(domain.state is VmState.RUNNING for domain in self._fleet.lives(vm)):
-            self._look()
+            self._poll()
             self._put(vm, self._service.away.get(vm, 0.0), "")
 
     def _put(self, vm: str, cpu_pct: float, host: str) -> None:

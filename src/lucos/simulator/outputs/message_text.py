@@ -46,15 +46,15 @@ def conversation(message: Message) -> str | None:
 
 def in_words(message: Message) -> str:
     """Describe any message, by `conversation` or by its type and fields, truncated to `WORDS_MAX`."""
-    said = conversation(message)
+    text = conversation(message)
     if isinstance(message, Execute):
         action = message.action
         parts = type(action).__name__.lower(), action.vm, " -> ".join(action.nodes)
-        said = f"Execute: {' '.join(filter(None, parts))}"
-    if said is None:
+        text = f"Execute: {' '.join(filter(None, parts))}"
+    if text is None:
         fields = (f"{name}={value}" for name, value in msgspec.structs.asdict(message).items())
-        said = f"{type(message).__name__} {', '.join(fields)}".rstrip()
-    return said if len(said) <= WORDS_MAX else f"{said[: WORDS_MAX - 1]}…"
+        text = f"{type(message).__name__} {', '.join(fields)}".rstrip()
+    return text if len(text) <= WORDS_MAX else f"{text[: WORDS_MAX - 1]}…"
 
 
 def between_schedulers(to: str, sender: str) -> bool:

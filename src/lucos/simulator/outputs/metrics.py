@@ -18,7 +18,7 @@ from lucos.hypervisors.simulated.energy import Power
 from lucos.hypervisors.simulated.host import Host
 from lucos.model import Event
 from lucos.model.events import EventKind
-from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.outputs.service_levels import Integral, Service
 
 # Tolerance, so that rounding errors do not count as overload.
@@ -38,24 +38,24 @@ class _Violation:
 
 
 class Metrics:
-    """Watches `luc` from now on; `summary` closes the account.
+    """Watches `cluster` from now on; `summary` closes the account.
 
     `sites` is the site of each host. `load_changes` is called with True before and False after the load is
     changed from outside: a violation that begins at another moment was caused by a VM that arrived.
     `service` accounts for what VMs got.
     """
 
-    def __init__(self, luc: SimulatedLuc, sites: Mapping[str, str]) -> None:
-        self._luc = luc
-        self._simulation = luc.simulation
+    def __init__(self, cluster: SimulatedCluster, sites: Mapping[str, str]) -> None:
+        self._cluster = cluster
+        self._simulation = cluster.simulation
         self._sites = sites
         self._begin_s = self._simulation.now_s
         self._events_before = self._simulation.events_processed
         self._messages_before = (self._simulation.messages_sent, self._simulation.bytes_sent)
-        self._requests_before = luc.registry.requests
+        self._requests_before = cluster.registry.requests
         self._energy_before_j = self._energy_j()
         self._loading = False
-        self.service = Service(luc)
+        self.service = Service(cluster)
         self._violated: dict[str, _Violation] = {}
         self._last: dict[str, _Violation] = {}  # by host, as it may resume at the same instant
         self._violations_s = array("d")
@@ -79,7 +79,7 @@ class Metrics:
             EventKind.PARTITION_FAILED: self._partition_ended,
             EventKind.MEMBER_DEAD: self._detected,
         }
-        for host in luc.fleet.hosts:
+        for host in cluster.fleet.hosts:
             self._load_changed(host)
             host.on_strain += (self._load_changed,)
         self._simulation.listeners.append(self._heard)
@@ -138,7 +138,7 @@ class Metrics:
         duration_s = _number(event, "duration_s")
         self._migrations_s.append(duration_s)
         self._intra += self._sites[source] == self._sites[destination]
-        domain = self._luc.fleet.host(destination).domains.get(event.subject)
+        domain = self._cluster.fleet.host(destination).domains.get(event.subject)
         if domain is not None:
             self._unserved_pct_s += _MIGRATION_LOSS * domain.demand_pct * duration_s
 
@@ -148,7 +148,7 @@ class Metrics:
 
     def _detected(self, event: Event) -> None:
         crashed_s = self._crashed_s.get(event.subject)
-        if crashed_s is not None and not self._luc.fleet.host(event.subject).up:
+        if crashed_s is not None and not self._cluster.fleet.host(event.subject).up:
             self._detections_s.append(event.time_s - crashed_s)
 
     # --- The account ------------------------------------------------------------------------------------
@@ -168,8 +168,8 @@ class Metrics:
         pdm = self._unserved_pct_s / demanded_pct_s if demanded_pct_s else 0.0
         messages = simulation.messages_sent - self._messages_before[0]
         bytes_sent = simulation.bytes_sent - self._messages_before[1]
-        requests = self._luc.registry.requests - self._requests_before
-        hosts, counts = len(self._luc.names), self._counts
+        requests = self._cluster.registry.requests - self._requests_before
+        hosts, counts = len(self._cluster.names), self._counts
         service, energy_kwh = self.service.summary(demanded_pct_s), self._energy_kwh()
         served = service["served_core_h"]
         migrations, intra = len(self._migrations_s), int(self._intra)
@@ -189,7 +189,7 @@ class Metrics:
                 "failed": counts[EventKind.MIGRATION_FAILED],
                 "repeated": self._repeated,
                 "mean_s": _mean(self._migrations_s),
-                "bytes": round(self._luc.fleet.migrated_mib * 2**20),
+                "bytes": round(self._cluster.fleet.migrated_mib * 2**20),
             },
             "partitions": {
                 "count": len(self._sizes),
@@ -225,19 +225,19 @@ class Metrics:
 
     def _energy_kwh(self) -> float | None:
         """The energy used during the run, or None if no host has a power model."""
-        if not any(host.meter for host in self._luc.fleet.hosts):
+        if not any(host.meter for host in self._cluster.fleet.hosts):
             return None
         return (self._energy_j() - self._energy_before_j) / 3.6e6
 
     def _energy_j(self) -> float:
-        return sum(map(self._luc.fleet.energy_j, self._luc.names))
+        return sum(map(self._cluster.fleet.energy_j, self._cluster.names))
 
     def _demanded_pct_s(self) -> float:
-        now_s, hosts = self._simulation.now_s, self._luc.fleet.hosts
+        now_s, hosts = self._simulation.now_s, self._cluster.fleet.hosts
         return sum(host.demanded_pct_s + host.demand_pct * (now_s - host.settled_s) for host in hosts)
 
     def _capacity_pct_s(self, elapsed_s: float) -> float:
-        return sum(host.capacity.cpu_pct for host in self._luc.fleet.hosts) * elapsed_s or 1.0
+        return sum(host.capacity.cpu_pct for host in self._cluster.fleet.hosts) * elapsed_s or 1.0
 
 
 def _number(event: Event, key: str) -> float:

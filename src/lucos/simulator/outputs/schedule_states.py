@@ -194,8 +194,8 @@ class ScheduleStates:
             self._land(vm, "done" if ended else "failed", extra)
         elif event.kind == EventKind.MIGRATION_FAILED and "source" in event.data:
             data = {name: event.data[name] for name in ("source", "destination", "partition")}
-            told = {**data, "outcome": "refused", "text": event.text}
-            self._tell("migration", str(data["source"]), "MIGRATION", vm, self._now_s, told)
+            details = {**data, "outcome": "refused", "text": event.text}
+            self._tell("migration", str(data["source"]), "MIGRATION", vm, self._now_s, details)
 
     def _land(self, vm: str, outcome: str, extra: dict[str, Detail]) -> None:
         flight = self._flights.pop(vm)

@@ -7,7 +7,7 @@ from typing import Any
 
 from lucos.hypervisors.simulated.host import Domain, Host
 from lucos.model import VmState
-from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.cluster import SimulatedCluster
 
 _CORE_H = 100.0 * 3600.0
 """Percent of a core times seconds in a core-hour."""
@@ -32,26 +32,26 @@ class Integral:
 
 
 class Service:
-    """Measures the service levels of the VMs of `luc` from now on.
+    """Measures the service levels of the VMs of `cluster` from now on.
 
     A VM demands CPU time from its first start until it is stopped, or until `asked` returns False for it.
     `away` maps the VMs that should run but are down to their demand, in percent of a core.
     """
 
-    def __init__(self, luc: SimulatedLuc) -> None:
+    def __init__(self, cluster: SimulatedCluster) -> None:
         self.asked: Callable[[str], bool] | None = None
         self.away: dict[str, float] = {}
-        self._simulation = luc.simulation
-        now_s = luc.simulation.now_s
+        self._simulation = cluster.simulation
+        now_s = cluster.simulation.now_s
         self._since_s: dict[str, float] = {}
         self._down_s: dict[str, float] = {}  # downtime by VM; 0 for a VM that was never down
         self._runs, self._missed = Integral(now_s), Integral(now_s)
         self._lacks, self._lacked = dict[str, float](), Integral(now_s)
-        for host in luc.fleet.hosts:
+        for host in cluster.fleet.hosts:
             for domain in host.domains.values():
                 self._turned(domain)
-        luc.fleet.on_run.append(self._turned)
-        luc.fleet.on_end.append(self._ended)
+        cluster.fleet.on_run.append(self._turned)
+        cluster.fleet.on_end.append(self._ended)
 
     def want(self, wanted_pct: Mapping[str, float]) -> None:
         """Record new CPU demands, in percent of a core, for VMs that are down."""
@@ -63,7 +63,7 @@ class Service:
         self._missed.add(cpu_pct - self.away[vm], self._simulation.now_s)
         self.away[vm] = cpu_pct
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Stop counting downtime for VMs that are no longer requested to run."""
         for vm in [vm for vm in self.away if self.asked and not self.asked(vm)]:
             self.over(vm)

@@ -15,7 +15,7 @@ from lucos.model import Detail, Event
 from lucos.model.events import EventKind
 from lucos.overlay import MEMBERSHIP
 from lucos.overlay.ring import Ring
-from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.outputs.paje import PajeTrace
 from lucos.simulator.outputs.parquet import ParquetRows
 from lucos.simulator.outputs.schedule_states import ScheduleStates
@@ -41,7 +41,7 @@ class _States:
 
 
 class TraceWriter:
-    """Writes what `luc` does from now on to `directory`, until `close`; also a context manager.
+    """Writes what `cluster` does from now on to `directory`, until `close`; also a context manager.
 
     `formats` are of `FORMATS`: `events.jsonl`, `events.parquet` (the same rows), `events.paje`. Nothing is
     scheduled and nothing drawn, so the run is the same with and without it. Loads are sampled each `sample_s`
@@ -53,16 +53,16 @@ class TraceWriter:
     def __init__(
         self,
         directory: Path,
-        luc: SimulatedLuc,
+        cluster: SimulatedCluster,
         *,
         formats: Sequence[str] = ("jsonl",),
         sample_s: float = 10.0,
     ) -> None:
-        self._luc = luc
-        self._simulation = luc.simulation
-        self._names = list(luc.names)
+        self._cluster = cluster
+        self._simulation = cluster.simulation
+        self._names = list(cluster.names)
         self._index = {name: i for i, name in enumerate(self._names)}
-        hosts = [luc.fleet.host(name) for name in self._names]
+        hosts = [cluster.fleet.host(name) for name in self._names]
         self._hosts = hosts
         now_s = self._simulation.now_s
         self._paje: PajeTrace | None = None
@@ -78,12 +78,12 @@ class TraceWriter:
         self._sample_s = sample_s
         self._samples = 0
         self._next_s = now_s
-        self._talk = _MessageCounts(luc)
+        self._talk = _MessageCounts(cluster)
         for host in hosts:
             self._introduce(host)
             self._load(host)
         self._count_hosts()
-        luc.fleet.on_load.append(self._load)
+        cluster.fleet.on_load.append(self._load)
         self._simulation.listeners.append(self._hear)
         self._simulation.observers.append(self._deliver)
 
@@ -115,9 +115,9 @@ class TraceWriter:
 
     def close(self) -> None:
         """Stop watching, end all states, write what was counted, close the files; once."""
-        if self._load not in self._luc.fleet.on_load:
+        if self._load not in self._cluster.fleet.on_load:
             return
-        self._luc.fleet.on_load.remove(self._load)
+        self._cluster.fleet.on_load.remove(self._load)
         self._simulation.listeners.remove(self._hear)
         self._simulation.observers.remove(self._deliver)
         now_s = self._simulation.now_s
@@ -270,13 +270,13 @@ class TraceWriter:
                 "capacity_pct": round(whole_pct, 3),
             }
             self._variable(at_s, "LOAD", 100.0 * wanted_pct / whole_pct, data)
-        vms = sum(len(host.domains) for host in self._hosts) - len(self._luc.fleet.migrations())
+        vms = sum(len(host.domains) for host in self._hosts) - len(self._cluster.fleet.migrations())
         if self._vms != vms:
             self._vms = vms
             self._variable(at_s, "NB_VM", vms, {})
 
     def _energy(self, now_s: float) -> None:
-        energy_j = sum(map(self._luc.fleet.energy_j, self._names))
+        energy_j = sum(map(self._cluster.fleet.energy_j, self._names))
         if energy_j > 0.0:
             self._variable(now_s, "ENERGY", energy_j, {})
 
@@ -284,14 +284,14 @@ class TraceWriter:
 class _MessageCounts:
     """Counts messages between nodes: by pairs of hosts or of sites, and by distance on the ring."""
 
-    def __init__(self, luc: SimulatedLuc) -> None:
-        names = list(luc.names)
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        names = list(cluster.names)
         apart = len(names) <= HOSTS_APART_MAX
-        self._groups = names if apart else list(dict.fromkeys(luc.fleet.host(n).site for n in names))
+        self._groups = names if apart else list(dict.fromkeys(cluster.fleet.host(n).site for n in names))
         of_group = {group: i for i, group in enumerate(self._groups)}
         ring = Ring(names).names
         self._nodes = {
-            name: (place, of_group[name if apart else luc.fleet.host(name).site])
+            name: (place, of_group[name if apart else cluster.fleet.host(name).site])
             for place, name in enumerate(ring)
         }
         self._size = len(names)

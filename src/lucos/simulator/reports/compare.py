@@ -181,8 +181,8 @@ def _groups(folders: Sequence[Path]) -> list[tuple[Configuration, list[Run]]]:
     for folder in folders:
         for run in find_runs(folder):
             try:
-                said = run.summary
-                key = (said["scenario"], said["strategy"], run.label, said["hosts"], said["vms"])
+                summary = run.summary
+                key = (summary["scenario"], summary["strategy"], run.label, summary["hosts"], summary["vms"])
             except KeyError as error:
                 path = run.folder / "summary.json"
                 raise InputError(f"the summary lacks {error}", hint="run it again", file=str(path)) from None

@@ -29,7 +29,7 @@ REPORT = "report.html"
 _PAGE = Path(__file__).with_name("page")
 _STATES = (*NODE_STATES, *SERVICE_STATES)
 # Of each card: its title, the figure of the summary, how it is written, and whether more than 0 is bad.
-_CARDS = (
+_NICS = (
     ("hosts", "hosts", "{:,.0f}", False),
     ("VMs", "vms", "{:,.0f}", False),
     ("simulated", "simulated_s", "{:,.0f} s", False),
@@ -103,7 +103,7 @@ def _write(path: Path, text: str) -> Path:
 
 def run_page(run: Run) -> str:
     """The page of one run. Without a trace it has no pictures, and says so."""
-    parts = [_cards(run.summary)]
+    parts = [_nics(run.summary)]
     broken = run.summary.get("laws_broken") or []
     if broken:
         parts.append(section("Invariants violated", f"<pre>{escape(chr(10).join(map(str, broken)))}</pre>"))
@@ -119,11 +119,12 @@ def run_page(run: Run) -> str:
         )
         parts.append(f'<p class="soft">The run wrote no trace. {hint}</p>')
     parts.append(_settings(run))
-    told = run.summary
+    summary = run.summary
     title = (
-        f"{told.get('scenario', run.folder.name)}: {told.get('strategy', '')}, seed {told.get('seed', '?')}"
+        f"{summary.get('scenario', run.folder.name)}: {summary.get('strategy', '')}, seed "
+        f"{summary.get('seed', '?')}"
     )
-    return document(title, str(told.get("fidelity", "")), parts)
+    return document(title, str(summary.get("fidelity", "")), parts)
 
 
 def sweep_page(folder: Path, runs: Sequence[Run], beside: Path) -> str:
@@ -171,9 +172,9 @@ def section(title: str, body: str) -> str:
     return f"\n<section>\n<h2>{escape(title)}</h2>\n{body}\n</section>"
 
 
-def _cards(summary: dict[str, Any]) -> str:
+def _nics(summary: dict[str, Any]) -> str:
     cards = []
-    for title, path, form, bad in _CARDS:
+    for title, path, form, bad in _NICS:
         value = figure(summary, path)
         if value is not None:
             kind = "card bad" if bad and value > 0 else "card"

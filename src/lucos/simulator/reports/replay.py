@@ -15,7 +15,7 @@ from lucos.simulator.outputs.message_text import between_schedulers, in_words
 from lucos.simulator.outputs.schedule_states import ScheduleStates
 from lucos.simulator.outputs.transcript import Transcript
 from lucos.simulator.reports.digest import SCENARIO, Run, find_runs
-from lucos.simulator.run import LucRun
+from lucos.simulator.run import ClusterRun
 from lucos.simulator.scenario import Scenario
 
 SHOWN_MAX = 12
@@ -52,7 +52,7 @@ def replay(
     """
     found = find_run(folder, seed)
     scenario = _scenario(found)
-    run = LucRun(scenario, int(found.summary["seed"]))
+    run = ClusterRun(scenario, int(found.summary["seed"]))
     if node and node not in run.luc.names:
         raise UnknownObject(f"there is no host {node}", hint=f"hosts are {', '.join(run.luc.names[:3])}, ...")
     end_s = run.begin_s + scenario.duration_s
@@ -74,13 +74,13 @@ def replay(
     def sees(event: Event) -> bool:
         return not node or _concerns(event, node)
 
-    told = Transcript(run.luc.simulation, words, hears=hears, sees=sees)
-    told.note(f"{scenario.name}, seed {found.summary['seed']}: {situation(run, schedules, node)}")
+    transcript = Transcript(run.luc.simulation, words, hears=hears, sees=sees)
+    transcript.note(f"{scenario.name}, seed {found.summary['seed']}: {situation(run, schedules, node)}")
     run.to(min(at_s - run.begin_s, scenario.duration_s))
-    told.note(situation(run, schedules, node))
+    transcript.note(situation(run, schedules, node))
     run.to(min(at_s + for_s / 2.0 - run.begin_s, scenario.duration_s))
-    told.note(situation(run, schedules, node))
-    return told.text()
+    transcript.note(situation(run, schedules, node))
+    return transcript.text()
 
 
 def _nothing(*_: Any) -> None:
@@ -105,7 +105,7 @@ def _concerns(event: Event, node: str) -> bool:
     return node in names or (isinstance(members, list) and node in members)
 
 
-def situation(run: LucRun, schedules: ScheduleStates, node: str) -> str:
+def situation(run: ClusterRun, schedules: ScheduleStates, node: str) -> str:
     """One line with the overloaded hosts (or `node`), the DVMS partitions and the migration count."""
     fleet = run.luc.fleet
     loads = {host.name: 100.0 * host.demand_pct / host.capacity.cpu_pct for host in fleet.hosts}

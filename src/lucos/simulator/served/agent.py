@@ -29,7 +29,7 @@ from lucos.monitoring.overview.messages import AskLoads, Loads
 from lucos.monitoring.overview.recorder import SAMPLE_S, sample_of
 from lucos.overlay import MEMBERSHIP, Member, Membership
 from lucos.simulator.agent import SimulatedAgent
-from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.oracle import OracleMembership
 
 LOOPBACK = "127.0.0.1"
@@ -41,20 +41,20 @@ _ASKER = "asker"
 class ServedAgent(SimulatedAgent):
     """A simulated agent that serves the web UI. All its files are in `folder`."""
 
-    def __init__(self, luc: SimulatedLuc, folder: Path) -> None:
-        super().__init__(luc, luc.names[0])
+    def __init__(self, cluster: SimulatedCluster, folder: Path) -> None:
+        super().__init__(cluster, cluster.names[0])
         authority = pki.create_authority(folder)[0]
         certificate, key = pki.issue_certificate(folder, "simulation", [LOOPBACK])
         me = replace(self.config.agent, listen=LOOPBACK, state_dir=str(folder), socket=str(folder / "agent"))
         security = Security(str(authority), str(certificate), str(key), str(folder / "keyring"))
         self.config = replace(self.config, agent=me, security=security)
-        self.whole = len(self.members()) == len(luc.names)
+        self.whole = len(self.members()) == len(cluster.names)
         self.web = WebService(self)  # type: ignore[arg-type]
         self.events.record = self._record  # type: ignore[method-assign]
-        kept = min(2000, EVENTS_KEPT // len(luc.names))
+        kept = min(2000, EVENTS_KEPT // len(cluster.names))
         self._logs = defaultdict[str, deque[Event]](lambda: deque(maxlen=kept))
-        self._histories = {name: History() for name in luc.names[:HISTORIES_MAX]}
-        luc.simulation.listeners.append(self._record)
+        self._histories = {name: History() for name in cluster.names[:HISTORIES_MAX]}
+        cluster.simulation.listeners.append(self._record)
 
     def stay_alive(self) -> None:
         """Attach to another host if the scenario has stopped the current one."""
@@ -94,11 +94,11 @@ class ServedAgent(SimulatedAgent):
                 return await self._waiting[call]
             finally:
                 del self._waiting[call]
-        if (told := self._stand_in(node, question(call))) is None:
+        if (answer := self._stand_in(node, question(call))) is None:
             return await super().ask(to, question, timeout_s)
         if not self.luc.simulation.nodes[node].up:
             raise Unreachable(f"{node} does not answer")
-        return told
+        return answer
 
     def deliver(self, to: str, message: Message, sender: str) -> None:
         if to == _ASKER:
@@ -107,27 +107,27 @@ class ServedAgent(SimulatedAgent):
             super().deliver(to, message, sender)
 
     def _stand_in(self, node: str, asked: Message) -> Message | None:
-        told: Message | None = None
+        answer: Message | None = None
         match asked:
             case QueryEvents():
                 events = [event for event in self._logs[node] if event.time_s >= asked.since_s]
-                told = Events(asked.call_id, tuple(events[-asked.limit :]))
+                answer = Events(asked.call_id, tuple(events[-asked.limit :]))
             case AskLoads():
                 # In a large cluster, only the most recently viewed hosts record a load history.
                 history = self._histories[node] = self._histories.pop(node, History())
                 if len(self._histories) > HISTORIES_MAX:
                     del self._histories[next(iter(self._histories))]
-                told = Loads(asked.call_id, history.read(asked.vm, asked.span, asked.until_s))
+                answer = Loads(asked.call_id, history.read(asked.vm, asked.span, asked.until_s))
             case Describe():
-                told = Description(asked.call_id, {"luc": lucos.__version__, "hypervisor": "simulated"})
+                answer = Description(asked.call_id, {"luc": lucos.__version__, "hypervisor": "simulated"})
             case AskRisk():
-                told = Risk(asked.call_id)
+                answer = Risk(asked.call_id)
             case AskProgress():
-                told = Progress(asked.call_id)
+                answer = Progress(asked.call_id)
             case AskAudit():
-                told = WebTold(asked.call_id, b"[]")
+                answer = WebTold(asked.call_id, b"[]")
             case AskWeb():
-                told = WebTold(asked.call_id, b"", "is simulated")
+                answer = WebTold(asked.call_id, b"", "is simulated")
             case _:
                 pass
-        return told
+        return answer

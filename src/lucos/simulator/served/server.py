@@ -23,7 +23,7 @@ from lucos.common.errors import InputError, Refused
 from lucos.environments.records.ves import VES
 from lucos.model import VeState, VirtualEnvironment, to_json
 from lucos.simulator.cluster import spec_of
-from lucos.simulator.run import COLLECT_AFTER, LucRun
+from lucos.simulator.run import COLLECT_AFTER, ClusterRun
 from lucos.simulator.scenario import FaultsTable, Scenario
 from lucos.simulator.served.agent import LOOPBACK, ServedAgent
 from lucos.simulator.served.refusals import only_simulated
@@ -43,7 +43,7 @@ def serve(scenario: Scenario, seed: int, speed: float, port: int, tell: Callable
     with listen_on_loopback(port) as tried:
         port = tried.getsockname()[1]
     gc.set_threshold(0)
-    run = LucRun(scenario, seed, steered=True)
+    run = ClusterRun(scenario, seed, steered=True)
     run.to(0.0)
     gc.freeze()
     gc.set_threshold(COLLECT_AFTER)
@@ -60,7 +60,7 @@ def listen_on_loopback(port: int) -> socket.socket:
         ) from None
 
 
-async def _serve(run: LucRun, folder: Path, speed: float, port: int, tell: Callable[[str], None]) -> None:
+async def _serve(run: ClusterRun, folder: Path, speed: float, port: int, tell: Callable[[str], None]) -> None:
     agent = ServedAgent(run.luc, folder)
 
     async def open_up() -> None:
@@ -86,7 +86,7 @@ async def _serve(run: LucRun, folder: Path, speed: float, port: int, tell: Calla
             task.result()
 
 
-def _put_on_record(run: LucRun) -> None:
+def _put_on_record(run: ClusterRun) -> None:
     """Make a VE of the scenario's VMs, for users to stop and start, unless the scenario does that."""
     scenario = run.scenario
     comes_and_goes = (
@@ -100,7 +100,7 @@ def _put_on_record(run: LucRun) -> None:
         run.luc.registry.records[VES.key(ve.name)] = Record(VES.key(ve.name), to_json(ve), 1)
 
 
-async def _pace(run: LucRun, agent: ServedAgent, speed: float) -> None:
+async def _pace(run: ClusterRun, agent: ServedAgent, speed: float) -> None:
     """Advance at `speed` times real time. A simulation that is too large lags, but still serves requests."""
     simulation, began_s = run.luc.simulation, time.monotonic()
 

@@ -84,24 +84,24 @@ def google_2019(path: Path, recorder: Recorder) -> None:
     _tasks(_events_2019(path), recorder)
     decoder = msgspec.json.Decoder(_InstanceUsage, strict=False)
     with rows_in(path, r"instance_usage[^/]*\.json(\.gz)?$", _WRONG, iter) as lines:
-        for said in map(decoder.decode, lines):
-            if said.collection_type:
+        for event in map(decoder.decode, lines):
+            if event.collection_type:
                 recorder.balance.others["samples of alloc sets"] += 1
                 continue
-            task, used = f"{said.collection_id}/{said.instance_index}", said.average_usage or _Resources()
+            task, used = f"{event.collection_id}/{event.instance_index}", event.average_usage or _Resources()
             cpu = nan if used.cpus is None else used.cpus
-            _use(recorder, task, said.start_time, said.end_time, cpu, used.memory or 0.0)
+            _use(recorder, task, event.start_time, event.end_time, cpu, used.memory or 0.0)
 
 
 def _events_2019(path: Path) -> Iterator[_Event]:
     decoder = msgspec.json.Decoder(_InstanceEvent, strict=False)
     with rows_in(path, r"instance_events[^/]*\.json(\.gz)?$", _WRONG, iter) as lines:
-        for said in map(decoder.decode, lines):
+        for event in map(decoder.decode, lines):
             # 3 schedule; 4 evict, 5 fail, 6 finish, 7 kill, 8 lost.
-            if 3 <= said.type <= 8 and not said.collection_type:
-                job, asked = str(said.collection_id), said.resource_request or _Resources()
-                task = f"{job}/{said.instance_index}"
-                yield _Event(said.time, task, job, said.type == 3, asked.cpus or 0.0, asked.memory or 0.0)
+            if 3 <= event.type <= 8 and not event.collection_type:
+                job, asked = str(event.collection_id), event.resource_request or _Resources()
+                task = f"{job}/{event.instance_index}"
+                yield _Event(event.time, task, job, event.type == 3, asked.cpus or 0.0, asked.memory or 0.0)
 
 
 @dataclass(slots=True)

@@ -339,8 +339,8 @@ class Recorder:
             words = f"the samples are all of VMs that {self.listed_in} does not have, {self._such_as()}"
             return InputError(words, hint=hint)
         if self._first_s == inf and not self.balance.left_vms[OTHER_TIME]:
-            told = "; ".join(self.balance.left_out()) or "its files have no samples"
-            return InputError(f"the trace has no load of any VM: {told}", hint=hint)
+            text = "; ".join(self.balance.left_out()) or "its files have no samples"
+            return InputError(f"the trace has no load of any VM: {text}", hint=hint)
         if self._first_s == inf:
             words = f"none of the trace's {self.balance.read_vms:,} VMs runs in the chosen time"
             return InputError(words, hint="choose another with --begin-s and --duration-s")

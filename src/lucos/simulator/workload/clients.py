@@ -13,7 +13,7 @@ from random import Random
 from lucos.actors import Actor, Calls, Message, World, address
 from lucos.model import Boot, Kill, VmSpec
 from lucos.resources.messages import HOST, Execute, Executed
-from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.inputs.vms_table import Guest, Placer, Size, size_of, sizes_of
 from lucos.simulator.scenario import Scenario
 from lucos.simulator.workload.injectors import demands, generator
@@ -37,31 +37,31 @@ class _Asker(Actor):
 
 
 class Clients:
-    """The [arrivals] of `scenario` in `luc`, their times counted from now, and `restart` for others.
+    """The [arrivals] of `scenario` in `cluster`, their times counted from now, and `restart` for others.
 
     `begins` and `ends` are called with a VM that has booted, or is about to stop. `wanted_pct` is what the
     load last asked of each VM, `sizes` what each is promised.
     """
 
-    def __init__(self, luc: SimulatedLuc, scenario: Scenario, seed: int) -> None:
+    def __init__(self, cluster: SimulatedCluster, scenario: Scenario, seed: int) -> None:
         self.begins: list[Callable[[str], None]] = []
         self.ends: list[Callable[[str], None]] = []
         self.counts: Counter[str] = Counter()
         self.wanted_pct: dict[str, float] = {}
         self.sizes: dict[str, Size] = {}
-        self._luc = luc
-        self._simulation = luc.simulation
+        self._cluster = cluster
+        self._simulation = cluster.simulation
         self._scenario = scenario
         self._over: set[str] = set()  # VMs whose life ended while they were lost
         self._random = Random(f"{seed}/clients")
         self._demands = generator(seed, "arrivals")
         self._asker: _Asker
-        self._begin_s = luc.simulation.now_s
+        self._begin_s = cluster.simulation.now_s
         self._tries = scenario.arrivals.tries
         self._visits: list[Guest] = []
         self._placer: Placer | None = None
-        self._looked_s = 0.0
-        node = luc.simulation.add_node(NODE, lambda node: node.spawn(ACTOR, self._hire))
+        self._polled_s = 0.0
+        node = cluster.simulation.add_node(NODE, lambda node: node.spawn(ACTOR, self._hire))
         node.start()
         if scenario.arrivals.interval_s:
             self._wait()
@@ -72,7 +72,7 @@ class Clients:
 
     def restart(self, spec: VmSpec, host: str) -> None:
         """Boot a VM that was lost, on `host` if it can be."""
-        if spec.id not in self._over and not self._luc.fleet.where(spec.id):
+        if spec.id not in self._over and not self._cluster.fleet.where(spec.id):
             self._boot(spec, host, self._scenario.arrivals.tries, lambda: None)
 
     # --- VMs of a trace -----------------------------------------------------------------------------------
@@ -82,7 +82,7 @@ class Clients:
         self._visits = sorted((g for g in guests if g.start_s > 0), key=lambda g: g.start_s, reverse=True)
         for guest in guests:
             if guest.start_s <= 0:
-                if self._luc.fleet.where(guest.name):
+                if self._cluster.fleet.where(guest.name):
                     self._leaves(guest)
                 else:
                     self.counts["refused"] += 1
@@ -113,23 +113,23 @@ class Clients:
     def _offer(self, spec: VmSpec, tries: int, runs: Callable[[], None]) -> None:
         """Choose a host by the scenario's placement strategy, and boot the VM there."""
         if self._scenario.vms.placement not in ("first-fit", "best-fit"):
-            self._boot(spec, self._random.choice(self._luc.names), tries, runs)
+            self._boot(spec, self._random.choice(self._cluster.names), tries, runs)
             return
-        if self._placer is None or self._simulation.now_s > self._looked_s + _REFRESH_S:
-            self._placer, self._looked_s = self._look(), self._simulation.now_s
+        if self._placer is None or self._simulation.now_s > self._polled_s + _REFRESH_S:
+            self._placer, self._polled_s = self._poll(), self._simulation.now_s
         host = self._placer.place(self._size_of(spec))
         if host is None:
             self.counts["refused"] += 1
         else:
-            self._boot(spec, self._luc.names[host], tries, runs)
+            self._boot(spec, self._cluster.names[host], tries, runs)
 
     def _size_of(self, spec: VmSpec) -> Size:
         return self.sizes.get(spec.id) or Size(spec.cpu, spec.memory_mib)
 
-    def _look(self) -> Placer:
+    def _poll(self) -> Placer:
         """A placer with the hosts' current free capacity."""
-        placer = Placer(self._scenario.vms, self._luc.platform.hosts, self._random, 1)
-        for number, host in enumerate(map(self._luc.fleet.host, self._luc.names)):
+        placer = Placer(self._scenario.vms, self._cluster.platform.hosts, self._random, 1)
+        for number, host in enumerate(map(self._cluster.fleet.host, self._cluster.names)):
             for domain in host.domains.values():
                 placer.take(number, self._size_of(domain.spec))
             if not host.up or host.standby:
@@ -167,7 +167,7 @@ class Clients:
         return size_of(table, kind)
 
     def _depart(self, vm: str) -> None:
-        where = self._luc.fleet.where(vm)
+        where = self._cluster.fleet.where(vm)
         for tell in self.ends:
             tell(vm)
         if not where:
@@ -190,14 +190,14 @@ class Clients:
 
         def answered(answer: Executed | None) -> None:
             if answer is not None and answer.ok:
-                self._luc.fleet.set_demand(spec.id, self.wanted_pct.get(spec.id, 0.0))
+                self._cluster.fleet.set_demand(spec.id, self.wanted_pct.get(spec.id, 0.0))
                 for tell in self.begins:
                     tell(spec.id)
                 if spec.id in self._over:
                     self._depart(spec.id)
                 else:
                     runs()
-            elif tries > 1 and not self._luc.fleet.where(spec.id):
+            elif tries > 1 and not self._cluster.fleet.where(spec.id):
                 self._placer = None  # what was known of hosts is out of date
                 self._offer(spec, tries - 1, runs)
             else:

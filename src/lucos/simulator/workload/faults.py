@@ -8,7 +8,7 @@ from functools import partial
 from random import Random
 
 from lucos.model import VmSpec, VmState
-from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.scenario import Fault, Scenario
 from lucos.simulator.workload.clients import Clients
 
@@ -17,18 +17,18 @@ UPGRADE_S = 3.0
 
 
 class FaultPlan:
-    """Injects the faults of `scenario` into `luc`, their times counted from now.
+    """Injects the faults of `scenario` into `cluster`, their times counted from now.
 
     `crashes` are called with a host before it loses power; `counts` has all faults. Random faults are drawn
     from the seed alone, so that all strategies meet the same.
     """
 
-    def __init__(self, luc: SimulatedLuc, scenario: Scenario, seed: int, clients: Clients) -> None:
+    def __init__(self, cluster: SimulatedCluster, scenario: Scenario, seed: int, clients: Clients) -> None:
         self.crashes: list[Callable[[str], None]] = []
         self.counts: Counter[str] = Counter()
-        self._luc = luc
-        self._simulation = luc.simulation
-        self._network = luc.simulation.network
+        self._cluster = cluster
+        self._simulation = cluster.simulation
+        self._network = cluster.simulation.network
         self._table = scenario.faults
         self._clients = clients
         self._loss = self._network.loss
@@ -48,11 +48,11 @@ class FaultPlan:
         ):
             if period_s:
                 random = Random(f"{seed}/faults/{kind}")
-                self._draw(kind, period_s / len(luc.names), duration_s, random)
+                self._draw(kind, period_s / len(cluster.names), duration_s, random)
 
     def _draw(self, kind: str, mean_s: float, duration_s: float, random: Random) -> None:
         """Schedule the next random fault of a kind. Each fault schedules its successor."""
-        delay_s, host = random.expovariate(1.0 / mean_s), random.choice(self._luc.names)
+        delay_s, host = random.expovariate(1.0 / mean_s), random.choice(self._cluster.names)
 
         def strike() -> None:
             self._act(kind, [host], duration_s)
@@ -84,7 +84,7 @@ class FaultPlan:
                     self._simulation.schedule(duration_s, self._end_loss)
             case "heal":
                 self._cuts.clear()
-                self._luc.heal()
+                self._cluster.heal()
                 self._end_loss()
             case _:
                 pass
@@ -93,7 +93,7 @@ class FaultPlan:
         self._network.loss = self._loss
 
     def _crash(self, name: str, downtime_s: float) -> None:
-        host = self._luc.fleet.host(name)
+        host = self._cluster.fleet.host(name)
         if not host.up:
             return
         self._lost[name] = [
@@ -104,12 +104,12 @@ class FaultPlan:
         self.counts["vms_lost"] += len(self._lost[name])
         for tell in self.crashes:
             tell(name)
-        self._luc.crash_host(name)
+        self._cluster.crash_host(name)
         if downtime_s:
             self._simulation.schedule(downtime_s, partial(self._return, name))
 
     def _return(self, name: str) -> None:
-        self._luc.repair_host(name)
+        self._cluster.repair_host(name)
         # The agents restart leased VMs themselves.
         lost = [spec for spec in self._lost.pop(name, []) if not spec.leased]
         if self._table.restart_vms:
@@ -120,19 +120,19 @@ class FaultPlan:
     def _cut(self, hosts: list[str], duration_s: float, oneway: bool) -> None:
         number = self._next_cut = self._next_cut + 1
         self._cuts[number] = hosts, oneway
-        self._luc.cut(hosts, oneway=oneway)
+        self._cluster.cut(hosts, oneway=oneway)
         if duration_s:
             self._simulation.schedule(duration_s, partial(self._end_cut, number))
 
     def _end_cut(self, number: int) -> None:
         """End one network partition: heal the whole network, then reapply the remaining partitions."""
         if self._cuts.pop(number, None) is not None:
-            self._luc.heal()
+            self._cluster.heal()
             for hosts, oneway in self._cuts.values():
-                self._luc.cut(hosts, oneway=oneway)
+                self._cluster.cut(hosts, oneway=oneway)
 
     def _restart(self, host: str) -> None:
         """Restart a host's agent gracefully, as for an upgrade."""
         if self._simulation.nodes[host].up:
-            self._luc.stop_agent(host)
-            self._simulation.schedule(UPGRADE_S, partial(self._luc.start_agent, host))
+            self._cluster.stop_agent(host)
+            self._simulation.schedule(UPGRADE_S, partial(self._cluster.start_agent, host))

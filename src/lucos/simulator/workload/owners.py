@@ -38,7 +38,7 @@ from lucos.model import (
     from_json,
 )
 from lucos.model.events import EventKind
-from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.scenario import Scenario, ve_sizes
 
 NODE = "owners"
@@ -60,7 +60,7 @@ class Wish(msgspec.Struct, frozen=True):
     state: VeState
 
 
-class OwnersLook(Reminder, frozen=True):
+class OwnersPoll(Reminder, frozen=True):
     """Timer: check whether the agents with pending requests are still up."""
 
 
@@ -70,16 +70,16 @@ class Owners(Actor):
     The callbacks in `wishing` run after each new request.
     """
 
-    def __init__(self, world: World, luc: SimulatedLuc, scenario: Scenario, seed: int) -> None:
+    def __init__(self, world: World, cluster: SimulatedCluster, scenario: Scenario, seed: int) -> None:
         super().__init__(world)
         self.wishes: dict[str, Wish] = {}
         self.counts: Counter[str] = Counter()
         self.wishing: list[Callable[[], None]] = []
-        self._luc = luc
+        self._cluster = cluster
         self._scenario = scenario
         self._calls = Calls(world)
         self._asked: dict[int, tuple[str, int]] = {}  # by call: the host, and its agent's generation
-        world.after(POLL_S, OwnersLook())
+        world.after(POLL_S, OwnersPoll())
         for ve, size in ve_sizes(scenario).items():
             perform(self._own(ve, size, Random(f"{seed}/owners/{ve}")))
 
@@ -89,8 +89,8 @@ class Owners(Actor):
         return wish is not None and wish.state is VeState.RUNNING and any(one.id == vm for one in wish.ve.vms)
 
     def receive(self, message: Message, _sender: str) -> None:
-        if isinstance(message, OwnersLook):
-            self.world.after(POLL_S, OwnersLook())
+        if isinstance(message, OwnersPoll):
+            self.world.after(POLL_S, OwnersPoll())
             for call_id, (node, life) in [*self._asked.items()]:
                 if not self._is_alive(node, life):
                     self._calls.give_up(call_id)
@@ -98,7 +98,7 @@ class Owners(Actor):
             self._calls.settle(message)
 
     def _is_alive(self, node: str, life: int) -> bool:
-        agent = self._luc.simulation.nodes[node]
+        agent = self._cluster.simulation.nodes[node]
         return agent.up and agent.generation == life
 
     # --- What owners want -------------------------------------------------------------------------------
@@ -158,15 +158,15 @@ class Owners(Actor):
             done = self._recorded(wish) or await self._ask(wish, self._some_host(random), again=True)
 
     def _recorded(self, wish: Wish) -> bool:
-        record = self._luc.registry.records.get(VES.key(wish.ve.name))
+        record = self._cluster.registry.records.get(VES.key(wish.ve.name))
         if wish.state is VeState.TERMINATED or record is None:
             return wish.state is VeState.TERMINATED and record is None
         suspends = wish.what in ("suspend", "resume")
         return suspends and from_json(record.value, VirtualEnvironment).state is wish.state
 
     def _some_host(self, random: Random) -> str:
-        nodes = self._luc.simulation.nodes
-        return random.choice([name for name in self._luc.names if nodes[name].up])
+        nodes = self._cluster.simulation.nodes
+        return random.choice([name for name in self._cluster.names if nodes[name].up])
 
     async def _ask(self, wish: Wish, node: str, *, again: bool = False) -> bool:
         """Send the owner's request to `node`. Return whether it succeeded."""
@@ -196,7 +196,7 @@ class Owners(Actor):
 
     def _answer(self, node: str, question: Callable[[int], Message]) -> Reply[Any]:
         """The reply of the agent of `node`, or None as soon as that agent is down."""
-        life = self._luc.simulation.nodes[node].generation
+        life = self._cluster.simulation.nodes[node].generation
 
         def begin(then: Callable[[Any], None]) -> None:
             def answered(answer: Any) -> None:
@@ -214,13 +214,13 @@ def _rules(vms: tuple[str, ...], random: Random) -> Iterator[Constraint]:
         yield Constraint("spread", vms[:2])
 
 
-def add_owners(luc: SimulatedLuc, scenario: Scenario, seed: int) -> Owners:
+def add_owners(cluster: SimulatedCluster, scenario: Scenario, seed: int) -> Owners:
     """Add the owners of `scenario` to the simulation."""
     owners: list[Owners] = []
 
     def employ(world: World) -> Owners:
-        owners.append(Owners(world, luc, scenario, seed))
+        owners.append(Owners(world, cluster, scenario, seed))
         return owners[-1]
 
-    luc.simulation.add_node(NODE, lambda node: node.spawn(NODE, employ)).start()
+    cluster.simulation.add_node(NODE, lambda node: node.spawn(NODE, employ)).start()
     return owners[0]

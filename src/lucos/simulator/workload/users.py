@@ -21,7 +21,7 @@ from lucos.environments.vefile.reader import parse_ve
 from lucos.model import Event, VmState
 from lucos.model.events import EventKind
 from lucos.networks.traffic import NEAR, REPORT_S, Flow, TrafficReport
-from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.inputs.users_table import UsersTable
 from lucos.simulator.workload.injectors import generator
 
@@ -81,17 +81,17 @@ class _Crowd:
 class Users(Actor):
     """Starts the VEs of `table`, and uses them from then on."""
 
-    def __init__(self, world: World, luc: SimulatedLuc, table: UsersTable, seed: int) -> None:
+    def __init__(self, world: World, cluster: SimulatedCluster, table: UsersTable, seed: int) -> None:
         super().__init__(world)
-        self._luc, self._table, self._calls = luc, table, Calls(world)
+        self._cluster, self._table, self._calls = cluster, table, Calls(world)
         self._begin_s = world.now_s()
         self._chance = generator(seed, "users")
         hosts: dict[str, list[str]] = {}
-        for host in luc.platform.hosts:
+        for host in cluster.platform.hosts:
             hosts.setdefault(host.site, []).append(host.name)
         self._hosts = list(hosts.values())
         self._site_of = {host: site for site, names in enumerate(self._hosts) for host in names}
-        link, sites = luc.simulation.network.link, range(len(hosts))
+        link, sites = cluster.simulation.network.link, range(len(hosts))
         self._rtt_ms = np.array([[link(a[0], b[0]).rtt_ms for b in self._hosts] for a in self._hosts])
         placements = combinations(sites, min(table.vms, len(sites)))
         self._placed_ms = np.array([self._rtt_ms[list(at)].min(axis=0) for at in placements])
@@ -100,7 +100,7 @@ class Users(Actor):
         self._fixed_ms = np.zeros((table.ves, len(self._placed_ms)))
         self._trips = self._unserved = self._waited_ms = self._best_ms = 0.0
         self._moves: Counter[str] = Counter()
-        luc.simulation.listeners.append(self._hear)
+        cluster.simulation.listeners.append(self._hear)
         for crowd in self._crowds:
             perform(self._start(crowd))
         world.after(REPORT_S, _Report())
@@ -140,21 +140,21 @@ class Users(Actor):
         ve = parse_ve(_VE.format(name=crowd.name, table=self._table, rule=rule, port=crowd.port))
         while not self._running(crowd):
             await self._calls.pause(self.world.random.uniform(0.0, START_S))
-            if VES.key(crowd.name) not in self._luc.registry.records:
-                host = address(self.world.random.choice(self._luc.names), ENVIRONMENTS)
+            if VES.key(crowd.name) not in self._cluster.registry.records:
+                host = address(self.world.random.choice(self._cluster.names), ENVIRONMENTS)
                 await self._calls.reply(host, partial(RunVe, ve=ve), START_S)
         for vm in crowd.vms:
-            for life in self._luc.fleet.lives(vm):
+            for life in self._cluster.fleet.lives(vm):
                 life.disk.written += self._table.disk_gib << 10
 
     def _running(self, crowd: _Crowd) -> list[int]:
         """The sites of the VE's running VMs."""
-        lives = (life for vm in crowd.vms for life in self._luc.fleet.lives(vm))
+        lives = (life for vm in crowd.vms for life in self._cluster.fleet.lives(vm))
         hosts = (life.host for life in lives if life.state is VmState.RUNNING and not life.incoming)
         return [self._site_of[host.name] for host in hosts if host.up]
 
     def _use(self) -> None:
-        table, simulation = self._table, self._luc.simulation
+        table, simulation = self._table, self._cluster.simulation
         shares = np.array([crowd.shares(self.world.now_s() - self._begin_s) for crowd in self._crowds])
         trips = self._chance.poisson(shares * table.count * table.trips_per_s * REPORT_S)
         flows: dict[str, list[Flow]] = {}
@@ -178,14 +178,16 @@ class Users(Actor):
 
     def _entry(self, site: int, number: int) -> str:
         """The host at which the users of a VE enter: always the same, while that is up."""
-        hosts, nodes = self._hosts[site], self._luc.simulation.nodes
+        hosts, nodes = self._hosts[site], self._cluster.simulation.nodes
         turn = (hosts[(number + n) % len(hosts)] for n in range(len(hosts)))
         return next((host for host in turn if nodes[host].up), "")
 
 
-def add_users(luc: SimulatedLuc, table: UsersTable, seed: int) -> Users:
+def add_users(cluster: SimulatedCluster, table: UsersTable, seed: int) -> Users:
     """Add the users of `table` to the simulation."""
-    node = luc.simulation.add_node(NODE, lambda node: node.spawn(NODE, lambda w: Users(w, luc, table, seed)))
+    node = cluster.simulation.add_node(
+        NODE, lambda node: node.spawn(NODE, lambda w: Users(w, cluster, table, seed))
+    )
     node.start()
     users = node.actor(NODE)
     assert isinstance(users, Users)

@@ -27,7 +27,7 @@ def _finds(monkeypatch: pytest.MonkeyPatch, *findings: Finding) -> None:
     monkeypatch.setattr("lucos.monitoring.doctor.examine_host", lambda _file: list(findings))
 
 
-def test_one_line_for_each_check_and_what_mends_it(luc: Luc, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_line_for_each_check_and_what_repairs_it(luc: Luc, monkeypatch: pytest.MonkeyPatch) -> None:
     _finds(monkeypatch, GOOD, LOW, BAD)
     ran = luc("doctor")
     assert ran.code == 6

@@ -21,7 +21,7 @@ from lucos.placement import Cluster, Node, Problem, Vm, write_problem
 from lucos.placement.losses.live import live_losses, unchecked
 from lucos.resources.messages import Snapshot, VmView
 from lucos.resources.schedulers.strategies import SchedulerSettings
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedCluster
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
 from support.simulated_agent import SimulatedAgent
 
@@ -59,7 +59,7 @@ def test_a_running_luc_says_which_hosts_it_can_lose(
     socket = tmp_path / "agent.sock"
     monkeypatch.setenv("LUC_SOCKET", str(socket))
     plans = tuple(HostPlan(f"h{n}", "s", Resources(400.0, 4096.0)) for n in (1, 2, 3))
-    world = SimulatedLuc(
+    world = SimulatedCluster(
         1, Platform((SitePlan("s"),), plans), scheduler=SchedulerSettings(strategy="none"), overlay="oracle"
     )
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from lucos.simulator.invariants.cluster import Laws
+from lucos.simulator.invariants.cluster import Invariants
 
 Luc = Callable[..., Any]
 QUICK = ("--set", "hosts=4", "--set", "duration_s=60")
@@ -61,11 +61,11 @@ def test_what_is_typed_wrong_exits_2(luc: Luc, arguments: list[str], said: str) 
     assert ran.out == ""
 
 
-def test_a_broken_law_exits_6_after_the_figures(luc: Luc, monkeypatch: pytest.MonkeyPatch) -> None:
-    def broken(self: Laws) -> None:
+def test_a_broken_invariant_exits_6_after_the_figures(luc: Luc, monkeypatch: pytest.MonkeyPatch) -> None:
+    def broken(self: Invariants) -> None:
         self.broken.append("invariant 4 broken at 60.000 s: sim.vm1 is lost")
 
-    monkeypatch.setattr(Laws, "check_vms", broken)
+    monkeypatch.setattr(Invariants, "check_vms", broken)
     ran = luc("sim", "run", "demo", *QUICK)
     assert ran.code == 6
     assert "sim.vm1 is lost" in ran.out

@@ -406,7 +406,7 @@ def test_the_image_of_a_vm_is_brought_up_to_date_before_it_is_read(
     assert [request.image for request in agent.requests] == ["shop.db"] * 5
 
 
-def test_every_host_of_a_luc_uses_the_same_images(
+def test_every_host_of_a_cluster_uses_the_same_images(
     luc: Luc, web: str, disk: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """h1 has had an image since before it began a cluster, and offers its folder; h2 has joined."""

@@ -129,7 +129,7 @@ def test_without_hosts_for_a_replica_a_vm_waits_for_its_own(shop, monkeypatch):
     assert not shop.aside()
 
 
-def test_a_disk_that_lost_is_set_aside_and_comes_back(shop):
+def test_a_disk_that_lost_is_trashed_and_comes_back(shop):
     shop.run('durability = "host"', RESTART)
     writes, home = shop.write(), shop.home()
     shop.agent.pass_time(70.0)

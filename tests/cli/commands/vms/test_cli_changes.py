@@ -112,7 +112,7 @@ def test_sudo_luc_reads_files_as_the_user_who_types(
     assert agent.asked(requests.Plan)[-1].file.files == {"secret.sh": "#!/bin/sh\n"}
 
 
-def test_plan_without_a_file_asks_for_the_whole_luc(agent: FakeAgent, luc: Luc) -> None:
+def test_plan_without_a_file_asks_for_the_whole_cluster(agent: FakeAgent, luc: Luc) -> None:
     agent.answers["plan"] = Proposal("", Plan(), "optimal")
     assert luc("plan").out == "nothing has to move\n"
     assert agent.asked(requests.Plan) == [requests.Plan()]
@@ -183,7 +183,7 @@ def test_when_things_have_changed_the_new_plan_is_shown(agent: FakeAgent, luc: L
     assert [r.plan for r in agent.asked(requests.Apply)] == [PLAN, Plan(PLAN.actions[:1])]
 
 
-def test_a_luc_that_never_stops_changing_is_given_up(agent: FakeAgent, luc: Luc, file: Path) -> None:
+def test_a_cluster_that_never_stops_changing_is_given_up(agent: FakeAgent, luc: Luc, file: Path) -> None:
     agent.answers["apply"] = Refused("the LUC has changed")
     ran = luc("apply", file, "--yes")
     assert ran.code == 5

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lucos.model import Resources
-from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.inputs.scenario_files import load_scenario, scenario_path
 from lucos.simulator.platform import HostPlan, Platform, SitePlan, VmPlan
 from lucos.simulator.run import run_one
@@ -20,7 +20,7 @@ def test_hosts_without_room_ask_little_and_are_helped_when_there_is_some() -> No
         for host, load_pct in loads.items()
         for vm in ("a", "b")
     )
-    luc = SimulatedLuc(1, Platform((SitePlan("s1"),), hosts, vms), overlay="oracle", keep_events=False)
+    luc = SimulatedCluster(1, Platform((SitePlan("s1"),), hosts, vms), overlay="oracle", keep_events=False)
     started = set[str]()
     luc.simulation.listeners.append(
         lambda event: started.add(event.subject) if event.kind == "partition.started" else None
@@ -42,7 +42,7 @@ def test_hosts_that_fill_up_one_after_the_other_do_not_all_ask() -> None:
     """All are nearly full. Every five seconds one more has too much: the first have learned that for all."""
     hosts = tuple(HostPlan(f"h{n}", "s1", Resources(100.0, 4096.0)) for n in range(HOSTS))
     vms = tuple(VmPlan(f"{host.name}.{vm}", host.name, 512, cpu_pct=48.5) for host in hosts for vm in "ab")
-    luc = SimulatedLuc(1, Platform((SitePlan("s1"),), hosts, vms), overlay="oracle")
+    luc = SimulatedCluster(1, Platform((SitePlan("s1"),), hosts, vms), overlay="oracle")
     for turn in range(HOSTS // 2):
         luc.fleet.set_demands([(f"h{2 * turn}.a", 56.5)])
         luc.simulation.run(5.0 * (turn + 1))

@@ -7,17 +7,19 @@ from lucos.resources.host.settings import HostSettings
 from lucos.resources.load.violations import MonitorSettings
 from lucos.resources.schedulers.dvms import DvmsSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
-from lucos.simulator import Laws, SimulatedLuc
+from lucos.simulator import Invariants, SimulatedCluster
 from lucos.simulator.platform import HostPlan, Platform, SitePlan, VmPlan
 
 PROMPT = MonitorSettings(samples_on=1)
 
 
-def events(luc: SimulatedLuc, kind: str) -> list[Event]:
+def events(luc: SimulatedCluster, kind: str) -> list[Event]:
     return [event for event in luc.simulation.events if event.kind == kind]
 
 
-def spread_luc(loads: dict[str, list[float]], dvms: DvmsSettings, monitor: MonitorSettings) -> SimulatedLuc:
+def spread_luc(
+    loads: dict[str, list[float]], dvms: DvmsSettings, monitor: MonitorSettings
+) -> SimulatedCluster:
     """Hosts of two cores in two sites by turns; each with VMs that want so much CPU."""
     names = list(loads)
     hosts = tuple(
@@ -29,7 +31,7 @@ def spread_luc(loads: dict[str, list[float]], dvms: DvmsSettings, monitor: Monit
         for name, wants in loads.items()
         for i, wanted in enumerate(wants)
     )
-    return SimulatedLuc(
+    return SimulatedCluster(
         1,
         Platform((SitePlan("s1"), SitePlan("s2")), hosts, vms),
         scheduler=SchedulerSettings(dvms=dvms),
@@ -69,7 +71,7 @@ def test_underloaded_nodes_are_emptied_and_sleep_and_are_woken_when_needed() -> 
     monitor = MonitorSettings(samples_on=1, underload=0.3, underload_s=20.0, cooldown_s=20.0)
     dvms = DvmsSettings(consolidate=True, power_save=True, standby_after_s=30.0, empty_backoff_s=20.0)
     luc = spread_luc({f"h{i}": [20.0, 20.0] for i in range(6)}, dvms, monitor)
-    laws = Laws(luc)
+    laws = Invariants(luc)
     for vm in luc.fleet.running():
         laws.expect(vm)
     luc.simulation.run(900.0)
@@ -108,7 +110,7 @@ def test_a_monitor_that_is_told_of_changes_sees_what_one_that_looks_each_period_
     def violations(notices: bool) -> list[tuple[str, str, float]]:
         hosts = tuple(HostPlan(f"h{i}", "s1", Resources(200.0, 8192.0)) for i in range(6))
         vms = tuple(VmPlan(f"ve.v{i}", f"h{i % 6}", 512, cpu_pct=45.0) for i in range(18))
-        luc = SimulatedLuc(
+        luc = SimulatedCluster(
             1,
             Platform((SitePlan("s1"),), hosts, vms),
             host=HostSettings(Resources(), notices=notices),
@@ -161,7 +163,7 @@ def test_the_solver_makes_room_where_no_direct_move_helps() -> None:
     luc = spread_luc({"h0": [70.0] * 3, "h1": [90.0, 40.0], "h2": [90.0, 40.0]}, DvmsSettings(), PROMPT)
     luc.simulation.run(60.0)
     assert len(events(luc, "migration.end")) == 2
-    Laws(luc).check_relieved()
+    Invariants(luc).check_relieved()
 
 
 def test_hosts_without_room_stay_free_and_no_leader_waits_for_a_deadline() -> None:

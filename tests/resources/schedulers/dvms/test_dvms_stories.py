@@ -11,7 +11,7 @@ from lucos.model import Resources
 from lucos.resources.messages import HOST
 from lucos.resources.schedulers.dvms import DvmsSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
-from lucos.simulator import Laws, SimulatedLuc
+from lucos.simulator import Invariants, SimulatedCluster
 from lucos.simulator.outputs.message_text import conversation
 from support.transcript import Transcript, check_transcript
 
@@ -22,25 +22,25 @@ Wants = dict[str, list[tuple[float, int]]]
 """Node -> its VMs, each as (CPU it wants in percent of a core, memory in MiB)."""
 
 
-def quiet_luc(wants: Wants) -> tuple[SimulatedLuc, Laws]:
+def quiet_luc(wants: Wants) -> tuple[SimulatedCluster, Invariants]:
     """A cluster without jitter, whose hosts ask along the ring; VMs `ve.h1a`, `ve.h1b`.. are up and calm."""
     network = Network(local=Link(1.0, 0.0), between=Link(20.0, 0.0))
     ring = SchedulerSettings(dvms=DvmsSettings(variant="ring"))
     size = Resources(100.0, 4096.0)
-    luc = SimulatedLuc.small(1, len(wants), network=network, capacity=size, scheduler=ring)
+    luc = SimulatedCluster.small(1, len(wants), network=network, capacity=size, scheduler=ring)
     luc.settle()
     for node, vms in wants.items():
         for letter, (_, memory_mib) in zip("abcd", vms, strict=False):
             luc.boot(f"ve.{node}{letter}", node, 5.0, memory_mib)
     # Past the warm-up of the last VM, so that what they want is what is measured.
     luc.simulation.run(luc.simulation.now_s + 40.0)
-    laws = Laws(luc)
+    laws = Invariants(luc)
     for vm in luc.fleet.running():
         laws.expect(vm)
     return luc, laws
 
 
-def get_busy(luc: SimulatedLuc, wants: Wants) -> None:
+def get_busy(luc: SimulatedCluster, wants: Wants) -> None:
     for node, vms in wants.items():
         for letter, (cpu_pct, _) in zip("abcd", vms, strict=False):
             order = SetWorkload(0, f"ve.{node}{letter}", f"cpu:{cpu_pct:.0f}")

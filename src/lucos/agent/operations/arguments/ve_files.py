@@ -27,7 +27,7 @@ from lucos.environments.vefile.options import ReadOptions, reading_of
 from lucos.environments.vefile.reader import parse_fleet, parse_ve, parse_vjobs
 from lucos.environments.vefile.writer import Rows, Table, toml_of
 from lucos.model import Constraint, VirtualEnvironment, Vjob, VmSpec
-from lucos.model.rules.script import LucRules
+from lucos.model.rules.script import ClusterRules
 from lucos.model.ve.fleet import Fleet, Rollout
 from lucos.model.ve.network import TCP, UDP
 from lucos.model.vefile import VeFile
@@ -60,9 +60,9 @@ async def ve_from(
     """Build a request's VE from exactly one of `record` and `file`."""
     names, first = await _names_for(context, [file] if file else [])
 
-    def read(said: _Diagnostics) -> VirtualEnvironment:
+    def read(diagnostics: _Diagnostics) -> VirtualEnvironment:
         if file and not record:
-            reading = said.reading(file, names) if warn else reading_of(file, names)
+            reading = diagnostics.reading(file, names) if warn else reading_of(file, names)
             return _allowed(context, parse_ve(file.text, file=file.name, reading=reading))
         if record and not file:
             return _allowed(context, checked_ve(record))
@@ -81,8 +81,8 @@ async def fleet_from(context: Context, record: Fleet | None, file: VeFile | None
         return Fleet(ve, record.rollout if record else Rollout())
     names, first = await _names_for(context, [file])
 
-    def read(said: _Diagnostics) -> Fleet:
-        fleet = parse_fleet(file.text, file=file.name, reading=said.reading(file, names), count=count)
+    def read(diagnostics: _Diagnostics) -> Fleet:
+        fleet = parse_fleet(file.text, file=file.name, reading=diagnostics.reading(file, names), count=count)
         return replace(fleet, ve=_allowed(context, fleet.ve))
 
     fleet = await _off_loop(context, read)
@@ -94,11 +94,11 @@ async def fleet_from(context: Context, record: Fleet | None, file: VeFile | None
 async def vjobs_from(context: Context, request: requests.Submit) -> list[Vjob]:
     names, _ = await _names_for(context, (job.file for job in request.files))
 
-    def read(said: _Diagnostics) -> list[Vjob]:
+    def read(diagnostics: _Diagnostics) -> list[Vjob]:
         vjobs = [*map(checked_vjob, request.vjobs)]
         room_bytes = REQUEST_BYTES_MAX
         for job in request.files:
-            more = _vjobs_of(job, said.reading(job.file, names))
+            more = _vjobs_of(job, diagnostics.reading(job.file, names))
             room_bytes = _room_after("the batch jobs", (vm for each in more for vm in each.vms), room_bytes)
             vjobs += more
         for vjob in vjobs:
@@ -108,7 +108,7 @@ async def vjobs_from(context: Context, request: requests.Submit) -> list[Vjob]:
     return await _off_loop(context, read)
 
 
-async def _names_for(context: Context, files: Iterable[VeFile]) -> tuple[dict[str, Any], LucRules | None]:
+async def _names_for(context: Context, files: Iterable[VeFile]) -> tuple[dict[str, Any], ClusterRules | None]:
     """The cluster rules' variables if a file may use them, and the initial rules if none are stored yet."""
     texts = [file.text for file in files if "$" in file.text and "plasma" in file.text]
     if texts and (found := await documents_of(context.agent, CLUSTER_RULES)):
@@ -119,7 +119,7 @@ async def _names_for(context: Context, files: Iterable[VeFile]) -> tuple[dict[st
     return names_of(first), first
 
 
-async def _record(context: Context, first: LucRules, ve: VirtualEnvironment) -> None:
+async def _record(context: Context, first: ClusterRules, ve: VirtualEnvironment) -> None:
     """Store the initial cluster rules if the VE follows host sets: new hosts only enter stored sets."""
     if not follows(ve):
         return
@@ -139,9 +139,9 @@ def _vjobs_of(job: requests.JobFile, reading: ReadOptions) -> list[Vjob]:
     if reading.inputs and not job.input:
         raise InputError("its input was not sent", file=job.file.name, hint="upload it first")
     given = {"priority": job.priority, "duration_s": job.duration_s, "deadline_s": job.deadline_s}
-    said = {field: value for field, value in given.items() if value is not None}
+    diagnostics = {field: value for field, value in given.items() if value is not None}
     command = vjobs[0].command and replace(vjobs[0].command, input=job.input)
-    return [replace(vjob, command=command, user=job.user, **said) for vjob in vjobs]
+    return [replace(vjob, command=command, user=job.user, **diagnostics) for vjob in vjobs]
 
 
 async def launched(context: Context, request: requests.Launch) -> VirtualEnvironment:
@@ -151,8 +151,8 @@ async def launched(context: Context, request: requests.Launch) -> VirtualEnviron
     def no_key(name: object) -> str:
         raise InputError(f"{str(name)[:40]!r} is not a public key", hint="take that line out of ~/.ssh")
 
-    def read(said: _Diagnostics) -> VirtualEnvironment:
-        return parse_ve(text, reading=ReadOptions(no_key, warnings=said.warnings))
+    def read(diagnostics: _Diagnostics) -> VirtualEnvironment:
+        return parse_ve(text, reading=ReadOptions(no_key, warnings=diagnostics.warnings))
 
     try:
         return await _off_loop(context, read)
@@ -193,11 +193,11 @@ def _is_port(text: str) -> bool:
 
 async def _off_loop(context: Context, read: Callable[[_Diagnostics], T]) -> T:
     """Run `read` in the parser's thread, and pass on its warnings."""
-    said = _Diagnostics([], [])
-    found = await asyncio.get_running_loop().run_in_executor(_PARSER, read, said)
-    for note in said.notes:
+    diagnostics = _Diagnostics([], [])
+    found = await asyncio.get_running_loop().run_in_executor(_PARSER, read, diagnostics)
+    for note in diagnostics.notes:
         await context.warn("rules", f"{note}; --rules-for-all has it bind them")
-    for warning in said.warnings:
+    for warning in diagnostics.warnings:
         await context.warn("file", warning)
     return found
 

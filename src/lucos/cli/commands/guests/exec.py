@@ -146,8 +146,10 @@ def _by_ssh(
             except ProgramTimedOut:
                 return GuestRan(vm, error=f"it has not ended within {timeout_s:g} s")
             cut = "more was printed than can be shown" if max(out.tell(), err.tell()) > SSH_BYTES_MAX else ""
-            said = [os.pread(file.fileno(), SSH_BYTES_MAX, 0).decode(errors="replace") for file in (out, err)]
-        return GuestRan(vm, ran.returncode, said[0], said[1], cut)
+            output = [
+                os.pread(file.fileno(), SSH_BYTES_MAX, 0).decode(errors="replace") for file in (out, err)
+            ]
+        return GuestRan(vm, ran.returncode, output[0], output[1], cut)
 
     with ThreadPoolExecutor(min(parallel or SSH_AT_ONCE, SSH_AT_ONCE)) as pool:
         return list(pool.map(one, vms or [client.call(requests.Login(name)).vm]))
@@ -194,7 +196,7 @@ def _folded(results: Iterable[GuestRan]) -> list[str]:
     for ran in results:
         alike.setdefault((ran.code, _lines(ran)), []).append(ran.vm)
     lines = []
-    for (code, said), vms in alike.items():
+    for (code, output), vms in alike.items():
         ended = "" if code == 0 else f" (exit code {code})" if code is not None else " (failed)"
-        lines += [f"{named(vms)}{ended}:", *(f"  {line}" for line in said)]
+        lines += [f"{named(vms)}{ended}:", *(f"  {line}" for line in output)]
     return lines

@@ -116,10 +116,10 @@ def _follow(client: Client, vm: str) -> Screen:
 
 
 def _open(client: Client, vm: str) -> Screen:
-    line, said = client.screen(vm)
+    line, buffered = client.screen(vm)
     line.settimeout(SILENCE_S)
     try:
-        return Screen(line, said)
+        return Screen(line, buffered)
     except OSError as error:
         raise _broken(vm, error) from None
 

@@ -84,9 +84,9 @@ def forward(
     vm, port = _place(there, "VM:PORT")
     client = Client(socket)
     if here == "-":
-        line, said = client.connect(vm, port)
+        line, buffered = client.connect(vm, port)
         with line:
-            _carry(line, said, lambda: os.read(0, READ_BYTES), partial(write_all, 1))
+            _carry(line, buffered, lambda: os.read(0, READ_BYTES), partial(write_all, 1))
         return
     full = client.call(requests.Login(vm)).vm
     address, own = _place(here if ":" in here else f"127.0.0.1:{here}", "PORT or ADDRESS:PORT")
@@ -112,16 +112,16 @@ def _place(text: str, what: str) -> tuple[str, int]:
 def _serve(client: Client, caller: sockets.socket, vm: str, port: int) -> None:
     with caller:
         try:
-            line, said = client.connect(vm, port)
+            line, buffered = client.connect(vm, port)
         except LucError as error:
             say(one_line(error.message))
             return
         with line:
-            _carry(line, said, lambda: caller.recv(READ_BYTES), caller.sendall)
+            _carry(line, buffered, lambda: caller.recv(READ_BYTES), caller.sendall)
 
 
 def _carry(
-    line: sockets.socket, said: bytes, read: Callable[[], bytes], write: Callable[[bytes], object]
+    line: sockets.socket, buffered: bytes, read: Callable[[], bytes], write: Callable[[bytes], object]
 ) -> None:
     with suppress(OSError):  # treat a broken connection as closed
-        pump(line, said, iter(read, b""), write, half_close=True)
+        pump(line, buffered, iter(read, b""), write, half_close=True)

@@ -23,7 +23,7 @@ _OTHER_SECRETS = (
 )
 
 
-def say_exposed_secrets(client: Client, host: str) -> None:
+def print_exposed_secrets(client: Client, host: str) -> None:
     say(f"{host} has secrets that the cluster cannot rotate. If others can read its drives, replace these:")
     listings: dict[str, tuple[str, Callable[[Client], Iterator[str]]]] = {
         Secret.BACKUP_TARGETS: ("luc backup target ls", _backup_targets),

@@ -63,7 +63,7 @@ def renew(
     follow_change(Client(socket))
     print("all hosts have the new keys, and none accepts the old ones")
     if authority:
-        say_client_steps(Client(socket))
+        print_client_steps(Client(socket))
 
 
 def follow_change(client: Client) -> bool:
@@ -121,7 +121,7 @@ def announce_ca_rotation(client: Client) -> bool:
     return False
 
 
-def say_client_steps(client: Client) -> None:
+def print_client_steps(client: Client) -> None:
     with suppress(LucError):
         if (state := client.call(requests.Keys())).affects_clients:
             say("HTTPS clients must now trust the new CA:")

@@ -9,8 +9,8 @@ import typer
 from lucos.api import requests
 from lucos.api.answers import DrainReport
 from lucos.api.client import Client
-from lucos.cli.commands.hosts.exposed_secrets import say_exposed_secrets
-from lucos.cli.commands.hosts.keys import announce_ca_rotation, follow_change, say_client_steps
+from lucos.cli.commands.hosts.exposed_secrets import print_exposed_secrets
+from lucos.cli.commands.hosts.keys import announce_ca_rotation, follow_change, print_client_steps
 from lucos.cli.commands.hosts.rules import DryRun, change_rules
 from lucos.cli.commands.vms.lifecycle import act, rm, run
 from lucos.cli.commands.vms.status import find_info, show_info
@@ -158,7 +158,7 @@ def leave(yes: Yes = False, socket: Socket = "") -> None:
     print("the host left")
 
 
-def say_losses(client: Client, node: str, fate: str) -> bool:
+def print_losses(client: Client, node: str, fate: str) -> bool:
     """Print the data that exists only on this host. Returns whether there is any."""
     losses = client.call(requests.Losses(node))
     if losses:
@@ -171,7 +171,7 @@ def say_losses(client: Client, node: str, fate: str) -> bool:
 @node.command("rm", epilog=examples("luc host rm h3 --yes"))
 def remove(name: Node, yes: Yes = False, socket: Socket = "") -> None:
     """Remove a permanently lost host, and rotate all keys. If the host returns, it must join again."""
-    lost = say_losses(Client(socket), name, "goes with it, unless it joins again with its disks")
+    lost = print_losses(Client(socket), name, "goes with it, unless it joins again with its disks")
     announce_ca_rotation(Client(socket))
     confirm(
         f"is {name} permanently off{', and is that given up' if lost else ''}? all hosts then forget it", yes
@@ -182,8 +182,8 @@ def remove(name: Node, yes: Yes = False, socket: Socket = "") -> None:
     try:
         if follow_change(Client(socket)):
             print(f"all keys have changed: {name} can no longer connect to the cluster as a host", flush=True)
-            say_client_steps(Client(socket))
+            print_client_steps(Client(socket))
     except LucError as error:
         say(f"warning: {error.message}" + (f"\nhint: {error.hint}" if error.hint else ""))
     finally:
-        say_exposed_secrets(Client(socket), name)
+        print_exposed_secrets(Client(socket), name)

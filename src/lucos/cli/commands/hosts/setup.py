@@ -166,10 +166,10 @@ def leave(
     Run luc host drain first. The command waits until the cluster has a copy of all disks of this host.
     """
     if force:
-        from lucos.cli.commands.hosts.node import say_losses
+        from lucos.cli.commands.hosts.node import print_losses
 
         try:
-            say_losses(Client(""), "", "stays on its drive, and is lost to the cluster")
+            print_losses(Client(""), "", "stays on its drive, and is lost to the cluster")
         except LucError:
             say(
                 "the cluster does not answer: the disks on this host stay on its drive, and are lost "

@@ -56,8 +56,8 @@ class _Command(TyperCommand):
             # Typer's usage errors: their class lives in click or in typer, by the version.
             if not hasattr(error, "format_message"):
                 raise
-            said = InputError(error.format_message(), hint=f"luc {self.name} --help shows how it is used")
-            raise _bad_input(said) from None
+            summary = InputError(error.format_message(), hint=f"luc {self.name} --help shows how it is used")
+            raise _bad_input(summary) from None
 
     def invoke(self, ctx: Any) -> Any:
         try:
@@ -127,13 +127,13 @@ def solve(
     took["load_s"] = loaded_s - began_s
     if output is not None and solution.solved:
         _write(output, problem, solution, f"{instance.name}: {solution.status}")
-    said = _summary(solution, took)
+    text = _summary(solution, took)
     if summary:
-        print(msgspec.json.encode(said).decode())
+        print(msgspec.json.encode(text).decode())
     elif form is Shown.JSON:
         print(_document(problem, solution).decode())
     else:
-        lines = _lines(problem, solution, said, form)
+        lines = _lines(problem, solution, text, form)
         if typed := _commands(problem, solution.plan):
             lines += ["", "on Proxmox VE, each after the one before it has ended:", *typed]
         if OUT_OF_BUDGET in solution.reasons:
@@ -365,11 +365,11 @@ def _objectives(names: str) -> tuple[Any, ...]:
 
 
 def _progress_reporter(tell: Any, problem: Problem) -> Any:
-    def told(_what: str, best: Solution) -> None:
+    def on_progress(_what: str, best: Solution) -> None:
         text = ", ".join(_values(problem, best))
         tell(Event(0.0, "", "solve", "best so far", text))
 
-    return told
+    return on_progress
 
 
 def _values(problem: Problem, solution: Solution) -> list[str]:
@@ -428,7 +428,7 @@ def _where(step: Any) -> str:
     return where(step)
 
 
-def _lines(problem: Problem, solution: Solution, said: dict[str, Any], form: Shown) -> list[str]:
+def _lines(problem: Problem, solution: Solution, summary: dict[str, Any], form: Shown) -> list[str]:
     from lucos.placement.display.explain import conflict
     from lucos.placement.objectives import objectives_of
     from lucos.placement.problem import Objective
@@ -451,12 +451,13 @@ def _lines(problem: Problem, solution: Solution, said: dict[str, Any], form: Sho
         lines = rows_for_people(ranked[:ROWS_MAX], _COLUMNS)
         lines += [_rest(ranked[ROWS_MAX:])] if len(steps) > ROWS_MAX else []
     if solution.solved:
-        counts = ", ".join(f"{n} {kind.replace('_', ' ')}" for kind, n in said["actions"].items())
+        counts = ", ".join(f"{n} {kind.replace('_', ' ')}" for kind, n in summary["actions"].items())
         lines += ["", "; ".join([f"{solution.status}: {counts or 'no action'}", *_values(problem, solution)])]
     times = ", ".join(
-        f"{part.removesuffix('_s')} {said[part]:.2f} s" for part in ("load_s", "solve_s", "plan_s", "check_s")
+        f"{part.removesuffix('_s')} {summary[part]:.2f} s"
+        for part in ("load_s", "solve_s", "plan_s", "check_s")
     )
-    memory = "" if said["peak_rss_mb"] is None else f"; {said['peak_rss_mb']:.0f} MB"
+    memory = "" if summary["peak_rss_mb"] is None else f"; {summary['peak_rss_mb']:.0f} MB"
     return [*lines, f"{_size(problem)}; {times}{memory}"]
 
 

@@ -164,10 +164,10 @@ def _lines(results: Results) -> list[str]:
         ours = [f"  {s.interval}  {label_of(keys)}" for keys, s in results.ours(published)] or [
             "  not measured"
         ]
-        told = [
+        text = [
             f"published: {published.claim} ({published.source})",
             f"ours: {measure_of(results, published)}",
             *ours,
         ]
-        lines += ["", *map(one_line, told)]
+        lines += ["", *map(one_line, text)]
     return lines

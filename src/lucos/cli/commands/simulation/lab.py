@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from lucos.cli.commands.hosts.driver import Driver, Program
-from lucos.cli.commands.simulation.sim import Port, tell_link
+from lucos.cli.commands.simulation.sim import Port, report_link
 from lucos.cli.options import Format, Output, examples, group, memory_option
 from lucos.cli.output.columns import mib, state_style
 from lucos.cli.output.render import Column, rows_for_people, say, show, show_rows
@@ -158,7 +158,7 @@ def web(port: Port = 0, name: Name = "lab") -> None:
     """Serve the lab's web UI to a local browser, until ctrl-C."""
     from lucos.lab.page import serve_page
 
-    serve_page(name, port, tell_link)
+    serve_page(name, port, report_link)
 
 
 @lab.command(epilog=examples("luc lab shell h1"))

@@ -21,7 +21,7 @@ from lucos.common.plain import one_line
 if TYPE_CHECKING:
     from lucos.simulator.inputs.scenario_files import Run
     from lucos.simulator.reports.compare import Configuration
-    from lucos.simulator.run import LawsMode, Tell
+    from lucos.simulator.run import InvariantsMode, OnProgress
     from lucos.simulator.sweep import Sweep
 
 _REPORT_INTERVAL_S = 30.0
@@ -99,7 +99,7 @@ def run(
         return
     if port or speed != 1.0:
         raise InputError("--speed and --port are for a run in the browser", hint="add --web")
-    mode: LawsMode = "every-event" if laws else "light"
+    mode: InvariantsMode = "every-event" if laws else "light"
     if len(runs) == 1 and not dask:
         summaries = [_one(runs[0], directory, mode)]
     elif directory is None:
@@ -107,9 +107,9 @@ def run(
     else:
         summaries = _sweep(runs, directory, mode, jobs or os.cpu_count() or 1, dask)
     _show(summaries, directory, output)
-    for said in summaries:
-        if said["laws_broken"]:
-            first = f"{said['scenario']} seed {said['seed']}: {said['laws_broken'][0]}"
+    for summary in summaries:
+        if summary["laws_broken"]:
+            first = f"{summary['scenario']} seed {summary['seed']}: {summary['laws_broken'][0]}"
             raise OperationFailed(
                 f"invariants were broken: {first}", hint="luc sim replay shows what led to it"
             )
@@ -128,15 +128,15 @@ def _serve(runs: list[Run], speed: float, port: int) -> None:
     if len(runs) > 1:
         say(f"this shows the first of {len(runs)} runs; --set and --seed choose another")
     say(f"Loads change for {runs[0].scenario.duration_s:g} s; --set duration_s=N sets that.")
-    serve(runs[0].scenario, runs[0].seed, speed, port, tell_link)
+    serve(runs[0].scenario, runs[0].seed, speed, port, report_link)
 
 
-def tell_link(link: str) -> None:
+def report_link(link: str) -> None:
     say("Open this link. Your browser will warn, as it does not know the certificate. Ctrl-C ends it.")
     print(link, flush=True)
 
 
-def _one(run: Run, directory: Path | None, laws: LawsMode) -> dict[str, Any]:
+def _one(run: Run, directory: Path | None, laws: InvariantsMode) -> dict[str, Any]:
     from lucos.simulator.run import run_one
 
     with _bar(run) as tell:
@@ -144,19 +144,24 @@ def _one(run: Run, directory: Path | None, laws: LawsMode) -> dict[str, Any]:
 
 
 @contextmanager
-def _bar(run: Run) -> Iterator[Tell]:
+def _bar(run: Run) -> Iterator[OnProgress]:
     """Show a run's progress and speed: a bar on terminals, otherwise periodic lines."""
     if not sys.stderr.isatty():
-        told_s = 0.0
+        reported_s = 0.0
 
-        def say_some(progress: Any) -> None:
-            nonlocal told_s
-            if progress.wall_s - told_s >= _REPORT_INTERVAL_S and progress.simulated_s < progress.duration_s:
-                told_s = progress.wall_s
-                words = f"{progress.simulated_s:,.0f} of {progress.duration_s:,.0f} s after {told_s:,.0f} s"
+        def print_some(progress: Any) -> None:
+            nonlocal reported_s
+            if (
+                progress.wall_s - reported_s >= _REPORT_INTERVAL_S
+                and progress.simulated_s < progress.duration_s
+            ):
+                reported_s = progress.wall_s
+                words = (
+                    f"{progress.simulated_s:,.0f} of {progress.duration_s:,.0f} s after {reported_s:,.0f} s"
+                )
                 say(f"{run.scenario.name} seed {run.seed}: {words}")
 
-        yield say_some
+        yield print_some
         return
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
@@ -184,7 +189,9 @@ def _bar(run: Run) -> Iterator[Tell]:
 # --- Sweeps -----------------------------------------------------------------------------------------
 
 
-def _sweep(runs: list[Run], directory: Path, laws: LawsMode, jobs: int, dask: str) -> list[dict[str, Any]]:
+def _sweep(
+    runs: list[Run], directory: Path, laws: InvariantsMode, jobs: int, dask: str
+) -> list[dict[str, Any]]:
     from lucos.simulator.sweep import Sweep
 
     with _states() as tell:
@@ -214,14 +221,14 @@ def _states() -> Iterator[Any]:
     if not sys.stderr.isatty():
         ended = -1
 
-        def told(sweep: Sweep) -> None:
+        def on_progress(sweep: Sweep) -> None:
             nonlocal ended
             now = sweep.count(RunState.DONE) + sweep.count(RunState.FAILED)
             if now != ended:
                 ended = now
                 say(line(sweep))
 
-        yield told
+        yield on_progress
         return
     from rich.console import Console
     from rich.markup import escape

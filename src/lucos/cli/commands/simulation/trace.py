@@ -75,14 +75,17 @@ def import_(
     wishes = ImportOptions(
         begin_s, duration_s, vms, seed, cpu, memory_mib, machine_cores, machine_memory_mib, idle_ends
     )
-    said = import_trace(form, source, file, wishes)
+    summary = import_trace(form, source, file, wishes)
     lines = [
-        f"read: {said['read_vms']:,} VMs that used {core_hours(said['read_core_h'])}",
-        *(f"left out: {note}" for note in said["left_out"]),
-        *(f"filled in: load {when}: {core_hours(core_h)}" for when, core_h in said["filled_core_h"].items()),
-        *(f"assumed: {note}" for note in said["assumed"]),
-        *(f"warning: {note}" for note in said["warnings"]),
-        f"{file}: {said['vms']:,} VMs, {said['changes']:,} changes of load, "
-        f"{core_hours(said['core_h'])} in {said['sampled_s']:,.0f} s",
+        f"read: {summary['read_vms']:,} VMs that used {core_hours(summary['read_core_h'])}",
+        *(f"left out: {note}" for note in summary["left_out"]),
+        *(
+            f"filled in: load {when}: {core_hours(core_h)}"
+            for when, core_h in summary["filled_core_h"].items()
+        ),
+        *(f"assumed: {note}" for note in summary["assumed"]),
+        *(f"warning: {note}" for note in summary["warnings"]),
+        f"{file}: {summary['vms']:,} VMs, {summary['changes']:,} changes of load, "
+        f"{core_hours(summary['core_h'])} in {summary['sampled_s']:,.0f} s",
     ]
-    show(said, output, lambda: lines)
+    show(summary, output, lambda: lines)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from lucos.api import requests
-from lucos.api.backups import OF_LUC, BackupRow
+from lucos.api.backups import OF_CLUSTER, BackupRow
 from lucos.api.client import Client
 from lucos.cli.backup_access import KeyFile, access_to, is_address
 from lucos.cli.commands.storage import backup_settings as settings
@@ -147,7 +147,7 @@ def run(
     if luc and (ve or tag):
         raise InputError("--cluster backs up no VE", hint="give one of them")
     tags, what = ((), "the cluster") if luc else selection(ve, tag)
-    request = requests.RunBackup(OF_LUC if luc else ve, _name(target), note, tags)
+    request = requests.RunBackup(OF_CLUSTER if luc else ve, _name(target), note, tags)
     outcomes = act(request, f"backing up {what}", watch, socket)
     show_rows(outcomes, _MADE, output)
     if failed := [each.vm for each in outcomes if not each.ok]:

@@ -10,7 +10,7 @@ import msgspec
 import typer
 
 from lucos.api import requests
-from lucos.api.backups import OF_LUC, ScheduleRow
+from lucos.api.backups import OF_CLUSTER, ScheduleRow
 from lucos.api.client import Client
 from lucos.cli.backup_access import KeyFile, credentials_for, full_address, key_from
 from lucos.cli.commands.vms.lifecycle import act
@@ -48,7 +48,7 @@ _TARGETS = (
 
 
 def name_of(name: str) -> str:
-    return "(the cluster)" if name == OF_LUC else name
+    return "(the cluster)" if name == OF_CLUSTER else name
 
 
 def _next(row: ScheduleRow) -> str:

@@ -257,5 +257,5 @@ def _gib(size: str, option: str, least: int) -> int:
 
 def _do(request: requests.Request[Outcome], doing: str, done: str, output: Format, socket: str) -> None:
     outcome = act(request, doing, False, socket)
-    said = " ".join(filter(None, (done, outcome.image)))
-    show(outcome, output, lambda: [f"{said}: {outcome.note}" if outcome.note else said])
+    text = " ".join(filter(None, (done, outcome.image)))
+    show(outcome, output, lambda: [f"{text}: {outcome.note}" if outcome.note else text])

@@ -59,7 +59,7 @@ _DAMAGE_COLUMNS = (
 )
 
 
-def _say_what_is_left_out(version: ImageVersion) -> None:
+def _report_omissions(version: ImageVersion) -> None:
     if left := version.modified_bytes:
         say(f"without the {size(left)} modified since; luc image commit {version.name} publishes them")
 
@@ -217,7 +217,7 @@ def export(
             export_to_pipe(disk, sys.stdout.buffer, format, progress=progress)
         else:
             export_disk(disk, file, format, force=force, progress=progress)
-    _say_what_is_left_out(version)
+    _report_omissions(version)
     fail_if_unreadable(file, disk.unreadable)
     if piped:
         return
@@ -288,7 +288,7 @@ def clone(
     """Copy an image instantly, without using more space."""
     with ImageClient() as images:
         found = images.call(requests.CloneImage(source, name, checked_tags(tags or ())))
-    _say_what_is_left_out(found)
+    _report_omissions(found)
     print(f"cloned {found.name}@{found.version} as {name}")
 
 

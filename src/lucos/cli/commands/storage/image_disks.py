@@ -75,7 +75,7 @@ def _serve_nbd(images: Library, name: str, mirror: Mirror, address: str) -> None
         closing(NbdServer([Export("", mirror, read_only="@" in name)], address)) as server,
         images.answering(name, mirror, server.uri),
     ):
-        _say_served(name, server.uri)
+        _print_served(name, server.uri)
         ended.wait()
 
 
@@ -92,11 +92,11 @@ def _serve_file(images: Library, name: str, mirror: Mirror, folder: Path) -> Non
             {image.name: image.blob},
             images.mounts_dir / name,
             disks={place: mirror},
-            mounted=lambda: _say_served(name, str(folder / place)),
+            mounted=lambda: _print_served(name, str(folder / place)),
         )
 
 
-def _say_served(name: str, where: str) -> None:
+def _print_served(name: str, where: str) -> None:
     print(where, flush=True)
     say(f"serving {name} to read{'' if '@' in name else ' and write'}; ctrl-C ends it")
 

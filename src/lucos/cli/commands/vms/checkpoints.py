@@ -8,7 +8,7 @@ import typer
 
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.cli.commands.vms.lifecycle import Target, act, report, say_undo, selection
+from lucos.cli.commands.vms.lifecycle import Target, act, print_undo, report, selection
 from lucos.cli.options import Format, Output, Socket, Tagged, Watch, Yes, confirm, examples, group
 from lucos.cli.output.columns import CHECKPOINT_COLUMNS
 from lucos.cli.output.render import say, show_rows
@@ -111,7 +111,7 @@ def restore(
     confirm(f"take {ve} back to {to}? what its VMs wrote since goes to the trash, on data disks too", yes)
     request = requests.Restore(ve, checkpoint or 0)
     report(act(request, f"restoring {ve}", watch, socket), output)
-    say_undo(ve, output)
+    print_undo(ve, output)
 
 
 @from_trash.command("ve", epilog=examples("luc trash restore ve shop"))

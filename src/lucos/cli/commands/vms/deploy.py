@@ -52,8 +52,8 @@ def deploy(
     """
     if not simulated and (hosts or cores or memory_mib):
         raise InputError("--hosts, --cpus and --memory describe simulated hosts", hint="add --simulated")
-    name, described, told, _ = packed(file, for_all=for_all)
-    for path in told:
+    name, described, notes, _ = packed(file, for_all=for_all)
+    for path in notes:
         say(f"{name}: its VMs get what is in {one_line(path)}")
     with working("deploying", watch=watch) as tell:
         if simulated:

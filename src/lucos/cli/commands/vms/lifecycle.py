@@ -57,8 +57,8 @@ def run(
 
     A stopped VE starts with its existing disks.
     """
-    name, described, told, _ = packed(file, for_all=for_all)
-    for path in told:
+    name, described, notes, _ = packed(file, for_all=for_all)
+    for path in notes:
         say(f"{name}: its VMs get the contents of {one_line(path)}")
     request = requests.Run(timeout_s=timeout_s, file=described)
     begin(request, name, watch, output, client_for(described, socket).path)
@@ -211,10 +211,10 @@ def rm(
     seen = confirm_selection(target, tags, socket, f"delete {what} {how}? {its} checkpoints go, too", yes)
     request = requests.Delete(target, keep_disks, tags, seen)
     report(act(request, f"deleting {what}", watch, socket), output)
-    say_undo(target or "VE", output)
+    print_undo(target or "VE", output)
 
 
-def say_undo(target: str, output: Format) -> None:
+def print_undo(target: str, output: Format) -> None:
     if output is Format.TABLE and sys.stderr.isatty():
         say(
             f"luc trash restore ve {target.partition('.')[0]} takes this back; luc trash ls says for how long"
@@ -315,9 +315,9 @@ def console(vm: Vm, socket: Socket = "") -> None:
     """Connect to a VM's serial console; ctrl-] quits. In a pipe, print its output until interrupted."""
     from lucos.cli.output.terminal import attach
 
-    line, said = Client(socket).console(vm)
+    line, buffered = Client(socket).console(vm)
     with line:
-        attach(line, said, vm)
+        attach(line, buffered, vm)
 
 
 def act(request: Request[T], doing: str, watch: bool, socket: str, timeout_s: float = ACTION_TIMEOUT_S) -> T:

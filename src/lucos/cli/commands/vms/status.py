@@ -154,11 +154,9 @@ def _info_lines(found: Info) -> list[str]:
             pairs["disk"] = f"at least {found.spec.disk_gib} GiB"
         if found.spec.disks:
             pairs["data disks"] = ", ".join(disk.name for disk in found.spec.disks)
-        for number, card in enumerate(found.spec.links, 1 + bool(link)):
-            known = card.address or found.spec.address_on(card) or "no address by DHCP yet"
-            pairs[f"nic {number}"] = (
-                f"{card.mac} on {card.lan}: {known}" if card.lan else f"{card.mac}, no LAN"
-            )
+        for number, nic in enumerate(found.spec.links, 1 + bool(link)):
+            known = nic.address or found.spec.address_on(nic) or "no address by DHCP yet"
+            pairs[f"nic {number}"] = f"{nic.mac} on {nic.lan}: {known}" if nic.lan else f"{nic.mac}, no LAN"
         most = {"CPUs": found.spec.cpu_max, "MiB": found.spec.memory_max_mib}
         pairs["can grow to"] = ", ".join(f"{amount} {unit}" for unit, amount in most.items() if amount)
         if found.spec.limits != NO_LIMITS:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from lucos.actors.ports import SetSpec
 from lucos.common.errors import Refused, from_wire
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.environments.messages import ChangeCd
 from lucos.environments.name_lookup import find_ve, instances_of, locations, resolve_vm, ve_of
 from lucos.environments.ownership import check_own
@@ -17,27 +17,27 @@ from lucos.model import Outcome
 from lucos.model.events import EventKind
 
 
-async def change_cd(luc: Luc, request: ChangeCd) -> tuple[Outcome, ...]:
+async def change_cd(ctx: TrackerContext, request: ChangeCd) -> tuple[Outcome, ...]:
     def changed(cds: tuple[str, ...]) -> tuple[str, ...]:
         return tuple(request.image if drive == request.drive else cd for drive, cd in enumerate(cds, 1))
 
-    survey = await luc.survey(request.vm.rpartition(".")[0])
+    survey = await ctx.survey(request.vm.rpartition(".")[0])
     vm = resolve_vm(survey, request.vm)
-    check_own(luc, find_ve(survey, ve_of(vm)), request.vm)
-    async with luc.lock(ve_of(vm)):
-        survey, ve, spec = await look_up(luc, vm)
+    check_own(ctx, find_ve(survey, ve_of(vm)), request.vm)
+    async with ctx.lock(ve_of(vm)):
+        survey, ve, spec = await look_up(ctx, vm)
         if not spec.cdroms:
             hint = f'write cdrom = "" in its [[vm]], then luc stop {vm} and luc apply'
             raise Refused(f"{vm} has no CD drive", hint=hint)
         if node := locations(survey).get(vm, ""):
             now = instances_of(survey)[vm].spec
             order = partial(SetSpec, spec=replace(now, cdroms=changed(now.cdroms)))
-            answer = await luc.ask_host(node, order, SET_SPEC_S)
+            answer = await ctx.ask_host(node, order, SET_SPEC_S)
             if not answer.ok:
                 raise from_wire(answer.kind, answer.error, f"luc info {vm} shows its CDs")
         elif vm not in ve.off:
             raise Refused(f"{vm} is on no host that answers", hint="luc ps shows its state")
-        await record_change(luc, ve, vm, cdroms=changed(spec.cdroms))
-    said = f"has {request.image or 'no CD'} in drive {request.drive}"
-    luc.world.emit(EventKind.VM_CDROM, vm, said)
-    return (Outcome(vm, True, node=node, note=said),)
+        await record_change(ctx, ve, vm, cdroms=changed(spec.cdroms))
+    text = f"has {request.image or 'no CD'} in drive {request.drive}"
+    ctx.world.emit(EventKind.VM_CDROM, vm, text)
+    return (Outcome(vm, True, node=node, note=text),)

@@ -21,7 +21,7 @@ from lucos.common.errors import (
     Refused,
     from_wire,
 )
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.environments.messages import ManageDisk, Surveyed
 from lucos.environments.name_lookup import (
     check_no_checkpoint,
@@ -65,31 +65,31 @@ STORE_S = 60.0
 UNSURE = (ErrorKind.OPERATION_FAILED, ErrorKind.UNREACHABLE)
 """Kinds of error after which the host may still have carried out the order."""
 
-Verb = Callable[[Luc, ManageDisk, DiskRecord], Coroutine[Any, Any, Outcome]]
+Verb = Callable[[TrackerContext, ManageDisk, DiskRecord], Coroutine[Any, Any, Outcome]]
 
 
-async def manage_disk(luc: Luc, request: ManageDisk) -> tuple[Outcome, ...]:
+async def manage_disk(ctx: TrackerContext, request: ManageDisk) -> tuple[Outcome, ...]:
     name = request.disk.name
     if request.verb == "create":
-        if not await create(luc, request.disk, tags=request.tags):
+        if not await create(ctx, request.disk, tags=request.tags):
             raise AlreadyExists(f"there is a disk {name} already", hint="luc disk ls shows all")
-        return (Outcome(name, True, note=await _left_over(luc, request.disk)),)
+        return (Outcome(name, True, note=await _left_over(ctx, request.disk)),)
     if request.verb not in _VERBS:
         raise InputError(f"no such action: {request.verb}", hint=f"there are: create, {', '.join(_VERBS)}")
-    record = (await read_disks(luc, name)).get(name)
+    record = (await read_disks(ctx, name)).get(name)
     if record is None:
-        raise unknown("disk", name, await read_disks(luc))
-    return (await _VERBS[request.verb](luc, request, record),)
+        raise unknown("disk", name, await read_disks(ctx))
+    return (await _VERBS[request.verb](ctx, request, record),)
 
 
-async def _left_over(luc: Luc, disk: DataDisk) -> str:
+async def _left_over(ctx: TrackerContext, disk: DataDisk) -> str:
     """A note if a new disk is not empty."""
     with suppress(LucError):
-        lineage = (await read_named(luc.calls, [disk.kept])).get(disk.kept)
+        lineage = (await read_named(ctx.calls, [disk.kept])).get(disk.kept)
         if (
             lineage.current
             if lineage
-            else (await look_up_images(luc.calls, [disk.kept])).images[disk.kept].version
+            else (await look_up_images(ctx.calls, [disk.kept])).images[disk.kept].version
         ):
             return f"it has the data that an earlier cluster left; luc disk rm {disk.name} removes that"
     return ""
@@ -98,15 +98,15 @@ async def _left_over(luc: Luc, disk: DataDisk) -> str:
 # --- Commands that involve a VM -------------------------------------------------------------------------
 
 
-async def _attach(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
+async def _attach(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) -> Outcome:
     name = record.disk.name
-    survey = await luc.survey(ve_of(request.vm))
+    survey = await ctx.survey(ve_of(request.vm))
     vm = resolve_vm(survey, request.vm)
-    check_own(luc, find_ve(survey, ve_of(vm)), request.vm)
+    check_own(ctx, find_ve(survey, ve_of(vm)), request.vm)
     if vm in locations(survey):
-        await store_origins(luc, {record.disk.kept: record.disk.image})
-    async with luc.lock(ve_of(vm)):
-        survey, ve, spec = await look_up(luc, vm)
+        await store_origins(ctx, {record.disk.kept: record.disk.image})
+    async with ctx.lock(ve_of(vm)):
+        survey, ve, spec = await look_up(ctx, vm)
         if spec.adopted:
             raise Refused(f"{vm} was adopted from libvirt, which looks after its disks")
         if len(spec.disks) == DISKS_MAX:
@@ -116,48 +116,48 @@ async def _attach(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
                 f"the guest of {vm} knows its disk {copy} as {name}", hint=f"luc disk detach {copy}"
             )
         serial = next((each.serial for each in spec.disks if each.name == name), "")
-        disk = replace(await claim_one(luc, record.disk, vm), serial=serial)
+        disk = replace(await claim_one(ctx, record.disk, vm), serial=serial)
         disks = (*(each for each in spec.disks if each.name != name), disk)
-        await record_change(luc, ve, vm, disks=disks)
+        await record_change(ctx, ve, vm, disks=disks)
         if request.from_store:
             disks = (*disks[:-1], replace(disk, life=LAST))
-        node, answer = await _set_disks(luc, survey, ve, spec, disks)
+        node, answer = await _set_disks(ctx, survey, ve, spec, disks)
         if answer and not answer.ok:
             if answer.kind not in UNSURE:
-                await record_change(luc, ve, vm, disks=spec.disks)
-                await let_go(luc, ve.name, ve.vms)
+                await record_change(ctx, ve, vm, disks=spec.disks)
+                await let_go(ctx, ve.name, ve.vms)
             raise from_wire(answer.kind, f"{vm} did not get the disk {name}: {answer.error}")
-    luc.world.emit(EventKind.VM_DISK, vm, f"has the disk {name}")
+    ctx.world.emit(EventKind.VM_DISK, vm, f"has the disk {name}")
     return Outcome(name, True, node=node, note=f"{vm} has it")
 
 
-async def _detach(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:  # noqa: ARG001
+async def _detach(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) -> Outcome:  # noqa: ARG001
     name, vm = record.disk.name, record.vm
     if not vm:
         raise Refused(f"nobody has the disk {name}", hint=f"luc disk attach {name} VM")
-    async with luc.lock(ve_of(vm)):
-        survey = await luc.survey(ve_of(vm))
+    async with ctx.lock(ve_of(vm)):
+        survey = await ctx.survey(ve_of(vm))
         ve, node = find_ve(survey, ve_of(vm)), ""
         spec = next((each for each in ve.vms if each.id == vm), None) if ve else None
         if ve and spec:
             disks = tuple(disk for disk in spec.disks if disk.name != name)
-            node, answer = await _set_disks(luc, survey, ve, spec, disks)
+            node, answer = await _set_disks(ctx, survey, ve, spec, disks)
             if answer and not answer.ok:
                 raise from_wire(answer.kind, f"{vm} still has the disk {name}: {answer.error}")
-            await record_change(luc, ve, vm, disks=disks)
+            await record_change(ctx, ve, vm, disks=disks)
             spec = replace(spec, disks=disks)
         others = (each for each in (ve.vms if ve else ()) if each.id != vm)
-        await let_go(luc, ve_of(vm), (*others, *([spec] if spec else [])))
-    luc.world.emit(EventKind.VM_DISK, vm, f"gave up the disk {name}")
+        await let_go(ctx, ve_of(vm), (*others, *([spec] if spec else [])))
+    ctx.world.emit(EventKind.VM_DISK, vm, f"gave up the disk {name}")
     try:
-        await _check_stored(luc, record.disk)
+        await _check_stored(ctx, record.disk)
     except Refused as error:
         hint = "its host stores it as soon as it can; luc disk ls shows where it is"
         raise OperationFailed(f"{vm} gave the disk up, but {error.message}", hint=hint) from None
     return Outcome(name, True, node=node, note=f"{vm} gave it up")
 
 
-async def _resize(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
+async def _resize(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) -> Outcome:
     name, vm, size_gib = record.disk.name, record.vm, request.disk.size_gib
     if not size_gib:
         raise InputError(f"no size was given for the disk {name}", hint=f"luc disk resize {name} 20")
@@ -166,46 +166,46 @@ async def _resize(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
     def larger(before: DiskRecord | None) -> DiskRecord | None:
         return before and replace(before, disk=replace(before.disk, size_gib=size_gib))
 
-    await DISKS.update(luc.calls, name, larger)
+    await DISKS.update(ctx.calls, name, larger)
     if not vm:
         return Outcome(name, True, note="it grows when a VM gets it")
-    async with luc.lock(ve_of(vm)):
-        survey, ve, spec = await look_up(luc, vm)
+    async with ctx.lock(ve_of(vm)):
+        survey, ve, spec = await look_up(ctx, vm)
         check_no_checkpoint(survey, ve.name)  # reopening the disk would abort its upload
         disks = tuple(replace(disk, size_gib=size_gib) if disk.name == name else disk for disk in spec.disks)
-        await record_change(luc, ve, vm, disks=disks)
-        node, answer = await _set_disks(luc, survey, ve, spec, disks)
+        await record_change(ctx, ve, vm, disks=disks)
+        node, answer = await _set_disks(ctx, survey, ve, spec, disks)
         if answer and not answer.ok:
             raise from_wire(answer.kind, f"the disk {name} has not grown yet: {answer.error}")
     return Outcome(name, True, node=node, note="" if node else f"it grows when {vm} starts")
 
 
-async def _snapshot(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
+async def _snapshot(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) -> Outcome:
     """Snapshot the disk on its VM's host, or in the store if no running VM has it."""
     disk, vm = record.disk, record.vm
     node = note = ""
     if vm:
-        survey = await luc.survey(ve_of(vm))
+        survey = await ctx.survey(ve_of(vm))
         node, ve = locations(survey).get(vm, ""), find_ve(survey, ve_of(vm))
         if not node and ve and vm not in ve.off and (why := hidden(survey, vm)):
             hint = "try again when luc host ls shows its host as alive"
             raise Refused(f"no snapshot of the disk {disk.name}, which {vm} has: {why}", hint=hint)
     if node:
-        keep = partial(Checkpoint, vm=vm, note=request.note, disk=disk.name, by=luc.by)
-        answer = await luc.calls.reply(address(node, HOST), keep, SILENCE_S)
+        keep = partial(Checkpoint, vm=vm, note=request.note, disk=disk.name, by=ctx.by)
+        answer = await ctx.calls.reply(address(node, HOST), keep, SILENCE_S)
         if answer is None or not answer.ok:
             why = answer.error if answer else f"{node} did not answer in time"
             raise OperationFailed(f"no snapshot of the disk {disk.name}: {why}")
         version, note = answer.version, answer.note
     else:
-        await _check_stored(luc, disk)
-        version = (await _in_store(luc, partial(Revert, image=disk.kept))).version
+        await _check_stored(ctx, disk)
+        version = (await _in_store(ctx, partial(Revert, image=disk.kept))).version
     return Outcome(disk.name, True, node=node, image=f"{disk.name}@{version}", note=note)
 
 
-async def look_up(luc: Luc, vm: str) -> tuple[Surveyed, VirtualEnvironment, VmSpec]:
+async def look_up(ctx: TrackerContext, vm: str) -> tuple[Surveyed, VirtualEnvironment, VmSpec]:
     name = ve_of(vm)
-    survey = await luc.survey(name)
+    survey = await ctx.survey(name)
     ve = find_ve(survey, name)
     spec = next((each for each in ve.vms if each.id == vm), None) if ve else None
     if ve is None or spec is None:
@@ -213,70 +213,70 @@ async def look_up(luc: Luc, vm: str) -> tuple[Surveyed, VirtualEnvironment, VmSp
     return survey, ve, spec
 
 
-async def record_change(luc: Luc, ve: VirtualEnvironment, vm: str, **fields: object) -> None:
+async def record_change(ctx: TrackerContext, ve: VirtualEnvironment, vm: str, **fields: object) -> None:
     """Record the disks or CDs with which the VM starts."""
 
     def changed(record: VirtualEnvironment) -> VirtualEnvironment:
         vms = (replace(each, **fields) if each.id == vm else each for each in record.vms)
         return replace(record, vms=tuple(vms))
 
-    await amend(luc.calls, ve.name, changed, f"{vm}: ")
+    await amend(ctx.calls, ve.name, changed, f"{vm}: ")
 
 
 async def _set_disks(
-    luc: Luc, survey: Surveyed, ve: VirtualEnvironment, spec: VmSpec, disks: tuple[DataDisk, ...]
+    ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment, spec: VmSpec, disks: tuple[DataDisk, ...]
 ) -> tuple[str, Executed | None]:
     """Ask the VM's host to set these disks. Returns the host ("" if the VM is off) and its answer."""
     vm, where = spec.id, locations(survey)
     if vm not in where and vm in ve.off:
         return "", None
     if vm not in where:
-        await check_ended(luc, survey, ve, [vm], "repeat this", ended="lost")
+        await check_ended(ctx, survey, ve, [vm], "repeat this", ended="lost")
         return "", None
     now = replace(instances_of(survey)[vm].spec, disks=disks)
-    return where[vm], await luc.ask_host(where[vm], partial(SetSpec, spec=now), SET_SPEC_S)
+    return where[vm], await ctx.ask_host(where[vm], partial(SetSpec, spec=now), SET_SPEC_S)
 
 
 # --- Commands on detached disks -------------------------------------------------------------------------
 
 
-async def _revert(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
+async def _revert(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) -> Outcome:
     disk = record.disk
     image = f"{disk.kept}@{request.version}"
-    await mark_busy(luc, disk.name, "revert")
+    await mark_busy(ctx, disk.name, "revert")
     try:
-        await _check_stored(luc, disk)
-        await change(luc.calls, disk.kept, Lineage.without_version)
-        await _in_store(luc, partial(Revert, image=image))
+        await _check_stored(ctx, disk)
+        await change(ctx.calls, disk.kept, Lineage.without_version)
+        await _in_store(ctx, partial(Revert, image=image))
     except LucError:  # not `finally`: a conversation that is closed with its actor must not await
-        await DISKS.update(luc.calls, disk.name, undone)
+        await DISKS.update(ctx.calls, disk.name, undone)
         raise
-    await DISKS.update(luc.calls, disk.name, undone)
+    await DISKS.update(ctx.calls, disk.name, undone)
     return Outcome(disk.name, True)
 
 
-async def _remove(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:  # noqa: ARG001
+async def _remove(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) -> Outcome:  # noqa: ARG001
     disk = record.disk
-    await mark_busy(luc, disk.name, "rm")
-    await leave_out(luc.calls, disk.kept)
-    await retire(luc, [disk.kept], Why.RM)
-    await DISKS.update(luc.calls, disk.name, lambda _: None)
+    await mark_busy(ctx, disk.name, "rm")
+    await leave_out(ctx.calls, disk.kept)
+    await retire(ctx, [disk.kept], Why.RM)
+    await DISKS.update(ctx.calls, disk.name, lambda _: None)
     return Outcome(disk.name, True)
 
 
-async def _check_stored(luc: Luc, disk: DataDisk) -> None:
+async def _check_stored(ctx: TrackerContext, disk: DataDisk) -> None:
     """Wait until an unused disk is uploaded to the store. Raises `Refused` if the upload is impossible."""
 
     def tell(_name: str, progress: str) -> None:
-        luc.world.emit(EventKind.VM_PROGRESS, disk.name, progress)
+        ctx.world.emit(EventKind.VM_PROGRESS, disk.name, progress)
 
-    for obstacle in (await wait_stored(luc.calls, [disk.kept], tell, luc.gone)).values():
+    for obstacle in (await wait_stored(ctx.calls, [disk.kept], tell, ctx.gone)).values():
         raise Refused(obstacle.text, hint="try again when luc doctor finds nothing wrong with that host")
-    await finish_tasks(luc.calls, await change(luc.calls, disk.kept, lambda unchanged: unchanged))
+    await finish_tasks(ctx.calls, await change(ctx.calls, disk.kept, lambda unchanged: unchanged))
 
 
-async def _in_store(luc: Luc, question: Callable[[int], Any]) -> Performed:
-    answer: Performed | None = await luc.calls.reply(HYPERVISOR, question, STORE_S)
+async def _in_store(ctx: TrackerContext, question: Callable[[int], Any]) -> Performed:
+    answer: Performed | None = await ctx.calls.reply(HYPERVISOR, question, STORE_S)
     if answer is None or not answer.ok:
         raise from_wire(
             *(answer.kind, answer.error) if answer else (ErrorKind.UNREACHABLE, "no answer in time")

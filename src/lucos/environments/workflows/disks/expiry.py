@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from lucos.common.errors import LucError
 from lucos.common.plain import lasted, listed
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.environments.records import checkpoints
 from lucos.environments.records.undo_log import Undo, drop_undo, read_undos
 from lucos.environments.workflows.disks.trash import delete_volumes
@@ -35,8 +35,8 @@ WARNING_SHARE = 1 / 14
 class Expiry:
     """Expires volumes in the trash, and undo records. Runs in the environments tracker."""
 
-    def __init__(self, luc: Luc, settings: VolumeSettings) -> None:
-        self._luc = luc
+    def __init__(self, ctx: TrackerContext, settings: VolumeSettings) -> None:
+        self._ctx = ctx
         self._settings = settings
         self._seen: dict[str, tuple[float, float]] = {}  # `_trash_key` or key -> its `kept_s`, since when
         self._busy = False
@@ -49,11 +49,11 @@ class Expiry:
         with suppress(LucError):  # the next pass retries
             await self._tend(full)
         with suppress(LucError):
-            await release_pins(self._luc.calls)
+            await release_pins(self._ctx.calls)
         self._busy = False
 
     async def _tend(self, full: str) -> None:
-        calls = self._luc.calls
+        calls = self._ctx.calls
         lineages, undos = await read_lineages(calls), await read_undos(calls)
         aside = [
             (name, v) for name, each in lineages.items() for v in each.aside if v.state is VolumeState.ASIDE
@@ -83,20 +83,20 @@ class Expiry:
                 why = f"after {lasted(volume.kept_s + STEP_S)}"
             else:
                 continue
-            self._luc.world.emit(
+            self._ctx.world.emit(
                 EventKind.VOLUME_DELETED,
                 name,
                 f"{volume.id}, once {said(name)}, is deleted {why}",
                 id=volume.id,
             )
             to_delete.setdefault(name, []).append(volume.id)
-        await delete_volumes(self._luc, to_delete)
+        await delete_volumes(self._ctx, to_delete)
         for lineage in lineages.values():
             if any(volume.state is not VolumeState.ASIDE for volume in lineage.aside):
-                notify(self._luc.world, lineage)
+                notify(self._ctx.world, lineage)
 
     def _is_due(self, key: str, kept_s: float) -> bool:
-        now_s = self._luc.world.now_s()
+        now_s = self._ctx.world.now_s()
         if self._seen.get(key, (-1.0, 0.0))[0] != kept_s:
             self._seen[key] = kept_s, now_s
         return now_s >= self._seen[key][1] + STEP_S
@@ -117,22 +117,22 @@ class Expiry:
                 replace(now, kept_s=kept_s, warned=warned, wanted=now.wanted and not now.kept_s)
             )
 
-        await change(self._luc.calls, name, older)
+        await change(self._ctx.calls, name, older)
         self._is_due(_trash_key(volume), kept_s)
         if warned and not volume.warned:
             left = lasted(max(limit_s - kept_s, STEP_S))
             back = f"if {listed(volume.removed)} joins again, " if volume.removed else ""
             keep = f"{back}luc trash restore disk {volume.id} keeps it"
             text = f"{volume.id}, once {said(name)}, expires in {left}; {keep}"
-            self._luc.world.emit(EventKind.VOLUME_EXPIRING, name, text, id=volume.id)
+            self._ctx.world.emit(EventKind.VOLUME_EXPIRING, name, text, id=volume.id)
         return False
 
     async def _age_undo(self, key: str, undo: Undo) -> None:
         kept_s = undo.kept_s + STEP_S
         if kept_s >= self._settings.undo_s:
-            await drop_undo(self._luc.calls, key)
+            await drop_undo(self._ctx.calls, key)
         else:
-            await update(self._luc.calls, key, Undo, partial(_older, undo.kept_s, kept_s))
+            await update(self._ctx.calls, key, Undo, partial(_older, undo.kept_s, kept_s))
             self._is_due(key, kept_s)
 
 

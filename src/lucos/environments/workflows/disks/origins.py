@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from functools import partial
 
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.model import VmSpec
 from lucos.model.events import EventKind
 from lucos.model.vm.volume import may_be_volume
@@ -18,11 +18,11 @@ def origins_of(vms: Collection[VmSpec]) -> dict[str, str]:
     return {vm.id: vm.image for vm in vms} | {disk.kept: disk.image for vm in vms for disk in vm.disks}
 
 
-async def store_origins(luc: Luc, origins: Mapping[str, str]) -> None:
+async def store_origins(ctx: TrackerContext, origins: Mapping[str, str]) -> None:
     """Upload the disks of stopped VMs from which new volumes are created. Call it before locking the VE."""
     if copies := {name: image for name, image in origins.items() if may_be_volume(image)}:
-        for name, lineage in (await read_named(luc.calls, copies)).items():
+        for name, lineage in (await read_named(ctx.calls, copies)).items():
             if (volume := lineage.current) and volume.begun and not volume.fresh:
                 del copies[name]
-        tell = partial(luc.world.emit, EventKind.VM_PROGRESS)
-        await store_images(luc.calls, copies.values(), tell, luc.gone)
+        tell = partial(ctx.world.emit, EventKind.VM_PROGRESS)
+        await store_images(ctx.calls, copies.values(), tell, ctx.gone)

@@ -12,7 +12,7 @@ from lucos.actors.conversation import perform, together
 from lucos.actors.keeping import ImageTask, Verb
 from lucos.common.errors import AlreadyExists, LucError, Refused, UnknownObject
 from lucos.common.plain import listed
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.environments.durability import volumes_of
 from lucos.environments.messages import ManageAside, ManageVms, SwitchVe
 from lucos.environments.name_lookup import find_ve, unknown, ve_of
@@ -27,7 +27,7 @@ from lucos.model import DataDisk, Outcome, VeState
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.volume import OF_ASIDE
+from lucos.model.vm.volume import TRASH_SUFFIX
 from lucos.registry.client import update
 from lucos.volumes.lineage import Lineage, Volume, Why, said
 from lucos.volumes.records import (
@@ -45,8 +45,8 @@ from lucos.volumes.transfers import check, notify, wait_stored
 RENEW_S = 600.0
 
 
-async def manage_aside(luc: Luc, request: ManageAside) -> tuple[Outcome, ...]:
-    lineages = await read_lineages(luc.calls)
+async def manage_trash(ctx: TrackerContext, request: ManageAside) -> tuple[Outcome, ...]:
+    lineages = await read_lineages(ctx.calls)
     kept = {
         v.id: (name, v)
         for name, each in lineages.items()
@@ -55,65 +55,65 @@ async def manage_aside(luc: Luc, request: ManageAside) -> tuple[Outcome, ...]:
     }
     if request.verb == "purge":
         aside = {name: [v.id for v in each.aside] for name, each in lineages.items()}
-        await delete_volumes(luc, aside)
-        for key in await read_undos(luc.calls):
-            await drop_undo(luc.calls, key)
+        await delete_volumes(ctx, aside)
+        for key in await read_undos(ctx.calls):
+            await drop_undo(ctx.calls, key)
         return tuple(Outcome(v.id, True, note=said(name)) for name, v in kept.values() if v.why)
     if request.id not in kept:
-        image = request.id + OF_ASIDE
-        if request.verb == "rm" and (await look_up(luc.calls, [image])).images[image].version:
-            await change_image(luc.calls, ImageTask(Verb.REMOVE, image))  # an earlier cluster's trash
+        image = request.id + TRASH_SUFFIX
+        if request.verb == "rm" and (await look_up(ctx.calls, [image])).images[image].version:
+            await change_image(ctx.calls, ImageTask(Verb.REMOVE, image))  # an earlier cluster's trash
             return (Outcome(request.id, True, note="a disk of an earlier cluster"),)
-        error = unknown("disk", request.id, [*await read_disks(luc), *kept])
+        error = unknown("disk", request.id, [*await read_disks(ctx), *kept])
         raise UnknownObject(error.message, hint=f"{error.hint}; luc trash ls lists the trash")
     name, volume = kept[request.id]
     if request.verb == "rm":
         if not volume.why:
-            await _check_unused(luc, name)
-            await retire(luc, [name], Why.RM)
+            await _check_unused(ctx, name)
+            await retire(ctx, [name], Why.RM)
         else:
-            await delete_volumes(luc, {name: [volume.id]})
+            await delete_volumes(ctx, {name: [volume.id]})
         return (Outcome(volume.id, True, note=said(name)),)
     if not volume.why:
         raise Refused(f"{volume.id} is {said(name)}, and is not in the trash", hint="luc trash ls")
-    return (await _recover(luc, name, volume, request),)
+    return (await _recover(ctx, name, volume, request),)
 
 
-async def _check_unused(luc: Luc, name: str) -> None:
+async def _check_unused(ctx: TrackerContext, name: str) -> None:
     if name.endswith(OF_DISK):
-        if disk := await read_disks(luc, name.removesuffix(OF_DISK)):
+        if disk := await read_disks(ctx, name.removesuffix(OF_DISK)):
             raise Refused(f"that is {said(name)}", hint=f"luc disk rm {min(disk)}")
         return
-    survey = await luc.survey(ve_of(name))
+    survey = await ctx.survey(ve_of(name))
     ve = find_ve(survey, ve_of(name))
     running = (i.spec.id for snapshot in survey.snapshots.values() for i in snapshot.instances)
     if name in (*running, *(vm.id for vm in (ve.vms if ve else ()))):
         raise Refused(f"that is {said(name)}", hint=f"luc rm {name} deletes the VM with it")
 
 
-async def _recover(luc: Luc, name: str, volume: Volume, request: ManageAside) -> Outcome:
+async def _recover(ctx: TrackerContext, name: str, volume: Volume, request: ManageAside) -> Outcome:
     """Recover a volume as the new data `disk`, or by default under its former name."""
     disk = request.disk or (name.removesuffix(OF_DISK) if name.endswith(OF_DISK) else "")
     vm, started = name, ""
     if disk:
-        record = (await read_disks(luc, disk)).get(disk)
+        record = (await read_disks(ctx, disk)).get(disk)
         vm = record.vm if record and disk + OF_DISK == name else ""
     if vm:
-        started = await _recover_for_vm(luc, vm, name, volume, restart=request.restart)
+        started = await _recover_for_vm(ctx, vm, name, volume, restart=request.restart)
     else:
-        await _recover_as_disk(luc, name, volume, DataDisk(disk))
-    await delete_volumes(luc, {name: [volume.id]}, spare=True)
+        await _recover_as_disk(ctx, name, volume, DataDisk(disk))
+    await delete_volumes(ctx, {name: [volume.id]}, spare=True)
     now = said(disk + OF_DISK if disk else name)
-    luc.world.emit(EventKind.VOLUME_RECOVERED, name, f"{volume.id} is {now} now")
+    ctx.world.emit(EventKind.VOLUME_RECOVERED, name, f"{volume.id} is {now} now")
     older = f"; it lacks what was only on {listed(volume.removed)}" if volume.removed else ""
     return Outcome(volume.id, True, note=f"it is {now} now{older}{started}")
 
 
-async def _recover_for_vm(luc: Luc, vm: str, name: str, volume: Volume, *, restart: bool) -> str:
+async def _recover_for_vm(ctx: TrackerContext, vm: str, name: str, volume: Volume, *, restart: bool) -> str:
     """Recover a volume for `vm`. Returns a note on the VM's state if the VM had to be shut down."""
 
     async def is_off(*, must: bool) -> bool:
-        survey = await luc.survey(ve_of(vm))
+        survey = await ctx.survey(ve_of(vm))
         ve = find_ve(survey, ve_of(vm))
         if ve is None or name not in volumes_of(
             s for s in ve.vms if s.id == vm and not (s.fresh and name == vm)
@@ -122,78 +122,78 @@ async def _recover_for_vm(luc: Luc, vm: str, name: str, volume: Volume, *, resta
             hint = f"{undo}luc trash restore disk {volume.id} --as NAME makes a data disk of it"
             raise Refused(f"there is no VM {vm} that keeps this disk", hint=hint)
         if vm in ve.off:
-            await check_ended(luc, survey, ve, [vm], "repeat this")
+            await check_ended(ctx, survey, ve, [vm], "repeat this")
         elif must or ve.state is not VeState.RUNNING:
             raise Refused(f"{vm} is not stopped", hint=f"luc stop {vm}")
         return vm in ve.off
 
     await is_off(must=not restart)
-    await fetch(luc, {name: volume})  # the VM keeps running meanwhile
+    await fetch(ctx, {name: volume})  # the VM keeps running meanwhile
     if ran := not await is_off(must=not restart):
-        for outcome in await manage(luc, ManageVms(0, "finish", vm)):
+        for outcome in await manage(ctx, ManageVms(0, "finish", vm)):
             if not outcome.ok:
                 raise Refused(f"{vm} did not stop: {outcome.error}", hint="luc ps shows its state")
-    async with luc.lock(ve_of(vm)):
+    async with ctx.lock(ve_of(vm)):
         await is_off(must=True)
-        await recover_volume(luc, name, volume.id, replaces=True)
+        await recover_volume(ctx, name, volume.id, replaces=True)
     if not ran:
         return ""
     try:
-        outcomes = await switch(luc, SwitchVe(0, ve_of(vm), "start", restart=(vm,)))
+        outcomes = await switch(ctx, SwitchVe(0, ve_of(vm), "start", restart=(vm,)))
         why = next((outcome.error for outcome in outcomes if outcome.vm == vm and not outcome.ok), "")
     except LucError as error:
         why = error.message
     return f"; {vm} does not run yet: {why}" if why else f"; {vm} runs with it"
 
 
-async def _recover_as_disk(luc: Luc, name: str, volume: Volume, disk: DataDisk) -> None:
-    record = (await read_disks(luc, disk.name)).get(disk.name)
+async def _recover_as_disk(ctx: TrackerContext, name: str, volume: Volume, disk: DataDisk) -> None:
+    record = (await read_disks(ctx, disk.name)).get(disk.name)
     if record and disk.kept != name and record.done != "recover":
         raise AlreadyExists(f"there is a disk {disk.name} already", hint="choose another name")
-    await fetch(luc, {name: volume})
-    if record is None and not await create(luc, disk, "recover"):
+    await fetch(ctx, {name: volume})
+    if record is None and not await create(ctx, disk, "recover"):
         raise AlreadyExists(f"there is a disk {disk.name} already", hint="choose another name")
-    await mark_busy(luc, disk.name, "recover")
+    await mark_busy(ctx, disk.name, "recover")
     if disk.kept == name:
-        await recover_volume(luc, name, volume.id, replaces=True)
+        await recover_volume(ctx, name, volume.id, replaces=True)
     else:
         await finish_tasks(
-            luc.calls, await change(luc.calls, disk.kept, lambda it: it.revert(volume.image, Why.REPLACED))
+            ctx.calls, await change(ctx.calls, disk.kept, lambda it: it.revert(volume.image, Why.REPLACED))
         )
-    await DISKS.update(luc.calls, disk.name, undone)
+    await DISKS.update(ctx.calls, disk.name, undone)
 
 
-async def fetch(luc: Luc, volumes: Mapping[str, Volume]) -> None:
+async def fetch(ctx: TrackerContext, volumes: Mapping[str, Volume]) -> None:
     """Wait until these volumes in the trash are uploaded to the store. Raises `Refused` if one cannot be."""
 
     def tell(name: str, progress: str) -> None:
-        luc.world.emit(EventKind.VM_PROGRESS, name, progress)
+        ctx.world.emit(EventKind.VM_PROGRESS, name, progress)
 
-    for lineage in (await read_named(luc.calls, volumes)).values():
-        await finish_tasks(luc.calls, lineage)
+    for lineage in (await read_named(ctx.calls, volumes)).values():
+        await finish_tasks(ctx.calls, lineage)
     ids = {volume.id for volume in volumes.values()}
     waiting = True
 
     async def renew() -> None:
-        await luc.calls.pause(RENEW_S)
+        await ctx.calls.pause(RENEW_S)
         while waiting:
             with suppress(LucError):
-                await _want(luc, volumes)
-            await luc.calls.pause(RENEW_S)
+                await _want(ctx, volumes)
+            await ctx.calls.pause(RENEW_S)
 
-    await _want(luc, volumes)
+    await _want(ctx, volumes)
     perform(renew())
     try:
-        obstacles = await wait_stored(luc.calls, volumes, tell, luc.gone, ids)
+        obstacles = await wait_stored(ctx.calls, volumes, tell, ctx.gone, ids)
     finally:
         waiting = False
     for obstacle in obstacles.values():
         raise Refused(obstacle.text, hint="try again when luc doctor finds nothing wrong with that host")
-    for name, lineage in (await read_named(luc.calls, volumes)).items():
+    for name, lineage in (await read_named(ctx.calls, volumes)).items():
         _stored(lineage, volumes[name].id)
 
 
-async def _want(luc: Luc, volumes: Mapping[str, Volume]) -> None:
+async def _want(ctx: TrackerContext, volumes: Mapping[str, Volume]) -> None:
     """Restart the retention of these volumes, so that they do not expire during the upload."""
 
     def wanted(lineage: Lineage) -> Lineage:
@@ -203,9 +203,9 @@ async def _want(luc: Luc, volumes: Mapping[str, Volume]) -> None:
         return lineage.put(replace(volume, kept_s=0.0, warned=False, wanted=True))
 
     for name in volumes:
-        await change(luc.calls, name, wanted)
+        await change(ctx.calls, name, wanted)
     for key in sorted({volume.undo for volume in volumes.values() if volume.undo}):
-        await update(luc.calls, key, Undo, lambda undo: undo and replace(undo, kept_s=0.0))
+        await update(ctx.calls, key, Undo, lambda undo: undo and replace(undo, kept_s=0.0))
 
 
 def _stored(lineage: Lineage, volume_id: str) -> Volume:
@@ -218,7 +218,7 @@ def _stored(lineage: Lineage, volume_id: str) -> Volume:
     raise Refused(f"{volume_id}, once {said(lineage.name)}, {why}", hint="luc trash ls")
 
 
-async def recover_volume(luc: Luc, name: str, volume_id: str, *, replaces: bool) -> None:
+async def recover_volume(ctx: TrackerContext, name: str, volume_id: str, *, replaces: bool) -> None:
     """Recover a volume from the trash under its name. If it `replaces` a volume, no VM may be using that."""
 
     def step(lineage: Lineage) -> Lineage:
@@ -228,18 +228,20 @@ async def recover_volume(luc: Luc, name: str, volume_id: str, *, replaces: bool)
             )
         return lineage.recover(_stored(lineage, volume_id), Why.REPLACED)
 
-    lineage = await change(luc.calls, name, step)
-    notify(luc.world, lineage)
-    await finish_tasks(luc.calls, lineage)
+    lineage = await change(ctx.calls, name, step)
+    notify(ctx.world, lineage)
+    await finish_tasks(ctx.calls, lineage)
 
 
-async def delete_volumes(luc: Luc, to_delete: Mapping[str, Collection[str]], *, spare: bool = False) -> None:
+async def delete_volumes(
+    ctx: TrackerContext, to_delete: Mapping[str, Collection[str]], *, spare: bool = False
+) -> None:
     """Delete volumes from the trash, given by name and ids.
 
     With `spare`, keep the volumes that checkpoints need or that have more data on a removed host.
     """
-    needed = await checkpoints.needed_volumes(luc.calls) if spare else {}
-    lineages = await read_named(luc.calls, to_delete)
+    needed = await checkpoints.needed_volumes(ctx.calls) if spare else {}
+    lineages = await read_named(ctx.calls, to_delete)
     going = {
         n: {v.id for v in it.aside if v.id in to_delete[n] and not (spare and (v.id in needed or v.removed))}
         for n, it in lineages.items()
@@ -247,7 +249,7 @@ async def delete_volumes(luc: Luc, to_delete: Mapping[str, Collection[str]], *, 
     for key in sorted(
         {v.undo for n, it in lineages.items() for v in it.aside if v.id in going[n] and v.undo}
     ):
-        await drop_undo(luc.calls, key)
+        await drop_undo(ctx.calls, key)
 
     def deleted(lineage: Lineage) -> Lineage:
         for volume in lineage.aside:
@@ -256,12 +258,12 @@ async def delete_volumes(luc: Luc, to_delete: Mapping[str, Collection[str]], *, 
         return lineage
 
     async def one(name: str) -> Lineage:
-        return await finish_tasks(luc.calls, await change(luc.calls, name, deleted))
+        return await finish_tasks(ctx.calls, await change(ctx.calls, name, deleted))
 
     left = await together(
         [partial(one, name) for name in going if going[name] or lineages[name].tasks], AT_ONCE
     )
-    await check(luc.calls, left, luc.gone)
+    await check(ctx.calls, left, ctx.gone)
     if any(v.removed for n, it in lineages.items() for v in it.aside if v.id in going[n]):
         with suppress(LucError):  # `Expiry` does it later
-            await release_pins(luc.calls)
+            await release_pins(ctx.calls)

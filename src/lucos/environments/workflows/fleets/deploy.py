@@ -14,7 +14,7 @@ from lucos.actors.ports import HYPERVISOR
 from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed
 from lucos.common.plain import counted
 from lucos.environments.addresses.ve_networks import give_addresses
-from lucos.environments.context import Luc
+from lucos.environments.context import TrackerContext
 from lucos.environments.durability import with_durability
 from lucos.environments.machine_state import keep_sizes, with_boards
 from lucos.environments.messages import DeployFleet, Surveyed
@@ -44,22 +44,22 @@ NO_AGENT = (
 )
 
 
-async def deploy(luc: Luc, request: DeployFleet) -> tuple[Outcome, ...]:
+async def deploy(ctx: TrackerContext, request: DeployFleet) -> tuple[Outcome, ...]:
     name = request.fleet.ve.name
     if why := request.fleet.why_no_clones():
         raise InputError(why, hint='write start = "boot"')
-    if name in luc.deploying:
+    if name in ctx.deploying:
         raise AlreadyExists(f"{name} is being deployed", hint="luc events --follow shows how far it is")
-    luc.deploying.add(name)
+    ctx.deploying.add(name)
     try:
-        return await _deploy(luc, request.fleet)
+        return await _deploy(ctx, request.fleet)
     finally:
-        luc.deploying.discard(name)
+        ctx.deploying.discard(name)
 
 
-async def _deploy(luc: Luc, fleet: Fleet) -> tuple[Outcome, ...]:
-    began_s, survey = luc.world.now_s(), await luc.survey()
-    ve = msgspec.structs.replace(with_owner(luc, with_rules(fleet.ve), None), life=luc.calls.number())
+async def _deploy(ctx: TrackerContext, fleet: Fleet) -> tuple[Outcome, ...]:
+    began_s, survey = ctx.world.now_s(), await ctx.survey()
+    ve = msgspec.structs.replace(with_owner(ctx, with_rules(fleet.ve), None), life=ctx.calls.number())
     if find_ve(survey, ve.name):
         hint = f"luc rm {ve.name} removes it, luc start {ve.name} starts its VMs that are off"
         raise AlreadyExists(f"a VE called {ve.name} exists already", hint=hint)
@@ -68,54 +68,58 @@ async def _deploy(luc: Luc, fleet: Fleet) -> tuple[Outcome, ...]:
     if not overbooking(ve.constraints):
         free = (s.node.capacity - s.reserved - holding(s.instances) for s in survey.snapshots.values())
         check_memory(ve.vms, [room.memory_mib for room in free], "lower count or memory_mib, or add hosts")
-    where = await _place(luc, survey, ve)
-    ve = await give_addresses(luc, survey, ve)
-    await create(luc.calls, ve)
+    where = await _place(ctx, survey, ve)
+    ve = await give_addresses(ctx, survey, ve)
+    await create(ctx.calls, ve)
     hosts = counted(len({*where.values()}), "host")
-    luc.world.emit(EventKind.VE_SUBMITTED, ve.name, f"{counted(len(ve.vms), 'VM')} for {hosts}")
-    rolling = RollingStart(luc, Fleet(ve, fleet.rollout), began_s)
-    async with luc.lock(ve.name):
+    ctx.world.emit(EventKind.VE_SUBMITTED, ve.name, f"{counted(len(ve.vms), 'VM')} for {hosts}")
+    rolling = RollingStart(ctx, Fleet(ve, fleet.rollout), began_s)
+    async with ctx.lock(ve.name):
         new: list[str] = []
         try:
-            new = await new_volumes(luc, ve)
-            await publish(luc, ve)
-            await claim(luc, ve)
-            perform(_report(luc, ve, rolling))
-            await _rounds(luc, survey, ve, rolling, where)
+            new = await new_volumes(ctx, ve)
+            await publish(ctx, ve)
+            await claim(ctx, ve)
+            perform(_report(ctx, ve, rolling))
+            await _rounds(ctx, survey, ve, rolling, where)
             outcomes = tuple(_outcome(rolling, vm) for vm in ve.vms)
             if not rolling.up:
                 hint = NO_AGENT if rolling.lacks_agent(ve.vms[0].image) else "luc events says more"
                 raise OperationFailed(f"no VM of {ve.name} started: {outcomes[0].error}", hint=hint)
         except LucError as error:
-            await undo(luc, ve.name, rolling.unsure, error.message, new)
+            await undo(ctx, ve.name, rolling.unsure, error.message, new)
             raise
         finally:
             rolling.over = True
         off = tuple(o.vm for o in outcomes if not o.ok and o.vm not in rolling.unsure)
         with suppress(LucError):  # so that luc start begins with their image, not with half a boot
-            await retire(luc, [vm for vm in new if vm in off], Why.RM)
+            await retire(ctx, [vm for vm in new if vm in off], Why.RM)
         runs = partial(msgspec.structs.replace, state=VeState.RUNNING, off=off)
-        await amend(luc.calls, ve.name, runs, f"{ve.name} was started, but ")
-        luc.world.emit(
+        await amend(ctx.calls, ve.name, runs, f"{ve.name} was started, but ")
+        ctx.world.emit(
             EventKind.VE_RUNNING, ve.name, f"{len(rolling.up)} of {counted(len(ve.vms), 'VM')} running"
         )
     return outcomes
 
 
-async def _place(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> dict[str, str]:
+async def _place(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment) -> dict[str, str]:
     """Choose hosts for the VE's VMs that are not running, in the order of the VE file."""
-    posed = await luc.placer.start(survey, ve)
+    posed = await ctx.placer.start(survey, ve)
     steps = solution_of(*posed, f"{ve.name} cannot be placed").plan.actions
     nodes = {step.action.vm: step.action.node for step in steps if isinstance(step.action, Boot)}
     return {vm.id: nodes[vm.id] for vm in ve.vms if vm.id in nodes}
 
 
 async def _rounds(
-    luc: Luc, survey: Surveyed, ve: VirtualEnvironment, rolling: RollingStart, where: dict[str, str]
+    ctx: TrackerContext,
+    survey: Surveyed,
+    ve: VirtualEnvironment,
+    rolling: RollingStart,
+    where: dict[str, str],
 ) -> None:
     for number in range(1, ROUNDS + 1):
         await rolling.roll(where, {node: s.node for node, s in survey.snapshots.items()})
-        survey = await luc.look()
+        survey = await ctx.poll()
         running = locations(survey)
         for vm, node in [(o.vm, o.node) for o in rolling.up.values()]:
             if vm not in running and node in survey.lost:
@@ -123,30 +127,34 @@ async def _rounds(
                 rolling.unsure[vm] = node
         if rolling.interrupted or number == ROUNDS:
             break
-        if await _take_over(luc, ve, rolling):
-            survey = await luc.look()
+        if await _take_over(ctx, ve, rolling):
+            survey = await ctx.poll()
         settled = rolling.up.keys() | rolling.unsure.keys()
         left = [vm for vm in ve.vms if vm.id not in settled and not rolling.lacks_agent(vm.image)]
-        if not (where := await _elsewhere(luc, survey, ve, rolling, left)):
+        if not (where := await _elsewhere(ctx, survey, ve, rolling, left)):
             break
     if images := tuple(rolling.templates.values()):
-        await luc.calls.reply(HYPERVISOR, partial(Forget, images=images), FORGET_TIMEOUT_S)
+        await ctx.calls.reply(HYPERVISOR, partial(Forget, images=images), FORGET_TIMEOUT_S)
 
 
-async def _take_over(luc: Luc, ve: VirtualEnvironment, rolling: RollingStart) -> bool:
+async def _take_over(ctx: TrackerContext, ve: VirtualEnvironment, rolling: RollingStart) -> bool:
     """Free the leased VMs of a lost host once its lease has expired. Returns whether there were any."""
     leased = [vm.id for vm in ve.vms if vm.leased and vm.id in rolling.unsure]
     if leased:
-        await luc.calls.pause(ownership.FREE_S)
+        await ctx.calls.pause(ownership.FREE_S)
     for vm in leased:
         with suppress(LucError):
-            await ownership.free(luc.calls, vm)
+            await ownership.free(ctx.calls, vm)
             del rolling.unsure[vm]
     return bool(leased)
 
 
 async def _elsewhere(
-    luc: Luc, survey: Surveyed, ve: VirtualEnvironment, rolling: RollingStart, left: Sequence[VmSpec]
+    ctx: TrackerContext,
+    survey: Surveyed,
+    ve: VirtualEnvironment,
+    rolling: RollingStart,
+    left: Sequence[VmSpec],
 ) -> dict[str, str]:
     """Place as many `left` VMs as fit on hosts not tried yet; on the same hosts if there is no other."""
     hosts, running = survey.snapshots.keys(), locations(survey)
@@ -165,7 +173,7 @@ async def _elsewhere(
         bans = [Constraint("ban", tuple(vms), nodes) for nodes, vms in banned.items() if nodes]
         part = msgspec.structs.replace(ve, vms=(*kept, *left[:count]), constraints=(*ve.constraints, *bans))
         try:
-            where, fit = await _place(luc, survey, part), count
+            where, fit = await _place(ctx, survey, part), count
         except LucError:
             too_many = count
         count = (fit + too_many) // 2
@@ -189,12 +197,12 @@ def _outcome(rolling: RollingStart, spec: VmSpec) -> Outcome:
     )
 
 
-async def _report(luc: Luc, ve: VirtualEnvironment, rolling: RollingStart) -> None:
-    said, said_s = 0, luc.world.now_s()
+async def _report(ctx: TrackerContext, ve: VirtualEnvironment, rolling: RollingStart) -> None:
+    reported, reported_s = 0, ctx.world.now_s()
     while not rolling.over:
-        up, now_s = len(rolling.up), luc.world.now_s()
-        if up != said or now_s >= said_s + QUIET_S:
-            said, said_s, left_s = up, now_s, rolling.left_s()
+        up, now_s = len(rolling.up), ctx.world.now_s()
+        if up != reported or now_s >= reported_s + QUIET_S:
+            reported, reported_s, left_s = up, now_s, rolling.left_s()
             text = f"{up:,} of {len(ve.vms):,} are up"
             text += ", time left not known yet" if left_s is None else f", about {max(left_s, 1):.0f} s left"
             if failed := len(rolling.failures.keys() - rolling.up.keys()):
@@ -202,5 +210,5 @@ async def _report(luc: Luc, ve: VirtualEnvironment, rolling: RollingStart) -> No
             elif not up:
                 text += "; waiting for qemu-guest-agent in the first guests"
             known = {} if left_s is None else {"left_s": left_s}
-            luc.world.emit(EventKind.FLEET_PROGRESS, ve.name, text, up=up, vms=len(ve.vms), **known)
-        await luc.calls.pause(PROGRESS_S)
+            ctx.world.emit(EventKind.FLEET_PROGRESS, ve.name, text, up=up, vms=len(ve.vms), **known)
+        await ctx.calls.pause(PROGRESS_S)

@@ -24,7 +24,7 @@ from lucos.common.errors import (
     Unreachable,
     from_wire,
 )
-from lucos.environments.context import ACTION_TIMEOUT_S, Luc
+from lucos.environments.context import ACTION_TIMEOUT_S, TrackerContext
 from lucos.environments.name_lookup import locations
 from lucos.environments.workflows.checkpoint import READY_S, with_renewals
 from lucos.environments.workflows.fleets.guest_identity import AFTER_CLOUD_INIT, identity_script
@@ -58,7 +58,7 @@ class RollingStart:
     made. `strikes` counts the failures in a row of each host.
     """
 
-    def __init__(self, luc: Luc, fleet: Fleet, began_s: float) -> None:
+    def __init__(self, ctx: TrackerContext, fleet: Fleet, began_s: float) -> None:
         self.up: dict[str, Outcome] = {}
         self.failures: dict[str, list[tuple[str, str]]] = {}
         self.unsure: dict[str, str] = {}
@@ -67,8 +67,8 @@ class RollingStart:
         self.over = False
         self._silent: Counter[str] = Counter()  # image -> guests that never answered
         self.obstacles: dict[str, str] = {}  # image -> why its guests take no commands
-        self._luc, self._name, self._rollout, self._began_s = luc, fleet.ve.name, fleet.rollout, began_s
-        self._now_s = luc.world.now_s
+        self._ctx, self._name, self._rollout, self._began_s = ctx, fleet.ve.name, fleet.rollout, began_s
+        self._now_s = ctx.world.now_s
         self._specs = {vm.id: vm for vm in fleet.ve.vms}
         self._queues: dict[str, deque[str]] = {}
         self._where: dict[str, str] = {}
@@ -79,7 +79,7 @@ class RollingStart:
 
     @property
     def interrupted(self) -> bool:
-        return self._name not in self._luc.deploying
+        return self._name not in self._ctx.deploying
 
     def lacks_agent(self, image: str) -> bool:
         return self._silent[image] >= min(STRIKES, len(self._specs)) and image not in self._slowest_s
@@ -87,7 +87,7 @@ class RollingStart:
     def fail(self, vm: str, node: str, why: str) -> None:
         self.up.pop(vm, None)
         self.failures.setdefault(vm, []).append((node, why))
-        self._luc.world.emit(EventKind.FLEET_FAILED, self._name, f"{vm} on {node}: {why}", vm=vm)
+        self._ctx.world.emit(EventKind.FLEET_FAILED, self._name, f"{vm} on {node}: {why}", vm=vm)
 
     def left_s(self) -> float | None:
         """Estimated seconds until the last host finishes; None until one start has been timed."""
@@ -130,7 +130,7 @@ class RollingStart:
 
     async def _work(self, node: str) -> None:
         queue = self._queues[node]
-        while queue and self.strikes[node] < STRIKES and node not in self._luc.gone and not self.interrupted:
+        while queue and self.strikes[node] < STRIKES and node not in self._ctx.gone and not self.interrupted:
             vm = queue.popleft()
             if not self.lacks_agent(self._specs[vm].image):
                 await self._try(vm)
@@ -146,7 +146,7 @@ class RollingStart:
             await self._ask(vm, order, RESEND_S)
             exists = True
             if not self._rollout.agent:
-                await self._luc.calls.pause(BLIND_BOOT_S)
+                await self._ctx.calls.pause(BLIND_BOOT_S)
             elif not image:
                 await self._set_up(spec, "sync" if template else "")
             if template:
@@ -165,7 +165,7 @@ class RollingStart:
         del self._since_s[node][vm]
 
     async def _ask(self, vm: str, order: Callable[[int], Message], again_s: float = 0.0) -> Executed:
-        answer = (await self._luc.ask_hosts({vm: order}, self._where, ACTION_TIMEOUT_S, again_s))[vm]
+        answer = (await self._ctx.ask_hosts({vm: order}, self._where, ACTION_TIMEOUT_S, again_s))[vm]
         if answer is None:
             raise Unreachable(f"{self._where[vm]} does not answer")
         if answer.unsure:
@@ -180,7 +180,7 @@ class RollingStart:
         line = f"set -e\n{AFTER_CLOUD_INIT if spec.cloud_init else ''}{identity_script(spec)}{then}"
         last_s, cause = inf, ""
         while (waited_s := self._now_s() - began_s) < min(self._patience_s(spec), last_s):
-            await self._luc.calls.pause(max(POLL_S, waited_s / 10))
+            await self._ctx.calls.pause(max(POLL_S, waited_s / 10))
             if self.interrupted:
                 raise OperationFailed(INTERRUPTED)
             try:
@@ -191,10 +191,10 @@ class RollingStart:
                 cause = self.obstacles[spec.image] = error.message.removeprefix(f"{vm}: ")
                 if last_s == inf and not heard and spec.image not in self._slowest_s:
                     last_s = self._now_s() - began_s + LATE_SHARE * self._rollout.timeout_s
-                    self._luc.world.emit(EventKind.FLEET_AGENTLESS, self._name, error.message, vm=vm)
+                    self._ctx.world.emit(EventKind.FLEET_AGENTLESS, self._name, error.message, vm=vm)
             except LucError:
                 pid, last_s, cause = 0, inf, ""  # cloud-init may have rebooted the guest
-                if self._where[vm] in self._luc.gone:
+                if self._where[vm] in self._ctx.gone:
                     raise
             else:
                 assert ran is not None
@@ -218,19 +218,19 @@ class RollingStart:
     async def _follow(self, vm: str) -> None:
         """Find a VM that the scheduler may have moved. A survey is not atomic, so try twice."""
         for _ in range(2):
-            if node := locations(await self._luc.look()).get(vm):
+            if node := locations(await self._ctx.poll()).get(vm):
                 self._where[vm] = node
                 return
-            await self._luc.calls.pause(1.0)
+            await self._ctx.calls.pause(1.0)
         raise UnknownObject("it ended while it started")
 
     async def _keep_memory(self, spec: VmSpec) -> None:
         """Checkpoint this VM with its memory, as the template for clones of the same kind."""
-        vm, hold = spec.id, self._luc.calls.number()
+        vm, hold = spec.id, self._ctx.calls.number()
         # A frozen disk would cost each clone a thaw, which writes to it.
         for still in (False, True):
             order = partial(Hold, vm=vm, hold=hold, for_s=READY_S, still=still, freeze=False)
-            await with_renewals(self._luc, {vm: self._where[vm]}, hold, self._ask(vm, order))
+            await with_renewals(self._ctx, {vm: self._where[vm]}, hold, self._ask(vm, order))
         kept = await self._ask(vm, partial(Checkpoint, vm=vm, hold=hold, memory=True))
         self.templates[self._kind(vm)] = f"{vm}@{kept.version}"
 
@@ -239,19 +239,19 @@ class RollingStart:
         for _ in range(KILLS_MAX):
             node = self.unsure[vm] = self._where[vm]
             kill = {vm: Kill(vm, node, discard=True)}
-            answer = (await self._luc.act(kill, self._where, "it failed to start"))[vm]
+            answer = (await self._ctx.act(kill, self._where, "it failed to start"))[vm]
             if answer is None:
                 return
             if not answer.ok:
                 with suppress(UnknownObject):
                     await self._follow(vm)
-                    await self._luc.calls.pause(BUSY_S)
+                    await self._ctx.calls.pause(BUSY_S)
                     continue
                 if not answer.gone:
                     continue
             if self._specs[vm].leased:
                 with suppress(LucError):  # its host clears the record too
-                    await ownership.give_up(self._luc.calls, vm, node)
+                    await ownership.give_up(self._ctx.calls, vm, node)
             del self.unsure[vm]
             return
 

@@ -29,11 +29,11 @@ class NoAnswer(OperationFailed):
 
 
 class Rejected(OperationFailed):
-    """The agent answered with an error. It has no error codes, only the text `said`."""
+    """The agent answered with an error. It has no error codes, only the text `text`."""
 
-    def __init__(self, vm: str, said: str) -> None:
-        super().__init__(f"{vm}: its guest's agent: {said}")
-        self.said = said
+    def __init__(self, vm: str, text: str) -> None:
+        super().__init__(f"{vm}: its guest's agent: {text}")
+        self.said = text
 
 
 class Guests(ABC):

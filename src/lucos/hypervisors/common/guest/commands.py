@@ -196,7 +196,7 @@ class Commands:
             raise
         except (NoAgent, NoAnswer):
             if self._lacks_agent(vm):
-                said = f"{vm}: its guest has booted, and runs no qemu-guest-agent"
-                raise EnvironmentMissing(said, hint="luc exec --ssh works without it") from None
+                text = f"{vm}: its guest has booted, and runs no qemu-guest-agent"
+                raise EnvironmentMissing(text, hint="luc exec --ssh works without it") from None
             hint = "it may be booting or hung; if it lacks qemu-guest-agent, use luc exec --ssh"
             raise OperationFailed(f"{vm}: its guest has no agent that answers", hint=hint) from None

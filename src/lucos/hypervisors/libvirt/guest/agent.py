@@ -97,8 +97,8 @@ def has_agent(domain: Any) -> bool:
 
 def _io_count(domain: Any, xml: str) -> int:
     reads, _, writes, _, _ = domain.blockStats("")
-    cards = ElementTree.fromstring(xml).iterfind("devices/interface/target[@dev]")
-    return int(reads + writes + sum(domain.interfaceStats(card.get("dev"))[5] for card in cards))
+    nics = ElementTree.fromstring(xml).iterfind("devices/interface/target[@dev]")
+    return int(reads + writes + sum(domain.interfaceStats(nic.get("dev"))[5] for nic in nics))
 
 
 def _ask(domain: Any, vm: str, command: str, arguments: dict[str, Any], timeout_s: int) -> Any:
@@ -111,9 +111,9 @@ def _ask(domain: Any, vm: str, command: str, arguments: dict[str, Any], timeout_
     except lv.libvirtError as error:
         # Error codes do not help: libvirt 9 has one for a missing and for a late agent. Around the command's
         # name, libvirt's text may be in any language.
-        _, named, said = (error.get_error_message() or "").partition(command)
+        _, named, message = (error.get_error_message() or "").partition(command)
         if named:
-            raise Rejected(vm, said.partition(": ")[2] or said) from None
+            raise Rejected(vm, message.partition(": ")[2] or message) from None
         if error.get_error_domain() == lv.VIR_FROM_RPC or error.get_error_code() in (
             lv.VIR_ERR_NO_DOMAIN,
             lv.VIR_ERR_OPERATION_INVALID,

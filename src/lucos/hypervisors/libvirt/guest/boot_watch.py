@@ -83,7 +83,7 @@ class Watch:
             self._next_panic_by_s = now_s + 3 * (now_s - self.began_s) + PAUSE_STUCK_S
         self.began_s, self._offset, self._booting, self._seen = now_s, self._log_bytes(), True, None
 
-    def look(self, domains: Domains) -> None:
+    def poll(self, domains: Domains) -> None:
         domain = domains.find(self.vm)
         self.over = not self.trouble and time.monotonic() > self.began_s + WATCH_S
         if domains.state(self.vm) is not VmState.RUNNING or Processes(self._settings).is_frozen(domain):
@@ -239,7 +239,7 @@ class Boots:
             before = watch.trouble
             try:
                 if watch.vm not in self._busy:
-                    await self._call(watch.vm, watch.look, self._thread)
+                    await self._call(watch.vm, watch.poll, self._thread)
             except UnknownObject:
                 break
             except (LucError, OSError):

@@ -139,7 +139,7 @@ def domain_xml(
     for data, device in zip(spec.disks, _FURTHER, strict=False):
         disks.append(data_disk_xml(data, device, disks_socket, hardware.disk_bus))
     cds = [cdrom_xml(spec, drive, image, disks_socket) for drive, image in enumerate(spec.cdroms)]
-    cards = list(_interfaces(spec, hardware, cpus))
+    nics = list(_interfaces(spec, hardware, cpus))
     xml = _DOMAIN.format(
         type=quoteattr("kvm" if kvm else "qemu"),
         name=escape(spec.id),
@@ -150,7 +150,7 @@ def domain_xml(
         machine=escape(machine, {"'": ""}),
         loader=loader_xml(hardware, uuid),
         clock=clock_xml(hardware, kvm=kvm),
-        controllers="".join(controllers_xml(hardware, len(disks) + len(cards))),
+        controllers="".join(controllers_xml(hardware, len(disks) + len(nics))),
         processor=_cpu_xml(spec.cpu_model, topology_xml(hardware, cpus)),
         words=escape(" ".join(words_of(spec))),
         disks="".join(disks + cds),
@@ -158,7 +158,7 @@ def domain_xml(
         console_log=quoteattr(str(console_log)),
         board=spec.uuid and board_xml(spec.uuid),
         port=GUEST_PORT,
-        interface="".join(cards),
+        interface="".join(nics),
         video_kib=8192 if spec.memory_mib >= _DESKTOP_MIB else 1024,
         balloon_s=BALLOON_PERIOD_S,
     )
@@ -182,8 +182,8 @@ def cdrom_xml(spec: VmSpec, drive: int, image: str, disks_socket: Path) -> str:
 
 def _boot_xml(spec: VmSpec, device: str) -> str:
     """The boot order element of a drive, or of the NIC with that MAC address; "" if it is no boot device."""
-    drives, cards = [FIRST_DISK, _CD_DRIVES[0]], [link.mac for link in spec.links if link.lan]
-    order = {"first": cards + drives, "last": drives + cards}.get(spec.hardware.network_boot or "", drives)
+    drives, nics = [FIRST_DISK, _CD_DRIVES[0]], [link.mac for link in spec.links if link.lan]
+    order = {"first": nics + drives, "last": drives + nics}.get(spec.hardware.network_boot or "", drives)
     return f"<boot order='{order.index(device) + 1}'/>" if device in order else ""
 
 
@@ -228,16 +228,16 @@ def _cpu_xml(cpu_model: str, topology: str) -> str:
 
 def _interfaces(spec: VmSpec, hardware: Hardware, cpus: int) -> Iterator[str]:
     model = hardware.card_model
-    card = partial(_INTERFACE.format, model=model, queues=queues_xml(hardware, cpus))
+    nic = partial(_INTERFACE.format, model=model, queues=queues_xml(hardware, cpus))
     if link := spec.interface:
         mtu = f"<mtu size='{link.mtu}'/>"
-        yield card(
+        yield nic(
             bridge=bridge_of(link.network), tap=ve_tap(link.mac), mac=link.card_mac, mtu=mtu, boot=_NO_ROM
         )
     for lan in spec.links:
         if lan.lan:
             boot = _boot_xml(spec, lan.mac) or _NO_ROM
-            yield card(bridge=lan_bridge(lan.lan), tap=lan_tap(lan.mac), mac=lan.mac, mtu="", boot=boot)
+            yield nic(bridge=lan_bridge(lan.lan), tap=lan_tap(lan.mac), mac=lan.mac, mtu="", boot=boot)
         else:
             yield _UNPLUGGED.format(mac=lan.mac, model=model)
 

@@ -77,10 +77,10 @@ def queues_xml(hardware: Hardware, cpus: int) -> str:
     return f"<driver queues='{min(cpus, _QUEUES_MAX)}'/>" if several else ""
 
 
-def controllers_xml(hardware: Hardware, disks_and_cards: int) -> Iterator[str]:
+def controllers_xml(hardware: Hardware, disks_and_nics: int) -> Iterator[str]:
     if hardware.machine == "q35":
         yield "<controller type='pci' model='pcie-root'/>"
-        yield "<controller type='pci' model='pcie-root-port'/>" * (_PORTS + disks_and_cards)
+        yield "<controller type='pci' model='pcie-root-port'/>" * (_PORTS + disks_and_nics)
     # The USB controller of the pc machine is part of its chipset, so it takes no PCI slot from a disk.
     yield f"<controller type='usb' model='{'qemu-xhci' if hardware.machine == 'q35' else 'piix3-uhci'}'/>"
     # A tablet keeps the guest's mouse pointer in sync with the VNC client's.

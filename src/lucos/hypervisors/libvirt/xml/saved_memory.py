@@ -50,10 +50,10 @@ def renew(path: Path, uuid: str, spec: VmSpec) -> None:
     guest keeps its SMBIOS UUID.
     """
     xml = description(path)
-    was, lives = spec_of_domain(xml) or spec, {disk.name: disk.life for disk in spec.disks}
-    if lives.keys() != {disk.name for disk in was.disks}:
+    was, generations = spec_of_domain(xml) or spec, {disk.name: disk.life for disk in spec.disks}
+    if generations.keys() != {disk.name for disk in was.disks}:
         raise Refused(f"{spec.id} had other data disks when its memory was saved", hint=f"luc stop {spec.ve}")
-    names = {uuid_of_domain(xml): uuid} | {disk.life: lives[disk.name] for disk in was.disks}
+    names = {uuid_of_domain(xml): uuid} | {disk.life: generations[disk.name] for disk in was.disks}
     board = board_of(xml)
     for old, new in names.items():
         xml = xml.replace(old, new)

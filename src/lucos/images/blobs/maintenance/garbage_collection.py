@@ -180,7 +180,9 @@ class _Collection:
         )
         self._home.put([(key, msgspec.json.encode(record))])
         writers = tuple(intent for intent, _ in waiting.values())
-        return Collected(sum(lot[0] for lot in self._deleted), sum(lot[1] for lot in self._deleted), writers)
+        return Collected(
+            sum(batch[0] for batch in self._deleted), sum(batch[1] for batch in self._deleted), writers
+        )
 
     def _begin(self) -> tuple[str, _Record]:
         """Take the next number; its key, and the record of the collection before."""
@@ -247,8 +249,8 @@ class _Collection:
                 [key for key in learnt if f"blobs/{key.removeprefix('learnt/')}" not in reach.records]
             )
             self._rename(provider.store, ((key, TRASH + key) for key in records))
-            for lot in _batches(provider.store, "chunks/", lambda key: key not in used):
-                self._rename(provider.store, ((entry.key, TRASH + entry.key) for entry in lot))
+            for batch in _batches(provider.store, "chunks/", lambda key: key not in used):
+                self._rename(provider.store, ((entry.key, TRASH + entry.key) for entry in batch))
 
         self._everywhere(move)
 
@@ -266,16 +268,16 @@ class _Collection:
             return name in reach.records or name in used
 
         def revive(provider: Provider) -> None:
-            for lot in _batches(
+            for batch in _batches(
                 provider.store, TRASH, lambda key: _blob(key.removeprefix(TRASH)) in reach.live
             ):
                 revived.set()
-                self._rename(provider.store, ((key, key.removeprefix(TRASH)) for key, _ in lot))
+                self._rename(provider.store, ((key, key.removeprefix(TRASH)) for key, _ in batch))
 
         def settle(provider: Provider) -> None:
             store = provider.store
-            for lot in _batches(store, TRASH, lambda key: delete or needed(key)):
-                left = {key.removeprefix(TRASH): size_bytes for key, size_bytes in lot}
+            for batch in _batches(store, TRASH, lambda key: delete or needed(key)):
+                left = {key.removeprefix(TRASH): size_bytes for key, size_bytes in batch}
                 keep = {key for key in left if needed(key)}
                 there = store.has(keep) if keep else set()
                 chunks = {key for key in there if key.startswith("chunks/")}
@@ -326,8 +328,8 @@ class _Collection:
             records.create(key, values[key])
 
     def _ends_of_writers(self) -> set[str]:
-        lives = objects_in(self._home, "lives/")
-        return {"ended/" + life.decode().partition(" ")[0] for life in lives.values()}
+        generations = objects_in(self._home, "lives/")
+        return {"ended/" + life.decode().partition(" ")[0] for life in generations.values()}
 
     def _everywhere(self, work: Callable[[Provider], None]) -> None:
         """Run `work` at all providers. Only the home's failure is raised; a later run covers the others."""

@@ -152,8 +152,8 @@ class _Repair:
             provider.full = False  # space may have been freed since
         leaves = Traversal(self._blobs, skip_broken=True).walk(compare=True)
         keys = (ChunkRef.unpack(entry).key for entries in leaves for entry in entries)
-        while lot := {*islice(keys, ASKED_MAX)}:
-            self._copy_chunks(lot - self._lost)
+        while batch := {*islice(keys, ASKED_MAX)}:
+            self._copy_chunks(batch - self._lost)
         return Repaired(
             self._records, self._chunks, tuple(sorted(self._lost)), self._more_lost, self._degraded
         )

@@ -75,8 +75,8 @@ def verify(blobs: Blobs) -> Verified:
     check.judge_records(records)
     leaves = Traversal(blobs, skip_broken=True).walk(compare=True)
     keys = (ChunkRef.unpack(entry).key for entries in leaves for entry in entries)
-    while lot := {*islice(keys, ASKED_MAX)}:
-        check.judge_chunks(lot)
+    while batch := {*islice(keys, ASKED_MAX)}:
+        check.judge_chunks(batch)
     concerned = _concerned(blobs, numbers, {key for key, *_ in check.damages}) if check.damages else {}
     damages = (Damage(*each, tuple(concerned.get(each[0], ()))) for each in sorted(check.damages))
     away = tuple(provider.store.name for provider in everywhere if provider.store.name in check.away)

@@ -73,16 +73,16 @@ def _unreadable(file: str, failure: OSError) -> Finding:
 def _certificate_info(authorities: Authorities, mine: x509.Certificate) -> CertificateInfo:
     try:
         names = mine.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        told = [
+        findings = [
             *names.get_values_for_type(x509.DNSName),
             *map(str, names.get_values_for_type(x509.IPAddress)),
         ]
     except x509.ExtensionNotFound:
-        told = []
+        findings = []
     signer = authorities.signer_of(mine)
     authority = authorities.certificates[signer or authorities.used]
     ends = min(mine.not_valid_after_utc, authority.not_valid_after_utc)
-    return CertificateInfo(told, mine.not_valid_before_utc, ends, bool(signer))
+    return CertificateInfo(findings, mine.not_valid_before_utc, ends, bool(signer))
 
 
 def judge_certificates(me: Identity, papers: CertificateInfo, now: datetime.datetime) -> list[Finding]:

@@ -18,7 +18,7 @@ from lucos.model import mac_of
 from lucos.monitoring.doctor.findings import error, ok, warning
 
 # The sample has every kind of rule and device, with documentation addresses (RFC 5737, RFC 3849).
-_HERE, _THERE, _GUEST, _CARD = "192.0.2.1", "192.0.2.2", mac_of(1, 2), "52:54:00:00:00:01"
+_HERE, _THERE, _GUEST, _NIC = "192.0.2.1", "192.0.2.2", mac_of(1, 2), "52:54:00:00:00:01"
 _ALLOW = ("tcp/22 from 192.0.2.0/24", "udp/8000-8100")
 SAMPLE = Arrange(
     0,
@@ -41,8 +41,8 @@ SAMPLE = Arrange(
         Passing(443, ("198.51.100.2:443",), "192.0.2.9", ("203.0.113.0/24",)),
         Passing(53, ("[2001:db8::2]:53", "[2001:db8::3]:53"), protocol="udp"),
     ),
-    lan_guests=(LanGuest(_CARD, "203.0.113.2", _ALLOW),),
-    rates=(Rate(100, _GUEST, (_CARD,), shares=100),),
+    lan_guests=(LanGuest(_NIC, "203.0.113.2", _ALLOW),),
+    rates=(Rate(100, _GUEST, (_NIC,), shares=100),),
 )
 # A kernel whose package was replaced cannot load modules until the host has booted the new one.
 _NEW_KERNEL = "reboot, if the kernel was upgraded; else apt install linux-image-amd64 nftables iproute2"
@@ -67,7 +67,7 @@ def _apart(program: str, command: str, given: str, package: str, what: str) -> l
     done = run_program("unshare", "--net", *command.split(), input=given, check=False)
     if not done.returncode:
         return [ok(f"the kernel takes {what}")]
-    said = done.stderr.strip().partition("\n")[0]
-    if said.startswith("unshare:"):
-        return [warning(f"{what} cannot be tried: {said}", "sysctl user.max_net_namespaces")]
-    return [error(f"{package} refuses {what}, so VMs with a network cannot start: {said}", _NEW_KERNEL)]
+    output = done.stderr.strip().partition("\n")[0]
+    if output.startswith("unshare:"):
+        return [warning(f"{what} cannot be tried: {output}", "sysctl user.max_net_namespaces")]
+    return [error(f"{package} refuses {what}, so VMs with a network cannot start: {output}", _NEW_KERNEL)]

@@ -39,6 +39,6 @@ def judge_policies(node: str, policies: Mapping[str, str]) -> list[Finding]:
         groups.setdefault(policy or "no policy", []).append(host)
     if len(groups) < 2:
         return []
-    told = "; ".join(f"{policy} on {listed(hosts)}" for policy, hosts in groups.items())
+    text = "; ".join(f"{policy} on {listed(hosts)}" for policy, hosts in groups.items())
     fix = "any host may be elected to decide: give all the same files and the same [scheduler]"
-    return [Finding(node, "policies", Status.WARNING, f"hosts differ: {told}", fix)]
+    return [Finding(node, "policies", Status.WARNING, f"hosts differ: {text}", fix)]

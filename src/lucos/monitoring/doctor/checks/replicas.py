@@ -29,8 +29,8 @@ CHECK = "replicas"
 
 def examine_replicas(agent: AgentContext, vms: Collection[VmSpec]) -> list[Finding]:
     sites = {m.node: m.site for m in agent.members() if m.status is not MemberStatus.LEFT}
-    keepers = known(agent.config).members if agent.config.registry.managed else ()
-    return [*judge_replicas(agent.node, vms, sites, keepers)]
+    voters = known(agent.config).members if agent.config.registry.managed else ()
+    return [*judge_replicas(agent.node, vms, sites, voters)]
 
 
 def examine_store_sites(agent: AgentContext, vms: Collection[VmSpec]) -> list[Finding]:
@@ -71,9 +71,9 @@ def judge_risks(snapshots: Mapping[str, Snapshot]) -> Iterator[Finding]:
 
 
 def judge_replicas(
-    node: str, vms: Collection[VmSpec], sites: Mapping[str, str], keepers: Collection[str]
+    node: str, vms: Collection[VmSpec], sites: Mapping[str, str], voters: Collection[str]
 ) -> Iterator[Finding]:
-    """Warn about too few hosts or sites. `sites` has each host's site, and `keepers` lists the voters."""
+    """Warn about too few hosts or sites. `sites` has each host's site, and `voters` lists the voters."""
 
     def warning(ids: list[str], text: str, fix: str) -> Finding:
         return Finding(node, CHECK, Status.WARNING, f"{listed(ids, 3)}: {text}", fix)
@@ -88,9 +88,9 @@ def judge_replicas(
     elif apart and len({*sites.values()}) < 2:
         fix = "luc cluster invite, and add --site NAME to the command that it prints"
         yield warning(apart, "degraded, as the cluster has no other site for a replica", fix)
-    elif apart and (counted := Counter(sites[host] for host in keepers if host in sites).most_common(1)):
+    elif apart and (counted := Counter(sites[host] for host in voters if host in sites).most_common(1)):
         site, seats = counted[0]
-        if len(keepers) - seats < majority(len(keepers)):
+        if len(voters) - seats < majority(len(voters)):
             there = f"the site {site}" if site else "the hosts without a site"
             text = f"no VM restarts by itself after the loss of {there}, as the registry would lose quorum"
             fix = (

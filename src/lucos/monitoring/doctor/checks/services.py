@@ -31,12 +31,12 @@ def start_command(unit: str, otherwise: str) -> str:
 
 def check_agent(config: AgentConfig, file: Path) -> list[Finding]:
     try:
-        said = Client(config.agent.socket).call(requests.Ping(), answer_timeout_s=ANSWER_S)
+        answer = Client(config.agent.socket).call(requests.Ping(), answer_timeout_s=ANSWER_S)
     except Unreachable as failure:
         ending = read_ending(config.agent.socket)
         fix = ending.hint if ending else ""
         return [error(failure.message, fix or start_command("luc-agent", f"luc agent --config {file}"))]
-    return judge_agent(str(said["version"]), lucos.__version__)
+    return judge_agent(str(answer["version"]), lucos.__version__)
 
 
 def judge_agent(running: str, installed: str) -> list[Finding]:

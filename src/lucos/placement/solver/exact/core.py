@@ -273,14 +273,14 @@ def _dead_end(arrays: Arrays, core: Core) -> str:
 def _contradiction(core: Core, cluster: Cluster) -> str:
     """Explain which VM or host the core's rules conflict on, if they name several; "" otherwise."""
     names = {name for rule in core.constraints for name in (*rule.vms, *rule.nodes)}
-    told = contradictions(core.constraints, cluster) if len(names) > 1 else []
-    return f"; {told[0].rpartition(': ')[2]}" if told else ""
+    on_progress = contradictions(core.constraints, cluster) if len(names) > 1 else []
+    return f"; {on_progress[0].rpartition(': ')[2]}" if on_progress else ""
 
 
 def _shortage_text(arrays: Arrays, found: Shortage) -> str:
     resource = arrays.resources[found.resource]
 
-    def told(units: int) -> str:
+    def on_progress(units: int) -> str:
         return amount_text(arrays.shown(units, found.resource), resource)
 
     needs: Amounts = arrays.need[found.vms, found.resource]
@@ -291,19 +291,19 @@ def _shortage_text(arrays: Arrays, found: Shortage) -> str:
         return f"{listed(arrays.vms[v] for v in found.vms)} must run, and no node is left for that"
     if len(needs) == 1:
         wide = needs[0] <= offers.max()
-        most = told(int((_for_one(arrays)[found.nodes, found.resource] if wide else offers).max()))
-        name, need = arrays.vms[found.vms[0]], told(int(needs[0]))
+        most = on_progress(int((_for_one(arrays)[found.nodes, found.resource] if wide else offers).max()))
+        name, need = arrays.vms[found.vms[0]], on_progress(int(needs[0]))
         return (
             f"{name} of {need} must run, and {where} {have} {most} {'at most' * (len(offers) > 1)}".rstrip()
         )
     if needs.sum() <= offers.sum() or (needs == needs[0]).all():
         needs = needs[needs > 0]
         least = "at least " * bool((needs != needs[0]).any())
-        each = told(int(needs.min()))
+        each = on_progress(int(needs.min()))
         room = int((offers // needs.min()).sum())
         return f"{len(needs)} VMs of {least}{each} must run, and {where} {have} room for {room}"
-    total = told(int(needs.sum()))
-    offered = told(int(offers.sum()))
+    total = on_progress(int(needs.sum()))
+    offered = on_progress(int(offers.sum()))
     return f"{len(needs)} VMs that need {total} together must run, and {where} {have} {offered}"
 
 

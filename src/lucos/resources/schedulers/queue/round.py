@@ -20,8 +20,8 @@ from lucos.resources.plan_execution import Execution, beyond_hosts
 from lucos.resources.repair_problem import (
     ANSWER_MARGIN_S,
     disk_causes,
+    report_unresolved,
     solve_deadline_s,
-    tell_unresolved,
     why_not,
 )
 from lucos.resources.schedulers.own_policy import Adviser
@@ -122,7 +122,7 @@ class Round:
     async def _run(self, alive: Iterable[str]) -> float:
         self._queue = await read(self._calls)
         settling = Settlement(self._world, self._calls, self._settings, self._kept, self._queue)
-        await settling.look(alive)
+        await settling.poll(alive)
         self._survey = survey = settling.survey
         if survey.busy and any(job.record.switching for job in survey.jobs):
             # Hosts are still executing the previous leader's orders, so the survey will be outdated.
@@ -165,7 +165,7 @@ class Round:
                 await self._carry_out(partial(Execution, plan, "", self._calls, timeout_s, overbook=overbook))
                 return True
         if why:
-            tell_unresolved(self._world, self._survey.snapshots, why)
+            report_unresolved(self._world, self._survey.snapshots, why)
         elif why is not None:
             why = "; ".join(("no other host can take it", *causes))
             for node in sorted({vm.node or "" for vm in self._survey.others()}):

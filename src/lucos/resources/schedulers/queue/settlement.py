@@ -61,7 +61,7 @@ class LeaderMemory:
 
 
 class Settlement:
-    """After `look` and `settle`: `actions` need no plan, and `again_s` is the delay to the next round.
+    """After `poll` and `settle`: `actions` need no plan, and `again_s` is the delay to the next round.
 
     The survey is `stale` if it does not reflect what was settled. `why` has a status text for each vjob.
     """
@@ -81,7 +81,7 @@ class Settlement:
         self.again_s = settings.period_s
         self.stale = False
 
-    async def look(self, alive: Iterable[str]) -> None:
+    async def poll(self, alive: Iterable[str]) -> None:
         questions = {node: (address(node, HOST), TakeSnapshot) for node in alive}
         found = {n: s for n, s in (await self._calls.replies(questions, SURVEY_TIMEOUT_S)).items() if s}
         kept, head, now_s = self._kept, self._head, self.now_s
@@ -109,8 +109,8 @@ class Settlement:
 
     async def write_head(self, why: dict[str, str] | None = None) -> None:
         """Write the queue's head record. Without `why`, the waiting reasons of the last decision stay."""
-        said = (self._head.why_not if why is None else why) | self.why
-        new = replace(self._head, why_not={n: text for n, text in said.items() if n in self._queue.vjobs})
+        reasons = (self._head.why_not if why is None else why) | self.why
+        new = replace(self._head, why_not={n: text for n, text in reasons.items() if n in self._queue.vjobs})
         await HEAD.update(self._calls, "", lambda old: replace(new, submitted=(old or new).submitted))
 
     async def settle(self) -> None:

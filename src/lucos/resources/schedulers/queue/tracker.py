@@ -36,7 +36,7 @@ class _Beat(Reminder, frozen=True):
     """Timer: take or renew the lease."""
 
 
-class _Look(Reminder, frozen=True):
+class _Poll(Reminder, frozen=True):
     """Timer: start a round."""
 
 
@@ -73,8 +73,8 @@ class Queue(Actor):
             case _Beat():
                 self._beating = False
                 self._beat()
-            case _Look():
-                self._look()
+            case _Poll():
+                self._poll()
             case QueueChanged() | TaskChanged() if self.leads and not self._hurried:
                 self._hurried = True
                 self._poll_in(GATHER_S)
@@ -127,9 +127,9 @@ class Queue(Actor):
     def _poll_in(self, delay_s: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self.world.after(delay_s, _Look())
+        self._timer = self.world.after(delay_s, _Poll())
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         if not self.leads or (self._round is not None and not self._round.over):
             return
         self._hurried = False
