@@ -258,7 +258,7 @@ def test_tokens_that_do_not_let_in(tmp_path: Path, monkeypatch: pytest.MonkeyPat
             error = await refused(h1, expired)
             assert (error.message, error.hint) == (
                 "the token expired 2 minutes ago",
-                "luc cluster invite on h1 prints a new line",
+                "luc cluster invite on h1 prints a new join command",
             )
             error = await refused(h1, made_up(h1, b"x" * 14))
             assert error.message == "this cluster knows no invitation with this token"
@@ -285,7 +285,7 @@ def test_who_does_not_answer_is_told_apart(tmp_path: Path) -> None:
         port = listener.getsockname()[1]
         error = said(Place(H1, port))
         assert error.message == "the agent at 127.0.0.1 takes no new hosts now: its invitation expired"
-        assert error.hint == "luc cluster invite there prints a new line"
+        assert error.hint == "luc cluster invite there prints a new join command"
     error = said(Place(H1, port))
     assert error.message == f"no agent runs at 127.0.0.1, port {port}"
     error = said(Place("no-such-host.invalid"))

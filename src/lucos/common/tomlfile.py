@@ -221,7 +221,7 @@ class Document:
         items = _items(field_info(shape, steps))
         tables = items is not None and any(_structs(items))
         quantity = value if isinstance(value, str) else None  # a hint must not repeat a wrong number
-        hint = f"[[{key}]] begins each" if tables else unit_hint(key.rpartition(".")[2], quantity)
+        hint = f"start each entry with [[{key}]]" if tables else unit_hint(key.rpartition(".")[2], quantity)
         return self.error(path, f"{key}: must be {rule}{shown}", hint)
 
     def _wrong_key(self, where: str, shape: type) -> InputError:

@@ -85,7 +85,7 @@ def meet(place: Place, token: Token) -> tuple[Greeting, str]:
         if authorities.has_or_had(token.authority):
             raise Refused(
                 f"the cluster of {greeting.node} has changed its CA since the token was made",
-                hint=f"luc cluster invite on {greeting.node} prints a new line",
+                hint=f"luc cluster invite on {greeting.node} prints a new join command",
             )
         raise Refused(
             f"{greeting.node} at {place.host} belongs to another cluster than the token",
@@ -207,7 +207,7 @@ def _unreachable(place: Place, error: OSError) -> Unreachable:
         if _answers(place):
             return Unreachable(
                 f"the agent at {host} takes no new hosts now: its invitation expired",
-                hint="luc cluster invite there prints a new line",
+                hint="luc cluster invite there prints a new join command",
             )
         return Unreachable(
             f"no agent runs at {host}, port {place.port}",

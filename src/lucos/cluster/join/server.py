@@ -238,7 +238,7 @@ class JoinServer:
 
     async def _check_invitation(self, join_request: JoinRequest) -> None:
         signed = signed_part(self._shown, join_request.application)
-        hint = f"luc cluster invite on {self._config.agent.node} prints a new line"
+        hint = f"luc cluster invite on {self._config.agent.node} prints a new join command"
         try:
             Ed25519PublicKey.from_public_bytes(join_request.invitation).verify(join_request.signature, signed)
         except (InvalidSignature, ValueError):

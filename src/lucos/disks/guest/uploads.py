@@ -44,7 +44,9 @@ class Uploads:
         self._disks.check_over(folder)
         label = folder.label or Label(image)
         if not image.endswith(TRASH_SUFFIX) and (image != label.volume or image == NAMELESS):
-            raise Refused(f"the disk {folder.name} of {label.volume} cannot become the image {image}")
+            raise Refused(
+                f"the disk {folder.name} of {label.volume} cannot become the image {image} of another volume"
+            )
         return label
 
     def _hand_back(self, folder: DiskFolder, mirror: Mirror, label: Label) -> int:

@@ -90,7 +90,7 @@ class Transfer:
             raise
 
     def _wanted(self, chunks: Iterator[int]) -> Iterator[tuple[int, int]]:
-        """One stream's share of the chunks, with their sizes."""
+        """Yield the chunks that are still on the source, with their sizes, until the transfer fails."""
         while not self._failed.is_set():
             with self._lock:
                 chunk = next(chunks, None)

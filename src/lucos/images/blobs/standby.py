@@ -171,7 +171,7 @@ class Standby(RecordLister, ChunkVerifier):
         except NoObject:
             return None
         except (StoreFailed, ValueError) as error:
-            log.warning("the copy of %s is not used: %s", key, error)
+            log.warning("ignoring the damaged local copy of %s: %s", key, error)
             return None
         return copy
 

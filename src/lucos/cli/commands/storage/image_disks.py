@@ -56,7 +56,7 @@ def serve(
     NAME@VERSION and NAME@TAG are read-only.
     """
     if bool(nbd) == bool(fuse):
-        raise InputError("an image is served in one way at a time", hint="give either --nbd or --fuse")
+        raise InputError("give either --nbd or --fuse", hint="luc image serve --help has examples")
     with library(reference) as images, images.disk(reference, read_only=read_only) as (name, mirror):
         if fuse:
             _serve_file(images, name, mirror, fuse)

@@ -100,7 +100,9 @@ def info(
     found = Client(socket).call(requests.Info(name))
     if file:
         if not found.file:
-            raise InputError(f"{found.name} is not a VE with a file", hint="luc ve ls lists VEs")
+            raise InputError(
+                f"{found.name} has no VE file", hint="--file needs a VE that was started from a file"
+            )
         print(plain(found.file.rstrip("\n")))
         return
     show(found, output, lambda: _info_lines(found))
