@@ -5,10 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from lucos.actors.ports import Record
 from lucos.agent.controllers.controller import Controller
 from lucos.agent.controllers.supervisor import ControllerSupervisor
 from lucos.common.clock import now_s
 from lucos.common.errors import Unreachable
+from lucos.registry.encoding import value_of
 from support.virtual_time import in_virtual_time
 
 
@@ -54,6 +56,17 @@ def test_a_healthy_or_waiting_controller_is_not_reported(error):
         sweeper = Sweeper(error)
         assert await sweeper.findings_after(999) == sweeper.events == []
         assert len(sweeper.steps_s) == 200
+
+    in_virtual_time(story())
+
+
+def test_a_damaged_record_is_a_failure_and_not_an_outage():
+    with pytest.raises(Unreachable) as damaged:
+        value_of(Record("usage/2026-01", b"{", 1), dict)
+
+    async def story():
+        (text,) = await Sweeper(damaged.value).findings_after(999)
+        assert "usage/2026-01" in text
 
     in_virtual_time(story())
 

@@ -119,7 +119,7 @@ log = logging.getLogger("lucos.agent")
 
 LEAVE_TIMEOUT_S = 2.0
 FIND_TIMEOUT_S = 3.0
-TRASH_TIMEOUT_S = 6.0
+STEP_ASIDE_TIMEOUT_S = 6.0
 
 
 def _host_ports(config: AgentConfig) -> set[int]:
@@ -384,7 +384,7 @@ class Agent:
     async def _step_aside(self) -> str:
         """Prepare the guests to run without an agent. Returns the text of the event."""
         try:
-            aside = await self.runtime.ask(HOST, StepAside, TRASH_TIMEOUT_S)
+            aside = await self.runtime.ask(HOST, StepAside, STEP_ASIDE_TIMEOUT_S)
         except Unreachable as error:
             return f"guests run on; those that may be restarted soon start on other hosts: {error.message}"
         assert isinstance(aside, SteppedAside)

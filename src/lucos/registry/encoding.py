@@ -17,6 +17,10 @@ from lucos.model.wire import is_document
 T = TypeVar("T")
 
 
+class DamagedRecord(RegistryFailed):
+    """A record cannot be decoded. Unlike an outage, this failure does not end by itself."""
+
+
 def failure(reply: RegistryReply | None) -> str:
     """Why the registry could not be asked; empty when it answered."""
     why = reply.error if reply else "no answer"
@@ -35,7 +39,7 @@ def decode(reply: RegistryReply | None, kind: type[T]) -> tuple[tuple[T, ...], s
 
 
 def value_of(record: Record, kind: type[T]) -> T:
-    """Decode the record; `bytes` stay as they are. Raises `RegistryFailed` with the record's key."""
+    """Decode the record; `bytes` stay as they are. Raises `DamagedRecord` with the record's key."""
     if isinstance(record.value, kind):
         return record.value
     try:
@@ -44,7 +48,7 @@ def value_of(record: Record, kind: type[T]) -> T:
             return document
         return msgspec.json.decode(record.value, type=kind)
     except (InputError, msgspec.MsgspecError) as error:
-        raise RegistryFailed(f"registry: {record.key}: {error}") from None
+        raise DamagedRecord(f"registry: {record.key}: {error}") from None
 
 
 @lru_cache(maxsize=2000)

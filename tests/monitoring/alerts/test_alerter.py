@@ -130,6 +130,16 @@ class Luc(SimulatedCluster):
         )
 
 
+def test_a_damaged_saved_state_is_replaced_from_the_registry():
+    luc = Luc.of(3)
+    luc.agents.pop("h2").controllers.close()
+    luc.simulation.nodes["h2"].durable[ALERTER] = b"{"
+    agent = SimulatedAgent(luc, "h2")
+    agent.share_loop(luc.first)
+    luc.runner.run(Alerter(agent)._read_receivers())
+    assert b'"ops"' in luc.simulation.nodes["h2"].durable[ALERTER]
+
+
 def test_without_a_receiver_the_alerter_gets_no_message_and_saves_nothing():
     luc, heard = Luc.of(3, receiver=False), []
 

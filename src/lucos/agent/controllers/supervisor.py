@@ -17,6 +17,7 @@ from lucos.common.clock import now_s
 from lucos.common.errors import LucError, Unreachable
 from lucos.common.plain import lasted
 from lucos.model.events import EventKind
+from lucos.registry.encoding import DamagedRecord
 from lucos.registry.lease import Lease
 
 LEASE_PERIODS = 2.5
@@ -81,11 +82,11 @@ class ControllerSupervisor:
         try:
             if controller.enabled and (not controller.lease or await self._acquire(controller)):
                 await controller.step()
-        except Unreachable as error:  # doctor has its own checks for outages
-            log.debug("controller %s waits: %s", controller.name, error)
         except Exception as error:
-            self._failed(controller, health, error)
-            return
+            if isinstance(error, DamagedRecord) or not isinstance(error, Unreachable):
+                self._failed(controller, health, error)
+                return
+            log.debug("controller %s waits: %s", controller.name, error)  # doctor has checks for outages
         health.healthy_s, health.backoff_s, health.error = now_s(), 0.0, ""
 
     async def _acquire(self, controller: Controller) -> bool:

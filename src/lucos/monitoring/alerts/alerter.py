@@ -77,8 +77,9 @@ class Alerter(Controller):
     def __init__(self, agent: AgentContext) -> None:
         super().__init__()
         self._agent, self._runtime, self._node = agent, agent.runtime, agent.node
-        state = self._runtime.store.load(ALERTER)
-        self._saved = msgspec.json.decode(state, type=_Saved) if state else _Saved()
+        self._saved = _Saved()
+        with suppress(msgspec.MsgspecError):  # the registry and the standbys replace a damaged state
+            self._saved = msgspec.json.decode(self._runtime.store.load(ALERTER) or b"", type=_Saved)
         self._version, self._unshared = self._saved.version, self._saved.unshared
         self._receivers = {each.name: each for each in self._saved.receivers}
         self._ledger = Ledger(self._saved.entries)
@@ -101,15 +102,18 @@ class Alerter(Controller):
             case ReadReceivers():
                 self._read()
             case ShareLedger() if self._receivers:
-                self._unshared |= message.pass_on
-                self._merge(message.entries)
-                self._runtime.deliver(sender, LedgerShared(message.call_id, self._saved.entries), ALERTER)
+                self.spawn(self._take_share(message, sender))
             case AskAlerts():
                 self.spawn(self._answer(message, sender))
             case SendAlerts():
                 self.spawn(self._send(message, sender))
             case _:
                 pass
+
+    async def _take_share(self, message: ShareLedger, sender: str) -> None:
+        self._unshared |= message.pass_on
+        self._merge(message.entries)
+        self._runtime.deliver(sender, LedgerShared(message.call_id, self._saved.entries), ALERTER)
 
     async def _ask(self, to: str, question: Callable[[int], Message], timeout_s: float) -> Any:
         """The answer, or None after a timeout."""
@@ -121,8 +125,8 @@ class Alerter(Controller):
         entries = tuple(self._ledger.entries.values())
         saved = _Saved(self._version, tuple(self._receivers.values()), entries, self._unshared)
         if saved != self._saved:
-            self._saved = saved
             self._runtime.store.save(ALERTER, msgspec.json.encode(saved))
+            self._saved = saved
 
     def _merge(self, entries: tuple[Entry, ...]) -> None:
         self._ledger.merge(entries if self._receivers else (), unix_s())
