@@ -75,7 +75,7 @@ def test_a_terminal_keeps_state_and_address_beside_a_long_name() -> None:
 
 def test_ps_shows_states_units_and_migrations(agent: FakeAgent, luc: Luc) -> None:
     assert luc("ps", "shop").out.splitlines() == [
-        "VM         STATE            NODE  CPUS  CPU USED  WANTED   MEMORY  IMAGE  WORKLOAD",
+        "VM         STATE            HOST  CPUS  CPU USED  WANTED   MEMORY  IMAGE  WORKLOAD",
         "shop.web1  running          h1       1      41 %    83 %   96 MiB  mini   cpu:80",
         "shop.web2  migrating to h3  h2       1       5 %     5 %  1.5 GiB  mini   tick+cpu:5",
         "shop.db    paused           h2       2       0 %     0 %   96 MiB  mini",

@@ -21,7 +21,9 @@ def test_every_released_command_and_option_still_parses():
         command, rest = resolve_command(path.split())
         arguments = [word for word in parameters.split() if word.isupper()]
         assert not rest
-        assert arguments == [p.name.upper() for p in command.params if p.param_type_name == "argument"]
+        current = [p for p in command.params if p.param_type_name == "argument"]
+        assert arguments == [p.name.upper() for p in current[: len(arguments)]]
+        assert not any(p.required for p in current[len(arguments) :])
         parser = command.make_parser(typer.Context(command))
         for option in set(parameters.split()) - set(arguments):
             for spelling in option.rstrip("=").split("|"):

@@ -29,3 +29,23 @@ def test_trash_rm_deletes_one_disk_and_never_all(agent, luc):
     assert luc("trash", "rm", "", "--yes").code == 2
     assert luc("trash", "rm", "3f9c01d27ab4", "--yes").code == 0
     assert agent.asked(requests.Discard) == [requests.Discard("3f9c01d27ab4")]
+
+
+def test_checkpoint_restore_takes_the_number_as_rm_does(agent, luc):
+    agent.answers["restore"] = []
+    assert "are create, ls" in luc("checkpoint", "list").err
+    luc("checkpoint", "restore", "shop", "1", "--yes")
+    assert agent.asked(requests.Restore) == [requests.Restore("shop", 1)]
+
+
+def test_a_schedule_for_an_unused_tag_warns(agent, luc):
+    agent.answers["addschedule"] = None
+    assert "warning" not in luc("backup", "schedule", "add", "prod").err
+    agent.answers["ves"] = []
+    assert "no VE has the tag prod" in luc("backup", "schedule", "add", "prod").err
+
+
+def test_people_read_host_and_programs_node(agent, luc):
+    agent.answers["info"] = Info("node", "h1")
+    assert luc("host", "show", "h1").out == "host h1\n"
+    assert '"node"' in luc("host", "show", "h1", "--format", "json").out

@@ -161,7 +161,9 @@ def test_a_token_may_do_no_more_than_its_user_and_goes_with_the_user(luc: WebLuc
     assert may(full) == ["look"]
     with pytest.raises(Refused, match="anna has the role viewer"):
         luc.token("anna-more", Role.GOVERN, user="anna")
-    luc.root.call(requests.SetRole("anna", Role.OPERATE))
+    warnings = []
+    luc.root.call(requests.SetRole("anna", Role.OPERATE), on_event=warnings.append)
+    assert any("no rights now: anna-less;" in event.text for event in warnings)
     with pytest.raises(Refused, match="anna has the role operator") as refused:
         luc.token("anna-sees-all", Role.LOOK, user="anna")
     assert "luc user role" not in refused.value.hint

@@ -18,7 +18,7 @@ from lucos.cli.options import Format, Output, Socket, examples, role_of
 from lucos.common.errors import InputError
 from lucos.model import Outcome
 
-_MEANING = re.compile(r"^`(\w+)`: (.)(.*)\n?", re.MULTILINE)
+_MEANING = re.compile(r"^`(\w+)`: (.+)\n?", re.MULTILINE)
 
 
 def declared(*group: str) -> dict[str, type[Request[Any]]]:
@@ -31,7 +31,7 @@ def make_command(name: str, kind: type[Request[Any]]) -> Any:
     """Build a request's command. The help is its docstring, where "`field`: meaning" explains a field."""
     assert kind.command is not None
     text = inspect.cleandoc(kind.__doc__ or "")
-    meanings = {field: first.upper() + rest for field, first, rest in _MEANING.findall(text)}
+    meanings = {field: meaning[0].upper() + meaning[1:] for field, meaning in _meanings(kind).items()}
     types = get_type_hints(kind)  # without their constraints, which `_run` checks
     parameter = partial(inspect.Parameter, kind=inspect.Parameter.KEYWORD_ONLY)
     parameters = []
@@ -60,6 +60,10 @@ def make_command(name: str, kind: type[Request[Any]]) -> Any:
     return get_group(app).commands[name]
 
 
+def _meanings(kind: type[Request[Any]]) -> dict[str, str]:
+    return dict(_MEANING.findall(inspect.cleandoc(kind.__doc__ or "")))
+
+
 def _spelled(field: msgspec.structs.FieldInfo) -> str:
     """A field as users type it. Options leave out the unit of seconds, as `--timeout` does."""
     return field.name.upper() if field.required else "--" + field.name.removesuffix("_s").replace("_", "-")
@@ -75,6 +79,8 @@ def _run(kind: type[Request[Any]], output: Format, socket: str, **values: Any) -
         except msgspec.ValidationError as error:
             hint = f"luc {kind.command.words} --help shows how it is used"
             why = str(error).replace("Expected", "expected")
+            if "matching regex" in why:
+                why = _meanings(kind).get(field.name, "not a valid value").rstrip(".")
             raise InputError(
                 f"{_spelled(field)} cannot be {values[field.name]!r}: {why}", hint=hint
             ) from None

@@ -16,7 +16,12 @@ _MEANT = {
     "luc console VM talks to the guest": "attach",
     "luc reboot VM has its guest boot again": "restart",
     "luc forward PORT VM:PORT forwards a port": "port-forward tunnel proxy",
-    "luc stop shuts VMs down, luc kill cuts their power": "shutdown shut halt poweroff down destroy",
+    "luc stop shuts VMs down, luc kill cuts their power": "shutdown shut halt poweroff down",
+    "luc rm deletes VMs with their disks, luc kill only cuts their power": "destroy",
+    "luc user role NAME ROLE changes a role, luc user ls shows the roles": "role roles permission acl",
+    "luc operation ls lists operations, luc job ls batch jobs": "task tasks",
+    "luc image clone copies an image, luc backup restore VE --as NAME a VE": "clone template",
+    "luc disk ls lists disks, luc image ls images, luc backup target ls backup targets": "storage volume",
     "luc rm deletes VMs with their disks": "delete remove undefine",
     "luc apply FILE updates a VE to match its file": "update edit set change scale",
     "luc events shows what happened": "log logs history",
@@ -36,5 +41,5 @@ def hint_for(word: str, commands: Iterable[str]) -> str:
     """What to type instead of a command that does not exist."""
     if word in _HINTS:
         return _HINTS[word]
-    close = difflib.get_close_matches(word, commands, n=1)
+    close = difflib.get_close_matches(word, commands, n=1, cutoff=0.75)
     return f"did you mean luc {close[0]}?" if close else "luc --help lists the commands"

@@ -17,6 +17,7 @@ from lucos.model.tags import checked_tags
 
 DIRECTORY = Path("/etc/luc")
 CONFIG = DIRECTORY / "agent.toml"
+_SYNONYMS = {"create": "add", "add": "create"}
 _MIB = {"m": 1, "g": 1024, "t": 1024 * 1024}
 
 
@@ -59,6 +60,20 @@ class HelpfulGroup(TyperGroup):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         return super().parse_args(ctx, args or ([] if ctx.resilient_parsing else ["--help"]))
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Accept `create` and `add` for each other, and answer an unknown verb with the known verbs."""
+        verb = args[0]
+        if self.commands and verb not in self.commands and not verb.startswith("-"):
+            if (synonym := _SYNONYMS.get(verb, "")) in self.commands:
+                args = [synonym, *args[1:]]
+            elif not ctx.resilient_parsing:
+                path = ctx.command_path
+                verbs = ", ".join(sorted(name for name, each in self.commands.items() if not each.hidden))
+                raise InputError(
+                    f"{path} has no command {verb!r}", hint=f"its commands are {verbs}; see {path} --help"
+                )
+        return super().resolve_command(ctx, args)
 
 
 def group(summary: str, example: str) -> typer.Typer:

@@ -62,7 +62,9 @@ RESHAPED = {
     "COMMAND --role operate": "COMMAND --role operator",
     "COMMAND --role govern": "COMMAND --role admin",
 }
-_CHECKPOINT_VERBS = ("create", "ls", "restore", "rm")
+_BARE_VERBS = ("ls", "list", "show", "delete", "remove")
+"""Without an argument, these words are verbs unless a VE or VM has that name."""
+_CHECKPOINT_VERBS = ("create", "add", "restore", "rollback", "revert", "rm", *_BARE_VERBS)
 _CHECKPOINT_VALUES = ("--note", "-o", "-wo", "--output", "--socket")
 
 Exists = Callable[[str, str], bool]
@@ -91,7 +93,7 @@ def _has_verb(words: list[str], exists: Exists) -> bool:
             options[option] = value if equals else next(rest, "")
         elif not word.startswith(("--memory", "--watch", "-w", "-o")):
             return True  # the old form took no such word after a target
-    return words[0] == "ls" and not exists("ls", options.get("--socket", ""))
+    return words[0] in _BARE_VERBS and not exists(words[0], options.get("--socket", ""))
 
 
 def add_old_options(command: Any, path: str) -> None:

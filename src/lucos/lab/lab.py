@@ -241,7 +241,8 @@ def lab_down(name: str = "lab", say: Echo = _quiet) -> None:
     with exclusive(name):
         existed = _exists(name)
         _destroy(name)
-    say(f"lab {name} is down, nothing of it is left" if existed else f"there is no lab {name}")
+    kept = "its images and stored disks stay in this machine's image store: luc image ls --all"
+    say(f"lab {name} is down; {kept}" if existed else f"there is no lab {name}")
 
 
 def _exists(name: str) -> bool:

@@ -91,7 +91,7 @@ class Risk(Message, frozen=True):
     def __str__(self) -> str:
         if not self.size_bytes:
             return "nothing that its guest has flushed" if self.replicas else "nothing"
-        since = f" of the last {max(time.time() - self.since_s, 0.0) / 60:.0f} min" if self.since_s else ""
+        since = f" of the last {max(time.time() - self.since_s, 60.0) / 60:.0f} min" if self.since_s else ""
         return f"{self.size_bytes / 2**20:.1f} MiB{since}"
 
 

@@ -280,7 +280,8 @@ class Library:
         self._check_no_vm_has(image.name)
         if not self.has_disk(image.name):
             raise Refused(
-                f"{name} was never served, so nothing of it was modified", hint=f"luc image serve {name}"
+                f"{name} was never served, so nothing of it was modified",
+                hint=f"luc image serve {name} --nbd unix:PATH",
             )
         with suppress(Unreachable):
             return control.ask(folder, _Commit(note))

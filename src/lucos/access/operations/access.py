@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from lucos.access.owners.ledger import close_account
 from lucos.access.owners.rules import Owners
 from lucos.access.records import (
+    NO_ROLE,
     TOKENS_MAX,
     Access,
     Records,
@@ -26,6 +27,7 @@ from lucos.agent.operations.table import operation
 from lucos.api import requests
 from lucos.api.web import TOKEN_PREFIX, Identity, NewToken, Role, TokenRow, UserRow, role_name
 from lucos.common.errors import AlreadyExists, InputError, Refused, UnknownObject
+from lucos.common.plain import listed
 from lucos.environments.name_lookup import unknown
 
 
@@ -65,6 +67,10 @@ async def set_role(context: Context, request: requests.SetRole) -> UserRow:
         return access.with_user(name, replace(_local_user(access, name, "role"), role=request.role))
 
     access = await change_access(context, change)
+    held = (access.in_force(token) for token in access.tokens.values() if token.user == name)
+    if useless := sorted(token.name for token in held if token.role == NO_ROLE):
+        text = f"these tokens of {name} have another role, and so no rights now: {listed(useless)}"
+        await context.warn(name, f"{text}; luc token create NAME --user {name} makes a new token")
     return next(row for row in _rows(before._replace(access=access)) if row.name == name)
 
 

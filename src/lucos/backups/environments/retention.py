@@ -77,6 +77,8 @@ def of_name(rows: Sequence[BackupRow], name: str) -> list[BackupRow]:
         return found
     names = sorted({row.name for row in rows} - {OF_CLUSTER, ""})
     hint = f"it has backups of {listed(names)}" if names else "luc backup create VE makes one"
+    if any(row.id.startswith(name) for row in rows):
+        hint += f"; to select a backup by its id, write --backup {name}"
     raise UnknownObject(f"the target has no backup of {said(name)}", hint=hint)
 
 

@@ -112,7 +112,7 @@ VM_COLUMNS = (
         lambda r: "cyan" if _transition(r) else state_style(r.state),
         keep=True,
     ),
-    Column("NODE", lambda r: r.node or "-"),
+    Column("HOST", lambda r: r.node or "-"),
     Column("ADDRESS", lambda r: r.address, keep=True),
     Column("CPUS", lambda r: str(r.cpu), right=True),
     Column("CPU USED", lambda r: f"{r.cpu_used_pct:.0f} %", right=True),
@@ -130,7 +130,7 @@ VM_COLUMNS = (
 )
 
 NODE_COLUMNS = (
-    Column("NODE", lambda r: r.name, keep=True),
+    Column("HOST", lambda r: r.name, keep=True),
     Column("SITE", lambda r: r.site),
     Column("STATUS", lambda r: r.status, lambda r: state_style(r.status)),
     Column("ADDRESS", lambda r: r.address),
@@ -157,7 +157,7 @@ VE_COLUMNS = (
     Column("STATE", lambda r: state_word(r.state), lambda r: state_style(r.state)),
     Column("RUNNING", lambda r: f"{r.running} of {r.vms}", right=True),
     Column("DISKS", lambda r: size(round(r.disk_mib * 2**20)) if r.disk_mib else "", right=True),
-    Column("NODES", lambda r: ", ".join(r.nodes)),
+    Column("HOSTS", lambda r: ", ".join(r.nodes)),
     Column("OWNER", lambda r: r.owner),
     Column("TAGS", lambda r: ", ".join(r.tags)),
 )
@@ -182,7 +182,7 @@ DISK_COLUMNS = (
     Column("DISK", lambda r: r.name, keep=True),
     Column("SIZE", lambda r: mib(r.size_mib) if r.size_mib else "", right=True),
     Column("VM", lambda r: r.vm or "-", keep=True),
-    Column("NODE", lambda r: r.hosts[-1] if r.hosts else r.node),
+    Column("HOST", lambda r: r.hosts[-1] if r.hosts else r.node),
     Column("DATA", lambda r: r.safety, keep=True),
     Column("IN STORE", lambda r: mib(r.room_mib) if r.kind == "data" else "", right=True),
     Column("IMAGE", lambda r: r.image),
@@ -217,7 +217,7 @@ OUTCOME_COLUMNS = (
         lambda r: "stopped" if r.state == "ready" else state_word(r.state),
         lambda r: state_style(r.state),
     ),
-    Column("NODE", lambda r: r.node),
+    Column("HOST", lambda r: r.node),
     Column("IMAGE", lambda r: r.image),
     Column("TOOK", lambda r: seconds(r.duration_s) if r.duration_s else "", right=True),
     Column("FROZEN", lambda r: seconds(r.downtime_ms / 1000) if r.downtime_ms else "", right=True),
@@ -236,7 +236,7 @@ OPERATION_COLUMNS = (
     Column("OPERATION", lambda r: f"{r.op} {r.subject}".rstrip()),
     Column("STATE", lambda r: r.state, lambda r: state_style(r.state), keep=True),
     Column("BY", lambda r: r.caller),
-    Column("NODE", lambda r: r.node),
+    Column("HOST", lambda r: r.node),
     Column("STARTED", lambda r: moment(r.started_s), keep=True),
     Column("TOOK", lambda r: seconds(r.ended_s - r.started_s) if r.ended_s else "", right=True),
     Column("NOTE", _operation_note),

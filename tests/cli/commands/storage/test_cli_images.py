@@ -159,7 +159,7 @@ def test_what_checkpoints_made_is_listed_if_asked_for(luc: Luc, web: str, tmp_pa
         images.catalogue.add("shop.web1", images.catalogue.get(web).blob, about={"of": "vm"})
     ran = luc("image", "ls")
     assert "shop.web1" not in ran.out
-    assert ran.err == "and 1 with disks and memory of VMs: luc image ls --all\n"
+    assert ran.err == "not shown: 1 more, for the disks and saved memory of VMs; see luc image ls --all\n"
     assert "shop.web1" in said(luc("image", "ls", "--all"))
 
 

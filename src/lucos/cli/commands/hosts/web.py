@@ -55,7 +55,7 @@ _TOKENS = (
 )
 _AUDIT = (
     Column("TIME", lambda r: moment(r.time_s)),
-    Column("NODE", lambda r: r.node),
+    Column("HOST", lambda r: r.node),
     Column("BY", lambda r: r.caller),
     Column("TOKEN", lambda r: r.token),
     Column("FROM", lambda r: r.address or "socket"),

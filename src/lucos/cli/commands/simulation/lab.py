@@ -229,7 +229,7 @@ def revive(host: Host, name: Name = "lab") -> None:
 def down(
     name: Annotated[str, typer.Argument(envvar="LUC_LAB", help="The lab to remove.")] = "lab",
 ) -> None:
-    """Remove a lab and everything in it."""
+    """Remove a lab with its hosts and VMs. Its images and stored disks stay in the image store."""
     from lucos.lab import lab_down
 
     lab_down(name, say=say)

@@ -168,6 +168,8 @@ def schedule_add(
     )
     Client(socket).call(requests.AddSchedule(tags_of([tag])[0], asked))
     say(f"VEs with the tag {tag} get a backup {asked}")
+    if not Client(socket).call(requests.Ves(tags_of([tag]))):
+        say(f"warning: no VE has the tag {tag}, so this schedule backs up nothing yet: luc ve tag VE {tag}")
 
 
 @schedule.command("ls", epilog=examples("luc backup schedule ls"))

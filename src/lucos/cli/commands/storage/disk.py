@@ -28,7 +28,7 @@ from lucos.cli.options import (
     tags_of,
 )
 from lucos.cli.output.columns import DISK_COLUMNS, TRASH_COLUMNS
-from lucos.cli.output.render import show, show_rows
+from lucos.cli.output.render import say, show, show_rows
 from lucos.common.errors import InputError
 from lucos.common.plain import counted
 from lucos.model import Outcome
@@ -66,6 +66,7 @@ def disk_ls(
 @disk.command("show", epilog=examples("luc disk show data"))
 def disk_show(name: Name, output: Output = Format.TABLE, socket: Socket = "") -> None:
     """Show the details of a data disk."""
+    _check_data_disk(name)
     show_info("disk", name, output, socket)
 
 
@@ -134,7 +135,7 @@ def create(
     _check_name(name)
     size_gib = _gib(size, "--size", least=0)
     if not size_gib and not image:
-        raise InputError("how large?", hint=f"luc disk create {name} --size 100")
+        raise InputError("how large?", hint=f"luc disk create {name} --size GIB")
     request = requests.CreateDisk(name, size_gib, image, tags_of(tag))
     _do(request, f"creating {name}", f"made {name}", output, socket)
 
@@ -148,7 +149,7 @@ def disk_tag(
     socket: Socket = "",
 ) -> None:
     """Add or remove tags of a data disk. luc disk ls --tag selects by them."""
-    _check_name(name)
+    _check_data_disk(name)
     outcome = act(requests.TagDisk(name, tags_of(tags), tags_of(remove)), f"tagging {name}", False, socket)
     show(outcome, output, lambda: [f"{name} {outcome.note}"])
 
@@ -156,6 +157,7 @@ def disk_tag(
 @disk.command(epilog=examples("luc disk resize data 200"))
 def resize(name: Name, size: Size, output: Output = Format.TABLE, socket: Socket = "") -> None:
     """Enlarge a data disk, also while a VM runs with it."""
+    _check_data_disk(name)
     size_gib = _gib(size, "SIZE", least=1)
     _do(requests.ResizeDisk(name, size_gib), f"resizing {name}", f"{name} has {size_gib} GiB", output, socket)
 
@@ -177,12 +179,14 @@ def attach(
 
     Its guest finds it at /dev/disk/by-id/virtio-NAME.
     """
+    _check_data_disk(name)
     _do(requests.AttachDisk(name, vm, from_store), f"attaching {name}", f"attached {name}", output, socket)
 
 
 @disk.command(epilog=examples("luc disk detach data"))
 def detach(name: Name, output: Output = Format.TABLE, socket: Socket = "") -> None:
     """Detach a data disk from its VM. Unmount it in the guest first."""
+    _check_data_disk(name)
     _do(requests.DetachDisk(name), f"detaching {name}", f"detached {name}", output, socket)
 
 
@@ -194,6 +198,7 @@ def snapshot(
     socket: Socket = "",
 ) -> None:
     """Take a snapshot of a data disk, for luc disk restore. luc image log NAME+disk lists snapshots."""
+    _check_data_disk(name)
     _do(requests.SnapshotDisk(name, note), f"saving {name}", "saved", output, socket)
 
 
@@ -208,8 +213,10 @@ def revert(
 ) -> None:
     """Revert a detached data disk to a snapshot."""
     name, _, number = saved.partition("@")
+    _check_data_disk(name)
     if not number.isdecimal():
-        raise InputError(f"{saved} names no snapshot", hint=f"luc disk restore {name or 'data'}@3")
+        hint = f"luc disk restore {name}@NUMBER; luc image log {name}{OF_DISK} lists the numbers"
+        raise InputError(f"{saved} names no snapshot", hint=hint)
     question = f"take the disk {name} back to snapshot {number}? what was written since stays a snapshot"
     confirm_known(name + OF_DISK, socket, question, yes)
     request = requests.RevertDisk(name, int(number))
@@ -222,11 +229,14 @@ def rm(name: Name, yes: Yes = False, output: Output = Format.TABLE, socket: Sock
 
     Given the id of a disk in the trash, delete that disk permanently.
     """
+    _check_data_disk(name)
     if _ID.fullmatch(name) and all(row.name != name for row in Client(socket).call(requests.Disks())):
         trash_rm(name, yes, output, socket)
         return
-    confirm_known(name + OF_DISK, socket, f"delete the disk {name} with all that was written to it?", yes)
+    confirm_known(name + OF_DISK, socket, f"delete the disk {name}? its data goes to the trash", yes)
     _do(requests.DeleteDisk(name), f"deleting {name}", f"deleted {name}", output, socket)
+    if output is Format.TABLE:
+        say("any data on the disk stays in the trash for a day, unless space runs low: luc trash ls")
 
 
 def _user_of(aside: str, client: Client) -> str:
@@ -239,6 +249,17 @@ def _user_of(aside: str, client: Client) -> str:
 def _check_id(volume: str) -> None:
     if not _ID.fullmatch(volume):
         raise InputError(f"{volume!r} is not the id of a disk", hint="luc trash ls shows the ids")
+
+
+def _check_data_disk(name: str) -> None:
+    """Refuse the names that no data disk has. `luc disk ls` lists a system disk as VE.VM."""
+    if re.fullmatch(r"[\w-]+\.[\w-]+", name):
+        raise InputError(
+            f"{name} is not a data disk: such a name means the system disk of a VM",
+            hint=f"luc info {name} shows the VM; disk_gib in its VE file and luc apply enlarge the disk; "
+            "luc checkpoint saves and restores it",
+        )
+    _check_name(name)
 
 
 def _check_name(name: str) -> None:

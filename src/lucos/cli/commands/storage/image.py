@@ -251,7 +251,7 @@ def image_ls(
         empty = f"no image has the tag {' and '.join(tags)}; luc image tag NAME --add {tags[0]} tags one"
     show_rows(found.images, _IMAGE_COLUMNS, output, empty=empty)
     if found.hidden:
-        say(f"and {found.hidden} with disks and memory of VMs: luc image ls --all")
+        say(f"not shown: {found.hidden} more, for the disks and saved memory of VMs; see luc image ls --all")
 
 
 @image.command("show", epilog=examples("luc image show debian", "luc image show debian@2 --format json"))

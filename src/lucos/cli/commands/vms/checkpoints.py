@@ -94,19 +94,23 @@ def rm(
 
 @checkpoint_group.command(
     "restore",
-    epilog=examples("luc checkpoint restore shop", "luc checkpoint restore shop --checkpoint 3 --yes"),
+    epilog=examples("luc checkpoint restore shop", "luc checkpoint restore shop 3 --yes"),
 )
 def restore(
     ve: Annotated[str, typer.Argument(help="The VE, running or not.")],
-    checkpoint: Annotated[
-        int | None, typer.Option(min=1, help="Its number in luc checkpoint ls.", show_default="the newest")
+    number: Annotated[
+        int | None, typer.Argument(min=1, help="The number in luc checkpoint ls.", show_default="the newest")
     ] = None,
+    checkpoint: Annotated[int | None, typer.Option(min=1, help="The same as NUMBER.")] = None,
     yes: Yes = False,
     watch: Watch = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
     """Roll a virtual environment back to a checkpoint: its VMs stop, and start from the checkpoint."""
+    if number and checkpoint and number != checkpoint:
+        raise InputError(f"both checkpoint {number} and {checkpoint} are named", hint="give only one")
+    checkpoint = number or checkpoint
     to = f"checkpoint {checkpoint}" if checkpoint else "its newest checkpoint"
     confirm(f"take {ve} back to {to}? what its VMs wrote since goes to the trash, on data disks too", yes)
     request = requests.Restore(ve, checkpoint or 0)

@@ -23,7 +23,7 @@ def _figure(value: float | None) -> str:
 _VMS = (
     Column("VM", lambda row: row.vm, keep=True),
     Column("NEAR", lambda row: row.near),
-    Column("NODE", lambda row: row.node),
+    Column("HOST", lambda row: row.node),
     Column("SITE", lambda row: row.site),
     Column("STATE", lambda row: row.state, keep=True),
 )

@@ -28,6 +28,8 @@ from lucos.model.vm.limits import NO_LIMITS
 app = typer.Typer()
 
 # For each noun: `Info.kind`, the word in messages, and the form of the name in the request.
+# What people read in place of these words of the JSON.
+_LABELS = {"node": "host", "lost with its host": "a host failure would lose"}
 _NOUNS = {
     "host": ("node", "host", "@{}"),
     "ve": ("ve", "VE", "{}"),
@@ -163,10 +165,11 @@ def _info_lines(found: Info) -> list[str]:
         pairs["can grow to"] = ", ".join(f"{amount} {unit}" for unit, amount in most.items() if amount)
         if found.spec.limits != NO_LIMITS:
             pairs["limits"] = str(found.spec.limits)
-    pairs |= {key: fact(value) for key, value in found.facts.items()}
+    pairs |= {_LABELS.get(key, key): fact(value) for key, value in found.facts.items()}
     if found.kind == "ve" and len(found.vms) == 1:
         pairs["its vm"] = f"luc info {found.vms[0].id} says more"
-    lines = fact_lines(f"{found.kind} {found.name}", {key: value for key, value in pairs.items() if value})
+    title = f"{_LABELS.get(found.kind, found.kind)} {found.name}"
+    lines = fact_lines(title, {key: value for key, value in pairs.items() if value})
     if found.constraints:
         lines += ["", "constraints", *(f"  {constraint}" for constraint in found.constraints)]
     if found.vms:

@@ -160,7 +160,7 @@ async def _detach(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
 async def _resize(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) -> Outcome:
     name, vm, size_gib = record.disk.name, record.vm, request.disk.size_gib
     if not size_gib:
-        raise InputError(f"no size was given for the disk {name}", hint=f"luc disk resize {name} 20")
+        raise InputError(f"no size was given for the disk {name}", hint=f"luc disk resize {name} GIB")
     check_growth(record.disk, size_gib)
 
     def larger(before: DiskRecord | None) -> DiskRecord | None:

@@ -70,4 +70,5 @@ def judge_volumes(
             yield Finding(host, CHECK, Status.WARNING, text, "luc disk ls")
     if losers:
         text = f"{counted(len(losers), 'disk')} with data that no VM has: {listed(losers, 3)}"
-        yield Finding(node, CHECK, Status.WARNING, text, "luc trash ls")
+        fix = "keep each with luc trash restore disk ID --as NAME, or delete it with luc trash rm ID"
+        yield Finding(node, CHECK, Status.WARNING, text, fix)
