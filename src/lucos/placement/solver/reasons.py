@@ -124,7 +124,7 @@ class _Reasons:
             why = f" for {name_of(grown[0])}" if grown else ""
             return f"{name} lacked {amount_text(arrays.shown(int(lack[r]), r), arrays.resources[r])}{why}"
         if node in self.newcomers:
-            return f"makes room on {name} for {arrays.vms[self.newcomers[node]]}"
+            return f"frees capacity on {name} for {arrays.vms[self.newcomers[node]]}"
         return ""
 
     def _rule(self, vm: int, node: int) -> str:
@@ -192,4 +192,4 @@ class _Reasons:
         emptier = int((self.full[mask] < self.full[node]).sum())
         if emptier == 0:
             return f"{name} was the least loaded of the {count} nodes{allowed}"
-        return f"{name} had room; of the {count} nodes{allowed} {emptier} ended up emptier"
+        return f"{name} had capacity; of the {count} nodes{allowed} {emptier} ended up emptier"

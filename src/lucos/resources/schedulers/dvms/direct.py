@@ -130,7 +130,7 @@ def direct_moves(
             needed_pct = min((vm.demand.cpu_pct for vm in source.vms), default=source.room_pct)
         for vm, goal in moves:
             move = Migrate(vm.spec.id, name, goal.node.name)
-            actions.append(PlannedAction(len(actions), move, (), f"{lacked}; {goal.node.name} had room"))
+            actions.append(PlannedAction(len(actions), move, (), f"{lacked}; {goal.node.name} had capacity"))
     return Direct(Plan(tuple(actions)), needed_pct)
 
 

@@ -82,13 +82,13 @@ function Figures({ data: { totals, states, sites_total, ves } }) {
       "#/vms",
     ],
     [
-      "CPU wanted",
+      "CPU demand",
       percent(totals.cpu_demand_pct, totals.cpu_capacity_pct),
       `of ${count(totals.cpu_capacity_pct / 100, "core")}`,
       busiest("cpu"),
     ],
     [
-      "Memory given",
+      "Memory allocated",
       percent(totals.memory_used_mib, totals.memory_capacity_mib),
       `of ${mib(totals.memory_capacity_mib)}`,
       busiest("memory"),
