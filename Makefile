@@ -130,7 +130,7 @@ lint: setup  ## style, types and the import direction
 docs: setup  ## regenerate the reference, and build the searchable manual in build/site
 	@$(BIN)/python scripts/generate_docs.py
 	@$(BIN)/python scripts/generate_constraint_pages.py
-	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build
+	@$(BIN)/mkdocs build
 
 bench-placement: setup  ## placement measured, with plots; LUC_DATA: folder of BtrPlace's cases; BENCH=quick: a part
 	@$(BIN)/python -m benchmarks.placement $(BENCH)

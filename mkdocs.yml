@@ -8,12 +8,10 @@ validation:
   unrecognized_links: warn
   anchors: warn
 theme:
-  name: material
-  font: false
-  features: [navigation.footer, search.highlight]
-plugins:
-  - search:
-      pipeline: [trimmer, stopWordFilter]  # the stemmer would hide exact matches
+  name: readthedocs
+  highlightjs: false  # it would load from a CDN
+  sticky_navigation: false  # it would scroll the search box away
+extra_css: [site.css]
 markdown_extensions:
   - toc:
       permalink: true

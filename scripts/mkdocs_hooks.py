@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import re
 from pathlib import Path
 from typing import Any
 
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
-from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).resolve().parents[1]
-RANKED_LAST = ("constraints/", "CHANGELOG", "reference/api", "reference/development", "reference/benchmarks")
-"""These pages mention almost every subject, and would push the guides out of the first search results."""
 
 
 def on_config(config: MkDocsConfig) -> None:
@@ -29,10 +27,16 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
     files.append(File.generated(config, "CHANGELOG.md", content=changelog))
 
 
-def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
+def on_page_markdown(markdown: str, **_: Any) -> str:
     """Remove the fence labels that tests use, and the links to files that the site lacks."""
-    if page.url.startswith(RANKED_LAST):
-        page.meta["search"] = {"boost": 0.1}
     markdown = re.sub(r"^(```\w+) .+$", r"\1", markdown, flags=re.MULTILINE)
     markdown = markdown.replace("../CHANGELOG.md", "CHANGELOG.md")
     return re.sub(r"\[([^\]]+)\]\(\.\./\.\./[^)]+\)", r"\1", markdown)
+
+
+def on_post_build(config: MkDocsConfig) -> None:
+    """Index only the manual's sections. An entry for a whole page repeats its sections in the results."""
+    path = Path(config.site_dir, "search/search_index.json")
+    index = json.loads(path.read_bytes())
+    index["docs"] = [entry for entry in index["docs"] if re.match("(?!CHANGELOG).+#", entry["location"])]
+    path.write_text(json.dumps(index))
