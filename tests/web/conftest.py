@@ -19,7 +19,7 @@ def luc(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WebLuc]:
 
 
 @pytest.fixture(scope="module")
-def poll(luc: WebLuc) -> str:
+def look(luc: WebLuc) -> str:
     return luc.token("looker")
 
 

@@ -9,7 +9,7 @@ from math import inf
 
 import pytest
 from msgspec.structs import replace
-from test_keepers import CHUNK, Host, free_port, make_image
+from test_storage_hosts import CHUNK, Host, free_port, make_image
 
 from lucos.agent.config import AgentConfig, Identity, Images
 from lucos.disks.nbd import protocol as nbd

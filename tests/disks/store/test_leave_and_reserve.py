@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
-from test_keepers import CHUNK, Host, free_port
+from test_storage_hosts import CHUNK, Host, free_port
 
 from lucos.actors import address
 from lucos.agent.config import AgentConfig, Identity, Images

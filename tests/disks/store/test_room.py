@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from test_keepers import CHUNK, DATA, Host, free_port, make_image
+from test_storage_hosts import CHUNK, DATA, Host, free_port, make_image
 
 from lucos.actors.keeping import ImageTask, Verb
 from lucos.common.errors import Refused

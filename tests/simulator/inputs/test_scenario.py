@@ -24,7 +24,7 @@ Small = Callable[..., Scenario]
         ("duration_s = 120", 'duration_s = "1h"', "2:1", "must be a number, not '1h'", "duration_s = 3600"),
         ("memory_mib = 8192", 'memory = "8 GiB"', "8:1", "did you mean memory_mib?", "memory_mib = 8192"),
         ("hosts = 6", "hots = 6", "5:1", "[platform] has no field hots; did you mean hosts?", "cores"),
-        ("hosts = 6", "host = 6", "5:1", "platform.host: must be a list, not 6", "[[platform.host]] begins"),
+        ("hosts = 6", "host = 6", "5:1", "platform.host: must be a list, not 6", "with [[platform.host]]"),
         ("[load]", "[lod]", "16:2", "has no table lod; did you mean load?", "platform"),
         ("hosts = 6", "hosts = 0", "5:1", "no hosts", "hosts = 10"),
         ("hosts = 6", "hosts = 2.5", "5:1", "hosts: must be a whole number, not 2.5", ""),

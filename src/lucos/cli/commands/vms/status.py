@@ -27,9 +27,9 @@ from lucos.model.vm.limits import NO_LIMITS
 
 app = typer.Typer()
 
-# For each noun: `Info.kind`, the word in messages, and the form of the name in the request.
 # What people read in place of these words of the JSON.
 _LABELS = {"node": "host", "lost with its host": "a host failure would lose"}
+# For each noun: `Info.kind`, the word in messages, and the form of the name in the request.
 _NOUNS = {
     "host": ("node", "host", "@{}"),
     "ve": ("ve", "VE", "{}"),
