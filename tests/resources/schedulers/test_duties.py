@@ -224,7 +224,7 @@ def test_a_drain_fills_no_drive_and_names_those_that_lack_room(large: Story) -> 
     drained(large, "h2", 3)
     assert sorted(large.luc.fleet.where(f"ve.h2{letter}") for letter in "abc") == ["h1", "h2", "h3"]
     assert not large.events("migration.failed")
-    assert "room on its drive" in large.events("violation.unresolved")[-1].text
+    assert "free space on its drive" in large.events("violation.unresolved")[-1].text
 
 
 @pytest.mark.sample(7)

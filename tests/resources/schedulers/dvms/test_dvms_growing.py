@@ -174,6 +174,6 @@ def test_hosts_without_room_stay_free_and_no_leader_waits_for_a_deadline() -> No
     failed = events(luc, "partition.failed")
     assert len(failed) > 1
     for event in failed:
-        assert event.text.startswith("no solution anywhere: 12 nodes")
+        assert event.text.startswith("no solution anywhere: 12 hosts")
         assert event.time_s - started_s[event.subject] < DvmsSettings().state_timeout_s
     assert len({event.node for event in events(luc, "partition.grown")}) <= 4
