@@ -111,11 +111,20 @@ def put_authority(directory: Path, access: TargetAccess, backup: str) -> BackupR
 
 
 def join(
-    directory: Path, options: HostOptions, address: str, token: str, say: Echo, *, nat: bool = False
+    directory: Path,
+    options: HostOptions,
+    address: str,
+    token: str,
+    say: Echo,
+    *,
+    nat: bool = False,
+    witness: bool = False,
 ) -> None:
     from lucos.cluster.join import init_and_join, setup
 
-    init_and_join.join(directory, setup.SetupOptions(**options, nat=nat), address, token, say)
+    init_and_join.join(
+        directory, setup.SetupOptions(**options, nat=nat, witness=witness), address, token, say
+    )
 
 
 def share(directory: Path, say: Echo) -> None:

@@ -51,6 +51,7 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `state_dir`: folder for disks, images and other persistent state.
     `socket`: Unix socket of the local API.
     `log`: log file; empty: standard error.
+    `witness`: the host only votes in the registry. `luc cluster join --witness` sets this; do not change it.
     """
 
     node: str
@@ -62,6 +63,7 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     state_dir: str = STATE_DIR
     socket: str = "/run/luc/agent.sock"
     log: str = ""
+    witness: bool = False
 
 
 class Security(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

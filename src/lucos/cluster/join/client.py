@@ -105,15 +105,23 @@ def join(
     *,
     nat: bool = False,
     renews: bool = False,
+    witness: bool = False,
 ) -> Membership:
     """Ask to join as `node`, reachable at `addresses`. Raises the inviting agent's errors."""
+    if witness and not greeting.witnesses:
+        raise Refused(
+            f"{greeting.node} runs luc {greeting.version}, which admits no witness",
+            hint="luc cluster upgrade FILE.deb there upgrades all hosts",
+        )
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     # The CA authenticates the server, whose certificate may not list this address.
     context.check_hostname = False
     context.load_verify_locations(cadata=greeting.ca)
     request = request_certificate(node, key).decode()
-    application = msgspec.json.encode(Application(node, addresses, request, installed_release(), nat, renews))
+    application = msgspec.json.encode(
+        Application(node, addresses, request, installed_release(), nat, renews, witness)
+    )
     with _connected(place, context) as connection:
         _read(connection, Greeting)
         server = connection.getpeercert(binary_form=True)

@@ -27,6 +27,7 @@ class Greeting(msgspec.Struct, frozen=True):
     """The server's first message. `time_s` is its Unix time, and `version` its version of LUC OS.
 
     `former` is the id of the cluster from which this one was recreated. `relays`: hosts behind NAT can join.
+    `witnesses`: a witness can join.
     """
 
     node: str
@@ -35,6 +36,7 @@ class Greeting(msgspec.Struct, frozen=True):
     version: str
     former: bytes = b""
     relays: bool = False
+    witnesses: bool = False
 
 
 @ready
@@ -42,6 +44,7 @@ class Application(msgspec.Struct, frozen=True):
     """The new host's name, IP addresses (the agent's first), certificate request, and etcd version.
 
     `renews`: the host is already a member, and only needs a new certificate.
+    `witness`: the host joins as a witness. Releases up to 0.3.0 leave the field unset.
     """
 
     node: str
@@ -50,6 +53,7 @@ class Application(msgspec.Struct, frozen=True):
     etcd: str = ""
     nat: bool = False
     renews: bool = False
+    witness: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 @ready

@@ -52,13 +52,14 @@ class Named(msgspec.Struct, frozen=True):
     """The owner of a host name: the SHA-256 of its public key, and its agent's address.
 
     `serials` are the numbers (hexadecimal) of the certificates that it had under the name. A host of an
-    earlier release reports no `progress`.
+    earlier release reports no `progress`. Releases up to 0.3.0 leave `witness` unset.
     """
 
     key: str
     address: str
     serials: tuple[str, ...] = ()
     progress: Progress | None = None
+    witness: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 NAMES = Table("member/", Named, scope=Scope.CLUSTER)
@@ -67,7 +68,7 @@ NAMES = Table("member/", Named, scope=Scope.CLUSTER)
 def named(public: CertificatePublicKeyTypes, address: str, *certificates: x509.Certificate) -> Named:
     content = public.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     serials = tuple(f"{certificate.serial_number:x}" for certificate in certificates)
-    return Named(sha256(content).hexdigest(), address, serials)
+    return Named(sha256(content).hexdigest(), address, serials, witness=False)
 
 
 @ready
@@ -116,7 +117,7 @@ class Roster:
         def claimed(old: Named | None) -> Named:
             if old is not None and old.key != named.key:
                 raise taken(node, old.address)
-            return _with_serials_of(old, named)
+            return _merged(old, named)
 
         busy = Refused(f"several hosts join as {node} at this moment", hint="give each a name: --host NAME")
         await compare_and_swap(self._ask, NAMES.key(node), Named, claimed, contended=busy)
@@ -125,7 +126,7 @@ class Roster:
         """Record the owner of a name. This also covers hosts whose certificate was made by hand."""
         record = await NAMES.record(self._ask, node)
         old = NAMES.value(record) if record else None
-        named = _with_serials_of(old, named)
+        named = _merged(old, named)
         if old is None or (old != named and old.progress is None):  # else the host itself will `report`
             await self.put(NAMES.key(node), named, record)
 
@@ -134,13 +135,12 @@ class Roster:
         record = await NAMES.record(self._ask, node)
         if record is None:
             return False
-        named = _with_serials_of(NAMES.value(record), named)
+        named = _merged(NAMES.value(record), named)
         return NAMES.value(record) == named or await self.put(record.key, named, record)
 
     async def progress(self) -> dict[str, Progress | None]:
         """A consistent snapshot of every member's key rotation progress."""
-        records = await NAMES.records(self._ask)
-        return {NAMES.name(record.key): NAMES.value(record).progress for record in records}
+        return {node: host.progress for node, host in (await self.hosts()).items()}
 
     async def remove(self, node: str, by: str, now_s: float, notice: bytes = b"") -> bool:
         """Revoke the host's certificate and free its name. Returns False if the name had no owner.
@@ -174,10 +174,17 @@ class Roster:
     async def knows(self, node: str) -> bool:
         return await NAMES.record(self._ask, node) is not None
 
+    async def hosts(self) -> dict[str, Named]:
+        """The hosts that joined and were not removed."""
+        return {NAMES.name(record.key): NAMES.value(record) for record in await NAMES.records(self._ask)}
+
+    async def witnesses(self) -> set[str]:
+        """The hosts that joined as witnesses. Unlike a gossip tag, this ignores their agent.toml."""
+        return {node for node, host in (await self.hosts()).items() if host.witness}
+
     async def addresses(self) -> dict[str, str]:
         """The address of each host that joined and was not removed, whether it runs or not."""
-        records = await NAMES.records(self._ask)
-        return {NAMES.name(record.key): NAMES.value(record).address for record in records}
+        return {node: host.address for node, host in (await self.hosts()).items()}
 
     async def removals(self) -> dict[str, Removal]:
         """The removals, by host name."""
@@ -215,9 +222,11 @@ def taken(node: str, address: str) -> AlreadyExists:
     )
 
 
-def _with_serials_of(old: Named | None, named: Named) -> Named:
-    earlier = old.serials if old else ()
-    return msgspec.structs.replace(named, serials=_joined(earlier, named.serials))
+def _merged(old: Named | None, named: Named) -> Named:
+    """Keep the earlier serial numbers. A witness stays a witness, whatever it reports."""
+    old = old or Named("", "")
+    serials = _joined(old.serials, named.serials)
+    return msgspec.structs.replace(named, serials=serials, witness=old.witness or named.witness)
 
 
 def _joined(*serials: tuple[str, ...]) -> tuple[str, ...]:

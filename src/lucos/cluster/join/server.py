@@ -9,6 +9,7 @@ import ssl
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from itertools import starmap
 from pathlib import Path
 
@@ -40,6 +41,7 @@ from lucos.cluster.join.roster import Invitation, Roster, named, taken
 from lucos.cluster.join.token import make_token
 from lucos.common.errors import AlreadyExists, InputError, LucError, Refused
 from lucos.common.jsonlines import encode_line
+from lucos.common.plain import listed
 from lucos.common.retries import Attempts
 from lucos.model.events import EventKind
 from lucos.model.host_port import at_port
@@ -199,6 +201,7 @@ class JoinServer:
         public = pki.read_request(application.request.encode())
         _check_addresses(application)
         self._check_members(application)
+        await self._check_witnesses(application)
         staying = releases_of(member for member in self._members() if member.status != "left")
         if application.renews:
             if not await self._roster.knows(node):
@@ -211,12 +214,13 @@ class JoinServer:
         else:
             refuse_too_old(node, application.etcd, staying, _voters(self._config))
         # Claim the name before reading the key files: from here on, a key rotation waits for the new host.
-        await self._roster.claim(node, named(public, application.addresses[0]))
+        with_role = partial(msgspec.structs.replace, witness=application.witness)
+        await self._roster.claim(node, with_role(named(public, application.addresses[0])))
         removal = (await self._roster.removals()).get(node)
         after_s = removal.time_s if removal else 0.0
         certificate = pki.sign_request(self._folder, public, node, application.addresses, after_s)
         holder = named(public, application.addresses[0], x509.load_pem_x509_certificate(certificate))
-        await self._roster.hold(node, holder)
+        await self._roster.hold(node, with_role(holder))
         self._note(EventKind.NODE_JOINED, f"{application.addresses[0]} got its certificate", node)
         return self._membership(certificate)
 
@@ -230,9 +234,12 @@ class JoinServer:
     def _check_authority(self) -> None:
         """Raise `Refused` without the CA key, which only registry members have."""
         if not self.may_invite:
-            others = _voters(self._config)
+            me = self._config.agent
+            others = [voter for voter in _voters(self._config) if voter != me.node]
             raise Refused(
-                f"{self._config.agent.node} is not a registry member, and only those can invite",
+                f"{me.node} is a witness, which has no CA key and cannot invite"
+                if me.witness
+                else f"{me.node} is not a registry member, and only those can invite",
                 hint=f"type luc cluster invite on {' or '.join(others) or 'another host'}",
             )
 
@@ -264,6 +271,33 @@ class JoinServer:
                     f"{member.node} is a member and has the address {member.address}, too",
                     hint="--listen ADDRESS gives this host another one",
                 )
+
+    async def _check_witnesses(self, application: Application) -> None:
+        """Allow one witness, and never beside an earlier release, which would send it the CA key."""
+        node, hosts = application.node, await self._roster.hosts()
+        witness = next((name for name, host in hosts.items() if host.witness), "")
+        if witness and application.witness is msgspec.UNSET:
+            raise Refused(
+                f"LUC OS on {node} is too old for a cluster with a witness",
+                hint=f"install luc {lucos.__version__} on {node}, then join again",
+            )
+        if witness and bool(application.witness) != (node == witness):
+            raise Refused(
+                f"this cluster has the witness {witness} already",
+                hint=f"luc cluster leave on {witness}, or luc host rm {witness}, takes it out",
+            )
+        if not application.witness or application.renews:
+            return
+        if not self._config.registry.managed:
+            raise Refused(
+                "a witness would have no vote: this cluster uses an external etcd",
+                hint="add a member to that etcd instead",
+            )
+        if older := sorted(name for name, host in hosts.items() if host.witness is msgspec.UNSET):
+            raise Refused(
+                f"LUC OS on {listed(older, 3)} is too old for a cluster with a witness",
+                hint="luc cluster upgrade FILE.deb upgrades all hosts; luc host rm removes a lost host",
+            )
 
     def _check_relaying(self) -> None:
         """Refuse a host behind NAT that some member could not reach."""

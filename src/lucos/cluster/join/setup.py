@@ -34,7 +34,7 @@ from lucos.cluster import etcd, pki
 from lucos.cluster.authorities import parse_authorities, read_authorities
 from lucos.cluster.join import client, host_detection
 from lucos.cluster.join.config_files import CONFIG, Draft, finish, unwritable
-from lucos.cluster.join.former_cluster import FORMER, check_successor
+from lucos.cluster.join.former_cluster import FORMER, check_successor, kept_disks
 from lucos.cluster.join.protocol import Greeting, Membership
 from lucos.cluster.join.token import Token
 from lucos.cluster.renewal.key_files import KeyFiles
@@ -65,6 +65,7 @@ class SetupOptions(msgspec.Struct, frozen=True):
     nat: bool = False
     driver: str = ""
     program: str = ""
+    witness: bool = False
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -79,7 +80,7 @@ class SetupOptions(msgspec.Struct, frozen=True):
 
     @property
     def hypervisor_settings(self) -> HypervisorSettings:
-        me = Identity(node=self.node, listen=self.listen, state_dir=self.state_dir)
+        me = Identity(node=self.node, listen=self.listen, state_dir=self.state_dir, witness=self.witness)
         return hypervisor_settings(AgentConfig(me, hypervisor=self.hypervisor))
 
 
@@ -222,7 +223,9 @@ def enter(directory: Path, options: SetupOptions, place: client.Place, token: To
     draft = Draft(directory)
     # An earlier try may have got a certificate for this key, and with it the name.
     key = _own_key(draft)
-    membership = client.join(place, token, greeting, key, options.node, options.addresses, nat=options.nat)
+    membership = client.join(
+        place, token, greeting, key, options.node, options.addresses, nat=options.nat, witness=options.witness
+    )
     if not heir:
         (state_dir / FORMER).unlink(missing_ok=True)
     _trash_images(state_dir)
@@ -263,7 +266,7 @@ def enter_again(config: AgentConfig, place: client.Place, token: Token) -> None:
     greeting, _ = client.meet(place, token)
     more = (config.hypervisor.migration_address, config.images.address)
     addresses = tuple(dict.fromkeys(filter(None, (me.listen, *more))))
-    membership = client.join(place, token, greeting, key, me.node, addresses, renews=True)
+    membership = client.join(place, token, greeting, key, me.node, addresses, renews=True, witness=me.witness)
     # The key is unchanged, so only replace the certificate. Its path may be a symlink.
     write_durably(Path(config.security.certificate).resolve(), membership.certificate.encode())
 
@@ -326,6 +329,38 @@ def refuse_other_driver(config: AgentConfig, options: SetupOptions) -> None:
         )
 
 
+def check_witness(directory: Path, options: SetupOptions) -> None:
+    """Raise `InputError` or `Refused` if this host cannot join as a witness with these options."""
+    if options.nat:
+        raise InputError(
+            "--witness and --nat: the loss of the relay would take two votes at once",
+            hint="choose a machine that all hosts reach directly",
+        )
+    for_vms = {
+        "--migration-address": options.migration_address,
+        "--storage-address": options.storage_address,
+        "--lan": options.lans,
+        "--driver": options.driver,
+        "--program": options.program,
+    }
+    if given := [option for option, value in for_vms.items() if value]:
+        raise InputError("a witness has no VMs and no images", hint=f"leave out {' and '.join(given)}")
+    if (config := member_config(directory)) and not config.agent.witness:
+        raise Refused(
+            f"{config.agent.node} is a member already, and not a witness",
+            hint="luc host drain and luc cluster leave take it out; then it can join as a witness",
+        )
+    if (key := directory / "ca.key").exists():
+        raise Refused(
+            f"{key} exists, and a witness must not have a CA key", hint="move it to another machine"
+        )
+    if kept_disks(Path(options.state_dir)):
+        raise Refused(
+            f"{options.state_dir} has disks of VMs, which a witness cannot serve",
+            hint="join without --witness",
+        )
+
+
 def refuse_copies(directory: Path, luc: bytes) -> None:
     """Raise `Refused` rather than overwrite another CA that was copied here by hand."""
     path = directory / "ca.pem"
@@ -375,6 +410,7 @@ def _config(
         site=options.site,
         seeds=membership.seeds if membership else (),
         state_dir=options.state_dir,
+        witness=options.witness,
     )
     stores = membership.stores if membership else (SHARED,)
     return AgentConfig(
@@ -385,7 +421,7 @@ def _config(
         images=Images(
             stores=stores,
             replicas=membership.replicas if membership else 1,
-            offer=stores == (SHARED,),
+            offer=stores == (SHARED,) and not options.witness,
             address=options.storage_address,
         ),
         network=_network(options, relay),

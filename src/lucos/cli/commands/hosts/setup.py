@@ -132,10 +132,13 @@ def join(
     nat: Annotated[
         bool, typer.Option("--nat", help="This host is behind NAT: the host at ADDRESS relays for it.")
     ] = False,
+    witness: Annotated[
+        bool, typer.Option("--witness", help="Only vote in the registry: no VMs, images or CA key.")
+    ] = False,
 ) -> None:
     """Join this host to a cluster. luc cluster invite on another host prints the full command."""
     options = _options(node, listen, site, migration_address, storage_address, lan, driver, program)
-    admin.join(DIRECTORY, options, address, token, print, nat=nat)
+    admin.join(DIRECTORY, options, address, token, print, nat=nat, witness=witness)
     _check()
 
 
