@@ -22,7 +22,8 @@ RESTORED = """rules/luc removed/ network/last network/settings reserved-name/ we
 alert/receivers backup/schedule/ backup/target/"""
 NOT_RESTORED = """address/ backup/luc backup/state/ backup/test/ checkpoint/ disk/ host/ images/ invitation/
 member/ network/host/ network/hosts operation/ owner-holds platform/ published queue-history/ queue/head
-queue/vjob/ registry renewal undo-checkpoint/ undo/ upgrade upgraded/ usage-meter ve/ vm/ volume/
+queue/vjob/ registry renewal sites/cell/ sites/directory sites/exchanger sites/outage/ sites/summary/
+undo-checkpoint/ undo/ upgrade upgraded/ usage-meter ve/ vm/ volume/
 web/sessions web/settings"""
 ADVICE = {
     "backup/target/": "backup targets",

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from lucos.cluster.join.revocation import Exclusion
     from lucos.cluster.join.server import JoinServer
     from lucos.cluster.renewal.renewer import Renewer
+    from lucos.cluster.sites.service import Sites
     from lucos.hypervisors.adapters import Hypervisor
     from lucos.monitoring.doctor.connectivity import Doctor
     from lucos.monitoring.overview.service import OverviewService
@@ -32,6 +33,7 @@ class AgentComponents(AgentContext, Protocol):
     exclusion: Exclusion
     keeper: RegistrySupervisor
     renewer: Renewer
+    sites: Sites
     doctor: Doctor
     overview: OverviewService
 

@@ -71,6 +71,7 @@ from lucos.cluster.key_exchange import KeyExchange
 from lucos.cluster.pki import read_keyring
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.renewer import Renewer
+from lucos.cluster.sites.service import Sites
 from lucos.cluster.upgrade.installer import Installer
 from lucos.cluster.upgrade.messages import INSTALLER
 from lucos.common.clock import now_s, unix_s
@@ -151,6 +152,7 @@ class Agent:
         security = config.security
         secrets = KeyFiles(security).secrets()
         self.roster = Roster(lambda question: self.runtime.ask(REGISTRY, question, TIMEOUT_S))
+        self.sites = Sites(self)
         self.join_server = JoinServer(config, self.roster, self.members, self._note)
         self.exclusion = Exclusion(
             self.node,
@@ -358,6 +360,7 @@ class Agent:
         self.exclusion.cancel()
         await self.renewer.close()
         self._controllers.close(keep=(self.keeper, self._encryption))
+        await self.sites.close()
         if self.failure is None:
             # A refused host does not own its VMs, so it takes no long lease.
             self._note(EventKind.AGENT_STOPPED, str(self.refusal or await self._step_aside()))

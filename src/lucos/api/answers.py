@@ -108,6 +108,42 @@ class VeRow(msgspec.Struct, frozen=True, tag="ve"):
     tags: tuple[str, ...] = ()
 
 
+class Verdict(msgspec.Struct, frozen=True):
+    """Whether a site `survives` a fault; null if that is not verified. `why` explains all but a yes."""
+
+    survives: bool | None = None
+    why: str = ""
+
+
+@ready
+class SiteRow(msgspec.Struct, frozen=True):
+    """A site.
+
+    `name`: empty for hosts without a site.
+    `voters`: its voters in the registry.
+    `host_loss`: after the loss of any one of its hosts, the registry works and VMs with `restart` fail over.
+    `uplink_loss`: it keeps working while cut off from all other sites.
+    `site_loss`: after its loss, its VMs with `restart` fail over to other sites.
+    `registry`: the site after which its registry is named; empty if the cluster has one registry.
+    `primary`: its registry orders the changes of shared settings.
+    `age_s`: the age of these facts; null if the site has never answered, and the counts are unknown.
+    `error`: why the site is unreachable.
+    """
+
+    name: str
+    hosts: int = 0
+    hosts_up: int = 0
+    vms: int = 0
+    voters: int = 0
+    host_loss: Verdict = Verdict()
+    uplink_loss: Verdict = Verdict()
+    site_loss: Verdict = Verdict()
+    registry: str = ""
+    primary: bool = False
+    age_s: float | None = None
+    error: str = ""
+
+
 @ready
 class CheckpointRow(msgspec.Struct, frozen=True):
     """A checkpoint of a VE.

@@ -13,6 +13,8 @@ from lucos.backups.environments.records import LUC_ID, SCHEDULES, STATES, TARGET
 from lucos.cluster.etcd.identity import IDENTITY
 from lucos.cluster.join.roster import INVITATIONS, NAMES, REMOVED
 from lucos.cluster.renewal.record import RENEWAL
+from lucos.cluster.sites.directory import DIRECTORY, ENTRIES
+from lucos.cluster.sites.summary import EXCHANGER, OUTAGES, SUMMARIES
 from lucos.compat.older_hosts import UPGRADED
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
 from lucos.environments.cluster_rules.record import CLUSTER_RULES
@@ -78,6 +80,11 @@ TABLES: tuple[Table[Any], ...] = (
     VJOBS,
     VOLUMES,
     UPGRADE_LEADER,
+    DIRECTORY,
+    ENTRIES,
+    SUMMARIES,
+    OUTAGES,
+    EXCHANGER,
 )
 
 SECRETS = tuple(secret for secret in Secret if any(secret in table.secrets for table in TABLES))

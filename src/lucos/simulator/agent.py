@@ -31,6 +31,7 @@ from lucos.cluster.join.revocation import Exclusion
 from lucos.cluster.join.roster import Roster
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.renewer import Renewer
+from lucos.cluster.sites.service import Sites
 from lucos.common.clock import VirtualLoop, now_s, unix_s
 from lucos.common.errors import LucError, Unreachable
 from lucos.model import Detail, Event
@@ -110,6 +111,7 @@ class SimulatedAgent:
         self.disk_service = SimulatedDiskService(luc.fleet.store.forget_host)
         self.events = EventLog(node, None, lambda *_: None, now_s)
         self.controllers = ControllerSupervisor(self, self.note)  # type: ignore[arg-type]
+        self.sites = Sites(self)  # type: ignore[arg-type]
         self.journal = Journal(self)  # type: ignore[arg-type]
         self.overview = OverviewService(self, simulated=True)  # type: ignore[arg-type]
         self._selector = _Selector(luc.simulation)

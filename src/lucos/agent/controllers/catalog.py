@@ -8,6 +8,8 @@ from lucos.access.service import UsageMeter
 from lucos.agent.components import AgentComponents
 from lucos.agent.controllers.controller import Controller
 from lucos.backups.control.runner import BackupRunner
+from lucos.cluster.sites.exchange import SiteExchange
+from lucos.cluster.sites.service import DirectoryWatcher
 from lucos.compat.older_hosts import UpgradeTracker
 from lucos.monitoring.alerts.alerter import Alerter
 
@@ -16,4 +18,12 @@ def cluster_controllers(
     agent: AgentComponents, backups: BackupRunner, serves_web: Callable[[], bool]
 ) -> list[Controller]:
     """In start order. The daemon adds the controllers that need a real host's devices and services."""
-    return [Alerter(agent), UsageMeter(agent, serves_web), backups, agent.renewer, UpgradeTracker(agent)]
+    return [
+        Alerter(agent),
+        UsageMeter(agent, serves_web),
+        backups,
+        agent.renewer,
+        UpgradeTracker(agent),
+        DirectoryWatcher(agent, agent.sites),
+        SiteExchange(agent, agent.sites),
+    ]

@@ -1,0 +1,144 @@
+"""Joins a new cell to the primary cell. Each step can be repeated, and no private key is sent.
+
+A dry run changes nothing, and returns the cell's number. The cell then proposes an entry with that number.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from lucos.access.quotas.accounts import ACCOUNTS
+from lucos.access.records import ACCESS
+from lucos.agent.context import AgentContext
+from lucos.cluster.sites.directory import NAME, Directory, Entry, check_name, newest, site_exists
+from lucos.cluster.sites.exchange import INTRODUCE, learn
+from lucos.cluster.sites.own_entry import describe
+from lucos.cluster.sites.service import Sites
+from lucos.common.errors import LucError, Refused
+from lucos.environments.addresses.ve_networks import LAST_NUMBER
+from lucos.environments.cluster_rules.record import CLUSTER_RULES
+from lucos.environments.records.ves import VES
+from lucos.model.ready import ready
+from lucos.networks import allotments
+from lucos.registry.table import Table
+
+FIRST_NAME = "main"
+"""The name of a first cell whose inviting host has no usable site name."""
+INTRODUCE_S = 8.0
+
+
+@ready
+class Proposal(msgspec.Struct, frozen=True):
+    site: str
+    entry: Entry | None = None
+    dry_run: bool = False
+
+
+@ready
+class Welcome(msgspec.Struct, frozen=True):
+    """`hooks` has the results of `Sites.on_admit`."""
+
+    number: int
+    directory: Directory | None = None
+    entries: tuple[Entry, ...] = ()
+    hooks: dict[str, bytes] = {}
+
+
+async def admit(agent: AgentContext, sites: Sites, proposal: Proposal) -> Welcome:
+    """The inviting side. The caller has verified the invitation."""
+    site, entry = proposal.site, proposal.entry
+    check_name(site)
+    await sites.refresh()
+    if sites.name != sites.primary:
+        raise Refused(
+            f"only the primary site, {sites.primary}, admits autonomous sites",
+            hint=f"luc cluster invite on a host of {sites.primary} prints the address and token to use",
+        )
+    copy = sites.directory if sites.federated else await _first_directory(agent)
+    if site != copy.me and site in sites.entries and entry and _is_same_cell(sites.entries[site], entry):
+        number = copy.numbers[site]
+    elif site in {*copy.numbers, *_site_names(agent, sites)}:
+        raise site_exists(site)
+    else:
+        number = copy.free_number(site)
+    if entry is None or proposal.dry_run:
+        return Welcome(number)
+    if newest(None, entry).cell.name != site:
+        raise Refused(f"the directory entry is not that of {site}")
+    copy.with_cell(entry.cell)
+    if not sites.federated:
+        await sites.listen()
+        await sites.install(copy, [await describe(agent, copy.me, copy.numbers[copy.me])])
+    await sites.add(entry)
+    await asyncio.gather(*(_introduce(sites, other, entry) for other in sites.others if other != site))
+    hooks = {key: await hook(entry.cell) for key, hook in sorted(sites.on_admit.items())}
+    return Welcome(entry.cell.number, sites.directory, (*sites.entries.values(),), hooks)
+
+
+async def _first_directory(agent: AgentContext) -> Directory:
+    """A cluster that was restored from the backup of a later cell keeps that cell's allotments."""
+    site = agent.config.agent.site
+    name = site if re.match(NAME, site) else FIRST_NAME
+    return Directory(name, name, {name: allotments.cell_of(await LAST_NUMBER.get(agent) or 0)})
+
+
+def _site_names(agent: AgentContext, sites: Sites) -> set[str]:
+    others = (site for name in sites.others for site in sites.cells[name].sites)
+    return {*others, *(member.site for member in agent.members())}
+
+
+def _is_same_cell(known: Entry, entry: Entry) -> bool:
+    return any(key.public == known.keys[-1].public for key in newest(None, entry).keys)
+
+
+async def _introduce(sites: Sites, cell: str, entry: Entry) -> None:
+    with suppress(LucError):  # the cell gets the entry at its next exchange with the primary
+        await sites.call(cell, INTRODUCE, entry, type(None), INTRODUCE_S)
+
+
+async def join(
+    agent: AgentContext, sites: Sites, propose: Callable[[Proposal], Awaitable[Welcome]]
+) -> list[str]:
+    """The joining side. Returns the text of `Sites.on_joined`."""
+    await sites.refresh()
+    site = sites.name or agent.config.agent.site
+    check_name(site)
+    if not (entry := sites.entries.get(site)):
+        await _check_unused(agent)
+        number = (await propose(Proposal(site, await describe(agent, site, 0), dry_run=True))).number
+        entry = await describe(agent, site, number)
+        await sites.listen()
+    welcome = await propose(Proposal(site, entry))
+    if welcome.directory is None or welcome.directory.numbers.get(site) != entry.cell.number:
+        raise Refused(f"the primary site did not list {site}", hint="repeat the command")
+    numbers = allotments.numbers_of(entry.cell.number)
+    await LAST_NUMBER.update(agent, "", lambda last: last if (last or 0) in numbers else numbers.start)
+    if not sites.federated:
+        await sites.install(msgspec.structs.replace(welcome.directory, me=site), welcome.entries)
+    for other in welcome.entries:
+        with suppress(LucError):  # a removed cell stays removed
+            await learn(sites, sites.primary, other)
+    hooks = sorted(sites.on_joined.items())
+    return [text for key, hook in hooks if key in welcome.hooks and (text := await hook(welcome.hooks[key]))]
+
+
+async def _check_unused(agent: AgentContext) -> None:
+    """Shared settings would replace this cluster's own, and its networks have the first cell's addresses."""
+    tables: dict[str, Table[Any]] = {
+        "VEs": VES,
+        "users or tokens": ACCESS,
+        "quotas": ACCOUNTS,
+        "cluster rules": CLUSTER_RULES,
+    }
+    for what, table in tables.items():
+        if await table.records(agent):
+            raise Refused(
+                f"the cluster of {agent.node} has {what}, and only an unused one can become a site",
+                hint="join from another host; or back up its VEs, luc cluster leave, and join again",
+            )

@@ -1,0 +1,176 @@
+"""The directory of cells, and the signed entry in which each cell describes itself. Sans-IO.
+
+A cell signs its entry with its active CA key, and endorses each new CA key with the previous key. A cell that
+missed CA rotations can therefore verify the entry, whoever relays it.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from itertools import pairwise
+from typing import Annotated
+
+import msgspec
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from msgspec import Meta
+from msgspec.structs import replace
+
+from lucos.common.errors import AlreadyExists, InputError, Refused
+from lucos.model.host_port import is_address
+from lucos.networks.allotments import CELLS_MAX
+from lucos.registry.table import Table
+
+ADDRESSES_MAX = 6
+SITES_MAX = 256
+KEYS_MAX = 64
+"""A cell that misses this many CA rotations of another cell can no longer verify that cell."""
+NAME = r"^[A-Za-z0-9][A-Za-z0-9_.-]{0,62}\Z"
+
+_ECDSA = ec.ECDSA(hashes.SHA256())
+_ENTRY, _SUCCESSOR = b"luc cell entry 1 ", b"luc cell key 1 "
+_Short = Annotated[bytes, Meta(max_length=80)]
+
+
+class Cell(msgspec.Struct, frozen=True):
+    """`number` selects the cell's allotments, and is never reused. `ca` has CA certificates, as PEM."""
+
+    name: Annotated[str, Meta(pattern=NAME)]
+    number: Annotated[int, Meta(ge=0, lt=CELLS_MAX)]
+    sites: Annotated[tuple[str, ...], Meta(max_length=SITES_MAX)]
+    ca: str
+    addresses: Annotated[tuple[str, ...], Meta(max_length=ADDRESSES_MAX)]
+    version: int = 0
+
+
+class CellKey(msgspec.Struct, frozen=True):
+    """The public key of a CA, with the previous CA's signature."""
+
+    public: _Short
+    endorsement: _Short = b""
+
+
+class Entry(msgspec.Struct, frozen=True):
+    """A `Cell` as JSON, signed by the last of `keys`."""
+
+    content: Annotated[bytes, Meta(max_length=16 * 1024)]
+    keys: Annotated[tuple[CellKey, ...], Meta(min_length=1, max_length=KEYS_MAX)]
+    signature: _Short
+
+    @property
+    def cell(self) -> Cell:
+        try:
+            return msgspec.json.decode(self.content, type=Cell)
+        except (ValueError, RecursionError, msgspec.MsgspecError) as error:
+            raise Refused(f"a site's directory entry is malformed: {error}") from None
+
+
+class Directory(msgspec.Struct, frozen=True):
+    """The copy of the cell `me`. `revision` grows with each change of this record or of an entry."""
+
+    me: str
+    primary: str
+    numbers: dict[str, int]
+    removed: tuple[int, ...] = ()
+    revision: int = 0
+
+    def free_number(self, name: str) -> int:
+        """The search starts at a hash, so that two primaries on both sides of a cut rarely collide."""
+        used, start = {0, *self.numbers.values(), *self.removed}, zlib.crc32(name.encode())
+        for turn in range(CELLS_MAX):
+            if (number := (start + turn) % CELLS_MAX) not in used:
+                return number
+        why = f"the cluster has had {CELLS_MAX} autonomous sites, which is the limit"
+        raise Refused(why, hint="join without --autonomous")
+
+    def with_cell(self, cell: Cell) -> Directory:
+        if self.numbers.get(cell.name) == cell.number:
+            return self
+        if cell.name in self.numbers:
+            raise site_exists(cell.name)
+        if cell.number in (*self.removed, *self.numbers.values()):
+            why = "was removed" if cell.number in self.removed else "has the address ranges of another site"
+            raise Refused(f"the site {cell.name} {why}", hint="luc cluster leave there, then join again")
+        return replace(self, numbers=self.numbers | {cell.name: cell.number})
+
+    def without(self, number: int) -> Directory:
+        numbers = {name: own for name, own in self.numbers.items() if own != number or name == self.me}
+        return replace(self, numbers=numbers, removed=tuple(sorted({*self.removed, number})))
+
+
+DIRECTORY = Table("sites/directory", Directory)
+ENTRIES = Table("sites/cell/", Entry)
+
+
+def record_name(number: int) -> str:
+    """Of fixed width, as the registry reads by prefix."""
+    return f"{number:03}"
+
+
+def site_exists(name: str) -> AlreadyExists:
+    return AlreadyExists(
+        f"the cluster has a site {name} already",
+        hint=f"to add a host to {name}: luc cluster invite on a host there, and join without --autonomous; "
+        f"if {name} is autonomous and permanently lost: luc site rm {name}",
+    )
+
+
+def check_name(site: str) -> None:
+    if not re.match(NAME, site):
+        raise InputError(
+            f"{site!r} is not a name for an autonomous site" if site else "an autonomous site needs a name",
+            hint="give --site NAME, with letters, digits, dots and hyphens",
+        )
+
+
+def endpoint(address: str) -> tuple[str, int]:
+    """Parse `IP:PORT`. Raises `ValueError`."""
+    host, _, port = address.rpartition(":")
+    if not is_address(host := host.strip("[]")) or not 0 < int(port) < 2**16:
+        raise ValueError(f"{address!r} is not an IP address with a port")
+    return host, int(port)
+
+
+def public_of(key: ec.EllipticCurvePrivateKey) -> bytes:
+    return key.public_key().public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
+
+
+def endorse(old: ec.EllipticCurvePrivateKey, new: ec.EllipticCurvePrivateKey) -> CellKey:
+    return CellKey(public_of(new), old.sign(_SUCCESSOR + public_of(new), _ECDSA))
+
+
+def sign(cell: Cell, key: ec.EllipticCurvePrivateKey, keys: tuple[CellKey, ...] = ()) -> Entry:
+    content = msgspec.json.encode(cell)
+    return Entry(content, keys[-KEYS_MAX:] or (CellKey(public_of(key)),), key.sign(_ENTRY + content, _ECDSA))
+
+
+def newest(known: Entry | None, offered: Entry) -> Entry:
+    """The entry to keep. Raises `Refused` unless `offered` is outdated, or follows from the known key."""
+    cell, keys = offered.cell, offered.keys[-1:]
+    if known:
+        old, head, publics = known.cell, known.keys[-1].public, [key.public for key in offered.keys]
+        retired = any(key.public == publics[-1] for key in known.keys[:-1])
+        if retired or (publics[-1] == head and cell.version <= old.version):
+            return known
+        if head not in publics or (cell.name, cell.number) != (old.name, old.number):
+            raise Refused(f"the CA of {cell.name} does not follow from its known CA")
+        keys = offered.keys[publics.index(head) :]
+    try:
+        for before, after in pairwise(keys):
+            _verify(before, after.endorsement, _SUCCESSOR + after.public)
+        _verify(keys[-1], offered.signature, _ENTRY + offered.content)
+        x509.load_pem_x509_certificates(cell.ca.encode("ascii"))
+        for address in cell.addresses:
+            endpoint(address)
+    except (InvalidSignature, ValueError, x509.InvalidVersion):
+        raise Refused(f"the directory entry of {cell.name} is invalid") from None
+    # A relay could alter the keys that were not verified here.
+    return replace(offered, keys=(*known.keys, *keys[1:])[-KEYS_MAX:] if known else offered.keys)
+
+
+def _verify(key: CellKey, signature: bytes, data: bytes) -> None:
+    ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), key.public).verify(signature, data, _ECDSA)

@@ -1,0 +1,194 @@
+"""Exchanges directory entries and summaries with other cells.
+
+One host of a cell asks a fixed number of cells in each period. More cells thus make summaries older, and do
+not raise the load. A summary always comes from its own cell. Entries are signed, so any cell may relay them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable
+from contextlib import suppress
+from math import inf
+from typing import Annotated
+
+import msgspec
+
+from lucos.agent.context import AgentContext
+from lucos.agent.controllers.controller import Controller
+from lucos.agent.queries.listings import node_rows, ve_rows, vm_rows
+from lucos.agent.queries.trackers import HEALTH_S, lineages_of, survey_of
+from lucos.cluster.etcd import health
+from lucos.cluster.sites.directory import Entry, record_name
+from lucos.cluster.sites.own_entry import has_ca_key, publish, voters_of
+from lucos.cluster.sites.service import CALL_S, Sites
+from lucos.cluster.sites.summary import (
+    EXCHANGER,
+    OUTAGES,
+    SUMMARIES,
+    Outage,
+    Packed,
+    Received,
+    Summary,
+    pack,
+    unpack,
+)
+from lucos.cluster.sites.survival import site_rows
+from lucos.common.clock import now_s, rng, unix_s
+from lucos.common.errors import LucError, Unreachable
+from lucos.common.plain import one_line
+from lucos.model.vm.exposure import Exposure
+
+PERIOD_S = 10.0
+CELLS_PER_PERIOD = 3
+SUMMARY_AGE_S = 30.0
+"""How long a host reuses its cell's summary, unless a user waits for the summary."""
+FRESH_AGE_S = 1.0
+ENTRIES_MAX = 8
+CALLS_MAX = 32
+EXCHANGE, INTRODUCE = "exchange", "introduce"
+
+log = logging.getLogger("lucos.sites")
+
+
+class Query(msgspec.Struct, frozen=True):
+    """`known` is a bitmap of cell numbers. `lost` has the entry versions of some unreachable cells."""
+
+    known: Annotated[bytes, msgspec.Meta(max_length=32)]
+    lost: dict[str, int] = {}
+    fresh: bool = False
+
+
+class Report(msgspec.Struct, frozen=True):
+    summary: Packed
+    age_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = 0.0
+    entries: Annotated[tuple[Entry, ...], msgspec.Meta(max_length=ENTRIES_MAX)] = ()
+
+
+async def summarise(agent: AgentContext) -> Summary:
+    """Raises `Unreachable` without a quorum, as the VEs are unknown then."""
+    from lucos.environments.exposure import exposure_of
+
+    survey, voters, voting = await survey_of(agent), voters_of(agent), set[str]()
+    if voters:
+        members = (await asyncio.to_thread(health, agent.config, HEALTH_S)).members
+        voters = tuple(member.host for member in members if not member.learning)
+        voting = {member.host for member in members if not (member.error or member.learning)}
+    hosts = node_rows(survey, agent.members())
+    exposure = Exposure("", keepers=voters, absent=tuple(survey.silent))
+    if any(vm.leased for ve in survey.ves for vm in ve.on):
+        exposure = await asyncio.to_thread(exposure_of, survey, await lineages_of(agent), voters)
+    sites = await asyncio.to_thread(site_rows, hosts, exposure, voting)
+    ves, vms = ve_rows(survey), vm_rows(survey, stopped=True)
+    return Summary((*sites,), (*hosts,), (*ves,), (*vms,), voters, silent=len(survey.silent))
+
+
+async def learn(sites: Sites, peer: str, entry: Entry) -> None:
+    """Store a relayed entry. Only the primary introduces cells, except that any cell names a new primary."""
+    name = entry.cell.name
+    if name != sites.name and (name in sites.cells or sites.primary in (peer, name)):
+        await sites.add(entry)
+
+
+async def contact(agent: AgentContext, sites: Sites, cell: str, query: Query) -> bool:
+    """Ask a cell, and record its summary or the outage. Returns whether the cell answered."""
+    if cell not in sites.cells:
+        return False
+    name = record_name(sites.cells[cell].number)
+    try:
+        report = await sites.call(cell, EXCHANGE, query, Report, CALL_S * (1 if query.fresh else 2))
+        unpack(report.summary)
+    except LucError as error:
+        why = one_line(error.message.removeprefix(f"the site {cell} is unreachable: "))[:300]
+        await OUTAGES.update(agent, name, lambda old: Outage(cell, old.failed_s if old else unix_s(), why))
+        return False
+    await SUMMARIES.update(agent, name, lambda _: Received(report.summary, unix_s() - report.age_s))
+    await OUTAGES.delete(agent, name)
+    for entry in report.entries:
+        try:
+            await learn(sites, cell, entry)
+        except LucError as error:
+            log.warning("ignored a directory entry from %s: %s", cell, error)
+    return True
+
+
+def query_of(sites: Sites, lost: Iterable[str] = (), *, fresh: bool = False) -> Query:
+    known = sum(1 << number for number in {*sites.directory.numbers.values(), *sites.directory.removed})
+    return Query(known.to_bytes(32), {name: sites.cells[name].version for name in lost}, fresh)
+
+
+async def contact_all(agent: AgentContext, sites: Sites) -> None:
+    """For a waiting user. Cells whose turn does not come in time keep their stored state."""
+    waiting, query, until_s = sites.others, query_of(sites, fresh=True), now_s() + CALL_S
+
+    async def work() -> None:
+        while waiting and now_s() < until_s:
+            await contact(agent, sites, waiting.pop(), query)
+
+    await asyncio.gather(*(work() for _ in range(CALLS_MAX)))
+
+
+class SiteExchange(Controller):
+    """Every host answers other cells. Of the hosts with the CA key, the lease holder asks."""
+
+    name = "site-exchange"
+    period_s = PERIOD_S
+    lease = EXCHANGER.prefix
+
+    def __init__(self, agent: AgentContext, sites: Sites) -> None:
+        super().__init__()
+        self._agent, self._sites = agent, sites
+        self._last = ""
+        self._lost: set[str] = set()
+        self._summary, self._summarised_s = b"", -inf
+        self._summarising = asyncio.Lock()
+        self._visits: dict[str, asyncio.Task[None]] = {}
+        sites.answer(EXCHANGE, Query, self._report)
+        sites.answer(INTRODUCE, Entry, lambda peer, entry: learn(sites, peer, entry))
+
+    @property
+    def enabled(self) -> bool:
+        return self._sites.federated and has_ca_key(self._agent)
+
+    async def step(self) -> None:
+        sites = self._sites
+        # Each cell starts after its own name, which spreads the requests evenly.
+        last = self._last or sites.name
+        self._visits = {cell: task for cell, task in self._visits.items() if not task.done()}
+        try:
+            await publish(self._agent, sites.cells[sites.name])
+            await sites.refresh()
+        finally:
+            for cell in sorted(sites.others, key=lambda name: name <= last)[:CELLS_PER_PERIOD]:
+                self._last = cell
+                if cell not in self._visits:
+                    self._visits[cell] = self.spawn(self._visit(cell))
+
+    async def settle(self) -> None:
+        """Wait for the exchanges under way. A step does not wait, so that a cut does not cost the lease."""
+        await asyncio.gather(*self._visits.values())
+
+    async def _visit(self, cell: str) -> None:
+        lost = sorted(self._lost & self._sites.cells.keys())
+        query = query_of(self._sites, rng().sample(lost, min(len(lost), ENTRIES_MAX)))
+        with suppress(Unreachable):
+            if not await contact(self._agent, self._sites, cell, query):
+                self._lost.add(cell)
+                return
+            self._lost.discard(cell)
+            for hook in self._sites.on_contact:
+                await hook(cell)
+
+    async def _report(self, _peer: str, query: Query) -> Report:
+        sites, known = self._sites, int.from_bytes(query.known)
+        async with self._summarising:
+            if now_s() >= self._summarised_s + (FRESH_AGE_S if query.fresh else SUMMARY_AGE_S):
+                self._summary, self._summarised_s = pack(await summarise(self._agent)), now_s()
+        news = [
+            sites.entries[name]
+            for name, cell in sites.cells.items()
+            if cell.version > query.lost.get(name, inf)
+            or (not known >> cell.number & 1 and sites.primary in (sites.name, name))
+        ]
+        return Report(self._summary, now_s() - self._summarised_s, tuple(news[:ENTRIES_MAX]))

@@ -1,0 +1,98 @@
+"""A cell's bounded summary of its hosts, VEs and VMs, and the last known state of other cells."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable
+from typing import Annotated
+
+import msgspec
+from msgspec.structs import replace
+
+from lucos.agent.context import AgentContext
+from lucos.api.answers import NodeRow, SiteRow, VeRow, VmRow
+from lucos.cluster.sites.directory import DIRECTORY, SITES_MAX, record_name
+from lucos.cluster.sites.link import decode
+from lucos.common.errors import Refused
+from lucos.registry.table import Table
+
+ROWS_MAX = 2000
+PACKED_BYTES_MAX = 64 * 1024
+UNPACKED_BYTES_MAX = 2 * 2**20
+
+Packed = Annotated[bytes, msgspec.Meta(max_length=PACKED_BYTES_MAX)]
+
+
+class Summary(msgspec.Struct, frozen=True):
+    """`sites` has the full counts. `omitted` counts the rows beyond the bound. `silent` hosts gave no VMs."""
+
+    sites: Annotated[tuple[SiteRow, ...], msgspec.Meta(max_length=SITES_MAX)] = ()
+    hosts: tuple[NodeRow, ...] = ()
+    ves: tuple[VeRow, ...] = ()
+    vms: tuple[VmRow, ...] = ()
+    voters: tuple[str, ...] = ()
+    omitted: int = 0
+    silent: int = 0
+
+
+class Received(msgspec.Struct, frozen=True):
+    """Times in records are Unix times by this cell's clock."""
+
+    summary: Packed
+    heard_s: float
+
+
+class Outage(msgspec.Struct, frozen=True):
+    """Each exchange with `cell` has failed since `failed_s`."""
+
+    cell: str
+    failed_s: float
+    error: str
+
+
+class State(msgspec.Struct, frozen=True):
+    """`summary` is None if the cell has never answered. `failed_s` is 0 if the last exchange succeeded."""
+
+    summary: Summary | None = None
+    heard_s: float = 0.0
+    failed_s: float = 0.0
+    error: str = ""
+
+
+SUMMARIES = Table("sites/summary/", Received)
+EXCHANGER = Table("sites/exchanger", bytes)
+OUTAGES = Table("sites/outage/", Outage)
+
+
+def pack(summary: Summary, rows_max: int = ROWS_MAX) -> bytes:
+    """Compress a summary, and omit rows until it fits."""
+    hosts, ves, vms = summary.hosts, summary.ves, summary.vms
+    omitted = sum(len(rows[rows_max:]) for rows in (hosts, ves, vms))
+    cut = replace(summary, hosts=hosts[:rows_max], ves=ves[:rows_max], vms=vms[:rows_max], omitted=omitted)
+    packed = zlib.compress(text := msgspec.json.encode(replace(cut, sites=summary.sites[:SITES_MAX])))
+    fits = len(packed) <= PACKED_BYTES_MAX and len(text) <= UNPACKED_BYTES_MAX
+    return packed if fits or not rows_max else pack(summary, rows_max // 2)
+
+
+def unpack(packed: bytes) -> Summary:
+    try:
+        return decode(zlib.decompressobj().decompress(packed, UNPACKED_BYTES_MAX), Summary)
+    except zlib.error as error:
+        raise Refused(f"a site's summary is malformed: {error}") from None
+
+
+async def last_known(agent: AgentContext, cells: Iterable[str] | None = None) -> dict[str, State]:
+    """The stored state of `cells`, by default of all other cells. Raises `Unreachable`."""
+    if (copy := await DIRECTORY.get(agent)) is None:
+        return {}
+    outages = {OUTAGES.name(record.key): OUTAGES.value(record) for record in await OUTAGES.records(agent)}
+
+    async def state_of(cell: str) -> State:
+        name, state = record_name(copy.numbers[cell]), State()
+        if received := await SUMMARIES.get(agent, name):
+            state = State(unpack(received.summary), received.heard_s)
+        outage = outages.get(name)
+        return replace(state, failed_s=outage.failed_s, error=outage.error) if outage else state
+
+    names = copy.numbers.keys() & (copy.numbers if cells is None else cells)
+    return {name: await state_of(name) for name in sorted(names - {copy.me})}
