@@ -19,12 +19,14 @@ import msgspec
 
 from lucos.access.cache import Cache
 from lucos.access.records import Records, digest, read_records, session_name
+from lucos.access.signatures import token_signer
 from lucos.access.trail import audited, note_refusal
 from lucos.agent.api_server import Api
 from lucos.agent.catalog import TABLE
 from lucos.agent.components import AgentComponents
 from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.agent.operations.table import check_permission
+from lucos.api.auth.signing import Signer, seed_of
 from lucos.api.requests import Request
 from lucos.api.web import Credentials, Role
 from lucos.common.errors import Busy, Forbidden, InputError, Unauthenticated, Unreachable
@@ -153,7 +155,10 @@ def _caller(records: Records, credentials: Credentials) -> Caller:
         if session.expires_s <= time.time() or not records.access.honours(session):
             raise Unauthenticated("this session has ended", hint="log in again")
         permissions = PERMISSIONS.get(records.access.users[session.user].role, frozenset())
-        return Caller(session.user, None, permissions, session_name(key), credentials.address)
+        signer = session.delegation and Signer(
+            seed_of(credentials.token), session.user, "", session.delegation
+        )
+        return Caller(session.user, None, permissions, session_name(key), credentials.address, signer)
     if (token := records.access.tokens.get(key)) is None:
         raise Unauthenticated(
             "this token is not one of this cluster, or was revoked", hint=f"log in again, or {_NEW_TOKEN}"
@@ -162,4 +167,5 @@ def _caller(records: Records, credentials: Credentials) -> Caller:
         raise Unauthenticated(f"the token {token.name} has expired", hint=_NEW_TOKEN)
     permissions = PERMISSIONS.get(records.access.in_force(token).role, frozenset())
     # No user of a host or of the cluster has a colon in the name.
-    return Caller(token.user or f"token:{token.name}", None, permissions, token.name, credentials.address)
+    name = token.user or f"token:{token.name}"
+    return Caller(name, None, permissions, token.name, credentials.address, token_signer(credentials.token))

@@ -20,6 +20,7 @@ from lucos.agent.api_server import Api
 from lucos.agent.components import AgentComponents
 from lucos.agent.operations.context import Caller
 from lucos.api.auth import sessions as api
+from lucos.api.auth.signing import Signer, public_key_of, seed_of
 from lucos.api.web import Credentials, WebSettings
 from lucos.common.errors import Forbidden, LucError, Unauthenticated, Unreachable
 from lucos.common.jsonlines import Failure, encode_line
@@ -94,7 +95,8 @@ class Logins(Api):
             if user is None or user.password_hash != proved.password_hash:
                 raise Unauthenticated("the password has changed meanwhile", hint="log in again")
             if proved.new_hash:
-                user = replace(user, password_hash=proved.new_hash, stamp=records.new_stamp())
+                key = public_key_of(proved.new_seed)
+                user = replace(user, password_hash=proved.new_hash, public_key=key, stamp=records.new_stamp())
             return access.with_user(proved.user, user)
 
         secret = records.new_secret(self._agent)
@@ -102,7 +104,7 @@ class Logins(Api):
         async with self._noted(caller, "setpassword" if proved.new_hash else "login", proved.user):
             access = await records.amend_access(self._agent, change)
             try:
-                return await self._open_session(access, proved.user, secret)
+                return await self._open_session(access, proved.user, secret, proved.new_seed or proved.seed)
             except LucError as error:
                 if proved.new_hash:
                     error.hint = "the new password was set nevertheless: log in with it"
@@ -132,9 +134,13 @@ class Logins(Api):
                 access = await records.amend_access(self._agent, change)
             return await self._open_session(access, name, secret)
 
-    async def _open_session(self, access: Access, name: str, secret: str) -> api.Session:
+    async def _open_session(self, access: Access, name: str, secret: str, seed: bytes = b"") -> api.Session:
         user, now_s = access.users[name], time.time()
         new = SessionRecord(name, user.stamp, now_s + sessions.VALID_S)
+        if seed:
+            new = replace(
+                new, delegation=Signer(seed, name).delegate(seed_of(secret), new.expires_s).delegation
+            )
         async with self._writing:
             await records.amend_sessions(
                 self._agent, lambda old: sessions.with_session(old, access, digest(secret), new, now_s)

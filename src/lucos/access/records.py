@@ -18,6 +18,7 @@ from lucos.access.messages import WEB, AccessChanged
 from lucos.actors import address
 from lucos.agent.context import AgentContext
 from lucos.api.auth.sessions import OidcClient
+from lucos.api.auth.signing import Delegation, public_key_of, seed_of
 from lucos.api.web import TOKEN_PREFIX, Role, TokenRow, WebSettings, authority_mark
 from lucos.cluster.authorities import read_authorities
 from lucos.common.errors import EnvironmentMissing, Refused
@@ -42,12 +43,14 @@ class User(msgspec.Struct, frozen=True):
     password_hash: str = ""
     identity: str = ""
     stamp: str = ""
+    public_key: bytes = b""
 
 
 class SessionRecord(msgspec.Struct, frozen=True, array_like=True):
     user: str
     stamp: str
     expires_s: float
+    delegation: Delegation | None = None
 
 
 Sessions = dict[str, SessionRecord]
@@ -62,11 +65,23 @@ SESSIONS = Table(f"{PREFIX}sessions", _SessionTable, secrets=(Secret.LOGINS,))
 
 
 class Access(msgspec.Struct, frozen=True):
-    """`users` go by name, and `tokens` by the `digest` of their secrets."""
+    """`users` go by name, and `tokens` and their public keys by the `digest` of their secrets."""
 
     users: dict[str, User] = {}
     tokens: dict[str, TokenRow] = {}
     oidc: OidcClient | None = None
+    token_keys: dict[str, bytes] = {}
+
+    def with_token(self, secret: str, token: TokenRow) -> Access:
+        if len(self.tokens) >= TOKENS_MAX:
+            raise Refused(f"a cluster has at most {TOKENS_MAX} tokens", hint="luc token rm revokes one")
+        keys = self.token_keys | {digest(secret): public_key_of(seed_of(secret))}
+        return msgspec.structs.replace(self, tokens=self.tokens | {digest(secret): token}, token_keys=keys)
+
+    def without_tokens(self, is_revoked: Callable[[TokenRow], bool]) -> Access:
+        tokens = {each: token for each, token in self.tokens.items() if not is_revoked(token)}
+        keys = {each: key for each, key in self.token_keys.items() if each in tokens}
+        return msgspec.structs.replace(self, tokens=tokens, token_keys=keys)
 
     def with_user(self, name: str, user: User) -> Access:
         if name not in self.users and len(self.users) >= USERS_MAX:

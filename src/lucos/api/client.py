@@ -12,7 +12,7 @@ from typing import Any, TypeVar, cast, overload
 
 import msgspec
 
-from lucos.api.errors import UnknownOperation, read_ending
+from lucos.api.errors import UnknownArgument, UnknownOperation, read_ending
 from lucos.api.login import SCHEME, read_login
 from lucos.api.protocol import API_VERSION, REQUEST_BYTES_MAX
 from lucos.api.requests import Connect, Console, Request, Screen
@@ -186,7 +186,7 @@ class _Connection:
                 raise UnknownOperation(op, hint=_OLDER_AGENT)
             # This client sends only arguments that the agent of its own release knows.
             if cause is ErrorKind.UNKNOWN_ARGUMENT:
-                raise InputError(f"the agent does not know this form of {op}", hint=_OLDER_AGENT)
+                raise UnknownArgument(f"the agent does not know this form of {op}", hint=_OLDER_AGENT)
             raise answer.error.error()
         return self._decoded(op, answer.result, result)
 

@@ -23,6 +23,10 @@ class UnknownOperation(InputError):
         super().__init__(f"no operation {op!r}", hint=hint)
 
 
+class UnknownArgument(InputError):
+    """The agent has the operation, but not one of its arguments."""
+
+
 class Removed(Refused):
     """This host was removed from its cluster."""
 

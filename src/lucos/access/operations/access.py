@@ -12,7 +12,6 @@ from lucos.access.owners.ledger import close_account
 from lucos.access.owners.rules import Owners
 from lucos.access.records import (
     NO_ROLE,
-    TOKENS_MAX,
     Access,
     Records,
     User,
@@ -77,10 +76,11 @@ async def set_role(context: Context, request: requests.SetRole) -> UserRow:
 @operation(requests.SetPassword, needs=Permission.GOVERN, always_audited=True)
 async def set_password(context: Context, request: requests.SetPassword) -> None:
     name, new = request.name.lower(), request.password_hash or ""
+    key = (request.public_key or b"") if new else b""
 
     def change(access: Access) -> Access:
         user = _local_user(access, name, "password")
-        return access.with_user(name, replace(user, password_hash=new, stamp=new_stamp()))
+        return access.with_user(name, replace(user, password_hash=new, public_key=key, stamp=new_stamp()))
 
     await change_access(context, change)
 
@@ -92,9 +92,8 @@ async def remove_user(context: Context, request: requests.RemoveUser) -> None:
     def change(access: Access) -> Access:
         _user(access, name)
         return replace(
-            access,
+            access.without_tokens(lambda token: token.user == name),
             users={each: user for each, user in access.users.items() if each != name},
-            tokens={each: token for each, token in access.tokens.items() if token.user != name},
         )
 
     _user((await read_records(context.agent)).access, name)
@@ -126,10 +125,8 @@ async def create_token(context: Context, request: requests.CreateToken) -> NewTo
             raise AlreadyExists(
                 f"the token {name} exists", hint=f"choose another name, or luc token rm {name}"
             )
-        if len(access.tokens) >= TOKENS_MAX:
-            raise Refused(f"a cluster has at most {TOKENS_MAX} tokens", hint="luc token rm revokes one")
         token = replace(token, role=request.role or usual)
-        return replace(access, tokens=access.tokens | {digest(secret): token})
+        return access.with_token(secret, token)
 
     await change_access(context, change)
     return NewToken(token, secret)
@@ -141,13 +138,13 @@ async def remove_token(context: Context, request: requests.RemoveToken) -> None:
 
     def change(access: Access) -> Access:
         if token := access.tokens.get(digest(name)):
-            return replace(access, tokens={key: it for key, it in access.tokens.items() if it is not token})
+            return access.without_tokens(lambda each: each is token)
         names = [token.name for token in access.tokens.values()]
         if name not in names:
             # The name may be a secret, and errors are logged.
             secret = TOKEN_PREFIX in name
             raise UnknownObject("there is no such token") if secret else unknown("token", name, names)
-        return replace(access, tokens={key: it for key, it in access.tokens.items() if it.name != name})
+        return access.without_tokens(lambda each: each.name == name)
 
     await change_access(context, change)
 

@@ -12,6 +12,7 @@ from lucos.agent.components import AgentComponents
 from lucos.agent.guests.streams import ByteStream
 from lucos.agent.operations.journal import Cancellation
 from lucos.agent.queries.trackers import Emit
+from lucos.api.auth.signing import Signer
 from lucos.api.web import role_name
 from lucos.common.errors import Forbidden, InputError
 from lucos.model import Event
@@ -32,7 +33,7 @@ class Caller:
     """The identity behind a request.
 
     Local callers have a `uid`; under `sudo`, `name` is the login user. HTTPS callers have a `token` name and
-    an `address`.
+    an `address`. A request that another site has forwarded has `from_site`, and no `signer`.
     """
 
     name: str
@@ -40,6 +41,8 @@ class Caller:
     permissions: frozenset[Permission] = frozenset()
     token: str = ""
     address: str = ""
+    signer: Signer | None = None
+    from_site: str = ""
 
     @property
     def confined_to(self) -> str:

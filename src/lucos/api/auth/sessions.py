@@ -16,7 +16,12 @@ HASH_HEAD = "$argon2id$v=19$m=65536,t=3,p=1$"
 _HASH = "^" + HASH_HEAD.replace("$", r"\$") + r"[A-Za-z0-9+/]{22}\$[A-Za-z0-9+/]{43}\Z"
 
 PasswordHash = Annotated[str, Meta(pattern=_HASH)]
+KeyBytes = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Typed = Annotated[str, Meta(max_length=PASSWORD_LENGTH_MAX)]
+
+
+def salt_of(password_hash: str) -> str:
+    return password_hash.removeprefix(HASH_HEAD).partition("$")[0]
 
 
 class Form(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -67,6 +72,14 @@ class Session(msgspec.Struct, frozen=True):
     """Its `secret` works as a token on all hosts until `expires_s` (Unix time)."""
 
     secret: str
+    user: str
+    role: str
+    expires_s: float
+
+
+class SiteSession(msgspec.Struct, frozen=True):
+    """Root's login for other sites, which lasts until `expires_s` (Unix time)."""
+
     user: str
     role: str
     expires_s: float
@@ -123,12 +136,17 @@ class AskHash(_Question, frozen=True):
 
 
 class PasswordProved(_Question, frozen=True):
-    """Request a `Session` after a password check. Fails if the user's hash has changed."""
+    """Request a `Session` after a password check. Fails if the user's hash has changed.
+
+    The seeds are the private keys of the password, and of the new password if there is one.
+    """
 
     address: str
     user: str
     password_hash: str
     new_hash: str
+    seed: bytes
+    new_seed: bytes
 
 
 class OidcProved(_Question, frozen=True):

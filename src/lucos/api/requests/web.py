@@ -6,7 +6,7 @@ from typing import Annotated, ClassVar
 
 from msgspec import Meta
 
-from lucos.api.auth.sessions import OidcSettings, PasswordHash
+from lucos.api.auth.sessions import KeyBytes, OidcSettings, PasswordHash, SiteSession
 from lucos.api.requests.base import Command, Request
 from lucos.api.web import (
     TOKEN_PREFIX,
@@ -112,10 +112,32 @@ class SetRole(Request[UserRow], frozen=True):
 
 
 class SetPassword(Request[None], frozen=True):
-    """Give a user a password, or none, and end the user's sessions. `lucos.api.passwords` makes the hash."""
+    """Give a user a password, or none, and end the user's sessions.
+
+    `lucos.api.passwords.verifiers` makes the hash and the key. A password needs the key to act across sites.
+    """
 
     name: str
     password_hash: PasswordHash | None
+    public_key: KeyBytes | None = None
+
+
+class PasswordSalt(Request[str], frozen=True):
+    """The salt of a user's password, for `lucos.api.passwords.signing_seed`."""
+
+    name: str
+
+
+class SiteLogin(Request[SiteSession], frozen=True):
+    """Let root on this host act across sites, with a `token` or with the `seed` of a user's password."""
+
+    token: str = ""
+    name: str = ""
+    seed: KeyBytes | None = None
+
+
+class SiteLogout(Request[None], frozen=True):
+    """End root's login for other sites on this host."""
 
 
 class RemoveUser(Request[None], frozen=True):

@@ -59,13 +59,15 @@ class LoginRoutes:
 
     async def log_in(self, http: HttpRequest, form: api.PasswordLogin) -> msgspec.Raw:
         """Open a session with a password, and optionally change the password."""
-        user, new_hash = form.user.strip().lower(), ""
+        user, new_hash, new_seed = form.user.strip().lower(), "", b""
         if form.new_password is not None:
             passwords.check_new(form.new_password)
         known = await self._proved_hash(http, user, form.password)
         if form.new_password is not None:
             new_hash = await self._hashed(http, form.new_password)
-        return await self._ask(api.PasswordProved(address_of(http), user, known, new_hash))
+            new_seed = await self._seed(http, form.new_password, new_hash)
+        seed = await self._seed(http, form.password, known)
+        return await self._ask(api.PasswordProved(address_of(http), user, known, new_hash, seed, new_seed))
 
     async def log_out(self, http: HttpRequest, _form: api.Form, _link: AgentLink) -> None:
         """End this session on all hosts. A token of `createtoken` stays."""
@@ -73,7 +75,8 @@ class LoginRoutes:
 
     async def give_password(self, http: HttpRequest, form: api.NewPassword, link: AgentLink) -> None:
         """As `setpassword`, for a client that cannot hash. It needs the admin role."""
-        await link.ask(SetPassword(form.user, await self._hashed(http, form.password)))
+        verifiers = await self._hashing.run(client_of(http), partial(passwords.verifiers, form.password))
+        await link.ask(SetPassword(form.user, *verifiers))
 
     async def start_oidc(self, http: HttpRequest, form: api.OidcStart) -> api.OidcRedirection:
         """Start a login at the OpenID Connect provider."""
@@ -117,6 +120,10 @@ class LoginRoutes:
 
     async def _hashed(self, http: HttpRequest, password: str) -> str:
         return await self._hashing.run(client_of(http), partial(passwords.hashed, password))
+
+    async def _seed(self, http: HttpRequest, password: str, password_hash: str) -> bytes:
+        derive = partial(passwords.signing_seed, password, api.salt_of(password_hash))
+        return await self._hashing.run(client_of(http), derive)
 
     async def _note_failure(self, http: HttpRequest, op: str, user: str = "") -> None:
         self._rates.charge(client_of(http), time.monotonic(), limits.BAD_TOKEN_COST)

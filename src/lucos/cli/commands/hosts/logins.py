@@ -11,6 +11,7 @@ import typer
 from lucos.api import requests
 from lucos.api.auth.sessions import PasswordLogin
 from lucos.api.client import Client, find_login
+from lucos.api.errors import UnknownArgument
 from lucos.api.login import SavedLogin, login_file, read_login, save_login
 from lucos.api.web import role_name
 from lucos.cli.options import Socket, examples, group
@@ -99,7 +100,6 @@ def password(
     socket: Socket = "",
 ) -> None:
     """Set a password, and end the user's sessions. Prompts for the password, or reads it from stdin."""
-    from lucos.api.passwords import hashed
     from lucos.api.remote import open_session
 
     client, saved = Client(socket), _saved()
@@ -110,8 +110,10 @@ def password(
         renewed = open_session(saved, PasswordLogin(name, _typed("old password"), _new_password()))
         if saved.is_session:
             save_login(renewed)
+    elif name and remove:
+        client.call(requests.SetPassword(name, None))
     elif name:
-        client.call(requests.SetPassword(name, None if remove else hashed(_new_password())))
+        set_password(client, name, _new_password())
     else:
         raise InputError("the user's name is missing", hint="luc user password NAME; luc user ls lists them")
     print(
@@ -119,6 +121,16 @@ def password(
             f"{name} has {'no' if remove else 'a new'} password; earlier sessions have ended, tokens stay"
         )
     )
+
+
+def set_password(client: Client, name: str, new: str) -> None:
+    from lucos.api.passwords import verifiers
+
+    password_hash, public_key = verifiers(new)
+    try:
+        client.call(requests.SetPassword(name, password_hash, public_key))
+    except UnknownArgument:  # 0.3.0 has no signing keys
+        client.call(requests.SetPassword(name, password_hash))
 
 
 def _saved() -> SavedLogin | None:

@@ -13,6 +13,7 @@ import typer
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.api.web import INSTALL_UI, NAME_PATTERN, WEB_PORT, Role, WebHost, WebState, role_name
+from lucos.cli.commands.hosts.logins import set_password
 from lucos.cli.commands.hosts.oidc import oidc
 from lucos.cli.commands.vms.lifecycle import act
 from lucos.cli.commands.vms.status import duration_s
@@ -114,12 +115,9 @@ def enable(
 
 
 def _add_first_user(url: str, client: Client) -> None:
-    from lucos.api.passwords import hashed
-
     password = "-".join(secrets.token_hex(2) for _ in range(6))
-    setting = requests.SetPassword(FIRST_USER, hashed(password))
     client.call(requests.AddUser(FIRST_USER, Role.GOVERN))
-    client.call(setting)
+    set_password(client, FIRST_USER, password)
     print(f"\nIn a browser, open {url} and log in:\n  user:     {FIRST_USER}\n  password: {password}")
     print(f"It is shown only now. luc user password {FIRST_USER} sets another.")
 
