@@ -1,12 +1,13 @@
 """`luc demo`: shows overload, drain and host failure on real or simulated guests, and narrates them.
 
 Four hosts on two sites run a shop of 8 VMs. One host becomes overloaded while its neighbour is full. A DVMS
-partition grows until it has a solution, and VMs migrate. A host is drained, then killed, and the other hosts
-detect the failure.
+partition grows until it has a solution, and VMs migrate. A host is drained. The host then gets a
+replicated VM, and is killed. The VM fails over, and its guest reads back what it wrote.
 """
 
 from __future__ import annotations
 
+import secrets
 import threading
 import time
 from collections.abc import Callable
@@ -21,7 +22,17 @@ from lucos.api.client import Client
 from lucos.api.requests import Request
 from lucos.common.errors import EnvironmentMissing, OperationFailed, Unreachable
 from lucos.lab.demo_report import Account, Echo, Report, ViolationEntry
-from lucos.lab.demo_scenario import BUSY_PCT, CPUS, HOSTS, RTT_MS, SITES, busy_hosts, demo_ve
+from lucos.lab.demo_scenario import (
+    BUSY_PCT,
+    CPUS,
+    HOSTS,
+    ORDERS,
+    RTT_MS,
+    SITES,
+    busy_hosts,
+    demo_ve,
+    orders_ve,
+)
 from lucos.lab.host import STORE
 from lucos.lab.lab import LabState, lab_down, lab_kill, lab_together, lab_up
 from lucos.lab.loads import calibrate, give_workload, wait_booted
@@ -56,7 +67,7 @@ def _run_real(say: Echo) -> Account:
         with closing(Library(STORE.parent)) as images:
             install_mini(images, progress=say)
         ve = demo_ve()
-        account = Account(Report(HOSTS, len(ve.vms), {}), say, time.time())
+        account = Account(Report(HOSTS, len(ve.vms) + 1, {}), say, time.time())
         with account.phase("lab", f"A lab: {HOSTS} hosts on {SITES} sites, {RTT_MS:g} ms apart"):
             lab = lab_up(LAB, nodes=HOSTS, sites=SITES, rtt_ms=RTT_MS, cpus=CPUS, memory_mib=1024, say=say)
     except EnvironmentMissing as error:
@@ -85,7 +96,9 @@ class _Demo:
         listener.start()
         self._run_ve()
         self._overload()
-        self._drain_and_kill()
+        victim = self._lab.hosts[-1].name
+        self._drain(victim)
+        self._fail_over(victim)
         self._finish()
 
     def _listen(self) -> None:
@@ -191,19 +204,58 @@ class _Demo:
             and self._comes(lambda: overloads()[-1].end_s, _ATTEMPT_S)
         )
 
-    def _drain_and_kill(self) -> None:
+    def _drain(self, victim: str) -> None:
         self._rest()
-        victim = self._lab.hosts[-1].name
         with self._account.phase("drain", f"luc host drain {victim}: its VMs move away"):
             report = self._ask(requests.Drain(victim, timeout_s=PATIENCE_S))
             if report.stuck:
                 raise OperationFailed(f"{victim} could not be drained: {report.stuck}")
             self._settle()
-        with self._account.phase("kill", f"{victim} is killed: agent, libvirtd and all"):
+
+    def _fail_over(self, victim: str) -> None:
+        report = self._account.report
+        with self._account.phase("replicate", f"{victim} returns, and gets {ORDERS}, a VM with restart"):
+            self._ask(requests.Undrain(victim))
+            self._ask(requests.Run(orders_ve()))
+            give_workload(self._client, ORDERS, "idle")
+            self._settle()
+            if self._places()[ORDERS] != victim:
+                self._ask(requests.Migrate(ORDERS, victim))
+            wait_until(self._replicated, PATIENCE_S, f"the replica of {ORDERS}", poll_s=0.5)
+            order = self._write_order(self._client)
+        with self._account.phase("kill", f"{victim} is killed: agent, libvirtd, guest and all"):
             self._account.killed(victim, time.time())
             lab_kill(LAB, victim)
-            survivors, detections = len(self._lab.hosts) - 1, self._account.report.detections
+            survivors, detections = len(self._lab.hosts) - 1, report.detections
             self._wait("detection", lambda: len({entry.by for entry in detections}) == survivors)
+            self._wait(f"the failover of {ORDERS}", lambda: report.failovers)
+            self._check_order(self._client, order)
+            report.failovers[0].data = order
+
+    def _replicated(self) -> bool:
+        disks = self._ask(requests.Disks(volumes=True))
+        return any(row.vm == ORDERS and row.safety.startswith("replicated") for row in disks)
+
+    def _write_order(self, client: Client) -> str:
+        order = f"order-{secrets.token_hex(4)}"
+        self._in_guest(client, f"echo {order} >/disk/orders && sync /disk/orders")
+        return order
+
+    def _check_order(self, client: Client, order: str) -> None:
+        found = self._in_guest(client, "cat /disk/orders")
+        if found != order:
+            raise OperationFailed(f"{ORDERS} lost data: the guest wrote {order!r}, and read {found!r}")
+
+    def _in_guest(self, client: Client, line: str) -> str:
+        """Run a shell command in `ORDERS` as soon as the guest has booted, and return the output."""
+        give_workload(client, ORDERS, "idle")
+        self._say(f"  luc exec {ORDERS} '{line}'")
+        (ran,) = client.call(requests.Exec(ORDERS, line, PATIENCE_S), answer_timeout_s=2 * PATIENCE_S)
+        if ran.code != 0:
+            raise OperationFailed(f"{line!r} failed in {ORDERS}: {ran.error or ran.err}")
+        if output := ran.out.strip():
+            self._say(f"  {output}")
+        return output
 
     def _finish(self) -> None:
         with self._account.phase("check", "The VMs, once more"):

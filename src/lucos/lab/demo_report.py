@@ -44,6 +44,19 @@ class DetectionEntry(msgspec.Struct):
     seconds: float
 
 
+class FailoverEntry(msgspec.Struct):
+    """`vm` booted on another host `seconds` after its host was killed.
+
+    `data`: what the guest wrote before and read back afterwards. Empty in the simulator.
+    """
+
+    vm: str
+    source: str = msgspec.field(name="from")
+    destination: str = msgspec.field(name="to")
+    seconds: float = 0.0
+    data: str = ""
+
+
 class Report(msgspec.Struct):
     """`demo-report.json`. Times are seconds since the demo began; `phases` and `seconds` are durations."""
 
@@ -56,6 +69,7 @@ class Report(msgspec.Struct):
     constraints_broken: list[str] = []
     vms_lost: list[str] = []
     phases: dict[str, float] = {}
+    failovers: list[FailoverEntry] = []
 
 
 class Account:
@@ -124,6 +138,10 @@ class Account:
                 seconds = round(event.time_s - self._killed[1], 2)
                 self.report.detections.append(DetectionEntry(event.subject, event.node, seconds))
                 return f"{event.node} knows that {event.subject} is dead, {seconds:.1f} s after it was killed"
+            case EventKind.VM_BOOT if self._killed:
+                source, seconds = self._killed[0], round(event.time_s - self._killed[1], 2)
+                self.report.failovers.append(FailoverEntry(event.subject, source, event.node, seconds))
+                return f"{event.subject} fails over to {event.node}, {seconds:.1f} s after the kill"
         return ""
 
     def _partition(self, isp: str, members: list[str]) -> None:
@@ -178,6 +196,9 @@ class Account:
             self._say(
                 f"The killed host was detected by {len(report.detections)} survivors within {slowest:.1f} s."
             )
+        for failover in report.failovers:
+            data = ", and its guest read back its data" if failover.data else ""
+            self._say(f"{failover.vm} failed over in {failover.seconds:.1f} s{data}.")
         self._say(f"Rules broken: {', '.join(report.constraints_broken) or 'none'}.")
         self._say(f"VMs lost: {', '.join(report.vms_lost) or 'none'}. The whole run took {total_s:.0f} s.")
 

@@ -11,6 +11,7 @@ from lucos.environments.vefile.reader import load_ve
 from lucos.model import VirtualEnvironment
 
 HOSTS, SITES, RTT_MS, CPUS = 4, 2, 20.0, 0.5
+ORDERS = "orders.db"
 BUSY_PCT = 30
 """The CPU demand of a busy VM, in percent of a core. A host has capacity for one, but not for two."""
 
@@ -18,6 +19,11 @@ BUSY_PCT = 30
 def demo_ve() -> VirtualEnvironment:
     """The shop of the demo, as its .luc file says."""
     return load_ve(Path(str(files("lucos.lab") / "demo.luc")))
+
+
+def orders_ve() -> VirtualEnvironment:
+    """The VE of `ORDERS`, the VM that fails over."""
+    return load_ve(Path(str(files("lucos.lab") / "demo_orders.luc")))
 
 
 def busy_hosts(sites: Mapping[str, str], where: Mapping[str, str]) -> tuple[str, str]:

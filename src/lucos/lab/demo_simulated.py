@@ -10,7 +10,17 @@ from lucos.actors.simulated import Link, Network
 from lucos.common.errors import OperationFailed
 from lucos.environments.messages import ENVIRONMENTS, RunVe
 from lucos.lab.demo_report import Account, Echo, Report
-from lucos.lab.demo_scenario import BUSY_PCT, CPUS, HOSTS, RTT_MS, SITES, busy_hosts, demo_ve
+from lucos.lab.demo_scenario import (
+    BUSY_PCT,
+    CPUS,
+    HOSTS,
+    ORDERS,
+    RTT_MS,
+    SITES,
+    busy_hosts,
+    demo_ve,
+    orders_ve,
+)
 from lucos.model import Resources
 from lucos.resources.messages import HOST
 from lucos.simulator import SimulatedCluster
@@ -23,11 +33,11 @@ def run_simulated(say: Echo) -> Account:
     ve = demo_ve()
     network = Network(between=Link(RTT_MS))
     cluster = SimulatedCluster.small(
-        SEED, HOSTS, sites=SITES, capacity=Resources(100.0 * CPUS, 1024.0), network=network
+        SEED, HOSTS, sites=SITES, capacity=Resources(100.0 * CPUS, 1024.0), network=network, disks_stay=True
     )
     simulation = cluster.simulation
     hypervisor = {"kind": "simulated", "accel": "simulated", "qemu": "", "libvirt": ""}
-    account = Account(Report(HOSTS, len(ve.vms), dict(hypervisor)), say, 0.0)
+    account = Account(Report(HOSTS, len(ve.vms) + 1, dict(hypervisor)), say, 0.0)
     heard = 0
 
     def listen() -> None:
@@ -82,9 +92,16 @@ def run_simulated(say: Echo) -> Account:
         cluster.drain(victim)
         wait("the drain", lambda: victim not in where().values(), 120.0)
         wait("the drain's end", lambda: not account.open_violations(), 30.0)
+    with account.phase("replicate", f"{victim} returns, and gets {ORDERS}, a VM with restart", clock):
+        cluster.drain(victim, False)
+        simulation.run(simulation.now_s + 1.0)
+        simulation.transmit("h1", "demo", address("h1", ENVIRONMENTS), RunVe(0, orders_ve()))
+        wait(ORDERS, lambda: where().get(ORDERS) == victim, 60.0)
+        simulation.run(simulation.now_s + 5.0)
     with account.phase("kill", f"{victim} is killed", clock):
         account.killed(victim, simulation.now_s)
         cluster.fleet.crash_host(victim)
         wait("detection", lambda: len(account.report.detections) == HOSTS - 1, 30.0)
+        wait("the failover", lambda: bool(account.report.failovers), 60.0)
     account.report.vms_lost = [vm.id for vm in ve.vms if vm.id not in where()]
     return account
