@@ -66,6 +66,7 @@ SECTIONS: dict[str, dict[str, str]] = {
     },
     "Hosts": {
         "host": "hosts.node",
+        "site": "sites.site",
         "rules": "hosts.rules",
         "network": "hosts.network",
         "doctor": "hosts.doctor",
