@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from math import inf
 from pathlib import Path
 
 import msgspec
@@ -10,8 +12,11 @@ from lucos.agent.config import AgentConfig
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import EnvironmentMissing, InputError, Refused
 from lucos.model.ready import ready
+from lucos.overlay import Member, distance_s
 
 FILE = "registry.json"
+# Estimates of round trips waver, so they are compared in steps of this size.
+STEP_S = 0.01
 
 
 @ready
@@ -68,6 +73,22 @@ def endpoints_of(config: AgentConfig) -> list[str]:
 
 
 def nearest_first(config: AgentConfig, members: dict[str, str]) -> list[str]:
-    """The members' URLs, with this host's own first, or its relay's."""
+    """The members' URLs, in their order, but with this host's own first, or its relay's."""
     nearest = config.network.relay.node if config.network.relay else config.agent.node
-    return [members[host] for host in sorted(members, key=lambda host: (host != nearest, host))]
+    return [members[host] for host in sorted(members, key=lambda host: host != nearest)]
+
+
+def by_distance(node: str, members: dict[str, str], hosts: Mapping[str, Member]) -> dict[str, str]:
+    """The members at the site of `node`, then the others by round trip, then the unknown and the dead."""
+    me = hosts.get(node)
+
+    def rank(name: str) -> tuple[bool, float]:
+        if me is None or (host := hosts.get(name)) is None:
+            return False, inf
+        if me.site and host.site == me.site:
+            return not host.present, -1.0
+        estimate_s = distance_s(me.coordinate, host.coordinate) if me.coordinate and host.coordinate else 0.0
+        rtt_s = host.rtt_s or estimate_s
+        return not host.present, rtt_s // STEP_S if rtt_s else inf
+
+    return {name: members[name] for name in sorted(members, key=rank)}

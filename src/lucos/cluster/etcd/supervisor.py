@@ -20,17 +20,26 @@ from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster, EtcdMember
 from lucos.agent.context import AgentContext
 from lucos.agent.controllers.controller import Controller
+from lucos.agent.queries.trackers import member_of
 from lucos.cluster.etcd import identity, member
 from lucos.cluster.etcd.connection import place_of
 from lucos.cluster.etcd.defragmentation import Note
 from lucos.cluster.etcd.identity import odd_one_out
 from lucos.cluster.etcd.member_changes import MemberManager
 from lucos.cluster.etcd.messages import KEEPER, Keeping, KeepRegistry, ThisRegistry, WhichRegistry
-from lucos.cluster.etcd.state_file import KnownRegistry, endpoints_of, known, nearest_first, remember
+from lucos.cluster.etcd.state_file import (
+    KnownRegistry,
+    by_distance,
+    endpoints_of,
+    known,
+    nearest_first,
+    remember,
+)
 from lucos.cluster.etcd.survey import survey
 from lucos.common.clock import now_s, rng, unix_s
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.retries import Attempts
+from lucos.overlay import Member
 from lucos.registry.client import retry_conflicts
 
 T = TypeVar("T")
@@ -41,6 +50,8 @@ HURRY_S = 0.3
 HURRIES = 20
 # How often a host that is no member of etcd refreshes the list of members.
 FOLLOW_S = 20.0
+# How often a host looks up the members that are outside its view.
+LOOK_UP_S = 600.0
 # The lock's holder renews it each round.
 LOCK_S = 12.0
 ASKED_MAX = 3
@@ -75,6 +86,8 @@ class RegistrySupervisor(Controller):
         self._here = False
         self._followed_s = 0.0
         self._rounds = 0
+        self._outside_view: dict[str, Member] = {}
+        self._looked_up_s = -inf
         self.changing = asyncio.Lock()
         self.endpoints = endpoints_of(self._config)
         if self._managed:
@@ -218,12 +231,21 @@ class RegistrySupervisor(Controller):
             raise
         self._followed_s = now_s()
         urls = {one.name: one.client_urls[0] for one in members if one.client_urls and not one.learns}
-        self.endpoints[:] = nearest_first(self._config, urls)
         now = known(self._config)
+        # Equally near members keep their order. The file has that order for the next start.
+        urls = {name: urls[name] for name in (*now.members, *sorted(urls)) if name in urls}
+        urls = by_distance(self._node, urls, self._outside_view | {m.node: m for m in self._agent.members()})
+        self.endpoints[:] = nearest_first(self._config, urls)
         self._id = now.id  # luc cluster recover may have changed it
-        if urls != now.members:
+        if [*urls.items()] != [*now.members.items()]:
             remember(self._config, KnownRegistry(self._id, urls))
             await self._record()
+        if not self._agent.whole and now_s() > self._looked_up_s + LOOK_UP_S:
+            self._looked_up_s = now_s()
+            found = await asyncio.gather(*(self._attempt(member_of(self._agent, name)) for name in urls))
+            self._outside_view = {
+                host.node: msgspec.structs.replace(host, rtt_s=0.0) for host in found if host
+            }
 
     async def _discover_members(self) -> None:
         """Ask other hosts for etcd's members, which may all have changed while this host was offline."""

@@ -10,9 +10,10 @@ import select
 import ssl
 import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from threading import Thread
 from typing import TypeVar
 from urllib.parse import urlsplit
 
@@ -21,6 +22,8 @@ import msgspec
 from lucos.model.ready import ready
 
 ROUND_PAUSE_S = 0.1
+# How often a client probes the members that are nearer than its current one, and the timeout for each.
+RETURN_S, PROBE_S = 30.0, 2.0
 # gRPC codes after which another member may succeed: cancelled, unknown (as for "raft proposal dropped"),
 # deadline exceeded, unavailable.
 _MEMBER_AT_FAULT = (1, 2, 4, 14)
@@ -57,14 +60,16 @@ class _Refusal(msgspec.Struct):
 class EtcdClient:
     """Asks one member until it fails, then the next one. For one thread.
 
-    `endpoints` are URLs. For https, `tls` checks the members' certificates and presents this host's. A change
-    to `endpoints` takes effect at the next request.
+    `endpoints` are URLs, the nearest first, and may change. The client returns to a nearer member once a
+    background probe has found that it works. For https, `tls` checks the members' certificates and presents
+    this host's.
     """
 
     def __init__(self, endpoints: Sequence[str], tls: ssl.SSLContext | None) -> None:
         self._endpoints = endpoints
         self._tls = tls
-        self._at = 0
+        self._current = self._nearer = ""
+        self._probed_s = time.monotonic()
         self._connected_to = ""
         self._connection: HTTPConnection | None = None
 
@@ -90,12 +95,13 @@ class EtcdClient:
 
         `late` collects the connections that timed out. With a slow drive, their reply may still arrive first.
         """
-        endpoints = tuple(self._endpoints)
+        endpoints = tuple(dict.fromkeys(self._endpoints))
         # Each member gets its share of the time, so that one that hangs does not use it all.
         share_s = (until_s - time.monotonic()) / len(endpoints)
         why, sent = "", False
+        self._choose(endpoints)
         for number in itertools.count(1):
-            endpoint = endpoints[self._at % len(endpoints)]
+            endpoint = self._current
             share_until_s = min(time.monotonic() + share_s, until_s)
             try:
                 self._connect(endpoint, share_until_s)
@@ -107,7 +113,8 @@ class EtcdClient:
                     late.append(self._connection)
                     self._connection = None
                 self.close()
-                self._at, sent = (self._at + 1) % len(endpoints), sent or failure.sent
+                self._current = endpoints[(endpoints.index(endpoint) + 1) % len(endpoints)]
+                sent = sent or failure.sent
                 # Prefer an earlier error to a timeout, as the last try may just have had no time left.
                 if not (why and failure.timed_out):
                     why = f"{endpoint}: {failure}"
@@ -119,6 +126,22 @@ class EtcdClient:
             if number % len(endpoints) == 0:
                 time.sleep(ROUND_PAUSE_S)
         raise AssertionError
+
+    def _choose(self, endpoints: tuple[str, ...]) -> None:
+        wanted, self._nearer = self._nearer or self._current, ""
+        self._current = wanted if wanted in endpoints else endpoints[0]
+        nearer = endpoints[: endpoints.index(self._current)]
+        if nearer and time.monotonic() > self._probed_s + RETURN_S:
+            self._probed_s = time.monotonic()
+            Thread(target=self._probe, args=(nearer,), name="registry-probe", daemon=True).start()
+
+    def _probe(self, endpoints: tuple[str, ...]) -> None:
+        """Find the first member that answers a linearizable read, and so reaches a quorum."""
+        for endpoint in endpoints:
+            with closing(EtcdClient([endpoint], self._tls)) as client, suppress(EtcdFailed):
+                client.ask("/v3/kv/range", {"key": b"\0"}, object, time.monotonic() + PROBE_S, again=False)
+                self._nearer = endpoint
+                return
 
     def close(self) -> None:
         if self._connection is not None:
