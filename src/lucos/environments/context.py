@@ -127,6 +127,7 @@ class TrackerContext:
         room: bool = False,
         new: bool = False,
         quick: bool = False,
+        records: bool = True,
     ) -> Surveyed:
         """Survey the hosts and the records. The result's `error` says why records could not be read.
 
@@ -138,12 +139,12 @@ class TrackerContext:
         # Read records first: a returning host deletes its note, and then reports its VMs itself.
         stopped = any(m.status is Status.LEFT for m in self.surveyor.members.values())
         wanted = (VES.prefix, HOSTS.prefix) if stopped or not self.surveyor.whole else (VES.prefix,)
-        replies = await read_each(self.calls, wanted)
+        replies = await read_each(self.calls, wanted) if records else {}
         found = await self.surveyor.all_hosts(quick=quick)
         silent = (*sorted(found.silent), *(f"the hosts after {host}" for host in sorted(found.gaps)))
         departed = [found.members[host] for host in found.departed if host not in found.snapshots]
         left = {member.node for member in departed if member.status is Status.LEFT}
-        ves, error = decode(replies[VES.prefix])
+        ves, error = decode(replies[VES.prefix]) if records else ((), "registry: no quorum")
         survey = Surveyed(
             0,
             found.snapshots,

@@ -312,6 +312,7 @@ class Survey(Message, frozen=True):
     call_id: int
     ve: str = ""  # a partial survey with this VE is enough
     quick: bool = False  # hosts that do not answer at once count as silent
+    records: bool = True  # False: the registry has no quorum, so ask only the hosts
 
 
 class SurveyPart(Message, frozen=True):

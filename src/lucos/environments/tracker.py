@@ -175,7 +175,7 @@ class Environments(Actor):
                 pass
 
     async def _survey(self, request: Survey, sender: str) -> None:
-        survey = await self._ctx.poll(request.ve, quick=request.quick)
+        survey = await self._ctx.poll(request.ve, quick=request.quick, records=request.records)
         self.world.send(sender, replace(survey, call_id=request.call_id))
 
     async def _survey_part(self, request: SurveyPart, sender: str) -> None:

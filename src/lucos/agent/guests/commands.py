@@ -13,7 +13,7 @@ import msgspec
 
 from lucos.actors import address
 from lucos.actors.ports import RunCommand
-from lucos.agent.queries.trackers import survey_of
+from lucos.agent.queries.trackers import reachable_survey, reachable_vms, unseen_vms
 from lucos.api.answers import GuestRan
 from lucos.common.errors import LucError, OperationFailed, ResultLost, UnknownObject, Unreachable, from_wire
 from lucos.environments.name_lookup import known_vms, locations, resolve_target
@@ -39,12 +39,18 @@ CUT = "more was printed than can be shown"
 
 async def run_in_guests(agent: AgentContext, request: Exec) -> list[GuestRan]:
     """Run a shell line in each VM of `target`, which may contain `*` and `?`."""
-    survey, target = await survey_of(agent), request.target
+    survey, target = await reachable_survey(agent), request.target
     where = locations(survey)
     # Skip stopped VMs. VMs on unreachable hosts are included, and reported as errors.
     awake = {*known_vms(survey)} - {vm for ve in survey.ves for vm in ve.off}
+    unknown: list[GuestRan] = []
     if request.vms:
         vms = list(request.vms)
+    elif survey.error:
+        vms = reachable_vms(survey, target)
+        if vms != [target]:
+            why = f"it may also mean {unseen_vms(survey)}: {survey.error}; name one VM, such as {vms[0]}"
+            unknown.append(GuestRan(target, error=why))
     elif set(target) & set("*?["):
         vms = [vm for vm in known_vms(survey) if vm in awake and matches(vm, target)]
         if not vms:
@@ -84,7 +90,7 @@ async def run_in_guests(agent: AgentContext, request: Exec) -> list[GuestRan]:
             return GuestRan(vm, ran.code, error=CUT)
         return GuestRan(vm, ran.code, out, err, CUT if ran.cut else "")
 
-    return list(await asyncio.gather(*map(one, vms)))
+    return [*await asyncio.gather(*map(one, vms)), *unknown]
 
 
 async def run_in_guest(
@@ -121,7 +127,7 @@ async def run_in_guest(
             asked = True
             # The VM may be migrating. The command continues on its new host.
             await asyncio.sleep(MOVING_S)
-            node = locations(await survey_of(agent)).get(vm, node)
+            node = locations(await reachable_survey(agent)).get(vm, node)
         elif answer.ran.code is not None:
             return answer.ran
         elif now_s() > until_s:

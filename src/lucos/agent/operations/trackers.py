@@ -14,11 +14,12 @@ from lucos.actors import address
 from lucos.agent.operations.context import Context
 from lucos.agent.queries.trackers import (
     explained,
-    survey_of,
+    reachable_survey,
+    reachable_vms,
     warn_of_overloads,
 )
 from lucos.api.answers import Outcome
-from lucos.common.errors import LucError, Refused, Unreachable, from_wire
+from lucos.common.errors import InputError, LucError, Refused, Unreachable, from_wire
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import (
     ENVIRONMENTS,
@@ -171,7 +172,12 @@ async def abort_moves(context: Context, node: str, vms: Iterable[str]) -> None:
 
 async def locate(context: Context, vm: str) -> tuple[VmSpec, str]:
     """A running VM and its host."""
-    survey = await survey_of(context.agent, vm.rpartition(".")[0])
+    survey = await reachable_survey(context.agent, vm.rpartition(".")[0])
+    if survey.error:
+        first, *others = reachable_vms(survey, vm)
+        if others:
+            raise InputError(f"{vm} means several VMs", hint=f"give the full name of one, such as {first}")
+        vm = first
     full = resolve_vm(survey, vm)
     node, instance = host_of(survey, full), instances_of(survey)[full]
     if instance.state is VmState.SLEEPING:

@@ -7,17 +7,21 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
 
 from lucos.actors import address
 from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
 from lucos.agent.context import AgentContext
-from lucos.cluster.etcd import health
+from lucos.cluster.etcd import Health, health
 from lucos.common.errors import ErrorKind, LucError, Unreachable, from_wire
 from lucos.common.plain import counted, listed
 from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
+from lucos.environments.name_lookup import locations, ve_of
 from lucos.model import Event
 from lucos.model.events import EventKind
+from lucos.model.names import matches
 from lucos.model.overload import Overload, overload_of
 from lucos.overlay import Member
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
@@ -32,6 +36,8 @@ from lucos.volumes.records import VOLUMES
 
 SURVEY_TIMEOUT_S = 6.0
 HEALTH_S = 1.0
+# A survey that takes longer may be waiting for a registry without a quorum.
+SLOW_S = 0.5
 LOOKUP_S = 5.0
 ROOM_TIMEOUT_S = 3.0
 REPORT_S = 5.0
@@ -49,12 +55,62 @@ async def survey_of(agent: AgentContext, ve: str = "") -> Surveyed:
     return answer
 
 
+async def reachable_survey(agent: AgentContext, ve: str = "", *, quick: bool = False) -> Surveyed:
+    """Like `survey_of`, but without a quorum it soon returns the hosts' reports, with an `error`."""
+    full = asyncio.ensure_future(_survey(agent, ve, quick=quick))
+    try:
+        if agent.config.registry.managed or agent.config.registry.etcd:
+            await asyncio.wait([full], timeout=SLOW_S)
+            if not full.done() and (bare := await _without_quorum(agent, full, quick=quick)):
+                return bare
+        answer = await full
+    finally:
+        full.cancel()
+    return replace(answer, error=await _describe_outage(agent, answer.error)) if answer.error else answer
+
+
+async def _without_quorum(
+    agent: AgentContext, full: asyncio.Future[Surveyed], *, quick: bool
+) -> Surveyed | None:
+    """Survey only the hosts. None if the registry has a quorum, or if the `full` survey succeeds first."""
+    probe = asyncio.ensure_future(asyncio.to_thread(health, agent.config, HEALTH_S))
+    either: list[asyncio.Future[Any]] = [full, probe]
+    await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+    if full.done() or probe.result().works:
+        return None
+    bare = await _survey(agent, quick=quick, records=False)
+    if full.done() and not full.exception() and not full.result().error:
+        return None
+    return replace(bare, error=_outage_text(probe.result(), bare.error))
+
+
+def reachable_vms(survey: Surveyed, name: str) -> list[str]:
+    """The VMs that a full name, a VE's name or a pattern means in a survey without records.
+
+    A VM's short name is refused, because it may also be the name of a VE on an unreachable host.
+    """
+    vms, is_pattern = sorted(locations(survey)), bool(set(name) & set("*?["))
+    if found := [vm for vm in vms if (matches(vm, name) if is_pattern else name in (vm, ve_of(vm)))]:
+        return found
+    if meant := [vm for vm in vms if vm.partition(".")[2] == name]:
+        why = f"cannot look up the short name {name}: {survey.error}"
+        raise Unreachable(why, hint=f"give the full name: {listed(meant, NAMED_MAX)}")
+    why = f"{name} runs on no host that answers, and {survey.error}"
+    raise Unreachable(why, hint="luc ps lists the reachable VMs; luc doctor says what to do")
+
+
+def unseen_vms(survey: Surveyed) -> str:
+    """Words for the VMs that a survey without records lacks."""
+    hosts = sorted({*survey.silent, *(member.node for member in survey.members)} - survey.snapshots.keys())
+    return f"VMs on unreachable hosts ({listed(hosts, NAMED_MAX)})" if hosts else "VMs on unreachable hosts"
+
+
 async def best_effort_survey(agent: AgentContext, emit: Emit, *, quick: bool = False) -> Surveyed:
     """A best-effort survey for listings. Warns through `emit` if hosts or the registry are unreachable."""
-    answer = await _survey(agent, quick=quick)
+    answer = await reachable_survey(agent, quick=quick)
     if answer.error:
         text = (
-            f"{await _describe_outage(agent, answer.error)}: VMs without a host are missing here, "
+            f"{answer.error}: {unseen_vms(answer)}, stopped VMs, owners and tags are missing here, "
             "and VEs cannot be changed; luc doctor says what to do"
         )
         await emit(Event(time.time(), agent.node, EventKind.WARNING, "registry", text))
@@ -127,8 +183,11 @@ async def documents_of(agent: AgentContext, table: Table[T], name_prefix: str = 
     return found
 
 
-async def _survey(agent: AgentContext, ve: str = "", *, quick: bool = False) -> Surveyed:
-    answer = await agent.runtime.ask(ENVIRONMENTS, partial(Survey, ve=ve, quick=quick), SURVEY_TIMEOUT_S)
+async def _survey(
+    agent: AgentContext, ve: str = "", *, quick: bool = False, records: bool = True
+) -> Surveyed:
+    question = partial(Survey, ve=ve, quick=quick, records=records)
+    answer = await agent.runtime.ask(ENVIRONMENTS, question, SURVEY_TIMEOUT_S)
     assert isinstance(answer, Surveyed)
     return answer
 
@@ -142,7 +201,11 @@ async def explained(agent: AgentContext, kind: str, error: str, hint: str = "") 
 
 async def _describe_outage(agent: AgentContext, error: str) -> str:
     """The error text, naming the unreachable etcd members if there are any."""
-    members = (await asyncio.to_thread(health, agent.config, HEALTH_S)).members
+    return _outage_text(await asyncio.to_thread(health, agent.config, HEALTH_S), error)
+
+
+def _outage_text(found: Health, error: str) -> str:
+    members = found.members
     silent = [member.host for member in members if member.error and not member.version]
     if not silent:
         return error
