@@ -22,13 +22,15 @@ RESTORED = """rules/luc removed/ network/last network/settings reserved-name/ we
 alert/receivers backup/schedule/ backup/target/"""
 NOT_RESTORED = """address/ backup/luc backup/state/ backup/test/ checkpoint/ disk/ host/ images/ invitation/
 member/ network/host/ network/hosts operation/ owner-holds platform/ published queue-history/ queue/head
-queue/vjob/ registry renewal sites/cell/ sites/directory sites/exchanger sites/outage/ sites/summary/
+queue/vjob/ registry renewal shared/copy shared/lease
+sites/cell/ sites/directory sites/exchanger sites/outage/ sites/summary/
 undo-checkpoint/ undo/ upgrade upgraded/ usage-meter ve/ vm/ volume/
 web/sessions web/settings"""
 ADVICE = {
     "backup/target/": "backup targets",
     "alert/receivers": "SMTP passwords and webhook URLs",
     "web/access": "OIDC client secret",
+    "shared/copy": "OIDC client secret",
     "web/sessions": "passwords of users",
     **dict.fromkeys(("ve/", "checkpoint/", "undo/", "undo-checkpoint/", "queue/vjob/"), "all user_data"),
 }

@@ -47,7 +47,7 @@ OF_OPERATE = """
     webhosts overview vmwindow hostwindow loadhistory quotas usage usagecsv
 """.split()  # noqa: SIM905
 OF_HOSTS = "depart evacuate installpackage leadupgrade leave reboothost restoreluc sendpackage".split()  # noqa: SIM905
-OF_HOSTS += ["passwordsalt", "sitelogin", "sitelogout"]
+OF_HOSTS += ["passwordsalt", "sitelogin", "sitelogout", "followsite", "resetsiteadmin"]
 REACHED = "the handler was reached"
 
 

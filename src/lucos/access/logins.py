@@ -22,6 +22,7 @@ from lucos.agent.operations.context import Caller
 from lucos.api.auth import sessions as api
 from lucos.api.auth.signing import Signer, public_key_of, seed_of
 from lucos.api.web import Credentials, WebSettings
+from lucos.cluster.sites.shared.changes import change_own_password
 from lucos.common.errors import Forbidden, LucError, Unauthenticated, Unreachable
 from lucos.common.jsonlines import Failure, encode_line
 from lucos.common.plain import listed
@@ -102,7 +103,10 @@ class Logins(Api):
         secret = records.new_secret(self._agent)
         caller = _caller(proved.user, Credentials(secret, proved.address))
         async with self._noted(caller, "setpassword" if proved.new_hash else "login", proved.user):
-            access = await records.amend_access(self._agent, change)
+            if proved.new_hash:
+                access = await change_own_password(self._agent, Signer(proved.seed, proved.user), change)
+            else:
+                access = await records.amend_access(self._agent, change)
             try:
                 return await self._open_session(access, proved.user, secret, proved.new_seed or proved.seed)
             except LucError as error:

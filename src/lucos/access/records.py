@@ -28,7 +28,7 @@ from lucos.registry.secrets import Secret
 from lucos.registry.table import Scope, Table
 
 PREFIX = "web/"
-SETTINGS = Table(f"{PREFIX}settings", WebSettings, scope=Scope.CLUSTER)
+SETTINGS = Table(f"{PREFIX}settings", WebSettings)
 USERS_MAX = 1000
 TOKENS_MAX = 1000
 NO_ROLE = "none"

@@ -14,6 +14,7 @@ from lucos.cluster.etcd.identity import IDENTITY
 from lucos.cluster.join.roster import INVITATIONS, NAMES, REMOVED
 from lucos.cluster.renewal.record import RENEWAL
 from lucos.cluster.sites.directory import DIRECTORY, ENTRIES
+from lucos.cluster.sites.shared.store import SHARED_COPY, SHARED_LEASE
 from lucos.cluster.sites.summary import EXCHANGER, OUTAGES, SUMMARIES
 from lucos.compat.older_hosts import UPGRADED
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
@@ -34,7 +35,7 @@ from lucos.resources.ownership import HOSTS, VMS
 from lucos.resources.schedulers.queue.records import ENDED, HEAD, VJOBS
 from lucos.volumes.records import VOLUMES
 
-UPGRADE_LEADER = Table("upgrade", bytes, scope=Scope.CLUSTER)
+UPGRADE_LEADER = Table("upgrade", bytes)
 """The host that runs `luc cluster upgrade` holds this record's lease."""
 
 TABLES: tuple[Table[Any], ...] = (
@@ -80,12 +81,17 @@ TABLES: tuple[Table[Any], ...] = (
     VJOBS,
     VOLUMES,
     UPGRADE_LEADER,
+    SHARED_COPY,
+    SHARED_LEASE,
     DIRECTORY,
     ENTRIES,
     SUMMARIES,
     OUTAGES,
     EXCHANGER,
 )
+
+SHARED = tuple(table for table in TABLES if table.scope is Scope.CLUSTER)
+"""The tables that autonomous sites derive from the shared settings."""
 
 SECRETS = tuple(secret for secret in Secret if any(secret in table.secrets for table in TABLES))
 """The credentials that every host can read from the registry."""

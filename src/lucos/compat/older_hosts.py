@@ -17,13 +17,13 @@ from lucos.common.plain import listed
 from lucos.compat.gc_hold import hold
 from lucos.model import VirtualEnvironment
 from lucos.model.ve.network import UDP, port_name
-from lucos.registry.table import Scope, Table
+from lucos.registry.table import Table
 from lucos.volumes.manager import VOLUMES_TAG
 
 RETRY_S = 3.0
 OLDER_HOSTS_S = 30.0
 
-UPGRADED = Table("upgraded/", bytes, scope=Scope.CLUSTER)
+UPGRADED = Table("upgraded/", bytes)
 """Key prefix that marks upgraded hosts, so their status is known while they are off or outside the view."""
 
 

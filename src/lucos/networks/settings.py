@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.common.errors import InputError, Refused
-from lucos.registry.table import Scope, Table
+from lucos.registry.table import Table
 
 RULES_MAX = 256
 LINK_LOCAL = "169.254.0.0/16"
@@ -67,7 +67,7 @@ class NetworkSettings(msgspec.Struct, frozen=True):
         return replace(self, pool=str(pool))
 
 
-NETWORK_SETTINGS = Table("network/settings", NetworkSettings, scope=Scope.CLUSTER, backed_up=True)
+NETWORK_SETTINGS = Table("network/settings", NetworkSettings, backed_up=True)
 
 
 class HostNetworks(msgspec.Struct, frozen=True):

@@ -28,6 +28,7 @@ TEXT_BYTES_MAX = 128 * 1024
 WORK_MAX = 500_000
 RESOURCES = ("cpu_pct", "memory_mib")
 _OTHERS = "$ALL_VMS"
+_NO_HOST = "no host of this site"
 _VE = re.compile(r"\$(?:ve\.)?(\w+)")
 _KINDS = "the cluster's script takes ban, fence, drain, headroom and resourceCapacity"
 
@@ -47,6 +48,8 @@ class _ClusterScope(Scope):
         super().__init__("", where=" here: $shop stands for the VMs of the VE shop", given=rules.host_sets())
         self.builtin = {_OTHERS: "every VM", "$ALL_NODES": "every node"}
         self.ves = ves
+        self.no_host = _NO_HOST if rules.shared else ""
+        self.empty_sets: dict[str, None] = {}
 
     def value(self, variable: str) -> Value | None:
         if variable == _OTHERS:
@@ -56,6 +59,10 @@ class _ClusterScope(Scope):
         if variable not in self.given and variable != "$me" and (named := _VE.fullmatch(variable)):
             self.ves[ve := word_of(named[1])] = None
             return self._vms_of([f"${ve}"])
+        name = variable.lower()
+        if self.no_host and name not in self.given and name.startswith(("$site.", "$tag.")):
+            self.empty_sets[name] = None
+            return Group({})
         return self.given_value(variable)
 
     def _vms_of(self, keys: list[str]) -> Group:
@@ -86,7 +93,8 @@ def compile_cluster_script(rules: ClusterRules, signatures: Mapping[str, Signatu
         if not ves:
             names[name] = _plain(value)
     found = tuple(_rule(constraint, scope.ves) for constraint in made.constraints)
-    hosts = dict.fromkeys(host for rule in found for host in rule.hosts)
+    hosts = dict.fromkeys(host for rule in found for host in rule.hosts if host != _NO_HOST)
+    hosts |= scope.empty_sets
     for name in names:
         atoms = [*as_group(scope.variables[name] or 0).atoms()]
         hosts |= dict.fromkeys(atom.text for atom in atoms if isinstance(atom, Name))

@@ -183,6 +183,8 @@ class Rules:
                 place or tree,
                 message.format(names=listed(bad, 4), name=bad[0], hint=self._hint(what, bad[0])),
             )
+        if not group.items and what == "node" and self._scope.no_host:
+            return (self._scope.no_host,)
         if not group.items:
             self._report(tree, f"this set is empty: {kind} needs at least one {what}")
         names = tuple(found)

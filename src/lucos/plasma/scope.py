@@ -17,6 +17,9 @@ class Scope:
     variables of the cluster rules, as in `ClusterRules.names`. `used` is the subset that the script has read.
     """
 
+    no_host = ""
+    """If set, this name stands for an empty set of hosts in a rule. Otherwise such a set is an error."""
+
     def __init__(
         self,
         space: str,

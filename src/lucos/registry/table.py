@@ -20,7 +20,10 @@ T = TypeVar("T")
 
 
 class Scope(StrEnum):
-    """Whether a record concerns one site or all sites. Descriptive only: a cluster has one registry."""
+    """Whether a table belongs to one autonomous site, or all sites derive it from the shared settings.
+
+    Change a `CLUSTER` table through `lucos.cluster.sites.shared.changes`, or the change will be overwritten.
+    """
 
     SITE = "site"
     CLUSTER = "cluster"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable
 
 from msgspec.structs import replace
 
@@ -15,7 +14,6 @@ from lucos.access.records import (
     Access,
     Records,
     User,
-    amend_access,
     digest,
     new_secret,
     new_stamp,
@@ -25,6 +23,7 @@ from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.api import requests
 from lucos.api.web import TOKEN_PREFIX, Identity, NewToken, Role, TokenRow, UserRow, role_name
+from lucos.cluster.sites.shared.changes import change_access, is_shared
 from lucos.common.errors import AlreadyExists, InputError, Refused, UnknownObject
 from lucos.common.plain import listed
 from lucos.environments.name_lookup import unknown
@@ -54,7 +53,7 @@ async def add_user(context: Context, request: requests.AddUser) -> UserRow:
             raise AlreadyExists(f"the user {name} exists", hint=f"luc user role {name} ROLE changes the role")
         return access.with_user(name, User(request.role))
 
-    await change_access(context, change)
+    await change_access(context, f"user add {name}", change)
     return UserRow(name, request.role)
 
 
@@ -65,7 +64,7 @@ async def set_role(context: Context, request: requests.SetRole) -> UserRow:
     def change(access: Access) -> Access:
         return access.with_user(name, replace(_local_user(access, name, "role"), role=request.role))
 
-    access = await change_access(context, change)
+    access = await change_access(context, f"user role {name} {role_name(request.role)}", change)
     held = (access.in_force(token) for token in access.tokens.values() if token.user == name)
     if useless := sorted(token.name for token in held if token.role == NO_ROLE):
         text = f"these tokens of {name} have another role, and so no rights now: {listed(useless)}"
@@ -82,7 +81,7 @@ async def set_password(context: Context, request: requests.SetPassword) -> None:
         user = _local_user(access, name, "password")
         return access.with_user(name, replace(user, password_hash=new, public_key=key, stamp=new_stamp()))
 
-    await change_access(context, change)
+    await change_access(context, f"user password {name}", change)
 
 
 @operation(requests.RemoveUser, needs=Permission.GOVERN, always_audited=True)
@@ -96,9 +95,10 @@ async def remove_user(context: Context, request: requests.RemoveUser) -> None:
             users={each: user for each, user in access.users.items() if each != name},
         )
 
-    _user((await read_records(context.agent)).access, name)
-    await close_account(context.agent, name)
-    await change_access(context, change)
+    if not await is_shared(context.agent):  # a shared change removes the user and the quota atomically
+        _user((await read_records(context.agent)).access, name)
+        await close_account(context.agent, name)
+    await change_access(context, f"user rm {name}", change)
 
 
 @operation(requests.Tokens, needs=Permission.GOVERN, reads=True)
@@ -128,7 +128,7 @@ async def create_token(context: Context, request: requests.CreateToken) -> NewTo
         token = replace(token, role=request.role or usual)
         return access.with_token(secret, token)
 
-    await change_access(context, change)
+    await change_access(context, f"token create {name}", change)
     return NewToken(token, secret)
 
 
@@ -146,12 +146,7 @@ async def remove_token(context: Context, request: requests.RemoveToken) -> None:
             raise UnknownObject("there is no such token") if secret else unknown("token", name, names)
         return access.without_tokens(lambda each: each.name == name)
 
-    await change_access(context, change)
-
-
-async def change_access(context: Context, change: Callable[[Access], Access]) -> Access:
-    context.begin_step()
-    return await amend_access(context.agent, change)
+    await change_access(context, f"token rm {request.subject or '(a secret)'}", change)
 
 
 def _user(access: Access, name: str) -> User:

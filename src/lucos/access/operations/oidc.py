@@ -6,12 +6,12 @@ import asyncio
 
 from msgspec.structs import replace
 
-from lucos.access.operations.access import change_access
 from lucos.access.records import Access, new_stamp, read_records
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.api import requests
 from lucos.api.auth.sessions import OidcClient, OidcSettings
+from lucos.cluster.sites.shared.changes import change_access
 
 
 @operation(requests.EnableOidc, needs=Permission.GOVERN, always_audited=True)
@@ -23,13 +23,13 @@ async def enable_oidc(context: Context, request: requests.EnableOidc) -> OidcSet
     )
     await asyncio.to_thread(discover, settings)
     client = OidcClient(settings, request.client_secret)
-    await change_access(context, lambda access: _with_client(access, client))
+    await change_access(context, "web oidc enable", lambda access: _with_client(access, client))
     return settings
 
 
 @operation(requests.DisableOidc, needs=Permission.GOVERN, always_audited=True)
 async def disable_oidc(context: Context, _: requests.DisableOidc) -> None:
-    await change_access(context, lambda access: _with_client(access, None))
+    await change_access(context, "web oidc disable", lambda access: _with_client(access, None))
 
 
 @operation(requests.ShowOidc, needs=Permission.GOVERN, reads=True)

@@ -11,19 +11,19 @@ from msgspec.structs import asdict, replace
 from lucos.access.owners.ledger import (
     accounts_of,
     change_names,
-    close_account,
     names_in,
     take_names,
 )
 from lucos.access.owners.rules import Owners
 from lucos.access.owners.stock import Stock, amounts_of, read_live, read_stock
-from lucos.access.quotas.accounts import ACCOUNTS, ACCOUNTS_MAX, Account, Quota, ports_in, stem_of
+from lucos.access.quotas.accounts import ACCOUNTS_MAX, Account, Quota, ports_in, stem_of
 from lucos.access.quotas.amounts import GIB, check_quota, total
 from lucos.access.records import read_records
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import managed
 from lucos.api import requests
+from lucos.cluster.sites.shared.changes import change_account, is_shared
 from lucos.common.errors import Refused
 from lucos.common.plain import listed
 from lucos.compat.older_hosts import check_upgraded
@@ -61,8 +61,10 @@ async def set_quota(context: Context, request: requests.SetQuota) -> None:
             raise Refused(f"the quota of {owner} was removed meanwhile", hint="repeat the command")
         return replace(account, quota=replace(account.quota, **changes))
 
-    context.begin_step()
-    await ACCOUNTS.update(context.agent, owner, changed)
+    await change_account(context, f"quota set {owner}", owner, changed)
+    if await is_shared(context.agent):
+        await change_names(context.agent, owner, add=new.names if new else ())
+        await context.warn(owner, "these limits apply in each autonomous site separately, not to the sum")
 
 
 def _check_ports(ports: Iterable[str], others: Collection[Account]) -> None:
@@ -92,8 +94,7 @@ async def remove_quota(context: Context, request: requests.RemoveQuota) -> None:
     owner, accounts = request.owner.lower(), await accounts_of(context.agent)
     if owner not in accounts:
         raise unknown("owner with a quota", owner, accounts)
-    context.begin_step()
-    await close_account(context.agent, owner)
+    await change_account(context, f"quota rm {owner}", owner, lambda _: None)
 
 
 @operation(requests.Give, needs=Permission.GOVERN, always_audited=True)

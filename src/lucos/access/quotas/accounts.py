@@ -61,7 +61,7 @@ class Reservation(msgspec.Struct, frozen=True):
         return (self.owner, self.since_s) == (account.owner, account.since_s)
 
 
-RESERVATIONS = Table("reserved-name/", Reservation, scope=Scope.CLUSTER, backed_up=True)
+RESERVATIONS = Table("reserved-name/", Reservation, backed_up=True)
 
 
 def stem_of(name: str) -> str:

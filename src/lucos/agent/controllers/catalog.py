@@ -10,6 +10,7 @@ from lucos.agent.controllers.controller import Controller
 from lucos.backups.control.runner import BackupRunner
 from lucos.cluster.sites.exchange import SiteExchange
 from lucos.cluster.sites.service import DirectoryWatcher
+from lucos.cluster.sites.shared.controller import SettingsSync
 from lucos.compat.older_hosts import UpgradeTracker
 from lucos.monitoring.alerts.alerter import Alerter
 
@@ -26,4 +27,5 @@ def cluster_controllers(
         UpgradeTracker(agent),
         DirectoryWatcher(agent, agent.sites),
         SiteExchange(agent, agent.sites),
+        SettingsSync(agent),
     ]

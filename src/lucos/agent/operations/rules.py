@@ -18,7 +18,10 @@ from lucos.agent.queries.trackers import documents_of, explained, survey_of
 from lucos.api import requests
 from lucos.api.answers import Outcome
 from lucos.api.networks import NetworkStatus
-from lucos.common.errors import InputError
+from lucos.cluster.sites.shared.changes import is_shared, publish
+from lucos.cluster.sites.shared.entries import RULES, Script, of_script, script_in
+from lucos.cluster.sites.shared.store import read_copy
+from lucos.common.errors import InputError, LucError, Stale
 from lucos.common.texts import cleaned
 from lucos.environments.cluster_rules.change import not_there
 from lucos.environments.cluster_rules.conflicts import Standing
@@ -35,9 +38,13 @@ from lucos.networks.settings import NETWORK_SETTINGS, NetworkSettings
 @operation(requests.ShowRules, needs=Permission.LOOK)
 async def show_rules(context: Context, _: requests.ShowRules) -> RulesReport:
     found = await documents_of(context.agent, CLUSTER_RULES)
-    if not found:
-        return RulesReport(0)
-    return await asyncio.to_thread(_report, found[0], await survey_of(context.agent))
+    report = RulesReport(0)
+    if found:
+        report = await asyncio.to_thread(_report, found[0], await survey_of(context.agent))
+    if (copy := await read_copy(context.agent)) and script_in(copy.log.entries).text != report.text:
+        why = copy.troubles.get(RULES, "this site has not applied the latest shared rules yet")
+        report = replace(report, notes=(why, *report.notes))
+    return report
 
 
 def _report(rules: ClusterRules, survey: Surveyed) -> RulesReport:
@@ -70,20 +77,46 @@ def _behind(rules: ClusterRules, survey: Surveyed) -> Iterator[str]:
 
 @operation(requests.PlanRules, needs=Permission.GOVERN, reads=True)
 async def plan_rules(context: Context, request: requests.PlanRules) -> RulesProposal:
-    question = partial(PlanRules, change=await _read(request.change), removed=await _removed(context))
+    change, copy = await _read(request.change), await read_copy(context.agent)
+    question = partial(PlanRules, change=change, removed=await _removed(context), shared=bool(copy))
     answer = await context.agent.runtime.ask(ENVIRONMENTS, question, ACTION_TIMEOUT_S)
     assert isinstance(answer, RulesPlanned)
     if answer.proposal is None:
         raise await explained(context.agent, answer.kind, answer.error, answer.hint)
+    if copy and change.text not in (None, script_in(copy.log.entries).text):
+        note = "all sites get this script, and migrate their own VMs; this plan covers only this site"
+        return replace(answer.proposal, changes=True, notes=(*answer.proposal.notes, note))
     return answer.proposal
 
 
 @operation(requests.ApplyRules, needs=Permission.GOVERN)
 async def apply_rules(context: Context, request: requests.ApplyRules) -> list[Outcome]:
+    change, copy = await _read(request.change), await read_copy(context.agent)
+    if not copy or change.text is None or change.text == script_in(copy.log.entries).text:
+        return await _apply_here(context, request)
+    if (await plan_rules(context, requests.PlanRules(change))).revision != request.revision:
+        raise Stale("the rules have changed since the plan was made", hint="plan again")
+    script = of_script(Script(change.text, change.file, context.caller.name))
+    await publish(context, f"rules apply {change.file}", lambda entries: entries | script)
+    try:
+        return await _apply_here(context, request)
+    except LucError as error:
+        error.hint = "the script is shared with all sites nevertheless; luc rules show has this site's state"
+        raise
+
+
+async def enforce_script(context: Context, change: RulesChange) -> None:
+    """Plan and apply a shared script in this cell."""
+    proposal = await plan_rules(context, requests.PlanRules(change))
+    await _apply_here(context, requests.ApplyRules(change, proposal.revision, proposal.plan))
+
+
+async def _apply_here(context: Context, request: requests.ApplyRules) -> list[Outcome]:
     change, removed = await _read(request.change), await _removed(context)
+    shared = await is_shared(context.agent)
     about = {"rules", *(step.action.vm for step in request.plan.actions)}
     return await placed(
-        context, lambda c: ApplyRules(c, change, request.revision, request.plan, removed), about
+        context, lambda c: ApplyRules(c, change, request.revision, request.plan, removed, shared), about
     )
 
 

@@ -1,12 +1,15 @@
-"""Requests about the administrator's rules for the whole cluster: placement and networks."""
+"""Requests about cluster-wide rules, and about the settings that autonomous sites share."""
 
 from __future__ import annotations
 
 from typing import ClassVar
 
+import msgspec
+
 from lucos.api.answers import Outcome
 from lucos.api.networks import NetworkStatus
 from lucos.api.requests.base import Command, Request
+from lucos.api.web import TOKEN_PREFIX
 from lucos.model import actions
 from lucos.model.rules.script import RulesChange, RulesProposal, RulesReport
 
@@ -74,3 +77,64 @@ class SetSubnetPool(Request[NetworkStatus], frozen=True):
     @property
     def subject(self) -> str:
         return self.pool
+
+
+class SettingsStatus(msgspec.Struct, frozen=True):
+    """One site's copy of the shared settings.
+
+    `epoch`: grows with each promotion.
+    `number`: the number of the latest change.
+    `changes`: the latest changes.
+    `revoked`: users, and tokens as `token:NAME`, that have no rights in this site.
+    `lost`: changes that this site had applied, and that a new primary lacked.
+    `troubles`: why this site has not applied some change.
+    """
+
+    site: str
+    primary: str
+    epoch: int
+    number: int
+    changes: tuple[str, ...]
+    revoked: tuple[str, ...]
+    lost: tuple[str, ...]
+    troubles: tuple[str, ...]
+
+
+class SiteSettings(Request[SettingsStatus], frozen=True):
+    """The state of this site's copy of the shared settings."""
+
+
+class DismissLostChanges(Request[None], frozen=True):
+    """Empty this site's list of lost changes."""
+
+
+class PromoteSite(Request[None], frozen=True):
+    """Make this site the primary. Changes that only unreachable sites have are lost."""
+
+
+class ResetSiteAdmin(Request[str], frozen=True):
+    """Make this site the primary with a new admin token, and return the token. See `FollowSite`."""
+
+
+class FollowSite(Request[None], frozen=True):
+    """Take the later shared settings of the site `name`, without checking their signatures."""
+
+    name: str
+
+
+class RevokeInSite(Request[None], frozen=True):
+    """Take all rights from a user, or from `token:NAME`, in this site only. `undo` gives them back."""
+
+    name: str
+    undo: bool = False
+
+    @property
+    def subject(self) -> str:
+        """Subjects are logged, so a token's secret is never returned."""
+        return "" if TOKEN_PREFIX in self.name.lower() else self.name
+
+
+class RemoveSite(Request[None], frozen=True):
+    """Have all other sites refuse the autonomous site `name` from now on. Its VMs keep running."""
+
+    name: str

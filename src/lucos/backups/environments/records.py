@@ -7,9 +7,9 @@ import msgspec
 from lucos.api.backups import TargetAccess
 from lucos.model.ve.backup import Schedule
 from lucos.registry.secrets import Secret
-from lucos.registry.table import Scope, Table
+from lucos.registry.table import Table
 
-LUC_ID = Table("backup/luc", str, scope=Scope.CLUSTER)
+LUC_ID = Table("backup/luc", str)
 TARGETS_MAX = 16
 TESTS = Table("backup/test/", str)
 """The VEs of `luc backup verify --boot`. One whose record has no lease was left behind."""

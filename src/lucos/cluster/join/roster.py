@@ -18,7 +18,7 @@ from lucos.model.ready import ready
 from lucos.networks.settings import HOST_NETWORKS
 from lucos.overlay.members import Member, Status
 from lucos.registry.client import NO_WRITE, Ask, NoWrite, compare_and_swap, find_record, put
-from lucos.registry.table import Scope, Table
+from lucos.registry.table import Table
 from lucos.resources.cpu_models import PLATFORMS
 from lucos.resources.ownership import HOSTS
 
@@ -62,7 +62,7 @@ class Named(msgspec.Struct, frozen=True):
     witness: bool | msgspec.UnsetType = msgspec.UNSET
 
 
-NAMES = Table("member/", Named, scope=Scope.CLUSTER)
+NAMES = Table("member/", Named)
 
 
 def named(public: CertificatePublicKeyTypes, address: str, *certificates: x509.Certificate) -> Named:
@@ -87,7 +87,7 @@ class Removal(msgspec.Struct, frozen=True):
     notice: bytes = b""
 
 
-REMOVED = Table("removed/", Removal, scope=Scope.CLUSTER, backed_up=True)
+REMOVED = Table("removed/", Removal, backed_up=True)
 
 
 class Roster:

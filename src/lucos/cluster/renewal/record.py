@@ -14,9 +14,9 @@ from lucos.cluster.join.roster import Removal, Roster
 from lucos.cluster.renewal import plan
 from lucos.cluster.renewal.plan import Renewal
 from lucos.common.clock import unix_s
-from lucos.registry.table import Scope, Table
+from lucos.registry.table import Table
 
-RENEWAL = Table("renewal", Renewal, scope=Scope.CLUSTER)
+RENEWAL = Table("renewal", Renewal)
 
 
 class Read(NamedTuple):

@@ -25,14 +25,14 @@ from lucos.model import Interface, Network, Row, VirtualEnvironment, mac_of
 from lucos.model.names import host_name
 from lucos.model.ve.allow_rules import within
 from lucos.networks.underlay import MTU_IPV6_MIN, guest_mtu
-from lucos.registry.table import Scope, Table
+from lucos.registry.table import Table
 
 # A VM's number is the last two bytes of its MAC address.
 NUMBER_BITS = 16
 NETWORK_MAX = 2**24 - 1
 # Guests read the name table from a 4 KiB page. If a VE needs more rows, its VMs get no table.
 ROWS_MAX = 64
-LAST_NUMBER = Table("network/last", int, scope=Scope.CLUSTER, backed_up=True)
+LAST_NUMBER = Table("network/last", int, backed_up=True)
 _UNIQUE_LOCAL = IPv6Network("fc00::/7")
 IpNetwork = IPv4Network | IPv6Network
 

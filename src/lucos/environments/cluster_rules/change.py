@@ -60,7 +60,7 @@ class _Draft(NamedTuple):
 
 
 async def plan_rules(ctx: TrackerContext, request: PlanRules) -> RulesProposal:
-    draft = await _draft(ctx, request.change, request.removed)
+    draft = await _draft(ctx, request)
     standing = Standing(draft.survey, draft.after, draft.followers)
     posed = await _solved(ctx, draft.survey, standing) if standing.against else None
     plan = _plan_of(posed) if posed else Plan()
@@ -90,8 +90,9 @@ def _changed_names(before: ClusterRules, after: ClusterRules) -> Iterator[str]:
     yield from (f"{name} is dropped" for name in old if name not in new)
 
 
-async def _draft(ctx: TrackerContext, change: RulesChange, removed: Collection[str]) -> _Draft:
+async def _draft(ctx: TrackerContext, request: PlanRules | ApplyRules) -> _Draft:
     """Compile the change. Raises `Refused` with the VEs for which no placement satisfies the new rules."""
+    change, removed = request.change, request.removed
     before, survey = await read_rules(ctx.calls), await ctx.survey()
     if survey.silent:
         text = f"no answer from {listed(survey.silent, 5)}, whose VMs may be against the rules"
@@ -100,7 +101,7 @@ async def _draft(ctx: TrackerContext, change: RulesChange, removed: Collection[s
         before, hosts=_hosts(before, survey, change, removed), joining=(), behind=(), settled=False
     )
     if change.text is not None:
-        after = replace(after, text=change.text, file=change.file, by=ctx.user)
+        after = replace(after, text=change.text, file=change.file, by=ctx.user, shared=request.shared)
     after, ves, hosts = compiled(replace(after, revision=before.revision + 1))
     earlier = sorted(name for name, host in survey.snapshots.items() if host.node.terms is UNSET)
     if earlier and after.rules:
@@ -165,7 +166,10 @@ def not_there(
 ) -> Iterator[str]:
     """Warnings about unknown `ves` and `hosts` in a script, which may be typing errors."""
     if absent := [host for host in hosts if host not in rules.hosts]:
-        yield f"the cluster has no host called {listed(absent)} yet"
+        if rules.shared:
+            yield f"no host of this site matches {listed(absent)}; check the spelling"
+        else:
+            yield f"the cluster has no host called {listed(absent)} yet"
     running = (vm.spec.ve for host in survey.snapshots.values() for vm in host.instances)
     known = {*map(word_of, (*(ve.name for ve in survey.ves), *running))}
     for ve in ves:
@@ -213,7 +217,7 @@ def _plan_of(posed: Posed) -> Plan:
 
 
 async def apply_rules(ctx: TrackerContext, request: ApplyRules) -> tuple[Outcome, ...]:
-    draft = await _draft(ctx, request.change, request.removed)
+    draft = await _draft(ctx, request)
     standing = Standing(draft.survey, draft.after, draft.followers)
     if standing.against or request.plan.actions:
         if faults := check(standing.problem(standing.ves, overload=True), request.plan):

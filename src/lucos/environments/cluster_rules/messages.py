@@ -14,6 +14,7 @@ class PlanRules(Reminder, frozen=True):
     call_id: int
     change: RulesChange
     removed: tuple[str, ...] = ()
+    shared: bool = False
 
 
 class RulesPlanned(Reminder, frozen=True):
@@ -32,6 +33,7 @@ class ApplyRules(Reminder, frozen=True):
     revision: int
     plan: Plan
     removed: tuple[str, ...] = ()
+    shared: bool = False
 
 
 class FollowRules(Reminder, frozen=True):

@@ -23,7 +23,7 @@ from lucos.model.names import host_name
 from lucos.model.ve.allow_rules import callers
 from lucos.model.ve.network import TCP, UDP, Protocol, port_name
 from lucos.networks.messages import PORTS, Entrance
-from lucos.registry.table import Scope, Table
+from lucos.registry.table import Table
 
 # Per cluster, because every host reads the whole record after each change.
 PORTS_MAX = 2000
@@ -97,7 +97,7 @@ class Numbers(msgspec.Struct, frozen=True):
     hosts: dict[str, tuple[int, ...]] = {}
 
 
-NUMBERS = Table("network/hosts", Numbers, scope=Scope.CLUSTER)
+NUMBERS = Table("network/hosts", Numbers)
 
 
 def with_numbers(numbers: Numbers, hosts: Iterable[str]) -> Numbers:

@@ -48,6 +48,7 @@ class ClusterRules(msgspec.Struct, frozen=True, omit_defaults=True):
     `revision`: grows with each change. `by`: the user who applied the script.
     `settled`: the rules of all VEs use the current `names`. Until then the `joining` hosts accept no VM. Once
     the outdated VEs are listed in `behind`, these hosts refuse only the VMs of those VEs.
+    `shared`: other autonomous sites have the same script, so sets of hosts may be empty here.
     """
 
     text: str = ""
@@ -60,6 +61,7 @@ class ClusterRules(msgspec.Struct, frozen=True, omit_defaults=True):
     settled: bool = True
     joining: tuple[str, ...] = ()
     behind: tuple[str, ...] = ()
+    shared: bool = False
 
     def knows(self, host: str, site: str) -> bool:
         return host in self.hosts and self.hosts[host].site == site

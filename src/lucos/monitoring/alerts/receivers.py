@@ -11,7 +11,7 @@ from lucos.api.alerts import Mail, ReceiverRow
 from lucos.common.errors import InputError
 from lucos.model.host_port import at_port, is_address
 from lucos.registry.secrets import Secret
-from lucos.registry.table import Scope, Table
+from lucos.registry.table import Table
 
 RECEIVERS_MAX, ADDRESSES_MAX = 16, 20
 
@@ -63,9 +63,7 @@ class Receivers(msgspec.Struct, frozen=True):
     all: tuple[Receiver, ...] = ()
 
 
-RECEIVERS = Table(
-    "alert/receivers", Receivers, scope=Scope.CLUSTER, backed_up=True, secrets=(Secret.ALERT_RECEIVERS,)
-)
+RECEIVERS = Table("alert/receivers", Receivers, backed_up=True, secrets=(Secret.ALERT_RECEIVERS,))
 """The record is never deleted, so its version tells hosts whether they have the latest."""
 
 
