@@ -419,7 +419,7 @@ def test_ps_has_no_column_for_workloads_where_no_vm_has_one(agent: FakeAgent, lu
 
 def test_help_shows_everyday_commands_first(luc: Luc) -> None:
     shown = luc("--help").out
-    places = [shown.index(word) for word in ("Everyday", " ps ", "Hosts", " cluster ", "Labs", " sim ")]
+    places = [shown.index(word) for word in ("Everyday", " ps ", "Hosts", " cluster", "Labs", " sim ")]
     assert places == sorted(places)
 
 

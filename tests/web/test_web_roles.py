@@ -34,7 +34,7 @@ OF_LOOK = """
     backups checkpoints diffimages disks events exposure findimage history imageinfo images imageversions info
     keys losses near nodes operations orphans ping planprune ps queue readevents releases schedules
     showoperation showrules targets ves waitoperation whoami alerts receivers metrics scrapetargets
-    webhosts overview vmwindow hostwindow loadhistory quotas usage usagecsv
+    webhosts overview vmwindow hostwindow loadhistory quotas usage usagecsv sitels
 """.split()  # noqa: SIM905
 # No backups: a target holds the backups of all owners, and of other clusters, by VE name.
 OF_OPERATE = """
@@ -47,7 +47,7 @@ OF_OPERATE = """
     webhosts overview vmwindow hostwindow loadhistory quotas usage usagecsv
 """.split()  # noqa: SIM905
 OF_HOSTS = "depart evacuate installpackage leadupgrade leave reboothost restoreluc sendpackage".split()  # noqa: SIM905
-OF_HOSTS += ["passwordsalt", "sitelogin", "sitelogout", "followsite", "resetsiteadmin"]
+OF_HOSTS += ["passwordsalt", "sitejoin", "sitelogin", "sitelogout", "followsite", "resetsiteadmin"]
 REACHED = "the handler was reached"
 
 

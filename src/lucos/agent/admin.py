@@ -127,6 +127,15 @@ def join(
     )
 
 
+def init_site(directory: Path, options: HostOptions, address: str, token: str, say: Echo) -> str:
+    """Start the first host of an autonomous site. Returns its agent's socket."""
+    from lucos.cluster.join import init_and_join, setup
+
+    return init_and_join.begin_site(
+        directory, setup.SetupOptions(**options), address, token, say
+    ).agent.socket
+
+
 def share(directory: Path, say: Echo) -> None:
     """Let other hosts use the registry and the images of a host that was set up by hand."""
     from lucos.cluster.join import init_and_join

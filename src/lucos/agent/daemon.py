@@ -71,6 +71,8 @@ from lucos.cluster.key_exchange import KeyExchange
 from lucos.cluster.pki import read_keyring
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.renewer import Renewer
+from lucos.cluster.sites.admission import Admissions
+from lucos.cluster.sites.link import LINK_OFFSET
 from lucos.cluster.sites.service import Sites
 from lucos.cluster.upgrade.installer import Installer
 from lucos.cluster.upgrade.messages import INSTALLER
@@ -131,6 +133,7 @@ def _host_ports(config: AgentConfig) -> set[int]:
         me.transport_port,
         me.membership_port,
         me.transport_port + JOINING_OFFSET,
+        me.transport_port + LINK_OFFSET,
         config.images.port,
     }
 
@@ -153,7 +156,9 @@ class Agent:
         secrets = KeyFiles(security).secrets()
         self.roster = Roster(lambda question: self.runtime.ask(REGISTRY, question, TIMEOUT_S))
         self.sites = Sites(self)
-        self.join_server = JoinServer(config, self.roster, self.members, self._note)
+        self.join_server = JoinServer(
+            config, self.roster, self.members, self._note, Admissions(self, self.sites)
+        )
         self.exclusion = Exclusion(
             self.node,
             config.agent.listen,

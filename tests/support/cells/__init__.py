@@ -5,6 +5,10 @@ import os
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial, wraps
 
+from msgspec.structs import replace
+
+from lucos.agent.config import RegistryConfig
+from lucos.cluster.join.server import JoinServer
 from lucos.cluster.sites import admission
 from lucos.cluster.sites.link import unreachable
 from support.cells.agent import CellAgent
@@ -38,6 +42,15 @@ class Cells(dict):
         """Join by an invitation of the first cell. Returns the lines that the command would print."""
         agent, other = self.get(site) or await self.create(site), self[inviter or next(iter(self))]
         return await admission.join(agent, agent.sites, partial(admission.admit, other, other.sites))
+
+    async def invite(self, site):
+        """Open the site's join port. Returns the address and the token."""
+        agent = self[site]
+        shared = replace(agent.config, registry=RegistryConfig(etcd=("http://127.0.0.1:1",)))  # never asked
+        admissions = admission.Admissions(agent, agent.sites)
+        server = JoinServer(shared, agent.roster, agent.members, agent.note, admissions)
+        self._stack.callback(server.close)
+        return agent.config.agent.listen, await server.invite()
 
     async def exchange(self, *sites):
         """One period of these cells, by default of all."""

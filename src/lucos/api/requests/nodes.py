@@ -86,3 +86,16 @@ class Remove(Request[None], frozen=True):
     """Remove a permanently lost host. Other hosts refuse it if it comes back."""
 
     node: str
+
+
+class SiteLs(Request[list[answers.SiteRow]], frozen=True):
+    """The sites, and what each survives. `cached`: do not ask other autonomous sites."""
+
+    cached: bool = False
+
+
+class SiteJoin(Request[list[str]], frozen=True):
+    """Make this unused cluster an autonomous site of the inviting cluster. Answers with text for the user."""
+
+    address: str
+    token: str

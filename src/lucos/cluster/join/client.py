@@ -12,6 +12,7 @@ from typing import NamedTuple, TypeVar
 import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from lucos.agent.config import TRANSPORT_PORT
 from lucos.cluster.authorities import parse_authorities
@@ -19,6 +20,7 @@ from lucos.cluster.etcd.releases import installed_release
 from lucos.cluster.join.protocol import (
     ANSWER_BYTES_MAX,
     JOINING_OFFSET,
+    WELCOME_BYTES_MAX,
     Answer,
     Application,
     Greeting,
@@ -29,7 +31,7 @@ from lucos.cluster.join.protocol import (
 )
 from lucos.cluster.join.token import Token
 from lucos.cluster.pki import request_certificate
-from lucos.common.errors import InputError, Refused, Unreachable
+from lucos.common.errors import InputError, Refused, Unreachable, from_wire
 from lucos.common.jsonlines import LineReader, LineTooLong, encode_line
 
 CONNECT_S = 5.0
@@ -106,6 +108,7 @@ def join(
     nat: bool = False,
     renews: bool = False,
     witness: bool = False,
+    site: str = "",
 ) -> Membership:
     """Ask to join as `node`, reachable at `addresses`. Raises the inviting agent's errors."""
     if witness and not greeting.witnesses:
@@ -113,24 +116,44 @@ def join(
             f"{greeting.node} runs luc {greeting.version}, which admits no witness",
             hint="luc cluster upgrade FILE.deb there upgrades all hosts",
         )
+    request = request_certificate(node, key).decode()
+    application = msgspec.json.encode(
+        Application(node, addresses, request, installed_release(), nat, renews, witness, site)
+    )
+    membership = accepted(_apply(place, token, greeting.ca, application))
+    _check_certificate(membership, greeting, key)
+    return membership
+
+
+def join_site(place: Place, token: Token, proposal: bytes) -> bytes:
+    """Send the proposal of an autonomous site. Raises the inviting agent's errors."""
+    greeting, _ = meet(place, token)
+    if not greeting.sites:
+        raise Refused(
+            f"{greeting.node} runs a release that admits no autonomous site",
+            hint="luc cluster upgrade FILE.deb there upgrades all hosts",
+        )
+    # The token vouches only for one of the greeting's CAs.
+    ca = parse_authorities(greeting.ca.encode()).certificates[token.authority.hex()]
+    answer = _apply(place, token, ca.public_bytes(Encoding.PEM).decode(), proposal, autonomous=True)
+    if not answer.welcome:
+        raise from_wire(answer.kind, answer.error, answer.hint)
+    return answer.welcome
+
+
+def _apply(place: Place, token: Token, ca: str, application: bytes, *, autonomous: bool = False) -> Answer:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     # The CA authenticates the server, whose certificate may not list this address.
     context.check_hostname = False
-    context.load_verify_locations(cadata=greeting.ca)
-    request = request_certificate(node, key).decode()
-    application = msgspec.json.encode(
-        Application(node, addresses, request, installed_release(), nat, renews, witness)
-    )
+    context.load_verify_locations(cadata=ca)
     with _connected(place, context) as connection:
         _read(connection, Greeting)
         server = connection.getpeercert(binary_form=True)
         assert server is not None
         signature = token.key.sign(signed_part(server, application))
-        connection.sendall(encode_line(JoinRequest(token.public, application, signature)))
-        membership = accepted(_read(connection, Answer))
-    _check_certificate(membership, greeting, key)
-    return membership
+        connection.sendall(encode_line(JoinRequest(token.public, application, signature, autonomous)))
+        return _read(connection, Answer, WELCOME_BYTES_MAX if autonomous else ANSWER_BYTES_MAX)
 
 
 def _check_certificate(membership: Membership, greeting: Greeting, key: EllipticCurvePrivateKey) -> None:
@@ -186,10 +209,10 @@ def _connected(place: Place, context: ssl.SSLContext) -> Iterator[ssl.SSLSocket]
         raw.close()
 
 
-def _read(connection: ssl.SSLSocket, kind: type[T]) -> T:
+def _read(connection: ssl.SSLSocket, kind: type[T], bytes_max: int = ANSWER_BYTES_MAX) -> T:
     """Read one JSON line. The agent sends one line at a time, so no buffered data is lost."""
     try:
-        return msgspec.json.decode(LineReader(connection, ANSWER_BYTES_MAX).read(), type=kind)
+        return msgspec.json.decode(LineReader(connection, bytes_max).read(), type=kind)
     except (EOFError, LineTooLong):
         raise ConnectionError("incomplete or oversized reply") from None
     except msgspec.MsgspecError:

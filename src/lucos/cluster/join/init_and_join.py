@@ -7,14 +7,19 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import hypervisor_settings
 from lucos.api.errors import read_ending
 from lucos.cluster import etcd
+from lucos.cluster.authorities import read_authorities
 from lucos.cluster.join import host_detection, setup, systemd
-from lucos.cluster.join.client import read_place
+from lucos.cluster.join.client import meet, read_place
 from lucos.cluster.join.setup import SetupOptions
 from lucos.cluster.join.token import read_token
+from lucos.cluster.sites import admission
+from lucos.cluster.sites.directory import check_name
 from lucos.common.errors import Refused
 
 Echo = Callable[[str], None]
@@ -76,6 +81,32 @@ def join(directory: Path, options: SetupOptions, address: str, token: str, say: 
         if setup.needs_certificate(config):
             setup.enter_again(config, place, read)
             say("it has a new certificate now")
+    _start(config)
+    return config
+
+
+def begin_site(directory: Path, options: SetupOptions, address: str, token: str, say: Echo) -> AgentConfig:
+    """Create and start the cluster of a new autonomous site. The operation `SiteJoin` completes the join."""
+    place, read = read_place(address), read_token(token)
+    check_name(options.site)
+    host_detection.check_root("luc cluster join")
+    if config := setup.member_config(directory):
+        _refuse_removed(config)
+        me = config.agent
+        if me.site != options.site or read_authorities(config.security.ca).has_or_had(read.authority):
+            raise Refused(
+                f"{me.node} is a member already, and cannot become the autonomous site {options.site}",
+                hint="luc host drain and luc cluster leave take it out; then join again",
+            )
+        return begin(directory, options, say)
+    for path in (directory / name for name in ("ca.pem", "ca.key", "keyring")):
+        if path.exists():
+            raise Refused(f"{path} exists, and an autonomous site needs new keys", hint="move it away")
+    host_detection.check_programs(options.hypervisor_settings)
+    admission.send(place, read, admission.Proposal(options.site))  # a refusal leaves this host unchanged
+    options = replace(options, listen=options.listen or meet(place, read)[1])
+    config = setup.found(directory, setup.complete(options))
+    say(f"{config.agent.node} is the first host of {options.site}, at {config.agent.listen}")
     _start(config)
     return config
 

@@ -8,6 +8,7 @@ server's certificate, so a man in the middle cannot relay it.
 from __future__ import annotations
 
 from hashlib import sha256
+from typing import Protocol
 
 import msgspec
 
@@ -20,6 +21,7 @@ JOINING_OFFSET = 3
 """The port for joining is the agent's transport port plus this offset."""
 JOIN_REQUEST_BYTES_MAX = 16 * 1024
 ANSWER_BYTES_MAX = 256 * 1024
+WELCOME_BYTES_MAX = 16 * 2**20
 
 
 @ready
@@ -27,7 +29,7 @@ class Greeting(msgspec.Struct, frozen=True):
     """The server's first message. `time_s` is its Unix time, and `version` its version of LUC OS.
 
     `former` is the id of the cluster from which this one was recreated. `relays`: hosts behind NAT can join.
-    `witnesses`: a witness can join.
+    `witnesses`: a witness can join. `sites`: an autonomous site can join.
     """
 
     node: str
@@ -37,6 +39,7 @@ class Greeting(msgspec.Struct, frozen=True):
     former: bytes = b""
     relays: bool = False
     witnesses: bool = False
+    sites: bool = False
 
 
 @ready
@@ -44,7 +47,7 @@ class Application(msgspec.Struct, frozen=True):
     """The new host's name, IP addresses (the agent's first), certificate request, and etcd version.
 
     `renews`: the host is already a member, and only needs a new certificate.
-    `witness`: the host joins as a witness. Releases up to 0.3.0 leave the field unset.
+    `witness`: the host joins as a witness. Releases up to 0.3.0 leave this field and `site` unset.
     """
 
     node: str
@@ -54,21 +57,26 @@ class Application(msgspec.Struct, frozen=True):
     nat: bool = False
     renews: bool = False
     witness: bool | msgspec.UnsetType = msgspec.UNSET
+    site: str | None = None
 
 
 @ready
 class JoinRequest(msgspec.Struct, frozen=True):
-    """An `Application` as JSON, signed with the token's key. `invitation` is the public key."""
+    """An `Application` as JSON, signed with the token's key. `invitation` is the public key.
+
+    With `autonomous`, the application is a new site's `Proposal`, and the answer has a `welcome`.
+    """
 
     invitation: bytes
     application: bytes
     signature: bytes
+    autonomous: bool = False
 
 
 class Membership(msgspec.Struct, frozen=True):
     """The data for a new member: certificates (PEM), the gossip keyring, and cluster-wide settings.
 
-    `members` lists the members of a managed registry.
+    `members` lists the members of a managed registry. `site` is for a host that names none.
     """
 
     certificate: str
@@ -79,6 +87,7 @@ class Membership(msgspec.Struct, frozen=True):
     members: KnownRegistry | None = None
     stores: tuple[str, ...] = ()
     replicas: int = 1
+    site: str = ""
 
 
 @ready
@@ -87,6 +96,14 @@ class Answer(msgspec.Struct, frozen=True):
     kind: ErrorKind = ErrorKind.NONE
     error: str = ""
     hint: str = ""
+    welcome: bytes = b""
+
+
+class SiteAdmissions(Protocol):
+    async def admit_site(self, proposal: bytes) -> bytes: ...
+
+    async def check_host(self, application: Application) -> str:
+        """Refuse a host of another autonomous site. Returns the site for a host that names none."""
 
 
 def refusal(error: LucError) -> Answer:

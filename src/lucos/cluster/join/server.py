@@ -34,6 +34,7 @@ from lucos.cluster.join.protocol import (
     Greeting,
     JoinRequest,
     Membership,
+    SiteAdmissions,
     refusal,
     signed_part,
 )
@@ -69,8 +70,10 @@ class JoinServer:
         roster: Roster,
         members: Callable[[], Iterable[Member]],
         note: Callable[[EventKind, str, str], None],
+        sites: SiteAdmissions | None = None,
     ) -> None:
         self._config = config
+        self._sites = sites
         self._roster = roster
         self._members = members
         self._note = note
@@ -178,13 +181,17 @@ class JoinServer:
     async def _talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         node, ca = self._config.agent.node, Path(self._config.security.ca).read_text()
         former = former_luc(Path(self._config.agent.state_dir))
-        writer.write(encode_line(Greeting(node, ca, time.time(), lucos.__version__, former, True)))
+        writer.write(
+            encode_line(
+                Greeting(node, ca, time.time(), lucos.__version__, former, True, sites=bool(self._sites))
+            )
+        )
         await writer.drain()
         line = await reader.readline()
         if not line:
             return
         try:
-            answer = Answer(await self._admit(msgspec.json.decode(line, type=JoinRequest)))
+            answer = await self._answer(msgspec.json.decode(line, type=JoinRequest))
         except LucError as error:
             answer = refusal(error)
         except (msgspec.MsgspecError, RecursionError) as error:
@@ -192,10 +199,16 @@ class JoinServer:
         writer.write(encode_line(answer))
         await writer.drain()
 
-    async def _admit(self, join_request: JoinRequest) -> Membership:
+    async def _answer(self, join_request: JoinRequest) -> Answer:
         await self._check_invitation(join_request)
         await self._have_authority()
+        if join_request.autonomous and self._sites:
+            return Answer(welcome=await self._sites.admit_site(join_request.application))
         application = msgspec.json.decode(join_request.application, type=Application)
+        site = await self._sites.check_host(application) if self._sites else ""
+        return Answer(msgspec.structs.replace(await self._admit(application), site=site))
+
+    async def _admit(self, application: Application) -> Membership:
         node = application.node
         pki.check_name(node)
         public = pki.read_request(application.request.encode())

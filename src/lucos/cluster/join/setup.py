@@ -224,7 +224,15 @@ def enter(directory: Path, options: SetupOptions, place: client.Place, token: To
     # An earlier try may have got a certificate for this key, and with it the name.
     key = _own_key(draft)
     membership = client.join(
-        place, token, greeting, key, options.node, options.addresses, nat=options.nat, witness=options.witness
+        place,
+        token,
+        greeting,
+        key,
+        options.node,
+        options.addresses,
+        nat=options.nat,
+        witness=options.witness,
+        site=options.site,
     )
     if not heir:
         (state_dir / FORMER).unlink(missing_ok=True)
@@ -407,7 +415,7 @@ def _config(
     me = Identity(
         node=options.node,
         listen=options.listen,
-        site=options.site,
+        site=options.site or (membership.site if membership else ""),
         seeds=membership.seeds if membership else (),
         state_dir=options.state_dir,
         witness=options.witness,

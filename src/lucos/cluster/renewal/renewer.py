@@ -36,6 +36,7 @@ from lucos.cluster.renewal.messages import (
 from lucos.cluster.renewal.plan import Change, Duty, HostKeys, Kind, Renewal
 from lucos.cluster.renewal.record import Read, read_renewal, with_due
 from lucos.cluster.renewal.status import key_state
+from lucos.cluster.sites.own_entry import publish_authorities
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.model.events import EventKind
@@ -297,6 +298,8 @@ class Renewer(Controller):
             return True
         new = plan.advance(old, await self._steps()) if old.change else old
         if new == read.renewal and (read.record or not self._config.registry.managed):
+            return False
+        if new.change != old.change and not await publish_authorities(self._agent):
             return False
         if await read.write(new) and old.change and new.change != old.change:
             self._tell(old.change.kind, new.change)

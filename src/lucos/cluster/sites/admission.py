@@ -16,11 +16,17 @@ import msgspec
 from lucos.access.quotas.accounts import ACCOUNTS
 from lucos.access.records import ACCESS
 from lucos.agent.context import AgentContext
-from lucos.cluster.sites.directory import NAME, Directory, Entry, check_name, newest, site_exists
+from lucos.cluster.authorities import parse_authorities, read_authorities
+from lucos.cluster.join import client
+from lucos.cluster.join.protocol import Application
+from lucos.cluster.join.token import Token
+from lucos.cluster.sites.directory import NAME, Directory, Entry, check_name, endpoint, newest, site_exists
 from lucos.cluster.sites.exchange import INTRODUCE, learn
+from lucos.cluster.sites.link import decode
 from lucos.cluster.sites.own_entry import describe
 from lucos.cluster.sites.service import Sites
-from lucos.common.errors import LucError, Refused
+from lucos.common.errors import LucError, Refused, UnknownObject
+from lucos.common.plain import listed
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
 from lucos.environments.cluster_rules.record import CLUSTER_RULES
 from lucos.environments.records.ves import VES
@@ -60,6 +66,7 @@ async def admit(agent: AgentContext, sites: Sites, proposal: Proposal) -> Welcom
             f"only the primary site, {sites.primary}, admits autonomous sites",
             hint=f"luc cluster invite on a host of {sites.primary} prints the address and token to use",
         )
+    await _check_upgraded(agent)
     copy = sites.directory if sites.federated else await _first_directory(agent)
     if site != copy.me and site in sites.entries and entry and _is_same_cell(sites.entries[site], entry):
         number = copy.numbers[site]
@@ -67,6 +74,12 @@ async def admit(agent: AgentContext, sites: Sites, proposal: Proposal) -> Welcom
         raise site_exists(site)
     else:
         number = copy.free_number(site)
+    own = read_authorities(agent.config.security.ca)
+    if entry and parse_authorities(newest(None, entry).cell.ca.encode()).used in own.certificates:
+        raise Refused(
+            f"{site} has the CA of {copy.me}, and an autonomous site needs its own",
+            hint="luc cluster leave on the new host, then join again",
+        )
     if entry is None or proposal.dry_run:
         return Welcome(number)
     if newest(None, entry).cell.name != site:
@@ -111,6 +124,7 @@ async def join(
     check_name(site)
     if not (entry := sites.entries.get(site)):
         await _check_unused(agent)
+        await _check_upgraded(agent)
         number = (await propose(Proposal(site, await describe(agent, site, 0), dry_run=True))).number
         entry = await describe(agent, site, number)
         await sites.listen()
@@ -142,3 +156,47 @@ async def _check_unused(agent: AgentContext) -> None:
                 f"the cluster of {agent.node} has {what}, and only an unused one can become a site",
                 hint="join from another host; or back up its VEs, luc cluster leave, and join again",
             )
+
+
+async def _check_upgraded(agent: AgentContext) -> None:
+    """Releases up to 0.3.0 would rotate the CA without an endorsement, and change shared settings locally."""
+    hosts = await agent.roster.hosts()
+    if older := sorted(name for name, host in hosts.items() if host.witness is msgspec.UNSET):
+        raise Refused(
+            f"LUC OS on {listed(older, 3)} is too old for autonomous sites",
+            hint="luc cluster upgrade FILE.deb upgrades all hosts; luc host rm removes a lost host",
+        )
+
+
+def send(place: client.Place, token: Token, proposal: Proposal) -> Welcome:
+    """Send a proposal to the inviting host. Blocks."""
+    return decode(client.join_site(place, token, msgspec.json.encode(proposal)), Welcome)
+
+
+class Admissions:
+    """The decisions of the join server that concern sites."""
+
+    def __init__(self, agent: AgentContext, sites: Sites) -> None:
+        self._agent, self._sites = agent, sites
+        self._admitting = asyncio.Lock()
+
+    async def admit_site(self, proposal: bytes) -> bytes:
+        async with self._admitting:
+            return msgspec.json.encode(await admit(self._agent, self._sites, decode(proposal, Proposal)))
+
+    async def check_host(self, application: Application) -> str:
+        sites, node, site = self._sites, application.node, application.site
+        await sites.refresh()
+        if not sites.federated or application.renews or application.witness:
+            return ""
+        if site is None:
+            why = f"LUC OS on {node} is too old for a cluster with autonomous sites"
+            raise Refused(why, hint=f"install the newest package on {node}, then join again")
+        with suppress(UnknownObject):
+            if site and (cell := sites.cell_of(site)).name != sites.name:
+                hosts = listed((endpoint(address)[0] for address in cell.addresses), 3)
+                raise Refused(
+                    f"the site {site} has another registry than {sites.name}, which made this invitation",
+                    hint=f"luc cluster invite on a host of {cell.name} ({hosts}) prints the command to use",
+                )
+        return self._agent.config.agent.site

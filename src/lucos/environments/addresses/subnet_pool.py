@@ -13,6 +13,7 @@ from ipaddress import IPv4Network
 from lucos.common.errors import Refused
 from lucos.environments.context import TrackerContext
 from lucos.model import VirtualEnvironment
+from lucos.networks.allotments import SUBNET_PREFIX_MIN, cell_of, pool_of
 from lucos.networks.settings import HOST_NETWORKS, NETWORK_SETTINGS, HostNetworks, NetworkSettings
 from lucos.resources.schedulers.queue import records as queue
 
@@ -31,7 +32,7 @@ class SubnetPool:
     def __init__(
         self, settings: NetworkSettings, hosts: Sequence[HostNetworks], ves: Sequence[VirtualEnvironment]
     ) -> None:
-        self._pools = settings.pools
+        self._settings = settings
         addresses = {address for host in hosts for address in host.addresses}
         routes = {route for host in hosts for route in host.routes}
         if settings.pool:  # the administrator knows better than a summary route, such as 10.0.0.0/8
@@ -44,15 +45,18 @@ class SubnetPool:
 
     def take(self, ve: VirtualEnvironment, number: int, prefix: int) -> str:
         """The subnet for the network with this number. Raises `Refused`."""
+        pools = self._settings.pools
+        if (cell := cell_of(number)) and not self._settings.pool:
+            pools, prefix = (pool_of(cell),), max(prefix, SUBNET_PREFIX_MIN)
         tries = [(self._nearby, self._used), (self._real, self._used), (self._real, self._routed)]
         for real, used in tries if is_routed(ve) else [*tries, (set(), set())]:
-            for pool in self._pools:
+            for pool in pools:
                 if subnet := _free(_span(pool), number, prefix, real, used):
                     self._used |= _blocks([subnet])
                     self._routed |= _blocks([subnet] if is_routed(ve) else [])
                     return subnet
         raise Refused(
-            f"{ve.name} needs a /{prefix}, and VEs or hosts use all of {', '.join(self._pools)}",
+            f"{ve.name} needs a /{prefix}, and VEs or hosts use all of {', '.join(pools)}",
             hint="luc network pool sets another range",
         )
 

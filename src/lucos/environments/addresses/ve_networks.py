@@ -24,12 +24,12 @@ from lucos.environments.records.ves import VES
 from lucos.model import Interface, Network, Row, VirtualEnvironment, mac_of
 from lucos.model.names import host_name
 from lucos.model.ve.allow_rules import within
+from lucos.networks.allotments import cell_of, next_number, numbers_of
 from lucos.networks.underlay import MTU_IPV6_MIN, guest_mtu
 from lucos.registry.table import Table
 
 # A VM's number is the last two bytes of its MAC address.
 NUMBER_BITS = 16
-NETWORK_MAX = 2**24 - 1
 # Guests read the name table from a 4 KiB page. If a VE needs more rows, its VMs get no table.
 ROWS_MAX = 64
 LAST_NUMBER = Table("network/last", int, backed_up=True)
@@ -186,7 +186,8 @@ async def keep_network(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnviron
     network, held = ve.network, {vm.id: vm.interface for vm in ve.vms if vm.interface}
     assert network is not None
     used = {other.network.number for other in survey.ves if other.network}
-    if (number := network.number) in {0, *used}:
+    cell = cell_of(await LAST_NUMBER.get(ctx.calls) or 0)
+    if (number := network.number) in {0, *used} or cell_of(number) != cell:
         macs = {vm: interface.card_mac for vm, interface in held.items()} if number else network.macs
         network = replace(network, number=await _next_number(ctx.calls, used), macs=macs)
     else:
@@ -281,9 +282,10 @@ async def _next_number(calls: Calls, used: Container[int]) -> int:
     """Allocate a network number. Numbers are reused only after the counter wraps around."""
 
     def count(last: int | None) -> int:
-        number = (last or 0) % NETWORK_MAX + 1
-        while number in used:
-            number = number % NETWORK_MAX + 1
-        return number
+        number = last or 0
+        for _ in numbers_of(cell_of(number)):
+            if (number := next_number(number)) not in used:
+                return number
+        raise Refused("this site has used all its network numbers", hint="luc rm removes a VE")
 
     return await LAST_NUMBER.update(calls, "", count) or 0

@@ -23,6 +23,7 @@ from lucos.agent.controllers.controller import Controller
 from lucos.api.alerts import AlertRow
 from lucos.backups.control.health import overview
 from lucos.cluster.join.roster import NAMES
+from lucos.cluster.sites.health import outages_of
 from lucos.common.clock import unix_s
 from lucos.common.errors import Unreachable
 from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
@@ -220,12 +221,14 @@ class Alerter(Controller):
         roster = {NAMES.name(it.key) for it in reply.records} if reply and not reply.error else None
         if survey is None:
             return None
-        backups = None
+        backups = outages = None
         if roster is not None and not survey.error:
             self._read()
             with suppress(Unreachable):
                 backups = await overview(self._agent, survey.ves)
-        return Sight(self._node, unix_s(), survey, roster, backups, self._failing)
+            with suppress(Unreachable):
+                outages = await outages_of(self._agent)
+        return Sight(self._node, unix_s(), survey, roster, backups, self._failing, outages)
 
     async def _round(self, sight: Sight) -> None:
         await self._share()

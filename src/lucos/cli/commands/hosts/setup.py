@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -19,7 +20,7 @@ from lucos.cli.options import CONFIG, DIRECTORY, Format, Output, Socket, Yes, co
 from lucos.cli.output.columns import moment
 from lucos.cli.output.render import say, show
 from lucos.common.errors import InputError, LucError, Refused
-from lucos.common.plain import listed, one_line
+from lucos.common.plain import listed, one_line, plain
 
 app = typer.Typer()
 cluster = group("Create, join, leave, upgrade or recover a cluster.", "luc cluster create")
@@ -115,7 +116,9 @@ def init(
 @cluster.command(
     "join",
     epilog=examples(
-        "luc cluster join 192.0.2.1 TOKEN", "luc cluster join h1:7410 TOKEN --site paris --lan office=eth1"
+        "luc cluster join 192.0.2.1 TOKEN",
+        "luc cluster join h1:7410 TOKEN --site paris --lan office=eth1",
+        "luc cluster join 192.0.2.1 TOKEN --site lyon --autonomous",
     ),
 )
 def join(
@@ -135,11 +138,47 @@ def join(
     witness: Annotated[
         bool, typer.Option("--witness", help="Only vote in the registry: no VMs, images or CA key.")
     ] = False,
+    autonomous: Annotated[
+        bool, typer.Option("--autonomous", help="Start a new --site that keeps working without its uplink.")
+    ] = False,
 ) -> None:
     """Join this host to a cluster. luc cluster invite on another host prints the full command."""
     options = _options(node, listen, site, migration_address, storage_address, lan, driver, program)
+    if autonomous and witness:
+        hint = "join the site's first host with --autonomous, then invite the witness from that host"
+        raise InputError("a witness cannot start an autonomous site", hint=hint)
+    if autonomous and nat:
+        hint = "connect the sites by a VPN, or leave out --autonomous"
+        raise InputError("an autonomous site cannot be behind NAT: other sites must reach it", hint=hint)
+    if autonomous:
+        _join_site(admin.init_site(DIRECTORY, options, address, token, print), address, token, site)
+        return
     admin.join(DIRECTORY, options, address, token, print, nat=nat, witness=witness)
+    if site and not witness:
+        _explain_site(site)
     _check()
+
+
+def _join_site(socket: str, address: str, token: str, site: str) -> None:
+    try:
+        texts = Client(socket).call(requests.SiteJoin(address, token), answer_timeout_s=None)
+    except LucError:
+        say(f"the join of {site} is incomplete: repeat this command to continue")
+        raise
+    print(f"{site} is an autonomous site now")
+    for text in texts:
+        print(plain(text))
+    _check()
+    with suppress(Refused):  # this host has no CA key
+        print(f"to add hosts to {site}: {_line(_invite(socket))} --site {site}")
+
+
+def _explain_site(site: str) -> None:
+    with suppress(LucError):
+        hosts = Client(admin.agent_socket(CONFIG)).call(requests.Nodes(quick=True))
+        if any(host.site != site for host in hosts):
+            say(one_line(f"{site} shares a registry with other sites: VMs fail over, but a cut can stop it"))
+            say("a new site that joins with --autonomous works alone; its VMs stay in that site")
 
 
 @cluster.command("invite", epilog=examples("luc cluster invite"))

@@ -2,10 +2,73 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+from typing import Annotated
+
 import typer
 
-from lucos.cli.options import group
+from lucos.api import requests
+from lucos.api.answers import SiteRow, Verdict
+from lucos.api.client import Client
+from lucos.cli.options import Format, Output, Socket, examples, group
+from lucos.cli.output.render import Column, rows_for_people, show
+from lucos.common.plain import lasted, listed, one_line
 
 app = typer.Typer()
-site = group("Sites, and the faults that each survives.", "luc site --help")
+site = group("Sites, and the faults that each survives.", "luc site ls")
 app.add_typer(site, name="site")
+
+ANSWER_S = 60.0
+CURRENT_S = 15.0
+NO_SITE = "(none)"
+FAULTS = {"host_loss": "host loss", "uplink_loss": "uplink loss", "site_loss": "site loss"}
+
+
+@site.command("ls", epilog=examples("luc site ls", "luc site ls --cached"))
+def list_sites(
+    cached: Annotated[
+        bool, typer.Option("--cached", help="Show the last known state of other sites without asking them.")
+    ] = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """List the sites, and whether each survives the loss of a host, its uplink or itself."""
+    rows = Client(socket).call(requests.SiteLs(cached), answer_timeout_s=ANSWER_S)
+    show(rows, output, lambda: [*rows_for_people(rows, COLUMNS), "", *_reasons(rows)])
+
+
+def _state(row: SiteRow) -> str:
+    seen = "never seen" if row.age_s is None else f"seen {lasted(row.age_s)} ago"
+    if row.error:
+        return f"unreachable, {seen}"
+    if row.age_s is None or row.age_s > CURRENT_S:
+        return seen
+    return "up" if row.hosts_up else "unreachable"
+
+
+def _verdict(field: str, title: str) -> Column:
+    words = {True: "survives", False: "fails", None: "unknown"}
+    return Column(title.upper(), lambda row: words[getattr(row, field).survives])
+
+
+def _reasons(rows: Sequence[SiteRow]) -> Iterator[str]:
+    sites: dict[str, list[str]] = {}
+    for row in rows:
+        verdicts: dict[str, Verdict] = {title: getattr(row, field) for field, title in FAULTS.items()}
+        for title, why in {
+            "unreachable": row.error,
+            **{key: one.why for key, one in verdicts.items()},
+        }.items():
+            if why:
+                sites.setdefault(f"{title}: {why}", []).append(row.name or NO_SITE)
+    return (one_line(f"{listed(names, 5)}: {why}") for why, names in sites.items())
+
+
+COLUMNS = [
+    Column("SITE", lambda row: row.name or NO_SITE, keep=True),
+    Column("REGISTRY", lambda row: row.registry + " (primary)" * row.primary),
+    Column("HOSTS", lambda row: "?" if row.age_s is None else f"{row.hosts_up}/{row.hosts}", right=True),
+    Column("VMS", lambda row: str(row.vms) if row.hosts_up else "?", right=True),
+    *(_verdict(field, title) for field, title in FAULTS.items()),
+    Column("STATE", _state, lambda row: "red" if row.error else "", keep=True),
+]

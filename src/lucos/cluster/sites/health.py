@@ -1,0 +1,51 @@
+"""Unreachable sites, for `luc doctor` and alerts."""
+
+from __future__ import annotations
+
+from lucos.agent.context import AgentContext
+from lucos.api.answers import Finding, Status
+from lucos.cluster.sites.directory import DIRECTORY, record_name
+from lucos.cluster.sites.link import LINK_OFFSET
+from lucos.cluster.sites.summary import OUTAGES, Outage
+from lucos.common.clock import unix_s
+from lucos.common.errors import Unreachable
+from lucos.common.plain import counted, lasted, listed
+
+SHOWN_MAX = 10
+CHOICE = "luc cluster join --site NAME --autonomous makes a site that works alone; its VMs stay in that site"
+
+
+async def outages_of(agent: AgentContext) -> list[Outage]:
+    """Raises `Unreachable`."""
+    records = await OUTAGES.records(agent)
+    if not records or (copy := await DIRECTORY.get(agent)) is None:
+        return []
+    current = {*map(record_name, copy.numbers.values())}
+    return [OUTAGES.value(record) for record in records if OUTAGES.name(record.key) in current]
+
+
+async def examine_sites(agent: AgentContext) -> list[Finding]:
+    def finding(status: Status, text: str, fix: str = "") -> Finding:
+        return Finding(agent.node, "sites", status, text, fix)
+
+    found = []
+    if len(sharing := sorted({m.site for m in agent.members() if m.site})) > 1:
+        text = f"{listed(sharing, 5)} share a registry: VMs fail over between them, but a cut can stop a site"
+        found += [finding(Status.OK, text), finding(Status.OK, CHOICE)]
+    try:
+        if (copy := await DIRECTORY.get(agent)) is None:
+            return found
+        outages = await outages_of(agent)
+    except Unreachable:  # the check of the registry reports this
+        return found
+    port = agent.config.agent.transport_port + LINK_OFFSET
+    for cell, since_s, error in ((one.cell, one.failed_s, one.error) for one in outages[:SHOWN_MAX]):
+        text = f"the site {cell} has been unreachable for {lasted(unix_s() - since_s)}: {error}"
+        text += "; shared settings cannot change" * (cell == copy.primary)
+        fix = f"check the uplinks and port {port}/tcp; if {cell} is permanently lost: luc site rm {cell}"
+        found.append(finding(Status.WARNING, text, fix))
+    if more := outages[SHOWN_MAX:]:
+        found.append(
+            finding(Status.WARNING, f"unreachable: {counted(len(more), 'more site')}", "luc site ls")
+        )
+    return found
