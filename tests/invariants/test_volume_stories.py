@@ -470,10 +470,10 @@ def test_a_disk_that_cannot_be_taken_over_goes_through_the_store() -> None:
     story.do(requests.Drain(story.home, wait=False))
     begin = story.fleet.disks.begin
 
-    def refuse_sources(*args: Any) -> None:
+    def refuse_sources(*args: Any) -> float:
         if any(attachment.source for attachment in args[-1].values()):
             raise Refused("its disk service runs an earlier release")
-        begin(*args)
+        return begin(*args)
 
     story.fleet.disks.begin = refuse_sources
     story.type("start", requests.Start(VM))

@@ -12,7 +12,6 @@ import os
 import subprocess
 import sys
 import time
-from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
@@ -24,6 +23,7 @@ from lucos.agent.file_permissions import keep_private
 from lucos.common.child_processes import run_program
 from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.common.retries import Attempts, poll
+from lucos.disks.replicas.choice import shortlist
 from lucos.disks.service import control
 from lucos.disks.service.succession import announce, replace_service
 from lucos.hypervisors.settings import HypervisorSettings
@@ -41,7 +41,6 @@ UNIT_VARIABLE = "LUC_DISKS_UNIT"
 """Names the systemd unit of the disk service in the agent's environment; without it the agent starts one."""
 START_TIMEOUT_S = 20.0
 RESTART_S = 1.0
-PEERS_MAX, SITE_PEERS = 32, 4
 IMAGES, SHARED_IMAGES = "store", "images"
 """The folders of images: this machine's own store, and the store that hosts share."""
 TEMPORARY = (Path("/tmp"), Path("/var/tmp"))
@@ -187,13 +186,7 @@ def peers_of(me: Member, members: Iterable[Member], port: int) -> list[Peer]:
         for other in members
         if other.present and other.node != me.node
     ]
-    chosen: list[Peer] = []
-    by_site = Counter[str]()
-    for peer in sorted(peers, key=lambda peer: peer.distance_s):
-        if len(chosen) < PEERS_MAX or by_site[peer.site] < SITE_PEERS or peer.leaves:
-            chosen.append(peer)
-            by_site[peer.site] += not peer.leaves
-    return chosen
+    return shortlist(peers)
 
 
 class DiskService:

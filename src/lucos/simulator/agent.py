@@ -40,7 +40,8 @@ from lucos.monitoring.overview.service import OverviewService
 from lucos.overlay import Member
 from lucos.registry.client import TIMEOUT_S
 from lucos.simulator.adapters import NoKeys, SimulatedActorStore, SimulatedDiskService
-from lucos.simulator.cluster import MEMBERSHIP_PORT, SimulatedCluster
+from lucos.simulator.cells import MEMBERSHIP_PORT
+from lucos.simulator.cluster import SimulatedCluster
 
 EPOCH_S = 1_800_000_000.0
 """The Unix time at which every simulation starts."""
@@ -98,7 +99,8 @@ class SimulatedAgent:
 
     def __init__(self, luc: SimulatedCluster, node: str) -> None:
         self.luc, self.node, self.runtime = luc, node, self
-        cpus = next(host.capacity.cpu_pct for host in luc.platform.hosts if host.name == node) / 100
+        self.cell = luc.cell_of[node]
+        cpus = luc.fleet.host(node).capacity.cpu_pct / 100
         # Its registry is in memory, so no path may lead to a file of this machine.
         me, registry = Identity(node, "192.0.2.1"), RegistryConfig(path="")
         self.config = AgentConfig(me, host=Host(cpus), registry=registry, scheduler=luc.scheduler)
@@ -108,7 +110,7 @@ class SimulatedAgent:
         self.renewer: Renewer | NoKeys = NoKeys()
         durable = luc.simulation.nodes[node].durable
         self.store = SimulatedActorStore(durable.get, durable.__setitem__)
-        self.disk_service = SimulatedDiskService(luc.fleet.store.forget_host)
+        self.disk_service = SimulatedDiskService(self.cell.storage.store.forget_host)
         self.events = EventLog(node, None, lambda *_: None, now_s)
         self.controllers = ControllerSupervisor(self, self.note)  # type: ignore[arg-type]
         self.sites = Sites(self)  # type: ignore[arg-type]
@@ -226,19 +228,19 @@ class SimulatedAgent:
         self.luc.simulation.transmit(self.node, sender, to, message)
 
     def mark_leaving(self, leaving: bool) -> None:
-        disks = self.luc.fleet.disks
+        disks = self.cell.storage.disks
         disks.leaving = disks.leaving | {self.node} if leaving else disks.leaving - {self.node}
         disks.poll()
 
     def members(self) -> list[Member]:
-        return [Member(h.name, h.name, 7410, MEMBERSHIP_PORT, h.site) for h in self.luc.platform.hosts]
+        return [Member(h.name, h.name, 7410, MEMBERSHIP_PORT, h.site) for h in self.cell.hosts]
 
     def present(self) -> list[str]:
-        return self.luc.names
+        return self.cell.names
 
     async def check_image(self, name: str) -> dict[str, str]:
         if "@" in name:
-            self.luc.fleet.checkpoints.check(name)
+            self.cell.storage.checkpoints.check(name)
         return {"memory_min_mib": "1"}  # simulated guests are small, whatever their image
 
     async def image_sizes(self, _images: list[str]) -> dict[str, int]:

@@ -7,12 +7,11 @@ import msgspec
 from lucos.actors import Actor, Message, World, address
 from lucos.actors.links import Segment
 from lucos.actors.policy import POLICY
-from lucos.actors.ports import HYPERVISOR, LINKS, REGISTRY, SOLVER, Record
+from lucos.actors.ports import HYPERVISOR, LINKS, REGISTRY, SOLVER
 from lucos.actors.simulated import Link, Network, SimulatedNode, Simulation
 from lucos.actors.simulated.policy import SimulatedPolicies, SimulatedPolicy
-from lucos.actors.simulated.registry import SimulatedRegistry, SimulatedRegistryStore
+from lucos.actors.simulated.registry import SimulatedRegistry
 from lucos.actors.simulated.solver import SimulatedSolver, SolverCost
-from lucos.environments.cluster_rules.record import CLUSTER_RULES
 from lucos.environments.cluster_rules.sync import RulesWatcher
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.near.tracker import NearTracker
@@ -28,7 +27,6 @@ from lucos.networks.messages import NETWORKS, PORTS
 from lucos.networks.tracker import Networks
 from lucos.networks.traffic import NEAR
 from lucos.overlay import MEMBERSHIP, Leave, Member, Membership, MembershipSettings
-from lucos.overlay.detection_time import draw_detection_s
 from lucos.overlay.ring import Ring
 from lucos.resources.host.actor import Host
 from lucos.resources.host.settings import HostSettings
@@ -44,13 +42,13 @@ from lucos.resources.messages import (
 )
 from lucos.resources.schedulers.dvms import Dvms
 from lucos.resources.schedulers.strategies import SchedulerSettings, make_scheduler
+from lucos.simulator.cells import MEMBERSHIP_PORT, SimulatedCell
 from lucos.simulator.coordinates import coordinates_of
-from lucos.simulator.oracle import OracleMembership, OraclePlatform
-from lucos.simulator.platform import HostPlan, Platform, SitePlan, VmPlan
+from lucos.simulator.oracle import OracleMembership
+from lucos.simulator.platform import HostPlan, Platform, SitePlan, VmPlan, cells_of
 from lucos.volumes.manager import VolumeManager
 from lucos.volumes.settings import VolumeSettings
 
-MEMBERSHIP_PORT = 7411
 STOPPING = "stopping"
 LEAVE_S = 0.1
 
@@ -62,6 +60,8 @@ class SimulatedCluster:
     ready at once). With `host.notices` the hypervisor notifies monitors of changes. Monitors then see the
     same as by polling, at no cost while nothing changes. Without `forwarding`, hosts do not join the networks
     of published ports, whose cost is quadratic in hosts.
+
+    `cell_of` has the cell of each host. `registry` and `oracle` are those of the first of `cells`.
     """
 
     def __init__(
@@ -87,12 +87,6 @@ class SimulatedCluster:
             seed, network or network_of(platform), keep_events=keep_events, count_bytes=count_bytes
         )
         self.fleet = SimulatedFleet(self.simulation, fleet)
-        self.registry = SimulatedRegistryStore()
-        if platform.rules and platform.rules.revision:
-            self.registry.records[CLUSTER_RULES.prefix] = Record(
-                CLUSTER_RULES.prefix, msgspec.json.encode(platform.rules), 1
-            )
-        self.fleet.store.cut_off = self.registry.cut_off
         self.names = [plan.name for plan in platform.hosts]
         self.scheduler = scheduler or SchedulerSettings()
         self.policies = SimulatedPolicies(self.scheduler.own_policy, self.scheduler.policy, seed)
@@ -104,7 +98,8 @@ class SimulatedCluster:
         self.segments: dict[str, tuple[Segment, ...]] = {}
         self.addresses: dict[str, dict[str, float]] = {}  # published address -> host -> expiry
         self._hosts = {plan.name: plan for plan in platform.hosts}
-        self._seeds = tuple(f"{name}:{MEMBERSHIP_PORT}" for name in self.names[:2])
+        cells = cells_of(platform.sites, platform.hosts)
+        numbers = {plan.name: number for number, plans in enumerate(cells.values()) for plan in plans}
         for site in platform.sites:
             if site.backbone_mibps:
                 self.fleet.set_backbone(site.name, site.backbone_mibps)
@@ -117,11 +112,20 @@ class SimulatedCluster:
                 watts=plan.watts,
                 standby_watts=plan.standby_watts,
                 unloaded_watts=plan.unloaded_watts,
+                cell=numbers[plan.name],
             )
             self.simulation.add_node(plan.name, self._boot, plan.site)
         for vm in platform.vms:
             self.fleet.place(spec_of(vm), vm.host, cpu_pct=vm.cpu_pct, dirty_intensity=vm.dirty_intensity)
-        self.oracle = self._oracle(seed) if overlay == "oracle" else None
+        self.cells = [SimulatedCell(name, plans, platform, self.fleet) for name, plans in cells.items()]
+        self.cell_of = {name: self.cells[number] for name, number in numbers.items()}
+        places = coordinates_of(platform) if overlay == "oracle" else None
+        for cell in self.cells:
+            if places:
+                cell.use_oracle(places, self.scheduler.view_min)
+            if environments and cell.registry.quorum:
+                self.simulation.follow(cell.storage.disks.upkeep())
+        self.registry, self.oracle = self.cells[0].registry, self.cells[0].oracle
         for name in self.names:
             self.simulation.nodes[name].start()
 
@@ -163,22 +167,6 @@ class SimulatedCluster:
             fleet=fleet,
         )
 
-    def _oracle(self, seed: int) -> OraclePlatform:
-        def tell(node: str, delay_s: float, message: Message) -> None:
-            there = self.simulation.nodes[node]
-            arguments = (MEMBERSHIP, address(node, MEMBERSHIP), message)
-            self.simulation.schedule(delay_s, there.deliver, there, arguments)
-
-        places = coordinates_of(self.platform)
-        members = {
-            plan.name: Member(
-                plan.name, plan.name, 7410, MEMBERSHIP_PORT, plan.site, coordinate=places[plan.name]
-            )
-            for plan in self.platform.hosts
-        }
-        whole = len(members) <= self.scheduler.view_min
-        return OraclePlatform(members, draw_detection_s, tell, seed, self.simulation.network, whole=whole)
-
     def _boot(self, node: SimulatedNode) -> None:
         plan = self._hosts[node.name]
         host = msgspec.structs.replace(
@@ -190,7 +178,7 @@ class SimulatedCluster:
             rules=self.platform.rules is not None,
         )
         node.spawn(HYPERVISOR, lambda world: SimulatedHypervisor(world, self.fleet))
-        node.spawn(REGISTRY, lambda world: SimulatedRegistry(world, self.registry))
+        node.spawn(REGISTRY, lambda world: SimulatedRegistry(world, self.cell_of[node.name].registry))
         node.spawn(SOLVER, lambda world: SimulatedSolver(world, self._solver))
         if self.policies.name:
             node.spawn(POLICY, lambda world: SimulatedPolicy(world, self.policies))
@@ -212,10 +200,11 @@ class SimulatedCluster:
                 node.spawn(PORTS, lambda world: Publisher(world, host.lease))
 
     def _overlay(self, world: World) -> Membership | OracleMembership:
-        if self.oracle is not None:
-            return OracleMembership(world, self.oracle)
+        cell = self.cell_of[world.node]
+        if cell.oracle is not None:
+            return OracleMembership(world, cell.oracle)
         me = Member(world.node, world.node, 7410, MEMBERSHIP_PORT, self._hosts[world.node].site)
-        return Membership(world, self._membership, me, self._seeds)
+        return Membership(world, self._membership, me, cell.seeds)
 
     @property
     def capacity(self) -> Resources:
@@ -231,39 +220,44 @@ class SimulatedCluster:
         """Start a host's agent, unless the host is powered off."""
         if self.fleet.host(name).up:
             self.simulation.nodes[name].start()
-            if self.oracle is not None:
-                self.oracle.returned(name)
+            if oracle := self.cell_of[name].oracle:
+                oracle.returned(name)
 
     def cut(self, hosts: list[str], *, oneway: bool = False) -> None:
-        """Partition `hosts` from the other hosts and from the registry.
+        """Partition `hosts` from the other hosts and from an external registry.
 
         With `oneway`, only the messages that `hosts` send are lost.
         """
-        others = [name for name in self.names if name not in set(hosts)]
-        self.simulation.network.cut(hosts, others, oneway=oneway)
-        self.registry.cut_off.update(hosts)
-        if self.oracle is not None:
-            self.oracle.cut(hosts)
+        inside = set(hosts)
+        self.simulation.network.cut(hosts, [name for name in self.names if name not in inside], oneway=oneway)
+        for cell in dict.fromkeys(self.cell_of[name] for name in hosts):
+            members = [name for name in hosts if self.cell_of[name] is cell]
+            if cell.registry.quorum is None:
+                cell.registry.cut_off.update(members)
+            if cell.oracle is not None and len(members) < len(cell.names):
+                cell.oracle.cut(members)
 
     def heal(self) -> None:
         """Heal all network partitions."""
+        for cell in self.cells:
+            cell.registry.cut_off.clear()
         self.simulation.network.heal()
-        self.registry.cut_off.clear()
-        if self.oracle is not None:
-            self.oracle.healed()
+        for cell in self.cells:
+            if cell.oracle is not None:
+                cell.oracle.healed()
 
     def crash_host(self, name: str) -> None:
         """The host loses power, and its agent with it."""
         self.fleet.crash_host(name)
         self.segments.pop(name, None)
-        if self.oracle is not None:
-            self.oracle.crashed(name)
+        if oracle := self.cell_of[name].oracle:
+            oracle.crashed(name)
 
     def repair_host(self, name: str) -> None:
         """The host is powered on again, with its agent."""
         self.fleet.repair_host(name)
-        if self.oracle is not None:
-            self.oracle.returned(name)
+        if oracle := self.cell_of[name].oracle:
+            oracle.returned(name)
 
     def settle(self, timeout_s: float = 30.0) -> None:
         """Run until every node knows all others or, where views are bounded, its successor on the ring."""
@@ -276,15 +270,15 @@ class SimulatedCluster:
         simulation.run(simulation.now_s + 2.0)
 
     def _successors(self) -> dict[str, str]:
-        ring = Ring(self.names).names
-        return dict(zip(ring, (*ring[1:], ring[0]), strict=True))
+        rings = [Ring(cell.names).names for cell in self.cells]
+        return {ring[at - 1]: name for ring in rings for at, name in enumerate(ring)}
 
     def _found(self, name: str, successor: str) -> bool:
         actor = self.simulation.nodes[name].actor(MEMBERSHIP)
         if not isinstance(actor, Membership):
             return False
-        if len(self.names) <= self._membership.view_max // 2:
-            return len(actor.members) == len(self.names)
+        if (hosts := len(self.cell_of[name].names)) <= self._membership.view_max // 2:
+            return len(actor.members) == hosts
         return actor.successors()[:1] == [successor]
 
     def boot(

@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import Literal
+
 import msgspec
 
 from lucos.model import Constraint, Resources
 from lucos.model.rules.script import ClusterRules
 
+RegistryKind = Literal["voters", "external"]
+
 
 class SitePlan(msgspec.Struct, frozen=True):
     """A site. `backbone_mibps` is its bandwidth to other sites in each direction; 0 means unlimited.
 
-    `local_rtt_ms` is the round trip between two of its hosts.
+    `local_rtt_ms` is the round trip between two of its hosts. An `autonomous` site is a cell of its own.
     """
 
     name: str
     local_rtt_ms: float = 0.5
     backbone_mibps: float = 0.0
+    autonomous: bool = False
 
 
 class HostPlan(msgspec.Struct, frozen=True):
@@ -59,6 +65,7 @@ class Platform(msgspec.Struct, frozen=True):
     `rtt_ms` has round trips by pair of site names, in either order. Other pairs have `between_rtt_ms`.
     `jitter` is the fraction of a one-way delay added at random, and `loss` the fraction of datagrams lost.
     With `rules`, hosts enforce cluster-wide placement rules. A revision above 0 applies from the start.
+    The `registry` of each cell has voters among its hosts, or is external and needs no host.
     """
 
     sites: tuple[SitePlan, ...]
@@ -69,3 +76,13 @@ class Platform(msgspec.Struct, frozen=True):
     jitter: float = 0.1
     loss: float = 0.0
     rules: ClusterRules | None = None
+    registry: RegistryKind = "external"
+
+
+def cells_of(sites: Iterable[SitePlan], hosts: Iterable[HostPlan]) -> dict[str, list[HostPlan]]:
+    """The hosts of each cell. All ordinary sites share one cell, which has the name of the first."""
+    autonomous = {site.name for site in sites if site.autonomous}
+    cells: dict[str | None, list[HostPlan]] = {}
+    for host in hosts:
+        cells.setdefault(host.site if host.site in autonomous else None, []).append(host)
+    return {members[0].site: members for members in cells.values()}

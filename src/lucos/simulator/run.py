@@ -22,6 +22,7 @@ from lucos.model import Resources
 from lucos.resources.host.settings import HostSettings
 from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.invariants.cluster import Invariants, InvariantViolated
+from lucos.simulator.invariants.sites import SiteInvariants
 from lucos.simulator.invariants.ves import VeInvariants
 from lucos.simulator.other_experiments import measure_cloudsim, measure_vjobs
 from lucos.simulator.outputs.load_tables import HOSTS, VMS, LoadTables
@@ -102,6 +103,8 @@ class ClusterRun:
         self.owners = add_owners(cluster, scenario, seed) if scenario.owners.ves else None
         self.users = add_users(cluster, scenario.users, seed) if scenario.users.ves else None
         self.ve_invariants = VeInvariants(cluster, self.owners, self.laws.fail) if self.owners else None
+        if self.owners:
+            SiteInvariants(cluster, (s.name for s in cluster.platform.sites if s.autonomous), self.laws.fail)
         for vm in cluster.platform.vms:
             self.laws.expect(vm.id)
         self.guests = guests_of(scenario, seed)

@@ -25,7 +25,7 @@ from lucos.simulator.inputs.platform_table import PlatformTable, Site, host_plan
 from lucos.simulator.inputs.rules_table import RulesTable, rules_of, under_rules
 from lucos.simulator.inputs.users_table import UsersTable
 from lucos.simulator.inputs.vms_table import Guest, Placer, Size, VmsTable, sizes_of
-from lucos.simulator.platform import HostPlan, Platform, VmPlan
+from lucos.simulator.platform import HostPlan, Platform, VmPlan, cells_of
 from lucos.simulator.traces.columns import Trace
 from lucos.simulator.traces.sample import guests_in
 from lucos.simulator.vjobs import VjobsSettings
@@ -98,10 +98,12 @@ class OwnersTable(Table, frozen=True):
 
     The owner of each has it started within the first `interval_s`. Then each `interval_s` on average the
     owner has it changed (a VM more or less, another rule), suspended and resumed, or stopped and started.
+    With `replicated`, each disk has a replica. Autonomous sites get VEs in proportion to their hosts.
     """
 
     ves: Count = 0
     interval_s: Positive = 600.0
+    replicated: bool = True
 
 
 class Fault(Table, frozen=True):
@@ -127,7 +129,8 @@ class Fault(Table, frozen=True):
 class FaultsTable(Table, frozen=True):
     """[faults]: planned and random faults. A period is the mean time between faults per host; 0: never.
 
-    With `restart_vms`, a crashed host's VMs boot on it again when it is back.
+    With `restart_vms`, a crashed host's VMs boot on it again when it is back. `site_cut_period_s` counts per
+    site: the site loses its uplink for `site_cut_s`.
     """
 
     crash_period_s: NotNegative = 0.0
@@ -138,6 +141,8 @@ class FaultsTable(Table, frozen=True):
     slow_s: Positive = 5.0
     restart_vms: bool = True
     at: tuple[Fault, ...] = ()
+    site_cut_period_s: NotNegative = 0.0
+    site_cut_s: Positive = 120.0
 
 
 class OverlayTable(Table, frozen=True):
@@ -212,6 +217,10 @@ class Scenario(Table, frozen=True):
         return {host.name: host.site for host in host_plans(self.platform)}
 
     @property
+    def has_autonomous_sites(self) -> bool:
+        return len(cells_of(site_plans(self.platform), host_plans(self.platform))) > 1
+
+    @property
     def vm_count(self) -> int:
         """How many VMs there are at the beginning, or that owners have at most."""
         if self.vms.kind:
@@ -242,6 +251,7 @@ def platform_of(scenario: Scenario, seed: int) -> Platform:
         table.jitter,
         table.loss,
         rules_of(scenario.rules, hosts),
+        table.registry,
     )
 
 

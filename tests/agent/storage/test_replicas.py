@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from lucos.agent.disks import LEAVES_TAG, PEERS_MAX, SITE_PEERS, peers_of
+from lucos.agent.disks import LEAVES_TAG, peers_of
 from lucos.common.errors import InputError
+from lucos.disks.replicas.choice import PEERS_MAX, SITE_PEERS
 from lucos.disks.service import control
 from lucos.environments.vefile.reader import parse_ve
 from lucos.hypervisors.disk_client import Disks

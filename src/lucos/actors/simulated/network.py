@@ -7,7 +7,8 @@ partition heals within `hold_s`.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from random import Random
 
 import msgspec
@@ -40,7 +41,8 @@ class Network:
         self.hold_s = hold_s
         self._sites: dict[str, str] = {}
         self.listeners: list[Callable[[], None]] = []
-        self._cuts: set[tuple[str, str]] = set()
+        self._cuts: dict[str, list[frozenset[str]]] = {}  # by source, the destinations of each cut
+        self._changing = False
         self._last_arrival_s: dict[tuple[str, str], float] = {}
 
     def place(self, node: str, site: str) -> None:
@@ -48,24 +50,39 @@ class Network:
 
     def cut(self, sources: list[str], destinations: list[str], *, oneway: bool = False) -> None:
         """Nothing passes from any source to any destination, nor back unless `oneway`."""
-        for a in sources:
-            for b in destinations:
-                if a != b:
-                    self._cuts.add((a, b))
-                    if not oneway:
-                        self._cuts.add((b, a))
+        for senders, receivers in ((sources, destinations), ([] if oneway else destinations, sources)):
+            unreachable = frozenset(receivers)
+            for sender in senders:
+                self._cuts.setdefault(sender, []).append(unreachable)
         self._tell()
 
     def heal(self) -> None:
         self._cuts.clear()
         self._tell()
 
+    @contextmanager
+    def one_change(self) -> Iterator[None]:
+        """Let listeners see only the outcome of several cuts and heals."""
+        self._changing = True
+        try:
+            yield
+        finally:
+            self._changing = False
+        self._tell()
+
     def _tell(self) -> None:
-        for listener in self.listeners:
+        for listener in () if self._changing else self.listeners:
             listener()
 
     def is_cut(self, a: str, b: str) -> bool:
-        return (a, b) in self._cuts
+        return a in self._cuts and a != b and any(b in cut for cut in self._cuts[a])
+
+    def connects(self, a: str, b: str) -> bool:
+        return not (self.is_cut(a, b) or self.is_cut(b, a))
+
+    def rtt_s(self, a: str, b: str) -> float:
+        """The round trip without jitter."""
+        return 0.0 if a == b else self.link(a, b).rtt_ms / 1000.0
 
     def link(self, a: str, b: str) -> Link:
         """The latency and jitter between two hosts."""

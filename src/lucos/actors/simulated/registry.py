@@ -19,14 +19,20 @@ from lucos.actors.ports import (
     RegistryWatch,
 )
 from lucos.actors.records import Request, after_write, without_values
+from lucos.actors.simulated.quorum import Quorum
 from lucos.actors.world import Actor, World
 
 LAST = "\U0010ffff"  # after every other character
+RETRY_S, TRIES = 0.5, 10
+"""Like the real adapter, a request waits 4.5 s for a quorum."""
 _REQUESTS = (RegistryLease, RegistryGet, RegistryPut, RegistryDelete)
 
 
 class SimulatedRegistryStore:
-    """Records by key; a request takes effect in one instant, half of `delay_s` after it was made.
+    """Records by key; a request takes effect in one instant, halfway through its round trip.
+
+    A round trip takes `delay_s`, plus the network time of the `quorum`. Without a `quorum`, the registry is
+    outside the cluster, and needs no host.
 
     Fault injection: `unavailable` fails the requests of all hosts, `cut_off` those of the hosts it names.
     `on_write` hooks get the key of each record that was put or deleted.
@@ -34,6 +40,7 @@ class SimulatedRegistryStore:
 
     def __init__(self, delay_s: float = 0.002) -> None:
         self.delay_s = delay_s
+        self.quorum: Quorum | None = None
         self.unavailable = False
         self.cut_off: set[str] = set()
         self.records: dict[str, Record] = {}
@@ -53,9 +60,22 @@ class SimulatedRegistryStore:
         if prefixes:
             world.send(watcher, RegistryChanged())
 
-    def answer(self, node: str, request: Request, now_s: float) -> RegistryReply:
+    def answers(self, node: str) -> bool:
+        """Whether a request of `node` succeeds, possibly after an election."""
         if self.unavailable or node in self.cut_off:
-            return RegistryReply(request.call_id, False, error=f"the registry does not answer {node}")
+            return False
+        return self.quorum is None or self.quorum.round_trip_s(node) is not None
+
+    def awaits_quorum(self, node: str, now_s: float) -> bool:
+        quorum = self.quorum
+        return quorum is not None and (now_s < quorum.elected_s or quorum.round_trip_s(node) is None)
+
+    def round_trip_s(self, node: str) -> float:
+        return self.delay_s + ((self.quorum.round_trip_s(node) or 0.0) if self.quorum else 0.0)
+
+    def answer(self, node: str, request: Request, now_s: float) -> RegistryReply:
+        if not self.answers(node):
+            return _no_answer(node, request)
         self.requests += 1
         if isinstance(request, RegistryGet):
             found = tuple(self._read(key, now_s) for key in self._begin_with(request.prefix))
@@ -106,12 +126,17 @@ class SimulatedRegistryStore:
         return record
 
 
+def _no_answer(node: str, request: Request) -> RegistryReply:
+    return RegistryReply(request.call_id, False, error=f"the registry does not answer {node}")
+
+
 class SimulatedRegistryHop(Reminder, frozen=True):
     """A request reaches the store, or its answer (`reply`) comes back."""
 
     request: Request
     sender: str
     reply: RegistryReply | None = None
+    tries: int = 1
 
 
 class SimulatedRegistry(Actor):
@@ -122,12 +147,17 @@ class SimulatedRegistry(Actor):
         self._store = store
 
     def receive(self, message: Message, sender: str) -> None:
-        half_s = self._store.delay_s / 2
+        half_s = self._store.round_trip_s(self.world.node) / 2
         if not isinstance(message, SimulatedRegistryHop):
             if isinstance(message, _REQUESTS):
                 self.world.after(half_s, SimulatedRegistryHop(message, sender))
             elif isinstance(message, RegistryWatch):
                 self._store.watch(self.world, sender, message.prefixes)
+        elif self._store.awaits_quorum(self.world.node, self.world.now_s()):
+            if message.tries < TRIES:
+                self.world.after(RETRY_S, msgspec.structs.replace(message, tries=message.tries + 1))
+            else:  # a write whose reply is lost has taken effect
+                self.world.send(message.sender, _no_answer(self.world.node, message.request))
         elif message.reply is None:
             reply = self._store.answer(self.world.node, message.request, self.world.now_s())
             self.world.after(half_s, SimulatedRegistryHop(message.request, message.sender, reply))

@@ -123,6 +123,7 @@ class SimulatedNode:
         self.up = False
         self.generation = 0
         self.births = 0
+        self.messages = 0  # how many other hosts have sent to this host
         self.stalled_until_s = 0.0
         self.durable: dict[str, bytes] = {}
         self.before: dict[str, Callable[[str], None]] = {}
@@ -297,6 +298,7 @@ class Simulation:
             return
         target = node.name
         self.messages_sent += 1
+        node.messages += 1
         if self.count_bytes:
             self.bytes_sent += len(encode_frame(to, sender, message))
         cut = self.network.is_cut(source, target)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections import Counter
+from collections.abc import Container, Iterable, Sequence
 from enum import IntEnum
 from hashlib import blake2b
 
@@ -11,6 +12,7 @@ import msgspec
 from lucos.images.peers import Peer
 from lucos.model.ready import ready
 
+PEERS_MAX, SITE_PEERS = 32, 4
 NEAR_S, NEAR_FACTOR = 0.002, 2.0
 """A host ties with the nearest if its distance is at most `NEAR_FACTOR` times as long, plus `NEAR_S`."""
 
@@ -30,6 +32,17 @@ class Rank(IntEnum):
     WRONG_SITE = 1
     LEAVING = 2
     NONE = 3
+
+
+def shortlist(peers: Iterable[Peer]) -> list[Peer]:
+    """The nearest hosts, the nearest few of each site, and all leaving hosts, ordered by distance."""
+    chosen: list[Peer] = []
+    by_site = Counter[str]()
+    for peer in sorted(peers, key=lambda peer: peer.distance_s):
+        if len(chosen) < PEERS_MAX or by_site[peer.site] < SITE_PEERS or peer.leaves:
+            chosen.append(peer)
+            by_site[peer.site] += not peer.leaves
+    return chosen
 
 
 def rank(peer: Peer | None, site: str, policy: Policy) -> Rank:

@@ -53,6 +53,7 @@ from lucos.actors.ports import (
 )
 from lucos.actors.world import Timer
 from lucos.common.errors import ErrorKind, LucError, Refused
+from lucos.hypervisors.simulated import registry_load
 from lucos.hypervisors.simulated.disks import Superseded
 from lucos.hypervisors.simulated.fleet import SimulatedFleet
 
@@ -95,6 +96,7 @@ class SimulatedHypervisor(Actor):
     def __init__(self, world: World, fleet: SimulatedFleet) -> None:
         super().__init__(world)
         self._fleet = fleet
+        self._store, self._disks, self._checkpoints = fleet.storage_of(world.node)
         self._subscribers: list[str] = []
         self._waiting: dict[str, _Waiting] = {}
         # What each sender had last: the version of that reading, and the VMs known from it.
@@ -161,7 +163,7 @@ class SimulatedHypervisor(Actor):
             case RenewHold(vm=vm, hold=hold) if vm in self._holds and self._holds[vm][0].hold == hold:
                 self._time(self._holds[vm][0])
             case LetGo(vm=vm, hold=hold) | SimulatedHoldOver(vm=vm, hold=hold):
-                self._fleet.checkpoints.let_go(self._host, vm, hold)
+                self._checkpoints.let_go(self._host, vm, hold)
             case Checkpoint():
                 self._checkpoint(message, sender)
             case Subscribe():
@@ -176,7 +178,7 @@ class SimulatedHypervisor(Actor):
 
     def _keep(self, message: Message, sender: str) -> None:
         """Answer the messages of `actors.keeping`."""
-        host, disks, store = self._host, self._fleet.disks, self._fleet.store
+        host, disks, store = self._host, self._disks, self._store
         match message:
             case ListDisks(call_id=call_id):
                 full, room_bytes = host.name in disks.full, disks.room_bytes(host)
@@ -189,7 +191,9 @@ class SimulatedHypervisor(Actor):
                 self._attempt(call_id, sender, lambda: disks.drop(host, disk, left=left))
             case LookUpImages(call_id=call_id, names=names) if store.answers(host):
                 images = {name: store.look_up(name) for name in names}
-                self.world.send(sender, ImagesFound(call_id, images, store.full))
+                self._send_after(
+                    registry_load.LOOK_UP * len(names), sender, ImagesFound(call_id, images, store.full)
+                )
             case LookUpImages(call_id=call_id):
                 self.world.send(sender, ImagesFound(call_id, error="the image store does not answer"))
             case ChangeImage(call_id=call_id, task=task):
@@ -204,17 +208,25 @@ class SimulatedHypervisor(Actor):
                 pass
 
     def _forget(self, versions: tuple[str, ...]) -> None:
-        self._fleet.store.require(self._host)
-        self._fleet.store.forget(versions)
+        self._store.require(self._host)
+        self._store.forget(versions)
 
     def _change_image(self, call_id: int, task: ImageTask, sender: str) -> None:
         try:
-            version, images = self._fleet.store.change(self._host, task)
+            version, images = self._store.change(self._host, task)
         except LucError as error:
             self._answer(call_id, sender, error)
         else:
-            now_s = self.world.now_s()
-            self.world.send(sender, Performed(call_id, True, version=version, time_s=now_s, images=images))
+            done = Performed(call_id, True, version=version, time_s=self.world.now_s(), images=images)
+            requests = registry_load.PROMOTE if task.verb is Verb.PROMOTE else registry_load.CHANGE_IMAGE
+            self._send_after(requests, sender, done)
+
+    def _send_after(self, requests: int, sender: str, answer: Message) -> None:
+        """Answer once the disk service has made so many registry requests."""
+        if delay_s := self._store.ask_registry(self._host, requests):
+            self._fleet.simulation.schedule(delay_s, self.world.send, self._node, (sender, answer))
+        else:
+            self.world.send(sender, answer)
 
     def _store_disk(self, request: StoreDisk, sender: str) -> None:
         def stored(version: int, error: LucError | None) -> None:
@@ -224,7 +236,7 @@ class SimulatedHypervisor(Actor):
 
         tell = partial(self._under_way, request.call_id, sender)
         try:
-            self._fleet.disks.save(self._host, request.disk, request.image, tell, stored)
+            self._disks.save(self._host, request.disk, request.image, tell, stored)
         except LucError as error:
             stored(0, error)
 
@@ -246,7 +258,7 @@ class SimulatedHypervisor(Actor):
 
     def _hold(self, request: Hold, sender: str) -> None:
         try:
-            self._fleet.checkpoints.hold(self._host, request.vm, request.hold, request.still)
+            self._checkpoints.hold(self._host, request.vm, request.hold, request.still)
         except LucError as error:
             self._answer(request.call_id, sender, error)
             return
@@ -271,7 +283,7 @@ class SimulatedHypervisor(Actor):
 
         tell = partial(self._under_way, request.call_id, sender)
         try:
-            self._fleet.checkpoints.keep(
+            self._checkpoints.keep(
                 self._host,
                 request.vm,
                 request.hold,

@@ -5,7 +5,7 @@ A VM that was added with `SimulatedFleet.place` has no simulated disks, and cost
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import copy
 from functools import partial
 from itertools import count
@@ -17,10 +17,13 @@ from msgspec.structs import replace
 from lucos.actors.keeping import Attachment, LocalDisk
 from lucos.actors.ports import LAST, LEFT
 from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.disks.replicas.choice import PEERS_MAX, Policy, Rank, candidates, rank, shortlist
+from lucos.hypervisors.simulated import registry_load
 from lucos.hypervisors.simulated.guests import Guests
 from lucos.hypervisors.simulated.host import Disk, Domain, FleetSettings, Host
 from lucos.hypervisors.simulated.progress import OnProgress, Then
 from lucos.hypervisors.simulated.store import Instant, Replica, Store, Version, Writer
+from lucos.images.peers import Peer
 from lucos.model import VmSpec, VmState
 from lucos.model.vm.data_disk import DataDisk
 from lucos.model.vm.durability import HOST, REPLICATED, every_s
@@ -45,7 +48,8 @@ class HostDisk(msgspec.Struct, eq=False):
 
     After a migration, the unsaved writes (`lacking`) stay on `source` until `lacking_mib` have been fetched.
     `turn` is incremented to abort its uploads. `rebuild` is the copy that will become its next `replica`. An
-    `arriving` disk that is `precopied` is complete at switchover.
+    `arriving` disk that is `precopied` is complete at switchover. `attach_s` is the time of its registry
+    requests since it was attached.
     """
 
     host: Host
@@ -72,6 +76,7 @@ class HostDisk(msgspec.Struct, eq=False):
     rebuild: _Rebuild | None = None
     other_site: bool = False
     precopied: bool = False
+    attach_s: float = 0.0
 
     @property
     def unsaved_mib(self) -> int:
@@ -97,7 +102,7 @@ class _AttachPlan(msgspec.Struct, frozen=True):
 
 
 class Disks:
-    """The simulated disks of all hosts. `on` maps each host to its disks by name.
+    """The simulated disks of the `hosts` of one store. `on` maps each host to its disks by name.
 
     `full` names the hosts whose drives are nearly full. `drive_mib` has drive sizes; hosts without an entry
     report no free space figure. Hosts in `leaving` accept no replica. In a fraction `late_share` of
@@ -109,6 +114,7 @@ class Disks:
         self._simulation = guests.simulation
         self._store = store
         self._settings = settings
+        self.hosts: list[Host] = []
         self.on: dict[Host, dict[str, HostDisk]] = {}
         self.full: set[str] = set()
         self.drive_mib: dict[str, int] = {}
@@ -120,7 +126,6 @@ class Disks:
         self._fetching: dict[HostDisk, None] = {}  # disks whose fetch waits for an unreachable source
         self._timed: set[HostDisk] = set()
         self._numbers, self._writes = count(1), count(1)
-        guests.ended = self._end_vm
         store.promoted = self._promote
         self._simulation.network.listeners.append(self.poll)
 
@@ -159,10 +164,26 @@ class Disks:
             else:
                 del self._replicated[disk]
 
+    def upkeep(self) -> Iterator[float]:
+        """For `Simulation.follow`: the registry requests of idle disk services."""
+        pause_s = registry_load.poll_pause_s(min(len(self.hosts) - 1, PEERS_MAX))
+        for turn in count(1):
+            yield self._simulation.now_s + pause_s
+            for host in self.hosts:
+                if host.up:
+                    self._store.ask_registry(host, 1)
+            if turn % round(registry_load.RECHECK_S / pause_s) == 0:
+                for disk in self._replicated:
+                    if disk.vm and disk.host.up and self._is_in_sync(disk):
+                        self._store.ask_registry(disk.host, registry_load.CHECK_REPLICA)
+
     # --- Attach and detach ----------------------------------------------------------------------------
 
-    def begin(self, domain: Domain, spec: VmSpec, image: str, volumes: Mapping[str, Attachment]) -> None:
-        """Put a VM on its host, with the disks of `spec`. Raises a `LucError`, and then changes nothing."""
+    def begin(self, domain: Domain, spec: VmSpec, image: str, volumes: Mapping[str, Attachment]) -> float:
+        """Put a VM on its host, with the disks of `spec`. Raises a `LucError`, and then changes nothing.
+
+        Returns the seconds of the registry requests that precede the guest's first flush.
+        """
         host = domain.host
         first = self._plan(host, spec, spec.id, image, spec.image, volumes)
         others = [self._plan_data(host, spec, disk, volumes) for disk in spec.disks]
@@ -172,6 +193,7 @@ class Disks:
         if spec.disks:
             disks = (self._attach(host, spec, *each) for each in zip(spec.disks, others, strict=True))
             domain.spec = replace(domain.spec, disks=tuple(disks))
+        return sum(disk.attach_s for disk in self.of(domain))
 
     def change(self, domain: Domain, spec: VmSpec, volumes: Mapping[str, Attachment]) -> VmSpec:
         """Attach and detach data disks to match `spec`. Returns it with the names of their disks."""
@@ -269,6 +291,10 @@ class Disks:
                 store.replicas.pop(volume, None)
             if not plan.former and volume in store.images:
                 self._keep_copy(host, volume, store.commit(volume, disk.data, passing=True))
+        requests = registry_load.REUSE if plan.former else registry_load.CREATE
+        if spec.durability == REPLICATED and not (disk.fresh or plan.former or volume in store.images):
+            requests += registry_load.FIRST_REPLICA - registry_load.RECORD_REPLICA
+        disk.attach_s = store.ask_registry(host, requests)
         self._describe(disk, spec)
         return disk
 
@@ -285,7 +311,7 @@ class Disks:
         if disk not in self._timed:
             self._save_later(disk)
 
-    def _end_vm(self, domain: Domain) -> None:
+    def end_vm(self, domain: Domain) -> None:
         for disk in self.of(domain):
             self._end(disk)
 
@@ -420,7 +446,7 @@ class Disks:
             elif source := next(filter(None, map(self._missed, disks)), None):
                 error = Unreachable(f"a part of {source.volume} is on {source.host.name}, out of reach")
             over = error or (left_s <= 0.0 and not any(disk.source for disk in disks))
-            progress = "" if over else f"{total_mib - left_s * rate_mibps:.0f} of {total_mib} MiB"
+            progress = "" if over else f"{max(total_mib - left_s * rate_mibps, 0):.0f} of {total_mib} MiB"
             for disk in disks:
                 disk.progress = progress
             if over:
@@ -430,7 +456,8 @@ class Disks:
             pause_s = min(left_s, STEP_S) or STEP_S
             self._simulation.schedule(pause_s, partial(go_on, max(left_s - pause_s, 0.0)))
 
-        go_on(total_mib / rate_mibps if rate_mibps else 0.0)
+        commits_s = self._store.ask_registry(host, registry_load.COMMIT * len(disks))
+        go_on(commits_s + (total_mib / rate_mibps if rate_mibps else 0.0))
 
     def commit(
         self, disk: HostDisk, data: Disk, instant: Instant | None = None, *, passing: bool = False
@@ -494,6 +521,7 @@ class Disks:
             return False
         if disk.replica and disk.replica.in_step:
             disk.replica.data, disk.replica.in_step = copy(disk.data), False
+            self._store.ask_registry(disk.host, registry_load.WITHDRAW_REPLICA)
             self._store.changes += 1
         return True
 
@@ -507,22 +535,36 @@ class Disks:
             return f"copying it to {disk.rebuild.host.name}: {left_mib:.0f} MiB left"
         return f"{replica.host.name} does not answer" if replica else "no other host answers"
 
+    def _peer(self, disk: HostDisk, host: Host) -> Peer:
+        distance_s = self._simulation.network.rtt_s(disk.host.name, host.name)
+        return Peer(host.name, host.name, 0, distance_s, host.site, host.name in self.leaving)
+
+    def _replica_host(self, disk: HostDisk, present: Sequence[Host]) -> Host | None:
+        """The best reachable host of `present`, which have copies, unless another host ranks better."""
+        site, policy = disk.host.site, Policy(disk.other_site, disk.vm)
+        reaches = partial(self._store.connects, disk.host)
+        ranks = {host: rank(self._peer(disk, host), site, policy) for host in filter(reaches, present)}
+        if (best := min(ranks.values(), default=Rank.NONE)) is not Rank.GOOD:
+            peers = (self._peer(disk, host) for host in filter(reaches, self.hosts) if host is not disk.host)
+            if better := candidates(shortlist(peers), site, policy, best, ()):
+                return self._guests.hosts[better[0].name]
+        return min(ranks, key=ranks.__getitem__, default=None)
+
     def _protect(self, disk: HostDisk) -> None:
         """Start rebuilding the replica, unless a suitable host already has one in sync."""
-        store, former = self._store, disk.replica
-        others = (host for host in self._guests.hosts.values() if host is not disk.host)
-        hosts = [host for host in others if host.name not in self.leaving and store.connects(disk.host, host)]
-        hosts = [host for host in hosts if not disk.other_site or host.site != disk.host.site] or hosts
-        if disk.rebuild and disk.rebuild.host in hosts:
+        former = disk.replica if self._store.replicas.get(disk.volume) is disk.replica else None
+        present = [each.host for each in (disk.rebuild, former) if each and each.host is not disk.host]
+        host = self._replica_host(disk, present)
+        if disk.rebuild and disk.rebuild.host is host:
             return
         disk.rebuild = None
-        if not hosts or disk.source or not self._may_record(disk):
+        if host is None or disk.source or not self._may_record(disk):
             return
-        host, mib = hosts[0], disk.unsaved_mib
-        if former and former.host in hosts and store.replicas.get(disk.volume) is former:
+        mib = disk.unsaved_mib
+        if former and former.host is host:
             if former.in_step:
                 return
-            host, mib, former.consistent = former.host, abs(disk.data.written - former.data.written), False
+            mib, former.consistent = abs(disk.data.written - former.data.written), False
         pause_s = mib / self._settings.disk_copy_mibps if self._settings.disk_copy_mibps else 0.0
         disk.rebuild = _Rebuild(host, self._simulation.now_s + pause_s)
         if pause_s:
@@ -538,6 +580,7 @@ class Disks:
         if disk.vm and disk.replicated and self._may_record(disk) and store.connects(disk.host, rebuild.host):
             store.writers[disk.volume], disk.untold = Writer(disk.name, open=True), False
             disk.replica = store.replicas[disk.volume] = Replica(rebuild.host, disk.data)
+            disk.attach_s += store.ask_registry(disk.host, registry_load.RECORD_REPLICA)
             store.changes += 1
 
     def _promote(self, volume: str, replica: Replica, name: str) -> None:
@@ -599,6 +642,7 @@ class Disks:
             old.replica.host, whole = old.host, True
         old.data, old.vm, old.left, old.replica = copy(old.data), "", True, None
         old.turn += 1
+        self._store.ask_registry(host, registry_load.HAND_OVER)
         if whole:
             new.source = None
             self._delete(old)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from typing import NamedTuple
 
 import msgspec
 
@@ -46,24 +47,49 @@ from lucos.model import (
 from lucos.model.vm.workload import parse_workload
 
 
+class Storage(NamedTuple):
+    """The image store of one cell, and the disk services of its hosts."""
+
+    store: Store
+    disks: Disks
+    checkpoints: Checkpoints
+
+
 class SimulatedFleet:
-    """Hosts and VMs shared by all agents of `simulation`. Fault injection: `crash_host`, `crash_vm`."""
+    """Hosts and VMs shared by all agents of `simulation`. Fault injection: `crash_host`, `crash_vm`.
+
+    `store`, `disks` and `checkpoints` are those of the first cell. `on_power` hooks run when a host has
+    crashed or was repaired.
+    """
 
     def __init__(self, simulation: Simulation, settings: FleetSettings | None = None) -> None:
         self.simulation = simulation
         self.settings = settings or FleetSettings()
         self._guests = Guests(simulation)
         cpu = SharedWork(self._guests, partial(cores_each, self.settings))
-        self.store = Store(simulation)
-        self.disks = Disks(self._guests, self.store, self.settings)
-        self._migrations = Migrations(self._guests, self.settings, cpu, self.disks)
+        self.long = LongActions(simulation, self.settings)
+        self.on_power: list[Callable[[], None]] = []
+        self._cells = {0: self._new_storage()}
+        self._storage: dict[str, Storage] = {}  # by host
+        self.store, self.disks, self.checkpoints = self._cells[0]
+        self._guests.ended = lambda domain: self._disks_of(domain.host).end_vm(domain)
+        self._migrations = Migrations(self._guests, self.settings, cpu, self._disks_of)
         self._boots = Boots(self._guests, self.settings, cpu)
         self._hosts = self._guests.hosts
         self._hung: set[Domain] = set()
-        self.long = LongActions(simulation, self.settings)
-        self.checkpoints = Checkpoints(
-            self._guests, self.store, self.disks, self.settings.checkpoint_s, self.long
+
+    def _new_storage(self) -> Storage:
+        store = Store(self.simulation)
+        disks = Disks(self._guests, store, self.settings)
+        return Storage(
+            store, disks, Checkpoints(self._guests, store, disks, self.settings.checkpoint_s, self.long)
         )
+
+    def storage_of(self, host: str) -> Storage:
+        return self._storage[host]
+
+    def _disks_of(self, host: Host) -> Disks:
+        return self._storage[host.name].disks
 
     # --- For scenarios and invariants ---------------------------------------------------------------
 
@@ -77,17 +103,22 @@ class SimulatedFleet:
         watts: Sequence[float] = (),
         standby_watts: float = 0.0,
         unloaded_watts: float | None = None,
+        cell: int = 0,
     ) -> None:
         """Add a host. Its name is also the address at which migrations reach it.
 
         `link_mibps` is its bandwidth each way (0: as the settings say). `watts` is its power at evenly spaced
         CPU loads from idle to full; without it no energy is counted. `unloaded_watts` is its power without
-        any load (None: as idle).
+        any load (None: as idle). The hosts of one `cell` share an image store.
         """
         host = Host(name, capacity, site, link_mibps or self.settings.link_mibps)
         if watts:
             host.meter = Meter(watts, standby_watts, self.simulation.now_s, unloaded_watts)
         self._hosts[name] = host
+        if cell not in self._cells:
+            self._cells[cell] = self._new_storage()
+        self._storage[name] = self._cells[cell]
+        self._disks_of(host).hosts.append(host)
 
     def set_backbone(self, site: str, mibps: float) -> None:
         """Set the migration bandwidth between `site` and all other sites, each way. 0 means no limit."""
@@ -214,8 +245,7 @@ class SimulatedFleet:
     def crash_host(self, name: str) -> None:
         """Power off: the agent and all that was in memory is gone; suspended VMs are on disk."""
         self._guests.set_power(self._hosts[name], Power.OFF, disks_stay=self.settings.disks_stay)
-        self._migrations.poll()
-        self.disks.poll()
+        self._power_changed(name)
         if name in self.simulation.nodes:
             self.simulation.nodes[name].crash()
 
@@ -223,10 +253,15 @@ class SimulatedFleet:
         """Power on again, with the agent."""
         if not self._hosts[name].up:
             self._guests.set_power(self._hosts[name], Power.ON)
-            self._migrations.poll()
-            self.disks.poll()
+            self._power_changed(name)
         if name in self.simulation.nodes:
             self.simulation.nodes[name].start()
+
+    def _power_changed(self, name: str) -> None:
+        for hook in self.on_power:
+            hook()
+        self._migrations.poll()
+        self._storage[name].disks.poll()
 
     def crash_vm(self, vm: str) -> None:
         """Crash the guest on whichever host runs it."""
@@ -259,7 +294,7 @@ class SimulatedFleet:
     def attach(self, host: str, listener: Listener) -> Host:
         """Send changes on `host` to `listener`, the adapter of its present agent."""
         here = self._hosts[host]
-        self.checkpoints.let_all_go(here)
+        self._storage[host].checkpoints.let_all_go(here)
         here.listener, here.watcher, here.calm_pct = listener, None, None
         return here
 
@@ -300,7 +335,7 @@ class SimulatedFleet:
         domain = self._hosts[host].idle_domain(spec.id)
         part = {field: getattr(spec, field) for field in only}
         spec = msgspec.structs.replace(domain.spec, **part) if only else spec
-        domain.spec = self.disks.change(domain, spec, volumes or {})
+        domain.spec = self._disks_of(domain.host).change(domain, spec, volumes or {})
         domain.host.changed(domain)
 
     def answers(self, host: str, vm: str) -> bool:
@@ -357,6 +392,7 @@ class SimulatedFleet:
 
     def _change(self, host: Host, request: Perform, finish: Callable[..., None], tell: OnProgress) -> None:
         action, vm = request.action, request.action.vm
+        storage, attach_s = self._storage[host.name], 0.0
         if isinstance(action, Boot):
             if request.spec is None or request.spec.id != vm:
                 raise InputError(f"boot of {vm} without its specification")
@@ -365,12 +401,14 @@ class SimulatedFleet:
                 self.simulation.schedule(self.settings.call_s, lambda: finish(None, 0.0))
                 return
             domain = Domain(host, request.spec, request.spec.workload)
-            self.disks.begin(domain, request.spec, request.image, request.volumes)
+            attach_s = storage.disks.begin(domain, request.spec, request.image, request.volumes)
         elif isinstance(action, Resume) and request.image:
-            domain = self.checkpoints.wake(request.image, host)
+            domain = storage.checkpoints.wake(request.image, host)
             if request.clones and request.spec:
                 domain.spec = request.spec
-            self.disks.begin(domain, request.spec or domain.spec, request.image, request.volumes)
+            attach_s = storage.disks.begin(
+                domain, request.spec or domain.spec, request.image, request.volumes
+            )
         elif isinstance(action, Kill):  # a kill interrupts any other action
             domain = host.domain(vm)
         else:
@@ -403,7 +441,7 @@ class SimulatedFleet:
             finish(None, 0.0, note)
 
         def end(note: str) -> None:
-            self.simulation.schedule(lasts_s, lambda: complete(note))
+            self.simulation.schedule(attach_s + lasts_s, lambda: complete(note))
 
         def transferred(stall: LucError | None) -> None:
             if stall is None:

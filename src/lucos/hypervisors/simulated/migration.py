@@ -104,7 +104,9 @@ def _progress(m: _Migration, round_s: float) -> MigrationProgress:
 class Migrations:
     """The migrations under way. `sent_mib` is all the memory that was sent since the beginning."""
 
-    def __init__(self, guests: Guests, settings: FleetSettings, cpu: SharedWork, disks: Disks) -> None:
+    def __init__(
+        self, guests: Guests, settings: FleetSettings, cpu: SharedWork, disks_of: Callable[[Host], Disks]
+    ) -> None:
         self.sent_mib = 0.0
         self._guests = guests
         self._simulation = guests.simulation
@@ -115,7 +117,7 @@ class Migrations:
         self._under_way: dict[Domain, _Migration] = {}
         self._simulation.network.listeners.append(self.poll)
         self._cpu = cpu
-        self._disks = disks
+        self._disks_of = disks_of
         # What a host's CPU can copy is shared like a link.
         self._copiers: dict[Host, Link] = {}
         if settings.copy_mibps:
@@ -148,9 +150,9 @@ class Migrations:
             raise Unreachable(f"{where} does not answer {host.name}", hint="luc host ls shows who is alive")
         arriving = Domain(destination, leaving.spec, leaving.workload)
         arriving.incoming = True
-        self._disks.check_move(leaving, destination)
+        self._disks_of(leaving.host).check_move(leaving, destination)
         self._guests.admit(arriving)
-        disks_s = self._disks.announce(leaving, destination)
+        disks_s = self._disks_of(leaving.host).announce(leaving, destination)
         leaving.settle(self._simulation.now_s)
         m = _Migration(arriving, leaving, self._way(host, destination), request, finish)
         m.settled_s, m.connected = self._simulation.now_s, True
@@ -399,7 +401,7 @@ class Migrations:
         m.downtime_s = self._simulation.now_s - m.stopped_at_s
         leaving.hand_over(arriving)
         arriving.incoming = False
-        self._disks.take_over(leaving, arriving)
+        self._disks_of(leaving.host).take_over(leaving, arriving)
         if m.post_copy:
             m.stage, leaving.busy, arriving.busy = _Stage.FETCH, "post-copy", "post-copy"
             leaving.host.changed(leaving)

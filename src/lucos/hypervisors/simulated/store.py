@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from copy import copy
 
 import msgspec
 
 from lucos.actors.keeping import BEHIND, ImageTask, StoredImage, Verb
 from lucos.actors.simulated import Simulation
+from lucos.actors.simulated.registry import SimulatedRegistryStore
 from lucos.common.errors import AlreadyExists, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.simulated.host import Disk, Domain, Host
 from lucos.model.vm.volume import TRASH_SUFFIX, is_later, published_names
@@ -70,7 +71,7 @@ class Replica(msgspec.Struct, eq=False):
 
 
 class Store:
-    """The simulated image store. It never crashes, but hosts in `away` or `cut_off` cannot reach it.
+    """The simulated image store. It answers the hosts that reach its `registry` and are not `away`.
 
     `memories` are keyed by `NAME@NUMBER`. `published` has the names of user-visible images. `changes` counts
     the changes of the store and of the hosts' disks. `pinned` names removed hosts whose disks' base versions
@@ -87,20 +88,29 @@ class Store:
         self.published: set[str] = set()
         self.pinned: set[str] = set()
         self.away: set[str] = set()
-        self.cut_off: Container[str] = ()
+        self.registry = SimulatedRegistryStore()
         self.full = False
         self.changes = 0
 
     def answers(self, host: Host) -> bool:
-        return host.name not in self.away and host.name not in self.cut_off
+        return host.name not in self.away and self.registry.answers(host.name)
+
+    def ask_registry(self, host: Host, requests: int) -> float:
+        """Count sequential requests of the host's disk service. Returns the seconds that voters take."""
+        if not self.answers(host):
+            return 0.0
+        self.registry.requests += requests
+        if not (requests and (quorum := self.registry.quorum)):
+            return 0.0
+        election_s = max(quorum.elected_s - self._simulation.now_s, 0.0)
+        return election_s + requests * self.registry.round_trip_s(host.name)
 
     def require(self, host: Host) -> None:
         if not self.answers(host):
             raise Unreachable(f"the image store does not answer {host.name}")
 
     def connects(self, a: Host, b: Host) -> bool:
-        network = self._simulation.network
-        return a.up and b.up and not (network.is_cut(a.name, b.name) or network.is_cut(b.name, a.name))
+        return a.up and b.up and self._simulation.network.connects(a.name, b.name)
 
     # --- Versions -------------------------------------------------------------------------------------
 

@@ -10,7 +10,7 @@ import msgspec
 from lucos.model import Resources
 from lucos.model.names import VeName
 from lucos.simulator.inputs.fields import AtLeastOne, Count, NotNegative, Positive, Share, Table
-from lucos.simulator.platform import HostPlan, SitePlan
+from lucos.simulator.platform import HostPlan, RegistryKind, SitePlan
 
 _NAME = r"^(\w[\w.-]*)?\Z"
 HostName = Annotated[
@@ -22,13 +22,15 @@ HostName = Annotated[
 class Site(Table, frozen=True):
     """[[platform.site]]: `backbone_mibps` is its connection to the other sites each way; 0 does not limit.
 
-    It has no `hosts` where [[platform.host]] says which hosts there are.
+    It has no `hosts` where [[platform.host]] says which hosts there are. An `autonomous` site has its own
+    registry, membership and image store; the default is that of [platform].
     """
 
     name: VeName
     hosts: Count = 0
     backbone_mibps: NotNegative = 0.0
     rtt_ms: NotNegative | None = None
+    autonomous: bool | None = None
 
 
 class HostKind(Table, frozen=True):
@@ -58,7 +60,8 @@ class PlatformTable(Table, frozen=True):
     round trip within a site, `between_rtt_ms` that between two, `pairs_rtt_ms` that between some ("s1/s2").
     `watts` is a host's power at evenly spaced loads from idle to full, `unloaded_watts` that without any load
     where it is not the first of them: 0 counts such hosts as switched off. `inventory` is a table of hosts
-    that takes the place of [[platform.host]].
+    that takes the place of [[platform.host]]. The `registry` has `voters` among the hosts, and needs their
+    quorum, or is `external`. With `autonomous`, each site has its own registry.
     """
 
     hosts: Count = 0
@@ -79,6 +82,8 @@ class PlatformTable(Table, frozen=True):
     watts: tuple[NotNegative, ...] = ()
     standby_watts: NotNegative = 0.0
     unloaded_watts: NotNegative | None = None
+    registry: RegistryKind = "voters"
+    autonomous: bool = False
 
 
 def sites_of(table: PlatformTable) -> tuple[Site, ...]:
@@ -148,6 +153,7 @@ def site_plans(table: PlatformTable) -> tuple[SitePlan, ...]:
             site.name,
             table.rtt_ms if site.rtt_ms is None else site.rtt_ms,
             site.backbone_mibps or table.backbone_mibps,
+            table.autonomous if site.autonomous is None else site.autonomous,
         )
         for site in sites_of(table)
     )

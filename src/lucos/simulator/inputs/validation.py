@@ -33,6 +33,8 @@ def problems(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
     yield from _vm_problems(scenario, len(hosts))
     if scenario.owners.ves:
         yield from _owner_problems(scenario)
+    if scenario.has_autonomous_sites:
+        yield from _autonomy_problems(scenario)
     largest_mib = max(host.capacity.memory_mib for host in host_plans(scenario.platform))
     yield from users_problems(scenario.users, len({*hosts.values()}), largest_mib)
     yield from _fault_problems(scenario, [*hosts, *(site.name for site in scenario.sites)])
@@ -132,6 +134,15 @@ def _owner_problems(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
         yield "vms.rules", "owners choose the rules of their VEs themselves", "leave [[vms.rules]] out"
     if scenario.arrivals.interval_s:
         yield "arrivals.interval_s", "VMs come and go with the VEs of owners", "leave [arrivals] out"
+
+
+def _autonomy_problems(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
+    if scenario.platform.registry == "external":
+        yield "platform.registry", "an autonomous site needs voters of its own", "leave registry out"
+    if scenario.users.ves:
+        yield "users.ves", "VMs cannot follow their users between autonomous sites", "leave [users] out"
+    if scenario.vms.rules:
+        yield "vms.rules", "a rule cannot span autonomous sites", "leave [[vms.rules]] out, or use [owners]"
 
 
 def _fault_problems(scenario: Scenario, known: list[str]) -> Iterator[tuple[str, str, str]]:

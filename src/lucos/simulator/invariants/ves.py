@@ -74,7 +74,7 @@ class VeInvariants:
 
     def _missing(self, wish: Wish, places: dict[str, Domain]) -> Iterator[str]:
         """Why a VE is not what its owner wants."""
-        record = self._cluster.registry.records.get(VES.key(wish.ve.name))
+        record = self._owners.cell_of[wish.ve.name].registry.records.get(VES.key(wish.ve.name))
         wanted = {vm.id for vm in wish.ve.vms} if wish.state is VeState.RUNNING else set()
         for vm in sorted(wanted ^ places.keys()):
             yield f"{vm} runs on {places[vm].host.name}" if vm in places else f"{vm} does not run"

@@ -17,6 +17,7 @@ from lucos.model import VmState
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.volume import TRASH_SUFFIX
+from lucos.simulator.cells import SimulatedCell
 from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.invariants.ves import Fail
 from lucos.volumes.lineage import Lineage, Volume
@@ -35,9 +36,12 @@ class VolumeInvariants:
     `latest` has the data of each volume's last writer, and `began` the data that this writer started with.
     """
 
-    def __init__(self, cluster: SimulatedCluster, fail: Fail) -> None:
+    def __init__(self, cluster: SimulatedCluster, fail: Fail, cell: SimulatedCell | None = None) -> None:
+        """Check the volumes of `cell`, by default the first cell."""
+        cell = cell or cluster.cells[0]
+        self._registry = cell.registry
         self._cluster = cluster
-        self._store, self._disks = cluster.fleet.store, cluster.fleet.disks
+        self._store, self._disks = cell.storage.store, cell.storage.disks
         self._fail = fail
         self.lineages: dict[str, Lineage] = {}
         self.latest: dict[str, Disk] = {}
@@ -57,7 +61,7 @@ class VolumeInvariants:
         self._twice: set[str] = set()  # volumes that an unfinished command may also roll back
         self._promised: dict[str, Writes] = {}
         self._changes = -1
-        cluster.registry.on_write.append(self._record_changed)
+        cell.registry.on_write.append(self._record_changed)
         cluster.fleet.on_run.append(self._run_changed)
         cluster.simulation.after_each.append(self.check)
 
@@ -119,7 +123,7 @@ class VolumeInvariants:
 
     def _record_changed(self, key: str) -> None:
         if key.startswith(VOLUMES.prefix):
-            name, record = key.split("/")[1], self._cluster.registry.records.get(key)
+            name, record = key.split("/")[1], self._registry.records.get(key)
             self._note_given_up()
             self.lineages.pop(name, None)
             if record:

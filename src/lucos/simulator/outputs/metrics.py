@@ -52,7 +52,8 @@ class Metrics:
         self._begin_s = self._simulation.now_s
         self._events_before = self._simulation.events_processed
         self._messages_before = (self._simulation.messages_sent, self._simulation.bytes_sent)
-        self._requests_before = cluster.registry.requests
+        self._requests_before = {cell: cell.registry.requests for cell in cluster.cells}
+        self._received_before = {name: self._simulation.nodes[name].messages for name in cluster.names}
         self._energy_before_j = self._energy_j()
         self._loading = False
         self.service = Service(cluster)
@@ -168,7 +169,7 @@ class Metrics:
         pdm = self._unserved_pct_s / demanded_pct_s if demanded_pct_s else 0.0
         messages = simulation.messages_sent - self._messages_before[0]
         bytes_sent = simulation.bytes_sent - self._messages_before[1]
-        requests = self._cluster.registry.requests - self._requests_before
+        requests = sum(cell.registry.requests - before for cell, before in self._requests_before.items())
         hosts, counts = len(self._cluster.names), self._counts
         service, energy_kwh = self.service.summary(demanded_pct_s), self._energy_kwh()
         served = service["served_core_h"]
@@ -207,6 +208,7 @@ class Metrics:
                 "bytes_per_host_per_s": bytes_sent / hosts / elapsed_s if elapsed_s else 0.0,
             },
             "registry": {"requests": requests, "per_s": requests / elapsed_s if elapsed_s else 0.0},
+            **({"sites": self.loads()} if len(self._cluster.cells) > 1 else {}),
             "service": {
                 **service,
                 "wh_per_core_h": 1000.0 * energy_kwh / served if energy_kwh and served else None,
@@ -222,6 +224,18 @@ class Metrics:
             "overlay": {"detections": spread_of(self._detections_s)},
             "happened": dict(sorted(counts.items())),
         }
+
+    def loads(self) -> dict[str, dict[str, float]]:
+        """For each cell, the rates of requests to its registry and of messages to its hosts."""
+        elapsed_s, nodes, found = self._simulation.now_s - self._begin_s or 1.0, self._simulation.nodes, {}
+        for cell, before in self._requests_before.items():
+            messages = [nodes[name].messages - self._received_before[name] for name in cell.names]
+            found[cell.name] = {
+                "requests_per_s": (cell.registry.requests - before) / elapsed_s,
+                "messages_per_host_per_s": sum(messages) / len(messages) / elapsed_s,
+                "busiest_host_messages_per_s": max(messages) / elapsed_s,
+            }
+        return found
 
     def _energy_kwh(self) -> float | None:
         """The energy used during the run, or None if no host has a power model."""

@@ -39,6 +39,8 @@ def serve(scenario: Scenario, seed: int, speed: float, port: int, tell: Callable
     if scenario.kind != "luc":
         why = f"the web UI cannot show {scenario.name}, which is of the kind {scenario.kind}"
         raise InputError(why, hint="leave out --web, or try luc sim run demo --web")
+    if scenario.has_autonomous_sites:
+        raise InputError("the web UI cannot show simulated autonomous sites", hint="leave out --web")
     require_web_ui()
     with listen_on_loopback(port) as tried:
         port = tried.getsockname()[1]

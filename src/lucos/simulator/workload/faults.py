@@ -40,7 +40,7 @@ class FaultPlan:
             self._by_site.setdefault(site, []).append(host)
         for fault in self._table.at:
             self._simulation.schedule(fault.at_s, partial(self._inject, fault))
-        table = self._table
+        table, hosts = self._table, [[name] for name in cluster.names]
         for kind, period_s, duration_s in (
             ("crash", table.crash_period_s, table.downtime_s),
             ("cut", table.cut_period_s, table.cut_s),
@@ -48,15 +48,21 @@ class FaultPlan:
         ):
             if period_s:
                 random = Random(f"{seed}/faults/{kind}")
-                self._draw(kind, period_s / len(cluster.names), duration_s, random)
+                self._draw(kind, hosts, period_s, duration_s, random)
+        if table.site_cut_period_s:
+            sites, random = [*self._by_site.values()], Random(f"{seed}/faults/site-cut")
+            self._draw("site-cut", sites, table.site_cut_period_s, table.site_cut_s, random)
 
-    def _draw(self, kind: str, mean_s: float, duration_s: float, random: Random) -> None:
+    def _draw(
+        self, kind: str, targets: list[list[str]], period_s: float, duration_s: float, random: Random
+    ) -> None:
         """Schedule the next random fault of a kind. Each fault schedules its successor."""
-        delay_s, host = random.expovariate(1.0 / mean_s), random.choice(self._cluster.names)
+        mean_s = period_s / len(targets)
+        delay_s, hosts = random.expovariate(1.0 / mean_s), random.choice(targets)
 
         def strike() -> None:
-            self._act(kind, [host], duration_s)
-            self._draw(kind, mean_s, duration_s, random)
+            self._act(kind, hosts, duration_s)
+            self._draw(kind, targets, period_s, duration_s, random)
 
         self._simulation.schedule(delay_s, strike)
 
@@ -70,7 +76,7 @@ class FaultPlan:
             case "crash":
                 for host in hosts:
                     self._crash(host, duration_s)
-            case "cut" | "cut-oneway":
+            case "cut" | "cut-oneway" | "site-cut":
                 self._cut(hosts, duration_s, kind == "cut-oneway")
             case "slow":
                 for host in hosts:
@@ -127,9 +133,10 @@ class FaultPlan:
     def _end_cut(self, number: int) -> None:
         """End one network partition: heal the whole network, then reapply the remaining partitions."""
         if self._cuts.pop(number, None) is not None:
-            self._cluster.heal()
-            for hosts, oneway in self._cuts.values():
-                self._cluster.cut(hosts, oneway=oneway)
+            with self._network.one_change():
+                self._cluster.heal()
+                for hosts, oneway in self._cuts.values():
+                    self._cluster.cut(hosts, oneway=oneway)
 
     def _restart(self, host: str) -> None:
         """Restart a host's agent gracefully, as for an upgrade."""

@@ -38,6 +38,7 @@ from lucos.model import (
     from_json,
 )
 from lucos.model.events import EventKind
+from lucos.model.vm.durability import HOST, REPLICATED
 from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.scenario import Scenario, ve_sizes
 
@@ -67,7 +68,7 @@ class OwnersPoll(Reminder, frozen=True):
 class Owners(Actor):
     """Simulates all owners. `wishes` has each VE's last request. `counts` counts requests and retries.
 
-    The callbacks in `wishing` run after each new request.
+    The callbacks in `wishing` run after each new request. `cell_of` has the cell of each VE.
     """
 
     def __init__(self, world: World, cluster: SimulatedCluster, scenario: Scenario, seed: int) -> None:
@@ -80,7 +81,11 @@ class Owners(Actor):
         self._calls = Calls(world)
         self._asked: dict[int, tuple[str, int]] = {}  # by call: the host, and its agent's generation
         world.after(POLL_S, OwnersPoll())
-        for ve, size in ve_sizes(scenario).items():
+        sizes, hosts = ve_sizes(scenario), cluster.names
+        self.cell_of = {
+            ve: cluster.cell_of[hosts[n * len(hosts) // len(sizes)]] for n, ve in enumerate(sizes)
+        }
+        for ve, size in sizes.items():
             perform(self._own(ve, size, Random(f"{seed}/owners/{ve}")))
 
     def wants(self, vm: str) -> bool:
@@ -141,8 +146,19 @@ class Owners(Actor):
         vms = tuple(f"{name}.vm{n + 1}" for n in range(count))
         rules = tuple(_rules(vms, random))
         cpu_pct = max(1, round(self._scenario.load.mean_pct))
+        durability = REPLICATED if self._scenario.owners.replicated else HOST
         specs = (
-            VmSpec(vm, name, "mini", table.cpu, table.memory_mib, f"cpu:{cpu_pct}", leased=True) for vm in vms
+            VmSpec(
+                vm,
+                name,
+                "mini",
+                table.cpu,
+                table.memory_mib,
+                f"cpu:{cpu_pct}",
+                leased=True,
+                durability=durability,
+            )
+            for vm in vms
         )
         reliability = Reliability(Restart.ON_FAILURE)
         return VirtualEnvironment(name, tuple(specs), rules, reliability=reliability, network=Network())
@@ -151,22 +167,22 @@ class Owners(Actor):
 
     async def _have(self, wish: Wish, random: Random) -> None:
         """Retry a request until it succeeds, or is in the registry, from where the agents complete it."""
-        done = await self._ask(wish, self._some_host(random))
+        done = await self._ask(wish, self._some_host(wish, random))
         while not done:
             await self._calls.pause(RETRY_S)
             self.counts["again"] += 1
-            done = self._recorded(wish) or await self._ask(wish, self._some_host(random), again=True)
+            done = self._recorded(wish) or await self._ask(wish, self._some_host(wish, random), again=True)
 
     def _recorded(self, wish: Wish) -> bool:
-        record = self._cluster.registry.records.get(VES.key(wish.ve.name))
+        record = self.cell_of[wish.ve.name].registry.records.get(VES.key(wish.ve.name))
         if wish.state is VeState.TERMINATED or record is None:
             return wish.state is VeState.TERMINATED and record is None
         suspends = wish.what in ("suspend", "resume")
         return suspends and from_json(record.value, VirtualEnvironment).state is wish.state
 
-    def _some_host(self, random: Random) -> str:
-        nodes = self._cluster.simulation.nodes
-        return random.choice([name for name in self._cluster.names if nodes[name].up])
+    def _some_host(self, wish: Wish, random: Random) -> str:
+        nodes, hosts = self._cluster.simulation.nodes, self.cell_of[wish.ve.name].names
+        return random.choice([name for name in hosts if nodes[name].up] or hosts)
 
     async def _ask(self, wish: Wish, node: str, *, again: bool = False) -> bool:
         """Send the owner's request to `node`. Return whether it succeeded."""
