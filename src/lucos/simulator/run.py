@@ -98,6 +98,11 @@ class ClusterRun:
         )
         if scenario.overlay.fidelity == "full":
             cluster.settle(_SETTLE_S)
+        self._federation = None
+        if scenario.owners.ves and len(cluster.cells) > 1:
+            from lucos.simulator.federation import Federation  # slow to import
+
+            self._federation = Federation(cluster)
         self.begin_s = cluster.simulation.now_s
         self.laws = Invariants(cluster, laws)
         self.owners = add_owners(cluster, scenario, seed) if scenario.owners.ves else None
@@ -140,8 +145,16 @@ class ClusterRun:
 
     def to(self, at_s: float) -> None:
         """Run on until `at_s` seconds after the beginning. Raises `OperationFailed` if a policy fails."""
-        self.luc.simulation.run(self.begin_s + at_s, events_max=2**62)
+        if self._federation:
+            self._federation.to(self.begin_s + at_s)
+        else:
+            self.luc.simulation.run(self.begin_s + at_s, events_max=2**62)
         self.luc.policies.check()
+
+    def close(self) -> None:
+        if self._federation:
+            self._federation.close()
+        self.luc.policies.close()
 
     def summary(self) -> dict[str, Any]:
         """The run's measurements so far, after one more check of the invariants."""
@@ -257,7 +270,7 @@ def _run_cluster(
         stack.callback(gc.set_threshold, *gc.get_threshold())
         gc.set_threshold(0)
         run = ClusterRun(scenario, seed, laws=laws)
-        stack.callback(run.luc.policies.close)
+        stack.callback(run.close)
         if out_dir is not None:
             _export(run, out_dir, stack)
         # The cluster's objects are long-lived, so exclude them from garbage collection.

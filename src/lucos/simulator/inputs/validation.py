@@ -8,9 +8,10 @@ from collections.abc import Iterator
 from lucos.common.errors import InputError
 from lucos.common.texts import suggestion
 from lucos.model.signature import Role
+from lucos.networks.allotments import CELLS_MAX
 from lucos.placement.constraints import SIGNATURES
 from lucos.simulator.inputs.platform_table import host_plans
-from lucos.simulator.inputs.rules_table import rules_of
+from lucos.simulator.inputs.rules_table import RulesTable, rules_of
 from lucos.simulator.inputs.users_table import users_problems
 from lucos.simulator.inputs.vms_table import sizes_of
 from lucos.simulator.scenario import Scenario, first_hosts
@@ -139,6 +140,10 @@ def _owner_problems(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
 def _autonomy_problems(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
     if scenario.platform.registry == "external":
         yield "platform.registry", "an autonomous site needs voters of its own", "leave registry out"
+    if len(scenario.sites) > CELLS_MAX:
+        yield "platform.sites", f"with autonomous sites, {CELLS_MAX} sites are the limit", "lower sites"
+    if scenario.rules != RulesTable():
+        yield "rules", "cluster rules are not simulated in autonomous sites", "leave [rules] out"
     if scenario.users.ves:
         yield "users.ves", "VMs cannot follow their users between autonomous sites", "leave [users] out"
     if scenario.vms.rules:

@@ -22,7 +22,7 @@ class SiteInvariants:
 
     12. A VM whose site has its quorum never stops for a fault outside that site. No VM of `sites` may freeze,
     and no VM in `steady` may stop except to migrate, while its agent runs and reaches that quorum.
-    13. No two running VMs of a cell share an address in a VE network, and no two VEs share a network.
+    13. No two running VMs share an address in a VE network, and no two VEs share a network.
 
     An ordinary site is judged by the voters that it would have as an autonomous site.
     """
@@ -37,7 +37,7 @@ class SiteInvariants:
             if hosts := [host for host in cluster.platform.hosts if host.site == site]:
                 self._quorums |= dict.fromkeys((host.name for host in hosts), quorum_of(hosts, cluster.fleet))
         self._troubled_s: dict[str, float] = {}
-        self._networks: dict[tuple[str, int], dict[str, Domain]] = {}  # by cell and number, then by address
+        self._networks: dict[int, dict[str, Domain]] = {}  # by number, then by address
         cluster.fleet.on_run.append(self._run_changed)
         self._poll()
 
@@ -69,14 +69,13 @@ class SiteInvariants:
         spec, interface = domain.spec, domain.spec.interface
         if interface is None:
             return
-        key = self._cluster.cell_of[domain.host.name].name, interface.network
-        holders = self._networks.setdefault(key, {})
+        holders = self._networks.setdefault(interface.network, {})
         for address in (interface.mac, *interface.addresses):
             if domain.state is not VmState.RUNNING:
                 holders.pop(address, None)
             elif (other := holders.setdefault(address, domain).spec).id != spec.id:
                 self._fail(13, f"{other.id} and {spec.id} have the address {address}")
         if not holders:
-            del self._networks[key]
+            del self._networks[interface.network]
         elif (other := next(iter(holders.values())).spec).ve != spec.ve:
             self._fail(13, f"{other.ve} and {spec.ve} have the network {interface.network}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -51,8 +52,12 @@ def replay(
     there, is of another kind or does not reach that instant, `UnknownObject` for a host it does not have.
     """
     found = find_run(folder, seed)
-    scenario = _scenario(found)
-    run = ClusterRun(scenario, int(found.summary["seed"]))
+    with closing(ClusterRun(_scenario(found), int(found.summary["seed"]))) as run:
+        return _transcribe(run, at_s, for_s, node, everything=everything)
+
+
+def _transcribe(run: ClusterRun, at_s: float, for_s: float, node: str, *, everything: bool) -> str:
+    scenario = run.scenario
     if node and node not in run.luc.names:
         raise UnknownObject(f"there is no host {node}", hint=f"hosts are {', '.join(run.luc.names[:3])}, ...")
     end_s = run.begin_s + scenario.duration_s
@@ -75,7 +80,7 @@ def replay(
         return not node or _concerns(event, node)
 
     transcript = Transcript(run.luc.simulation, words, hears=hears, sees=sees)
-    transcript.note(f"{scenario.name}, seed {found.summary['seed']}: {situation(run, schedules, node)}")
+    transcript.note(f"{scenario.name}, seed {run.luc.simulation.seed}: {situation(run, schedules, node)}")
     run.to(min(at_s - run.begin_s, scenario.duration_s))
     transcript.note(situation(run, schedules, node))
     run.to(min(at_s + for_s / 2.0 - run.begin_s, scenario.duration_s))
