@@ -117,6 +117,8 @@ ANSWERS: dict[str, Any] = {
     "ping": {"node": "h1", "version": __version__, "pid": 1},
     "doctor": [],
     "exposure": {"cluster": ""},
+    "sitevms": [],
+    "sitenodes": [],
 }
 
 Asked = TypeVar("Asked", bound=Request[Any])

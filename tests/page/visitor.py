@@ -92,7 +92,7 @@ class Visitor:
         """Chromium logs each refusal of the API, which the web UI handles."""
         url = message.location["url"]
         refusal = message.text.startswith("Failed to load") and urlsplit(url).path.startswith(
-            ("/v1/", "/auth/")
+            ("/v1/", "/sites/", "/auth/")
         )
         if message.type == "error" and not refusal and not message.text.startswith("WebSocket connection to"):
             self.faults.append(f"{url}: {message.text}")

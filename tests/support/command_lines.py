@@ -15,7 +15,7 @@ from lucos.compat.command_line import current_words
 def resolve_command(words: list[str]) -> tuple[Any, list[str]]:
     """The command that `luc WORDS` would run, and the words left for it."""
     command: Any = get_command(app)
-    words = current_words(words)
+    words = current_words(words[2:] if words[:1] == ["--site"] else words)
     while hasattr(command, "list_commands"):
         assert words, "a group of commands, not a command"
         inner = command.get_command(typer.Context(command), words[0])

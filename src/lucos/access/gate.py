@@ -11,7 +11,7 @@ import dataclasses
 import socket
 import time
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, nullcontext, suppress
 from pathlib import Path
 
@@ -44,16 +44,19 @@ BRIDGED_S = 45.0
 RECHECK_S = 5.0
 _NEW_TOKEN = "an admin can create another: luc token create"
 
+Identify = Callable[[Records], Caller]
+"""Raises `Unauthenticated`."""
+
 
 class Gate(Api):
     connections_max = 512
     request_s = 60.0
 
-    def __init__(self, agent: AgentComponents, path: Path) -> None:
+    def __init__(self, agent: AgentComponents, path: Path | None) -> None:
         super().__init__(agent, path)
         self._held = Counter[str]()
         self.known = Cache(self._read)
-        self._unconfirmed: dict[object, Credentials] = {}
+        self._unconfirmed: dict[object, Identify] = {}
 
     async def stop(self) -> None:
         await super().stop()
@@ -69,15 +72,25 @@ class Gate(Api):
             )
         except (ValueError, TimeoutError):
             raise InputError("the connection did not begin with a token") from None
+        async with self._authenticated(
+            lambda known: _caller(known, credentials), credentials.address, writer
+        ) as caller:
+            writer.write(encode_line({"ok": True, "result": None}))
+            yield caller
+
+    @asynccontextmanager
+    async def _authenticated(
+        self, identify: Identify, address: str, writer: asyncio.StreamWriter
+    ) -> AsyncIterator[Caller]:
         try:
-            known, confirmed = await self._records_for(credentials)
-            caller = _caller(known, credentials)
+            known, confirmed = await self._records_for(identify)
+            caller = identify(known)
         except Unauthenticated as error:
-            await note_refusal(self._agent, Caller("", address=credentials.address), "", "", error)
+            await note_refusal(self._agent, Caller("", address=address), "", "", error)
             raise
         holder = (
             f"the user {caller.name}"
-            if digest(credentials.token) in known.sessions
+            if caller.token.startswith(session_name(""))
             else f"the token {caller.token}"
         )
         if self._held[holder] >= OPEN_MAX:
@@ -85,10 +98,9 @@ class Gate(Api):
             raise Busy(why, hint="close some, or ask another host")
         self._held[holder] += 1
         if not confirmed:
-            self._unconfirmed[asyncio.current_task()] = credentials
-        watching = asyncio.create_task(self._close_when_revoked(credentials, known, writer))
+            self._unconfirmed[asyncio.current_task()] = identify
+        watching = asyncio.create_task(self._close_when_revoked(identify, known, writer))
         try:
-            writer.write(encode_line({"ok": True, "result": None}))
             yield caller
         finally:
             watching.cancel()
@@ -98,10 +110,8 @@ class Gate(Api):
     @asynccontextmanager
     async def watched(self, context: Context, request: Request[object]) -> AsyncIterator[Context]:
         entry = TABLE[type(request)]
-        if entry.needs is not Permission.LOOK and (
-            credentials := self._unconfirmed.get(asyncio.current_task())
-        ):
-            context = dataclasses.replace(context, caller=_caller(await self.known.fresh(), credentials))
+        if entry.needs is not Permission.LOOK and (identify := self._unconfirmed.get(asyncio.current_task())):
+            context = dataclasses.replace(context, caller=identify(await self.known.fresh()))
         try:
             check_permission(context, request)
         except Forbidden as error:
@@ -110,7 +120,7 @@ class Gate(Api):
         async with nullcontext(context) if entry.reads else audited(context, request) as audited_context:
             yield audited_context
 
-    async def _records_for(self, credentials: Credentials) -> tuple[Records, bool]:
+    async def _records_for(self, identify: Identify) -> tuple[Records, bool]:
         """Return the access records, and whether they are fresh.
 
         Cached records can admit, but never refuse.
@@ -120,7 +130,7 @@ class Gate(Api):
             return records, True
         if records := self.known.recent(BRIDGED_S):
             with suppress(Unauthenticated):
-                _caller(records, credentials)
+                identify(records)
                 return records, False
         return await self.known.fresh(time.monotonic() - began_s), True
 
@@ -132,15 +142,15 @@ class Gate(Api):
             raise Unreachable(why, hint="ask another host; luc doctor on a host says more") from None
 
     async def _close_when_revoked(
-        self, credentials: Credentials, known: Records, writer: asyncio.StreamWriter
+        self, identify: Identify, known: Records, writer: asyncio.StreamWriter
     ) -> None:
         """Disconnect when the token becomes invalid or its rights change.
 
         Without the registry, the connection lasts until the token expires.
         """
         with suppress(Unauthenticated):
-            caller = _caller(known, credentials)
-            while _caller(known, credentials) == caller:
+            caller = identify(known)
+            while identify(known) == caller:
                 await asyncio.sleep(RECHECK_S / 2)
                 with suppress(Unreachable):
                     known = await self.known.fresh(RECHECK_S / 2)

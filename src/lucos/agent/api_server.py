@@ -7,12 +7,13 @@ import logging
 import os
 import socket
 import struct
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
+from lucos.access.forwarding.origin import ClientStream, forward, is_other_site
 from lucos.agent.catalog import TABLE, answer
 from lucos.agent.components import AgentComponents
 from lucos.agent.guests.streams import SocketStream
@@ -39,7 +40,7 @@ class Api:
     connections_max = CONNECTIONS_MAX
     request_s = 10.0
 
-    def __init__(self, agent: AgentComponents, socket: Path) -> None:
+    def __init__(self, agent: AgentComponents, socket: Path | None) -> None:
         self._agent = agent
         self._socket = socket
         self._open: set[asyncio.Task[None]] = set()
@@ -48,6 +49,7 @@ class Api:
 
     async def start(self) -> None:
         """Listen on the socket. Replaces a dead agent's socket file; raises `Refused` if an agent answers."""
+        assert self._socket is not None
         self._socket.parent.mkdir(parents=True, exist_ok=True)
         if self._socket.exists():
             try:
@@ -81,7 +83,8 @@ class Api:
         for task in list(self._open):
             task.cancel()
         await asyncio.gather(*self._open, return_exceptions=True)
-        self._socket.unlink(missing_ok=True)
+        if self._socket:
+            self._socket.unlink(missing_ok=True)
 
     def admitted(
         self,
@@ -94,6 +97,9 @@ class Api:
     def watched(self, context: Context, request: Request[object]) -> AbstractAsyncContextManager[Context]:  # noqa: ARG002
         """Hook for subclasses: a context around the handling of one request."""
         return nullcontext(context)
+
+    async def request_line(self, reader: asyncio.StreamReader) -> bytes:
+        return await asyncio.wait_for(reader.readline(), self.request_s)
 
     async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
@@ -126,12 +132,14 @@ class Api:
                 raise Busy(f"the agent already serves {self.connections_max} clients", hint="try again")
             async with self.admitted(reader, writer) as caller:
                 try:
-                    envelope, request = open_envelope(
-                        await asyncio.wait_for(reader.readline(), self.request_s)
-                    )
+                    envelope, request = open_envelope(await self.request_line(reader))
                 except (ValueError, TimeoutError) as error:
                     raise InputError(f"not a request: {error}") from None
                 asked = Context(self._agent, caller, emit, connection=SocketStream(reader, writer))
+                if envelope.site and await is_other_site(self._agent.sites, envelope.site):
+                    with self._carrying():
+                        await forward(asked, envelope, request, ClientStream(reader, writer))
+                    return
                 async with self.watched(asked, request) as context:
                     if request.carries_bytes:
                         if envelope.key:
@@ -151,13 +159,20 @@ class Api:
         else:
             await line({"ok": True, "result": result})
 
-    async def _carry(self, context: Context, request: Request[Any], tell_id: Callable[[str], None]) -> None:
-        """Serve a streaming request. The handler writes the reply itself, then the raw bytes."""
+    @contextmanager
+    def _carrying(self) -> Iterator[None]:
         if self._carried >= CARRIED_MAX:
             hint = "close some consoles or connections to VMs"
             raise Busy(f"the agent already carries {CARRIED_MAX} connections", hint=hint)
         self._carried += 1
         try:
+            yield
+        finally:
+            self._carried -= 1
+
+    async def _carry(self, context: Context, request: Request[Any], tell_id: Callable[[str], None]) -> None:
+        """Serve a streaming request. The handler writes the reply itself, then the raw bytes."""
+        with self._carrying():
             if TABLE[type(request)].recorded:
                 run = await _started(context, request, "")
                 assert isinstance(run, Run)  # it has no key
@@ -165,8 +180,6 @@ class Api:
                 await run.result()
             else:
                 await _answer_ignoring_case(context, request)
-        finally:
-            self._carried -= 1
 
 
 def _peer(writer: asyncio.StreamWriter) -> Caller:

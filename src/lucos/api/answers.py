@@ -90,6 +90,24 @@ class NodeRow(msgspec.Struct, frozen=True, tag="node"):
     conditions: tuple[Condition, ...] = ()
 
 
+class SiteVmRow(VmRow, frozen=True):
+    """A VM of another autonomous site. `id` and `ve` start with `SITE/`.
+
+    `age_s`: the age of this last known state; 0 if the site has just answered.
+    """
+
+    age_s: float = 0.0
+
+
+class SiteNodeRow(NodeRow, frozen=True):
+    """A host of another autonomous site. `name` starts with `SITE/`.
+
+    `age_s`: the age of this last known state; 0 if the site has just answered.
+    """
+
+    age_s: float = 0.0
+
+
 @ready
 class VeRow(msgspec.Struct, frozen=True, tag="ve"):
     """A virtual environment.

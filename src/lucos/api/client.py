@@ -8,13 +8,13 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeVar, cast, overload
+from typing import Any, ClassVar, TypeVar, cast, overload
 
 import msgspec
 
 from lucos.api.errors import UnknownArgument, UnknownOperation, read_ending
 from lucos.api.login import SCHEME, read_login
-from lucos.api.protocol import API_VERSION, REQUEST_BYTES_MAX
+from lucos.api.protocol import API_VERSION, REQUEST_BYTES_MAX, op_at
 from lucos.api.requests import Connect, Console, Request, Screen
 from lucos.common.child_processes import run_program
 from lucos.common.errors import EnvironmentMissing, ErrorKind, InputError, OperationFailed, Unreachable
@@ -51,10 +51,15 @@ class _Line(msgspec.Struct):
 class Client:
     """Requests to one agent. `path` is its socket, or the address of `luc login`.
 
-    Empty means the agent that `find_socket` finds.
+    Empty means the agent that `find_socket` finds. With a `site`, the agent forwards each request to that
+    autonomous site.
     """
 
-    def __init__(self, path: str | os.PathLike[str] = "") -> None:
+    default_site: ClassVar[str] = ""
+    """Set while `luc` runs a command for a site."""
+
+    def __init__(self, path: str | os.PathLike[str] = "", site: str = "") -> None:
+        self.site = site or self.default_site
         self.path = os.fspath(path) or find_socket()
         self._latest: _Connection | None = None
 
@@ -97,13 +102,13 @@ class Client:
             warnings.warn(
                 f"Client.call with a name is deprecated: {advice}", DeprecationWarning, stacklevel=2
             )
-            with closing(_Connection(self.path, answer_timeout_s)) as connection:
+            with closing(_Connection(self.path, answer_timeout_s, self.site)) as connection:
                 self._latest = connection
                 return connection.ask_by_name(request, args, cast("type[T]", result), on_event, key)
         if args or result is not None:
             raise TypeError(f"call() got an unexpected argument {next(iter(args), 'result')!r}")
         try:
-            with closing(_Connection(self.path, answer_timeout_s)) as connection:
+            with closing(_Connection(self.path, answer_timeout_s, self.site)) as connection:
                 self._latest = connection
                 return connection.ask(request, on_event, key)
         except UnknownOperation:
@@ -137,7 +142,7 @@ class Client:
         answer_timeout_s: float | None = CONNECT_TIMEOUT_S,
     ) -> tuple[T, socket.socket, bytes]:
         """For a request that `carries_bytes`: its answer, the socket, and the bytes already read."""
-        connection = self._latest = _Connection(self.path, answer_timeout_s)
+        connection = self._latest = _Connection(self.path, answer_timeout_s, self.site)
         try:
             answer = connection.ask(request, on_event)
         except BaseException:
@@ -148,8 +153,8 @@ class Client:
 
 
 class _Connection:
-    def __init__(self, path: str, timeout_s: float | None) -> None:
-        self._path = path
+    def __init__(self, path: str, timeout_s: float | None, site: str = "") -> None:
+        self._path, self._site = path, site
         self.operation_id = ""
         self.socket = _connect(path)
         self.socket.settimeout(timeout_s)
@@ -164,7 +169,7 @@ class _Connection:
     def ask_by_name(
         self, op: str, args: dict[str, Any], result: type[T], on_event: OnEvent | None, key: str
     ) -> T:
-        envelope = {"v": API_VERSION, "op": op, "args": args, "key": key, "tell_id": True}
+        envelope = {"v": API_VERSION, "op": op_at(self._site, op), "args": args, "key": key, "tell_id": True}
         try:
             line = encode_line(envelope)
         except UnicodeEncodeError:
@@ -183,7 +188,7 @@ class _Connection:
         if not answer.ok:
             cause = cause_of(answer.error.cause, answer.error.message, op)
             if cause is ErrorKind.UNKNOWN_OPERATION:
-                raise UnknownOperation(op, hint=_OLDER_AGENT)
+                raise UnknownOperation(op_at(self._site, op), hint=_OLDER_AGENT)
             # This client sends only arguments that the agent of its own release knows.
             if cause is ErrorKind.UNKNOWN_ARGUMENT:
                 raise UnknownArgument(f"the agent does not know this form of {op}", hint=_OLDER_AGENT)

@@ -7,6 +7,7 @@ serial line both ways, after that of `connect` a TCP connection to a VM, after t
 and after those of `importimage` and `exportimage` disks.
 Any agent answers for the whole cluster. `lucos.api.requests` has the operations; many send events as items
 while they work, and `ps` and `nodes` send warnings.
+The op `SITE/NAME` goes to that autonomous site. An agent of an earlier release refuses it as unknown.
 """
 
 from __future__ import annotations
@@ -39,6 +40,14 @@ class Envelope(msgspec.Struct, frozen=True):
     tell_id: bool = False
     detach: bool = False
 
+    @property
+    def site(self) -> str:
+        return self.op.rpartition("/")[0]
+
+
+def op_at(site: str, op: str) -> str:
+    return f"{site}/{op}" if site else op
+
 
 def read_request(line: bytes) -> Request[Any]:
     return open_envelope(line)[1]
@@ -52,10 +61,11 @@ def open_envelope(line: bytes) -> tuple[Envelope, Request[Any]]:
         raise InputError(f"not a request: {error}") from None
     if envelope.v != API_VERSION:
         raise InputError(f"API version {envelope.v}; this agent speaks {API_VERSION}")
-    if envelope.op not in REQUESTS:
+    op = envelope.op.removeprefix(op_at(envelope.site, ""))
+    if op not in REQUESTS:
         raise UnknownOperation(envelope.op)
     try:
-        request: Request[Any] = msgspec.json.decode(envelope.args, type=REQUESTS[envelope.op])
+        request: Request[Any] = msgspec.json.decode(envelope.args, type=REQUESTS[op])
     except msgspec.MsgspecError as error:
-        raise InputError(f"{envelope.op}: {error}") from None
+        raise InputError(f"{op}: {error}") from None
     return envelope, request

@@ -147,11 +147,13 @@ class Identity(msgspec.Struct, frozen=True):
     """The caller's identity.
 
     `token`: the name of the token, or `session:ID`; empty on the socket.
+    `sites`: the autonomous sites, starting with the site that answers; absent if there are none.
     """
 
     name: str
     permissions: tuple[str, ...]
     token: str = ""
+    sites: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 @ready

@@ -21,7 +21,7 @@ import msgspec
 
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.common.errors import InputError, LucError
+from lucos.common.errors import InputError, LucError, OperationFailed
 from lucos.hypervisors.common.guest import powershell
 from lucos.model.vm.guest_commands import FilePiece, Shell
 
@@ -187,6 +187,13 @@ def copy_to(
     return Copied([*done], guests.failed)
 
 
+def file_name(name: str) -> str:
+    """Check a name from an agent before it becomes a file name. Other sites are not trusted."""
+    if name in ("", ".", "..") or "/" in name:
+        raise OperationFailed(f"the agent sent the invalid name {name!r}")
+    return name
+
+
 def copy_from(
     client: Client,
     target: str,
@@ -203,7 +210,7 @@ def copy_from(
         several = len(guests.vms) + len(guests.failed) > 1
         packed = guests.run(guests.lines.pack.format(path=guests.lines.quote(path)))
         sizes = {vm: int(size) for vm, size in packed.items() if size.strip().isdigit() and len(size) < 20}
-        sizes = {vm: size for vm, size in sizes.items() if 0 < size <= ARCHIVE_BYTES_MAX}
+        sizes = {file_name(vm): size for vm, size in sizes.items() if 0 < size <= ARCHIVE_BYTES_MAX}
         guests.failed |= {vm: _TOO_LARGE for vm in packed if vm not in sizes}
         _receive(guests, sizes, Path(folder), progress)
         copied = Copied(failed=guests.failed)
@@ -231,7 +238,7 @@ def _receive(guests: _Guests, sizes: dict[str, int], folder: Path, progress: Pro
             for vm, piece in pieces.items():
                 if len(piece) != min(piece_bytes, sizes[vm] - at):
                     guests.failed[vm] = "the guest sent incomplete data; run luc cp again"
-                with (folder / vm).open("ab") as file:
+                with (folder / file_name(vm)).open("ab") as file:
                     file.write(piece)
         at += piece_bytes
         progress("fetching", sum(min(at, size) for size in sizes.values()), sum(sizes.values()))

@@ -50,6 +50,8 @@ class ImageClient:
     def __init__(self) -> None:
         self._held = ExitStack()
         self._remote = "" if os.environ.get("LUC_STATE") else find_login()
+        if Client.default_site:
+            self._remote = Client().path
         self._in_cluster = os.path.exists(CONFIG) and not os.environ.get("LUC_STATE") and not self._remote
         if self._in_cluster and not os.access(CONFIG, os.R_OK):
             self._in_cluster = False
@@ -150,7 +152,8 @@ class ImageClient:
         if self._remote:
             hint = "type it on a host; with LUC_STATE=FOLDER it takes images of your own"
             raise EnvironmentMissing(
-                f"this command needs the store itself, which is at {self._remote}", hint=hint
+                f"this command needs the store itself, which is at {Client.default_site or self._remote}",
+                hint=hint,
             )
         self._operations.emit = tell
         return self._operations

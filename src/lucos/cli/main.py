@@ -15,6 +15,7 @@ import typer
 from typer.main import get_command, get_group
 
 from lucos.cli.options import HelpfulGroup
+from lucos.cli.site_choice import add_site_choice
 from lucos.common.errors import InputError, LucError
 from lucos.compat.command_line import add_old_options, current_words
 
@@ -113,7 +114,7 @@ COMMANDS = {name: module for section in SECTIONS.values() for name, module in se
 MORE = "More"
 """The heading of the commands that requests declare outside a group, unless `SECTIONS` lists them."""
 
-HELP = """Usage: luc COMMAND [ARGS]... | --version | --install-completion
+HELP = """Usage: luc [--site SITE] COMMAND [ARGS]... | --version | --install-completion
 {summary}
 
 {commands}
@@ -180,6 +181,7 @@ class LazyGroup(HelpfulGroup):
         if isinstance(command, HelpfulGroup):
             command.commands.update({name: make() for name, make in _declared(cmd_name).items()})
         add_old_options(command, cmd_name)
+        add_site_choice(command, cmd_name)
         return command
 
     def format_help(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002
@@ -216,6 +218,7 @@ def root(
     version: bool = typer.Option(
         False, "--version", callback=_version, is_eager=True, help="Show the version and exit."
     ),
+    site: str | None = typer.Option(None, help="Send the command to this autonomous site."),
 ) -> None:
     """Run VMs over many hypervisors as an operating system runs processes."""
 

@@ -33,6 +33,7 @@ Socket = Annotated[
     typer.Option("--socket", envvar="LUC_SOCKET", help="Socket of the agent to ask.", show_default=False),
 ]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
+Local = Annotated[bool, typer.Option("--local", help="Leave out other autonomous sites.")]
 Watch = Annotated[bool, typer.Option("--watch", "-w", help="Print every event while it happens.")]
 ForAll = Annotated[
     bool, typer.Option("--rules-for-all", help="Make the file's rules bind the VMs of all VEs.")
@@ -131,6 +132,10 @@ def confirm(question: str, yes: bool) -> None:
     """Ask for confirmation, unless `yes`. Raises `typer.Abort` on no, and `InputError` without a terminal."""
     if yes:
         return
+    from lucos.api.client import Client
+
+    if Client.default_site:
+        question = f"at the site {Client.default_site}: {question}"
     if not sys.stdin.isatty():
         raise InputError(
             f"there is no terminal to ask: {question}", hint="add --yes to continue without asking"

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from lucos.api.auth.sessions import Question, login_socket
-from lucos.api.protocol import API_VERSION, REQUEST_BYTES_MAX
+from lucos.api.protocol import API_VERSION, REQUEST_BYTES_MAX, op_at
 from lucos.api.requests import Request
 from lucos.api.web import Credentials
 from lucos.common.errors import Unreachable
@@ -42,9 +42,9 @@ class AgentLink:
         self.begun = asyncio.Event()
         self.warnings: list[str] = []
 
-    async def ask(self, request: Request[Any], key: str = "") -> msgspec.Raw:
+    async def ask(self, request: Request[Any], key: str = "", site: str = "") -> msgspec.Raw:
         """The result, as JSON. Raises `Problem`. An operation with an id continues if the link closes."""
-        envelope = {"v": API_VERSION, "op": request.op, "args": request.args}
+        envelope = {"v": API_VERSION, "op": op_at(site, request.op), "args": request.args}
         line = encode_line(envelope | {"key": key, "tell_id": True, "detach": True})
         if len(line) > REQUEST_BYTES_MAX:
             raise Problem.too_large()

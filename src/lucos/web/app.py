@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import msgspec
 from starlette.applications import Starlette
@@ -99,7 +100,11 @@ def make_app(task: ServerTask) -> ASGIApp:
         route("/metrics", _metrics),
         route("/metrics/targets", partial(_scrape_targets, task.port)),
         WebSocketRoute("/v1/socket", tunnel),
-        *(route(each.path, partial(_operate, each), each.method) for each in endpoints),
+        *(
+            route(prefix + each.path, partial(_operate, each), each.method)
+            for prefix in ("", "/sites/{site}")
+            for each in endpoints
+        ),
     ]
     handlers = dict.fromkeys((Problem, HTTPException, LucError, ClientDisconnect), _refuse)
     app = Starlette(routes=routes, exception_handlers=handlers)
@@ -145,7 +150,8 @@ async def _operate(endpoint: Endpoint, http: HttpRequest, link: AgentLink) -> Re
     else:
         request, paging = await arguments.from_body(http, endpoint), Paging()
     key = "" if endpoint.offer.reads else arguments.key_of(http)
-    asking = asyncio.create_task(link.ask(request, key))
+    site = http.path_params.get("site", "")
+    asking = asyncio.create_task(link.ask(request, key, site))
     others = [asyncio.create_task(_until_gone(http))]
     if endpoint.offer.recorded:
         others.append(asyncio.create_task(_until_long(link, arguments.wait_s_of(http))))
@@ -157,7 +163,8 @@ async def _operate(endpoint: Endpoint, http: HttpRequest, link: AgentLink) -> Re
         for task in (asking, *others):
             task.cancel()
         await asyncio.gather(asking, *others, return_exceptions=True)
-    place = {"Location": f"/v1/showoperation?id={link.operation}"}
+    prefix = site and f"/sites/{quote(site)}"
+    place = {"Location": f"{prefix}/v1/showoperation?id={quote(link.operation)}"}
     return json_response({"operation": link.operation, "warnings": link.warnings}, 202, place)
 
 

@@ -30,7 +30,7 @@ class CellAgent(SimulatedAgent):
         self.site_controllers = {
             controller.name: controller
             for controller in cluster_controllers(self, BackupRunner(self), lambda: True)
-            if ".sites." in type(controller).__module__
+            if ".sites." in type(controller).__module__ or controller.name == "site-gateway"
         }
         self.api = Api(self, self.socket)
 

@@ -31,8 +31,9 @@ from lucos.environments.name_lookup import unknown
 
 @operation(requests.WhoAmI, needs=Permission.LOOK, owners=Owners.PUBLIC)
 async def who_am_i(context: Context, _: requests.WhoAmI) -> Identity:
-    caller = context.caller
-    return Identity(caller.name, tuple(each for each in Permission if context.may(each)), caller.token)
+    caller, sites = context.caller, context.agent.sites
+    identity = Identity(caller.name, tuple(each for each in Permission if context.may(each)), caller.token)
+    return replace(identity, sites=(sites.name, *sites.others)) if sites.others else identity
 
 
 @operation(requests.Users, needs=Permission.GOVERN, reads=True)

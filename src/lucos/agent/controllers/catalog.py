@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from lucos.access.forwarding.service import SiteGateway
 from lucos.access.service import UsageMeter
 from lucos.agent.components import AgentComponents
 from lucos.agent.controllers.controller import Controller
@@ -25,6 +26,7 @@ def cluster_controllers(
         backups,
         agent.renewer,
         UpgradeTracker(agent),
+        SiteGateway(agent),
         DirectoryWatcher(agent, agent.sites),
         SiteExchange(agent, agent.sites),
         SettingsSync(agent),

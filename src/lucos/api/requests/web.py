@@ -6,6 +6,7 @@ from typing import Annotated, ClassVar
 
 from msgspec import Meta
 
+from lucos.api.answers import SiteNodeRow, SiteVmRow
 from lucos.api.auth.sessions import KeyBytes, OidcSettings, PasswordHash, SiteSession
 from lucos.api.requests.base import Command, Request
 from lucos.api.web import (
@@ -22,6 +23,7 @@ from lucos.api.web import (
     WebHost,
     WebState,
 )
+from lucos.model.tags import Tags
 
 DAY_S = 86_400
 VALID_MAX_S = 3650 * DAY_S
@@ -138,6 +140,17 @@ class SiteLogin(Request[SiteSession], frozen=True):
 
 class SiteLogout(Request[None], frozen=True):
     """End root's login for other sites on this host."""
+
+
+class SiteVms(Request[list[SiteVmRow]], frozen=True):
+    """As `ps`, for all other autonomous sites. Warns of sites that do not answer."""
+
+    stopped: bool = False
+    tags: Tags = ()
+
+
+class SiteNodes(Request[list[SiteNodeRow]], frozen=True):
+    """As `nodes`, for all other autonomous sites. Warns of sites that do not answer."""
 
 
 class RemoveUser(Request[None], frozen=True):

@@ -17,6 +17,7 @@ from lucos.common.errors import Refused
 _TOPICS = (
     "lucos.access.operations.access",
     "lucos.access.operations.events",
+    "lucos.access.operations.other_sites",
     "lucos.access.owners",
     "lucos.agent.operations.checkpoints",
     "lucos.agent.operations.datadisks",

@@ -5,6 +5,7 @@ export * from "./core/format.js";
 export * from "./core/preact.js";
 export * from "./core/queries.js";
 export * from "./core/router.js";
+export * from "./core/site.js";
 export * from "./core/store.js";
 export { ApiError } from "./core/http.js";
 export { host, identity, logIn, may, seesAll } from "./core/session.js";

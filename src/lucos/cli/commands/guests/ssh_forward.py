@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import shutil
 import socket as sockets
@@ -52,12 +53,17 @@ def ssh_command(client: Client, name: str, user: str, *more: str) -> list[str]:
     if not shutil.which("ssh"):
         raise EnvironmentMissing("the program ssh is absent", hint="apt-get install openssh-client")
     login = client.call(requests.Login(name))
+    if client.site and not re.fullmatch(
+        r"\w[\w.-]*:[\w.-]*:[\w+/= @.-]*", f"{login.vm}:{login.user}:{login.host_key}"
+    ):
+        raise Refused(f"the site {client.site} sent an invalid VM name, user or host key")
+    vm = f"{client.site}/{login.vm}" if client.site else login.vm
     proxy = shlex.join(
-        [sys.executable, "-m", "lucos.cli", "forward", "--socket", client.path, "-", f"{login.vm}:22"]
+        [sys.executable, "-m", "lucos.cli", "forward", "--socket", client.path, "-", f"{vm}:22"]
     )
-    options = [f"ProxyCommand={proxy.replace('%', '%%')}", f"HostKeyAlias={login.vm}", *more]
+    options = [f"ProxyCommand={proxy.replace('%', '%%')}", f"HostKeyAlias={vm}", *more]
     if login.host_key:
-        options += [f"KnownHostsCommand=/bin/echo {login.vm} {login.host_key}", "StrictHostKeyChecking=yes"]
+        options += [f"KnownHostsCommand=/bin/echo {vm} {login.host_key}", "StrictHostKeyChecking=yes"]
     if user or login.user:
         options.append(f"User={user or login.user}")
     arguments = [word for option in options for word in ("-o", option)]

@@ -41,7 +41,8 @@ def doctor(
 
     It needs neither an agent nor a registry. It exits with 6 if it finds an error.
     """
-    findings = examine(config, socket or find_login(), everyone=everyone)
+    asked = Client(socket).path if Client.default_site else socket or find_login()
+    findings = examine(config, asked, everyone=everyone)
     show(findings, output, lambda: [*lines(findings), "", summary(findings)])
     if any(finding.status is Status.ERROR for finding in findings):
         raise typer.Exit(OperationFailed.exit_code)
@@ -63,7 +64,7 @@ def examine(config: Path, socket: str = "", *, everyone: bool = False) -> list[F
         running = client.call(requests.Ping(), answer_timeout_s=PING_S)
         found = client.call(requests.Doctor(everyone), answer_timeout_s=ANSWER_S)
     except LucError:
-        if socket not in ("", own):
+        if Client.default_site or socket not in ("", own):
             raise
         return admin.examine(config)
     agent = admin.judge_version(str(running["version"]), __version__)

@@ -61,11 +61,11 @@ def login(
         if fingerprint:
             trusted = with_fingerprint(trusted, fingerprint)
         check_server(trusted)  # so that nobody types a password in vain
-        save_login(open_session(trusted, PasswordLogin(user, _typed("password"))))
+        save_login(open_session(trusted, PasswordLogin(user, read_secret("password"))))
     elif kept:
         save_login(with_fingerprint(kept, fingerprint))
     else:
-        save_login(log_in(url, _typed("token").strip(), authority, fingerprint))
+        save_login(log_in(url, read_secret("token").strip(), authority, fingerprint))
     me = Client(url).call(requests.WhoAmI())
     print(one_line(f"logged in to {url} as {me.name}, with the role {role_name(*me.permissions)}"))
     if find_login() != url:
@@ -107,7 +107,7 @@ def password(
     is_own = not name or (name.lower() == me.name and "govern" not in me.permissions)
     if is_own and not remove and saved and saved.url == client.path and ":" not in me.name:
         name = me.name
-        renewed = open_session(saved, PasswordLogin(name, _typed("old password"), _new_password()))
+        renewed = open_session(saved, PasswordLogin(name, read_secret("old password"), _new_password()))
         if saved.is_session:
             save_login(renewed)
     elif name and remove:
@@ -141,13 +141,13 @@ def _saved() -> SavedLogin | None:
 
 
 def _new_password() -> str:
-    new = _typed("new password")
-    if sys.stdin.isatty() and _typed("once more") != new:
+    new = read_secret("new password")
+    if sys.stdin.isatty() and read_secret("once more") != new:
         raise InputError("the two passwords differ, so nothing was changed", hint="type the command again")
     return new
 
 
-def _typed(what: str) -> str:
+def read_secret(what: str) -> str:
     try:
         line: str = (
             typer.prompt(what, hide_input=True, err=True) if sys.stdin.isatty() else sys.stdin.readline(1000)

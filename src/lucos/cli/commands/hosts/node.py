@@ -17,6 +17,7 @@ from lucos.cli.commands.vms.status import find_info, show_info
 from lucos.cli.options import (
     AddedTags,
     Format,
+    Local,
     Output,
     RemovedTags,
     Socket,
@@ -30,6 +31,7 @@ from lucos.cli.options import (
     tags_of,
 )
 from lucos.cli.output.columns import NODE_COLUMNS, VE_COLUMNS, disks_copied
+from lucos.cli.output.other_sites import LAST_SEEN, rows_of_other_sites
 from lucos.cli.output.render import say, show, show_rows, warn
 from lucos.common.errors import LucError, OperationFailed
 from lucos.common.plain import one_line
@@ -48,10 +50,12 @@ Node = Annotated[str, typer.Argument(help="The host.")]
 
 
 @node.command("ls", epilog=examples("luc host ls", "luc host ls --format yaml"))
-def node_ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
+def node_ls(local: Local = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
     """List hosts: their state, their load, and what is wrong."""
     rows = Client(socket).call(requests.Nodes(), on_event=warn)
-    show_rows(rows, NODE_COLUMNS, output, empty="no host")
+    if not local:
+        rows += rows_of_other_sites(Client(socket), requests.SiteNodes(), warn)
+    show_rows(rows, (*NODE_COLUMNS, LAST_SEEN), output, empty="no host")
 
 
 @node.command("show", epilog=examples("luc host show h2"))

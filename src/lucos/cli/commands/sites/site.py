@@ -10,6 +10,8 @@ import typer
 from lucos.api import requests
 from lucos.api.answers import SiteRow, Verdict
 from lucos.api.client import Client
+from lucos.cli.commands.sites import settings
+from lucos.cli.commands.sites.login import login, logout
 from lucos.cli.options import Format, Output, Socket, examples, group
 from lucos.cli.output.render import Column, rows_for_people, show
 from lucos.common.plain import lasted, listed, one_line
@@ -17,6 +19,9 @@ from lucos.common.plain import lasted, listed, one_line
 app = typer.Typer()
 site = group("Sites, and the faults that each survives.", "luc site ls")
 app.add_typer(site, name="site")
+site.command(epilog=examples("luc site login < token.txt", "luc site login --user anna"))(login)
+site.command(epilog=examples("luc site logout"))(logout)
+site.registered_commands += settings.app.registered_commands
 
 ANSWER_S = 60.0
 CURRENT_S = 15.0

@@ -83,6 +83,8 @@ def _opened(target: str, key_file: Path | None, socket: str = "") -> Iterator[Re
     from lucos.backups.rows import target_of
 
     given = is_address(target)
+    if site := Client.default_site:
+        raise InputError("this command opens the backup target itself", hint=f"type it on a host of {site}")
     access = access_to(target, key_file) if given else Client(socket).call(requests.ShowTargetKey(target))
     with Repository.open(target_of(access)) as repository:
         yield repository

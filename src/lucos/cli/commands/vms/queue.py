@@ -18,6 +18,7 @@ from lucos.api import requests
 from lucos.api.answers import VjobRow
 from lucos.api.client import Client
 from lucos.cli.commands.vms.status import duration_s
+from lucos.cli.guest_files import file_name
 from lucos.cli.options import ForAll, Format, Output, Socket, Yes, confirm, examples, group
 from lucos.cli.output.columns import VJOB_COLUMNS, mib, state_word, whole_seconds
 from lucos.cli.output.render import Column, rows_for_people, say, show, show_rows, working
@@ -306,10 +307,14 @@ def results(
     copied = set()
     with working(f"copying the results of {name}"):
         for row in rows:
-            place = folder / row.name if row.array.lower() == name.lower() else folder
+            place = folder / file_name(row.name) if row.array.lower() == name.lower() else folder
             for vm, ended in row.exits.items() if row.ended else ():
                 if ended.results:
-                    download(client, ended.results, place / vm.partition(".")[2] if row.vms > 1 else place)
+                    download(
+                        client,
+                        ended.results,
+                        place / file_name(vm.partition(".")[2]) if row.vms > 1 else place,
+                    )
                     copied.add(row.number)
     if copied:
         print(f"copied the results of {counted(len(copied), 'job')} to {folder}", flush=True)

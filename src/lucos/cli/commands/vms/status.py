@@ -15,8 +15,9 @@ from lucos.api import requests
 from lucos.api.answers import Info, VmRow
 from lucos.api.client import Client
 from lucos.cli.commands.guests.exec import named
-from lucos.cli.options import Format, Output, Socket, Tagged, examples, tags_of
+from lucos.cli.options import Format, Local, Output, Socket, Tagged, examples, tags_of
 from lucos.cli.output.columns import COLUMNS, VM_COLUMNS, workload_word
+from lucos.cli.output.other_sites import LAST_SEEN, rows_of_other_sites
 from lucos.cli.output.render import event_line, fact_lines, rows_for_people, show, show_rows, warn
 from lucos.common.errors import InputError, UnknownObject
 from lucos.common.plain import one_line, plain
@@ -49,6 +50,7 @@ def ps(
     ve: Annotated[str, typer.Argument(help="Only the VMs of this VE.", show_default=False)] = "",
     everything: Annotated[bool, typer.Option("--all", "-a", help="Also list stopped VMs.")] = False,
     tag: Tagged = None,
+    local: Local = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
@@ -67,13 +69,15 @@ def ps(
             rows = live_view.with_preview(ask, partial(rows_for_people, columns=VM_COLUMNS))
         else:
             rows = ask(False)
+        if not (ve or local):
+            rows += rows_of_other_sites(client, requests.SiteVms(everything, tags), warnings.append)
     finally:  # a silent host may be the reason for an error
         for warning in warnings:
             warn(warning)
     empty = _no_vm(ve, tags, everything=everything)
-    if any(warning.subject in ("hosts", "registry") for warning in warnings):
+    if any(warning.subject in ("hosts", "registry", "sites") for warning in warnings):
         empty = "no VM found on the hosts that answer"
-    show_rows(rows, VM_COLUMNS, output, empty=empty)
+    show_rows(rows, (*VM_COLUMNS, LAST_SEEN), output, empty=empty)
     if output is Format.TABLE and (troubled := [row for row in rows if row.trouble]):
         print("", *(one_line(f"{row.id}: {row.trouble}") for row in troubled), sep="\n")
         if stuck := [row for row in troubled if row.state == "stuck"]:

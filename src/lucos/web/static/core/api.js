@@ -3,6 +3,7 @@
 import { connected } from "./failover.js";
 import { ApiError, exchange, sleep } from "./http.js";
 import { forget, host, secret } from "./session.js";
+import { otherSite } from "./site.js";
 
 const RETRY_MS = 400;
 const RETRY_FOR_MS = 30_000;
@@ -36,7 +37,7 @@ async function sendOnce(path, sending) {
     if (!used) throw new ApiError({ message: "you are not logged in" }, 401);
     return await exchange(host.value.url + path, { ...sending, secret: used, signal });
   } catch (error) {
-    if (ApiError.of(error).status === 401) forget(used);
+    if (ApiError.of(error).status === 401 && !otherSite) forget(used);
     throw error;
   } finally {
     for (const end of subscriptions) end();
@@ -66,17 +67,20 @@ async function send(path, sending) {
   }
 }
 
+/** The list of sites must load while the shown site is unreachable. @param {string} op */
+const pathOf = (op) => `${otherSite && op !== "sitels" ? `/sites/${otherSite}` : ""}/v1/${op}`;
+
 /** Reads, and joins the pages of a list. @type {Call} */
 export async function get(op, args = {}, { signal, onWarnings } = {}) {
   const query = new URLSearchParams();
   for (const [name, values] of Object.entries(args)) {
     for (const value of [values].flat()) if ((value ?? "") !== "") query.append(name, value);
   }
-  let answer = await send(`/v1/${op}?${query}`, { signal });
+  let answer = await send(`${pathOf(op)}?${query}`, { signal });
   const { result, warnings = [] } = answer;
   while (answer.next_page_token && result.length < ROWS_MAX) {
     query.set("page_token", answer.next_page_token);
-    answer = await send(`/v1/${op}?${query}`, { signal });
+    answer = await send(`${pathOf(op)}?${query}`, { signal });
     result.push(...answer.result);
   }
   if (answer.next_page_token) warnings.push(`Only the first ${ROWS_MAX} rows are here. luc lists all.`);
@@ -97,7 +101,7 @@ export async function post(op, args = {}, options = {}) {
     ...(!repeatable && { "Idempotency-Key": key }),
     ...(revision !== "" && { "If-Match": `"${revision}"` }),
   };
-  const answer = await send(`/v1/${op}`, { body: args, headers, signal }).catch((error) => {
+  const answer = await send(pathOf(op), { body: args, headers, signal }).catch((error) => {
     if (isTransient(error)) {
       unanswered.set(request, key);
       // Much later, the same request is a new wish, and must not get the old answer.

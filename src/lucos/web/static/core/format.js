@@ -1,5 +1,9 @@
 /** Values as people read them. */
 
+import { otherSite } from "./site.js";
+
+const FOR_ALL_SITES = ["login", "user", "token", "quota"];
+
 /** @param {number} value */
 export const number = (value) => value.toLocaleString("en", { maximumFractionDigits: value < 100 ? 1 : 0 });
 
@@ -38,6 +42,7 @@ export const dateTime = (timeS) => new Date(timeS * 1000).toLocaleString("sv");
 export function luc(...words) {
   return [
     "luc",
+    ...(otherSite && !FOR_ALL_SITES.includes(String(words[0])) ? ["--site", otherSite] : []),
     ...words
       .filter((word) => word || word === 0)
       .map(String)

@@ -11,10 +11,12 @@ import {
   identity,
   Note,
   OpenedAction,
+  otherSite,
   overview,
   Page,
   render,
   route,
+  siteHref,
   useEffect,
   useErrorBoundary,
   useLayoutEffect,
@@ -59,6 +61,7 @@ function Shell({ me }) {
     <${Navigation} view=${view} me=${me} />
     <main id="content" class="stack" tabindex="-1">
       <${ConnectionNote} />
+      ${otherSite && html`<${Note}><p>You are managing the site ${otherSite}. <a href=${siteHref("")}>Back to ${me.sites?.[0] ?? "this site"}</a></p><//>`}
       <${Outlet} key="${view}/${name}" view=${view} name=${name} query=${query} />
     </main>
     <${OverviewPoll} /><${OpenedAction} /><${Tray} />
@@ -98,7 +101,7 @@ function Outlet({ view, name, query }) {
   return html`<div class="waiting">
     <${Note} tone="warn">
       <p>This view has not come from ${location.host}.</p>
-      <a href="${url}/${location.hash}" target="_blank">Open it from ${new URL(url).host}</a>
+      <a href="${url}/${location.search}${location.hash}" target="_blank">Open it from ${new URL(url).host}</a>
     <//>
   </div>`;
 }

@@ -1,6 +1,6 @@
 /** The side bar, which is a menu on phones. */
 
-import { Badge, href, html, may, number, overview, useEffect, useState, useStore } from "../kit.js";
+import { Badge, href, html, may, number, otherSite, overview, useEffect, useState, useStore } from "../kit.js";
 import { Connection } from "./connection.js";
 import { logOut } from "./login.js";
 import { Preferences } from "./preferences.js";
@@ -13,6 +13,7 @@ export function Navigation({ view, me }) {
   useEffect(() => setOpen(false), [location.hash]);
   const listed = allowedRoutes().filter(([, { group }]) => group !== undefined);
   const amounts = { vms: data?.totals.vms, ves: data?.ves, hosts: data?.totals.hosts };
+  const site = otherSite || me.sites?.[0];
   const concerns = data?.concerns_total ?? 0;
   const links = listed.map(
     ([name, { label, group }], index) =>
@@ -25,6 +26,7 @@ export function Navigation({ view, me }) {
   return html`<header class="side ${open ? "open" : ""}">
     <div class="row between">
       <a class="brand" href="#/overview">LUC OS</a>
+      ${site && html`<a class="badge busy" href="#/sites" title="The site that all views show">${site}</a>`}
       ${data?.simulated && html`<${Badge} tone="busy">simulated<//>`}
       <button class="menu" aria-expanded=${open} onClick=${() => setOpen(!open)}>Menu</button>
     </div>

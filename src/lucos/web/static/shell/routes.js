@@ -1,9 +1,12 @@
 /** Which module shows which address, and to whom. */
 
-import { may, seesAll } from "../core/session.js";
+import { identity, may, seesAll } from "../core/session.js";
+import { otherSite } from "../core/site.js";
 
 const operates = () => may("operate");
 const governs = () => may("govern");
+const changesSharedSettings = () => governs() && !otherSite;
+const hasSites = () => Boolean(identity.value?.sites);
 
 /**
  * @typedef {object} Route
@@ -18,6 +21,7 @@ const governs = () => may("govern");
 /** @type {Record<string, Route>} */
 export const ROUTES = {
   overview: { file: "views/overview", group: "", label: "Overview", key: "o" },
+  sites: { file: "views/sites", group: "", label: "Sites", allowed: hasSites },
   vms: { file: "views/vms", named: "views/vm", group: "Run", label: "VMs", key: "v" },
   ves: { file: "views/ves", named: "views/ve", group: "Run", label: "Environments", key: "e" },
   editor: { file: "tools/editor", group: "Run", label: "VE file", allowed: operates },
@@ -34,8 +38,8 @@ export const ROUTES = {
   events: { file: "views/events", group: "Watch", label: "Events" },
   alerts: { file: "tools/alerts", group: "Watch", label: "Alerts", allowed: seesAll },
   doctor: { file: "tools/doctor", group: "Watch", label: "Doctor", allowed: governs },
-  users: { file: "tools/access/users", group: "Access", label: "Users", allowed: governs },
-  tokens: { file: "tools/access/tokens", group: "Access", label: "Tokens", allowed: governs },
+  users: { file: "tools/access/users", group: "Access", label: "Users", allowed: changesSharedSettings },
+  tokens: { file: "tools/access/tokens", group: "Access", label: "Tokens", allowed: changesSharedSettings },
   quotas: { file: "tools/access/quotas", group: "Access", label: "Quotas" },
   audit: { file: "tools/access/audit", group: "Access", label: "Audit trail", allowed: governs },
   account: { file: "tools/access/account" },

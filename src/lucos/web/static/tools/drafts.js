@@ -1,9 +1,9 @@
 // What a user has typed and not yet sent. It may have secrets, so it lasts only as long as the tab.
 
-import { identity, useState } from "../kit.js";
+import { identity, otherSite, useState } from "../kit.js";
 
 /** @param {string} name */
-const keyOf = (name) => `luc.draft/${identity.value?.name}/${name}`;
+const keyOf = (name) => `luc.draft${otherSite}/${identity.value?.name}/${name}`;
 
 /** Says whether the browser has kept it. @param {string} name @param {object | null} draft */
 export function saveDraft(name, draft) {

@@ -4,10 +4,10 @@ import { percent } from "../core/format.js";
 import { html } from "../core/preact.js";
 
 const STATES = {
-  ok: ["running", "alive", "done", "ok", "finished"],
+  ok: ["running", "alive", "done", "ok", "finished", "up"],
   busy: ["moving", "waiting", "restoring", "draining", "submitted"],
   warn: ["paused", "suspect", "silent", "unknown", "warning", "degraded", "trouble"],
-  bad: ["stuck", "lost", "dead", "failed", "error", "crashed", "damaged"],
+  bad: ["stuck", "lost", "dead", "failed", "error", "crashed", "damaged", "unreachable"],
 };
 
 /** @param {string} state */

@@ -1,0 +1,1 @@
+"""Forwards API requests to other autonomous sites, with the signature of the user."""

@@ -1,0 +1,79 @@
+"""Signs a client's request, and relays the client's connection to another site."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from hashlib import sha256
+
+import msgspec
+
+from lucos.access.forwarding import protocol
+from lucos.access.site_login import signer_of
+from lucos.agent.guests.streams import SocketStream
+from lucos.agent.operations.context import Context
+from lucos.agent.operations.table import TABLE
+from lucos.api.protocol import Envelope
+from lucos.api.requests import RemoveToken, Request
+from lucos.cluster.sites.link import unreachable
+from lucos.cluster.sites.service import Sites
+from lucos.common.errors import Forbidden, InputError, LucError, UnknownObject
+from lucos.common.jsonlines import encode_line
+
+
+class ClientStream(SocketStream):
+    last_byte = b""
+
+    async def write(self, data: bytes) -> None:
+        self.last_byte = data[-1:]
+        await super().write(data)
+
+
+async def is_other_site(sites: Sites, site: str) -> bool:
+    """Raises unless `site` names a cell. A request acts on a whole cell, so a part of a cell is refused."""
+    if site not in sites.cells:
+        await sites.refresh()
+    if not sites.federated:
+        raise UnknownObject(f"there is no autonomous site {site!r}", hint="leave out the site")
+    if (cell := sites.cell_of(site).name).lower() != site.lower():
+        raise InputError(f"the site {site} is managed together with {cell}", hint=f"name the site {cell}")
+    return cell != sites.name
+
+
+async def forward(
+    context: Context, envelope: Envelope, request: Request[object], client: ClientStream
+) -> None:
+    """Write the other site's answer to `client`. That site checks the role, and audits the request."""
+    agent, caller, entry = context.agent, context.caller, TABLE[type(request)]
+    site = agent.sites.cell_of(envelope.site).name
+    if entry.local:
+        raise Forbidden(
+            f"{request.op} works only on a host itself", hint=f"type the command on a host of {site}"
+        )
+    if isinstance(request, RemoveToken):  # its argument may be a secret
+        raise Forbidden("all sites share their tokens", hint="repeat the command without --site")
+    signer = signer_of(context)
+    line = encode_line(msgspec.structs.replace(envelope, op=request.op))
+    claims = (
+        (caller.address or f"{caller.name}@{agent.node}")[: protocol.CLIENT_CHARS_MAX],
+        sha256(line).digest(),
+    )
+    async with AsyncExitStack() as held:
+        try:
+            async with asyncio.timeout(protocol.HANDSHAKE_S):
+                target = await agent.sites.open(site, protocol.SERVICE)
+                held.push_async_callback(target.close)
+                nonce = await target.read()
+        except TimeoutError:
+            raise unreachable(site, f"no answer within {protocol.HANDSHAKE_S:g} s") from None
+        proof = signer.sign(protocol.PURPOSE, protocol.signed_bytes(agent.sites.name, site, nonce, *claims))
+        try:
+            await target.write(msgspec.json.encode(protocol.Hello(*claims, proof)))
+            await target.write(line)
+            await protocol.relay(client, target)
+        except LucError as error:
+            if client.last_byte and (request.carries_bytes or client.last_byte != b"\n"):
+                raise ConnectionResetError from None  # an error line would corrupt the client's data
+            if not entry.reads:
+                error.hint = f"the request may have taken effect: see luc --site {site} operation ls"
+            raise

@@ -1,0 +1,62 @@
+"""The site link's service for API requests.
+
+The target sends a frame with a nonce, and the origin answers with a frame with a `Hello`. Then the stream
+carries one connection of the agent's socket.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Annotated
+
+import msgspec
+
+from lucos.agent.guests.streams import ByteStream
+from lucos.api.auth.signing import Proof
+from lucos.common.errors import Unreachable
+
+SERVICE = "api"
+PURPOSE = "forwarded request"
+NONCE_BYTES = 32
+HANDSHAKE_S = 8.0
+CLIENT_CHARS_MAX = 200
+
+
+class Hello(msgspec.Struct, frozen=True):
+    """`client` is for the audit trail: an IP address, or USER@HOST."""
+
+    client: Annotated[str, msgspec.Meta(max_length=CLIENT_CHARS_MAX)]
+    request_sha256: bytes
+    proof: Proof
+
+
+def signed_bytes(origin: str, target: str, nonce: bytes, client: str, request_sha256: bytes) -> bytes:
+    """Both cells are signed, so a target cannot pass a signature on to a third cell."""
+    return msgspec.json.encode((origin, target, nonce, client, request_sha256))
+
+
+async def relay(client: ByteStream, server: ByteStream) -> None:
+    """Copy bytes both ways until the server ends its answer. Raises if either connection is lost."""
+
+    async def send() -> None:
+        while data := await client.read():
+            with suppress(OSError, Unreachable):  # the answer says why the server has stopped reading
+                await server.write(data)
+        with suppress(OSError, Unreachable):
+            await server.finish()
+
+    async def receive() -> None:
+        while data := await server.read():
+            await client.write(data)
+
+    sending, receiving = tasks = asyncio.create_task(send()), asyncio.create_task(receive())
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        if not receiving.done():
+            await sending
+        await receiving
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

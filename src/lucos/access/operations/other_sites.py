@@ -1,0 +1,80 @@
+"""Lists the VMs and hosts of other autonomous sites from their summaries, which need no login."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from msgspec.structs import asdict, replace
+
+from lucos.access.owners.rules import Owners
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import operation
+from lucos.api import requests
+from lucos.api.answers import SiteNodeRow, SiteVmRow
+from lucos.cluster.sites.exchange import CALLS_MAX, EXCHANGE, Report, query_of
+from lucos.cluster.sites.summary import State, Summary, last_known, unpack
+from lucos.common.clock import unix_s
+from lucos.common.errors import LucError, Unreachable
+from lucos.common.plain import lasted, listed
+from lucos.model.tags import has_tags
+
+ANSWER_S = 2.0
+REGISTRY_S = 3.0
+_SUBJECT = "sites"
+
+
+@operation(requests.SiteVms, needs=Permission.LOOK, owners=Owners.FILTERED)
+async def site_vms(context: Context, request: requests.SiteVms) -> list[SiteVmRow]:
+    return [
+        SiteVmRow(**asdict(replace(row, id=f"{site}/{row.id}", ve=f"{site}/{row.ve}")), age_s=age_s)
+        for site, summary, age_s in await _summaries(context)
+        for row in summary.vms
+        if context.caller.confined_to in ("", row.owner)
+        and (request.stopped or row.state != "stopped")
+        and has_tags(row.tags, request.tags)
+    ]
+
+
+@operation(requests.SiteNodes, needs=Permission.LOOK)
+async def site_nodes(context: Context, _: requests.SiteNodes) -> list[SiteNodeRow]:
+    return [
+        SiteNodeRow(**asdict(replace(row, name=f"{site}/{row.name}")), age_s=age_s)
+        for site, summary, age_s in await _summaries(context)
+        for row in summary.hosts
+    ]
+
+
+async def _summaries(context: Context) -> list[tuple[str, Summary, float]]:
+    """Each site with its summary and the summary's age. Sites with a known outage are not waited for."""
+    sites = context.agent.sites
+    if not (others := sites.others):
+        return []
+    states = dict.fromkeys(others, State())
+    with suppress(TimeoutError, Unreachable):
+        states |= await asyncio.wait_for(last_known(context.agent, others), REGISTRY_S)
+    reachable = [site for site in others if not states[site].failed_s]
+    unasked, current = reachable[CALLS_MAX:], dict[str, Summary]()
+
+    async def ask(site: str) -> None:
+        with suppress(LucError):
+            report = await sites.call(site, EXCHANGE, query_of(sites, fresh=True), Report, ANSWER_S)
+            current[site] = unpack(report.summary)
+
+    await asyncio.gather(*map(ask, reachable[:CALLS_MAX]))
+    if unasked:
+        await context.warn(_SUBJECT, f"showing the last known state of {listed(unasked, 3)}, if any")
+    found = []
+    for site, state in states.items():
+        summary = current.get(site, state.summary)
+        age_s = 0.0 if site in current else round(max(unix_s() - state.heard_s, 1.0), 1)
+        if age_s and site not in unasked:
+            known = f"showing its state of {lasted(age_s)} ago" if summary else "its state is unknown"
+            await context.warn(_SUBJECT, f"the site {site} does not answer; {known}")
+        if summary:
+            if summary.omitted or summary.silent:
+                await context.warn(
+                    _SUBJECT, f"the list of {site} may be incomplete; see luc --site {site} ps"
+                )
+            found.append((site, summary, age_s))
+    return found

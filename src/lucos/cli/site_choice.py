@@ -1,0 +1,88 @@
+"""Sends a command to another autonomous site: `luc --site lyon stop shop`, or `luc stop lyon/shop`."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from lucos.common.errors import InputError, LucError
+
+_SITE = r"[A-Za-z0-9][\w.-]*"
+_QUALIFIED = re.compile(rf"([^/:]*@)?({_SITE})/([^/:]+(?::.*)?)", re.DOTALL)
+_WITHOUT_SOCKET = ("image ", "import")
+"""These commands ask an agent, although they have no --socket."""
+_LOCAL = (
+    "cluster ",
+    "experiment ",
+    "site log",
+    "user password",
+    "image serve",
+    "image commit",
+    "image prefetch",
+)
+_NAMED = ("info", "launch", "give", "ve ", "host ")
+"""In these commands, the argument `name` may have a site."""
+_COMMAND_IN_HINT = re.compile(
+    r"\bluc (?!--site|site |login|token |user |quota |cluster |agent |lab |as |and )"
+)
+
+
+def add_site_choice(command: Any, path: str) -> None:
+    """Make a command and its subcommands ask the chosen site, or refuse a site."""
+    if subcommands := getattr(command, "commands", None):
+        for name, subcommand in subcommands.items():
+            add_site_choice(subcommand, f"{path} {name}")
+        return
+    invoke = command.invoke
+    asks_agent = path.startswith(_WITHOUT_SOCKET) or any(each.name == "socket" for each in command.params)
+
+    def invoke_at_site(context: Any) -> Any:
+        site = context.find_root().params.get("site")
+        if asks_agent and not path.startswith(_LOCAL):
+            arguments = [each.name for each in command.params if each.param_type_name == "argument"]
+            site = _take_site(site, context.params, _qualifiable(path, arguments, context.params))
+        elif site is not None:
+            raise InputError(
+                f"luc {path} cannot be sent to a site", hint="leave out the --site before the command"
+            )
+        if site is None:
+            return invoke(context)
+        if not re.fullmatch(_SITE, site):
+            raise InputError(f"{site!r} is not the name of a site", hint="luc site ls lists the sites")
+        from lucos.api.client import Client
+
+        Client.default_site = site
+        try:
+            return invoke(context)
+        except LucError as error:
+            error.hint = _COMMAND_IN_HINT.sub(f"luc --site {site} ", error.hint)
+            raise
+        finally:
+            Client.default_site = ""
+
+    command.invoke = invoke_at_site
+
+
+def _qualifiable(path: str, arguments: list[str], values: dict[str, Any]) -> list[str]:
+    """The arguments that name a VE, a VM or a host."""
+    if path == "cp":  # beside VM:PATH, a/b:c is a local file
+        with_colon = [name for name in arguments if ":" in values[name]]
+        return with_colon if len(with_colon) == 1 else []
+    if path.startswith("network "):  # 192.0.2.0/24
+        return []
+    names = ("name",) if path.startswith(_NAMED) else ("ve", "vm", "target", "there", "node")
+    return [name for name in arguments if name in names]
+
+
+def _take_site(site: str | None, values: dict[str, Any], names: list[str]) -> str | None:
+    """Remove the site from these arguments, and return the command's site."""
+    for name in names:
+        if found := _QUALIFIED.fullmatch(values[name] or ""):
+            user, named, rest = found.groups("")
+            if name == "node" and named != site:
+                hint = f"within one site: luc --site {named} migrate VM {rest}"
+                raise InputError("VMs cannot migrate between autonomous sites", hint=hint)
+            if site not in (None, named):
+                raise InputError(f"the command names two sites, {site} and {named}", hint="name only one")
+            site, values[name] = named, user + rest
+    return site

@@ -1,0 +1,202 @@
+"""A host of paris forwards requests to lyon."""
+
+import dataclasses
+import io
+import json
+import os
+import socket
+import ssl
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPSConnection
+
+import pytest
+
+from lucos.access import audit, gate
+from lucos.access.forwarding import origin, protocol
+from lucos.agent.catalog import TABLE
+from lucos.agent.guests.streams import OPENED
+from lucos.api import requests
+from lucos.api.protocol import op_at
+from lucos.api.web import Role
+from lucos.cli.commands.hosts.logins import set_password
+from lucos.cli.guest_files import file_name
+from lucos.cli.main import main
+from lucos.common.errors import OperationFailed, Refused, Unreachable
+from lucos.lab.processes import PATIENCE_S
+from support.cells.served import served_cells
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with served_cells(tmp_path_factory.mktemp("cells")) as served:
+        for site in (served.paris, served.lyon):
+            site.call(requests.Launch("mini", "shop", memory_mib=64), answer_timeout_s=None)
+        yield served
+
+
+@pytest.fixture(autouse=True)
+def luc(cluster, monkeypatch, capfd):
+    """Runs a command as root in paris, who is logged in."""
+    monkeypatch.setenv("LUC_SOCKET", cluster.paris.path)
+    monkeypatch.setattr("lucos.access.operations.other_sites.ANSWER_S", PATIENCE_S)
+    monkeypatch.setattr("lucos.cluster.sites.exchange.FRESH_AGE_S", 0.0)
+    cluster.paris.call(requests.SiteLogin(cluster.token))
+
+    def run(line, code=0, stdin=""):
+        monkeypatch.setattr("sys.stdin", io.StringIO(stdin))
+        with pytest.raises(SystemExit) as end:
+            main(line.split())
+        out, err = capfd.readouterr()
+        assert end.value.code == code, out + err
+        return json.loads(out) if "json" in line else out + err
+
+    return run
+
+
+def handle(monkeypatch, kind, handler):
+    monkeypatch.setitem(TABLE, kind, dataclasses.replace(TABLE[kind], handler=handler))
+
+
+def test_root_logs_in_and_pauses_only_the_ve_of_lyon(cluster, luc):
+    luc("site logout")
+    assert "luc site login" in luc("pause lyon/shop", 5)
+    assert "lyon/h1" in luc("host ls")
+    luc("site login", stdin=cluster.token)
+    luc("pause lyon/shop")
+    states = {row["ve"]: row["state"] for row in luc("ps --format json")}
+    assert (states["shop"], states["lyon/shop"]) == ("running", "paused")
+    assert "lyon" not in luc("ps --local") + luc("--site paris ps")
+    luc("--site lyon resume shop")
+    row = audit.read(cluster.net["lyon"].socket.parent, requests.Audit())[-1]
+    assert (row.caller, row.op, row.result) == ("token:sites-admin", "resume", "done")
+    assert row.address.startswith("paris/")
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "text"),
+    [
+        ("pause nice/shop", 2, "no site 'nice'"),
+        ("--site= pause shop", 2, "not the name of a site"),
+        ("--site paris pause lyon/shop", 2, "two sites"),
+        ("migrate shop lyon/h1", 2, "cannot migrate"),
+        ("--site lyon site logout", 2, "cannot be sent"),
+        ("--site lyon host stop-agent --yes", 5, "only on a host"),
+        ("--site lyon user add bob", 5, "without --site"),
+        ("ve show lyon/blog", 2, "luc --site lyon ve ls"),
+        ("rm lyon/shop", 2, "at the site lyon"),
+    ],
+)
+def test_refusals(luc, line, code, text):
+    assert text in luc(line, code)
+
+
+def test_an_agent_without_forwarding_sees_an_unknown_operation():
+    assert op_at("lyon", "stop") not in requests.REQUESTS
+
+
+def test_a_name_from_another_site_is_no_path():
+    with pytest.raises(OperationFailed):
+        file_name("../shop.web1")
+
+
+@pytest.mark.parametrize("field", range(5))
+def test_a_signature_covers_sites_nonce_client_and_request(cluster, monkeypatch, field):
+    signed_bytes = protocol.signed_bytes
+
+    def once(*values):
+        monkeypatch.setattr(protocol, "signed_bytes", signed_bytes)
+        return signed_bytes(*values[:field], "other", *values[field + 1 :])
+
+    monkeypatch.setattr(protocol, "signed_bytes", once)
+    with pytest.raises(Refused, match="lyon refuses the login"):
+        cluster.forwarded.call(requests.WhoAmI())
+
+
+def test_a_request_must_match_its_signed_digest(cluster, monkeypatch):
+    other = origin.sha256(b"other")
+    monkeypatch.setattr(origin, "sha256", lambda _: other)
+    with pytest.raises(Refused, match="another request"):
+        cluster.forwarded.call(requests.WhoAmI())
+
+
+def test_a_stream_half_closes_and_ends_with_its_token(cluster, monkeypatch):
+    async def echo(context, _request):
+        await context.stream.write(OPENED)
+        while data := await context.stream.read():
+            await context.stream.write(data)
+        await context.stream.write(b"bye")
+
+    handle(monkeypatch, requests.Console, echo)
+    monkeypatch.setattr(gate, "RECHECK_S", 0.1)
+    secret = cluster.paris.call(requests.CreateToken("console", Role.GOVERN)).secret
+    cluster.paris.call(requests.SiteLogin(secret))
+    data = os.urandom(2**21)
+    with (
+        cluster.forwarded.console("shop")[0] as line,
+        line.makefile("rb") as echoed,
+        ThreadPoolExecutor() as pool,
+    ):
+        line.settimeout(PATIENCE_S)
+        reading = pool.submit(echoed.read)
+        line.sendall(data)
+        line.shutdown(socket.SHUT_WR)
+        assert reading.result() == data + b"bye"
+    with cluster.forwarded.console("shop")[0] as line:
+        line.settimeout(PATIENCE_S)
+        cluster.paris.call(requests.RemoveToken("console"))
+        assert line.recv(100) == b""
+
+
+def test_a_cut_ends_events_and_leaves_the_last_known_state(cluster, luc, monkeypatch):
+    async def follow(context, _request):
+        try:
+            await context.warn("shop", "first")
+            await cluster._loop.create_future()
+        finally:
+            ended.set()
+
+    handle(monkeypatch, requests.Events, follow)
+    begun, ended = threading.Event(), threading.Event()
+    cluster.run(cluster.net.exchange())
+    with ThreadPoolExecutor() as pool:
+        following = pool.submit(cluster.forwarded.call, requests.Events(), on_event=lambda _: begun.set())
+        assert begun.wait(PATIENCE_S)
+        with cluster.lyon_cut():
+            with pytest.raises(Unreachable, match="lyon is unreachable"):
+                following.result()
+            assert ended.wait(PATIENCE_S)
+            assert "lyon is unreachable" in luc("pause lyon/shop", 4)
+            for text in (luc("ps"), luc("host ls")):
+                assert all(part in text for part in ("lyon/", "LAST SEEN", "lyon does not answer"))
+    assert "LAST SEEN" not in luc("ps")
+
+
+@pytest.mark.slow
+def test_https_callers_keep_their_roles_and_own_ves(cluster, luc):
+    url, password = cluster.serve_https(), "seven green bottles"
+    tls = ssl.create_default_context(cafile=cluster.net["paris"].config.security.ca)
+
+    def http(token, path, **body):
+        with closing(HTTPSConnection(url.removeprefix("https://"), context=tls)) as server:
+            headers = {"Authorization": f"Bearer {token}", "Prefer": "wait=60"}
+            server.request("POST" if body else "GET", path, json.dumps(body) if body else None, headers)
+            with server.getresponse() as answer:
+                return json.load(answer).get("result", answer.status)
+
+    luc("user add anna --role operator")
+    luc("quota set anna")
+    set_password(cluster.paris, "anna", password)
+    anna = http("", "/auth/login", user="anna", password=password)["secret"]
+    viewer = cluster.paris.call(requests.CreateToken("viewer")).secret
+    luc("launch mini lyon/wiki --memory 64m")
+    luc("give lyon/wiki anna")
+    assert http(anna, "/sites/lyon/v1/pause", target="wiki")[0]["ok"]
+    assert [row["ve"] for row in http(anna, "/v1/sitevms")] == ["lyon/wiki"]
+    assert [row["ve"] for row in http(viewer, "/sites/lyon/v1/ps")] == ["shop", "wiki"]
+    assert http(anna, "/sites/lyon/v1/pause", target="shop") == 404
+    assert http(viewer, "/sites/lyon/v1/pause", target="shop") == http(anna, "/v1/sitenodes") == 403
+    luc("site login --user anna", 5, stdin="another password")
+    luc("site login --user anna", stdin=password)
+    assert [row["ve"] for row in luc("--site lyon ps --format json")] == ["wiki"]

@@ -1,0 +1,55 @@
+"""Two cells for blocking clients. Their agents run in a thread."""
+
+import asyncio
+import re
+import threading
+from contextlib import AsyncExitStack, contextmanager
+
+from lucos.access.records import SETTINGS
+from lucos.access.service import WebService
+from lucos.api import Client
+from lucos.api.web import WebSettings
+from support.cells import cells
+from support.web_luc import free_port
+
+
+class ServedCells:
+    def __init__(self, loop, stack, folder):
+        self._loop, self._stack = loop, stack
+        self.net = self.run(stack.enter_async_context(cells(folder, "paris", "lyon")))
+        self.paris, self.lyon = (Client(agent.socket) for agent in self.net.values())
+        self.forwarded = Client(self.paris.path, "lyon")
+        (self.token,) = re.findall(r"luc_\w+", "\n".join(self.net.printed))
+
+    def run(self, work):
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result(300)
+
+    def serve_https(self):
+        """Returns the URL of paris."""
+        agent, port = self.net["paris"], free_port()
+        self.run(SETTINGS.put(agent, "", WebSettings(port)))
+        self._stack.push_async_callback((web := WebService(agent)).close)
+        self.run(web.step())
+        return f"https://{agent.config.agent.listen}:{port}"
+
+    @contextmanager
+    def lyon_cut(self):
+        self._loop.call_soon_threadsafe(self.net.cut, "lyon")
+        try:
+            yield
+        finally:
+            self._loop.call_soon_threadsafe(self.net.heal, "lyon")
+            self.run(self.net.exchange())
+
+
+@contextmanager
+def served_cells(folder):
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        loop, stack = runner.get_loop(), AsyncExitStack()
+        (thread := threading.Thread(target=loop.run_forever)).start()
+        try:
+            yield ServedCells(loop, stack, folder)
+        finally:
+            asyncio.run_coroutine_threadsafe(stack.aclose(), loop).result(300)
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join()
