@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.common.errors import InputError, Refused
+from lucos.networks.allotments import pool_of
 from lucos.registry.table import Table
 
 RULES_MAX = 256
@@ -21,7 +22,7 @@ _PRIVATE = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "1
 
 
 class NetworkSettings(msgspec.Struct, frozen=True):
-    """Automatic subnets come from `pool` ("": `DEFAULT_POOLS`).
+    """Automatic subnets come from `pool` ("": `DEFAULT_POOLS`, or a later cell's allotment).
 
     `denied` and `allowed` are destinations of uplinks. The longest prefix wins.
     """
@@ -30,9 +31,8 @@ class NetworkSettings(msgspec.Struct, frozen=True):
     denied: tuple[str, ...] = (LINK_LOCAL,)
     allowed: tuple[str, ...] = ()
 
-    @property
-    def pools(self) -> tuple[str, ...]:
-        return (self.pool,) if self.pool else DEFAULT_POOLS
+    def pools_of(self, cell: int) -> tuple[str, ...]:
+        return (self.pool or pool_of(cell),) if self.pool or cell else DEFAULT_POOLS
 
     @property
     def digest(self) -> str:

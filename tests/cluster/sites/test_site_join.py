@@ -103,6 +103,8 @@ async def test_refused_joins_change_nothing(tmp_path, monkeypatch):
         await (await net.create("used")).call(requests.Run(file=SHOP))
         with pytest.raises(Refused, match="has VEs"):
             await net.join("used")
+        with pytest.raises(Refused, match="site of another cluster"):
+            await net["lyon"].call(requests.SiteJoin(*await net.invite("used")))
         await net["paris"].roster.hold("old", Named("", "127.0.0.1"))
         with pytest.raises(Refused, match="old is too old"):
             await net.join("metz")
@@ -125,6 +127,7 @@ async def test_sites_that_are_cut_off_give_different_addresses(tmp_path):
             *(allotments.pool_of(allotments.cell_of(ve.network.number)) for ve in ves[1:]),
         ]
         assert len({*pools}) == 3
+        assert [(await agent.call(requests.ShowNetwork())).pools[0] for agent in net.values()] == pools
         for ve, pool in zip(ves, pools, strict=True):
             assert IPv4Network(ve.network.subnet).subnet_of(IPv4Network(pool))
 

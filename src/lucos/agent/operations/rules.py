@@ -23,6 +23,7 @@ from lucos.cluster.sites.shared.entries import RULES, Script, of_script, script_
 from lucos.cluster.sites.shared.store import read_copy
 from lucos.common.errors import InputError, LucError, Stale
 from lucos.common.texts import cleaned
+from lucos.environments.addresses.ve_networks import LAST_NUMBER
 from lucos.environments.cluster_rules.change import not_there
 from lucos.environments.cluster_rules.conflicts import Standing
 from lucos.environments.cluster_rules.followers import names_of, rebound
@@ -32,6 +33,7 @@ from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, Surveyed
 from lucos.model.rules.script import ClusterRules, RulesChange, RulesProposal, RulesReport
 from lucos.model.rules.terms import EARLIER_RELEASE
+from lucos.networks.allotments import cell_of
 from lucos.networks.settings import NETWORK_SETTINGS, NetworkSettings
 
 
@@ -162,4 +164,5 @@ async def _network_status(context: Context) -> NetworkStatus:
     settings = await read_settings(agent)
     loaded = {name for name, host in (await read_hosts(agent)).items() if host.loaded == settings.digest}
     pending = {*agent.present(), *await agent.roster.addresses()} - loaded
-    return NetworkStatus(settings.pools, settings.denied, settings.allowed, tuple(sorted(pending)))
+    pools = settings.pools_of(cell_of(await LAST_NUMBER.get(agent) or 0))
+    return NetworkStatus(pools, settings.denied, settings.allowed, tuple(sorted(pending)))

@@ -79,7 +79,8 @@ async def summarise(agent: AgentContext) -> Summary:
     exposure = Exposure("", keepers=voters, absent=tuple(survey.silent))
     if any(vm.leased for ve in survey.ves for vm in ve.on):
         exposure = await asyncio.to_thread(exposure_of, survey, await lineages_of(agent), voters)
-    sites = await asyncio.to_thread(site_rows, hosts, exposure, voting)
+    external = any(not store.startswith("luc:") for store in agent.config.images.stores)
+    sites = await asyncio.to_thread(site_rows, hosts, exposure, voting, external_store=external)
     ves, vms = ve_rows(survey), vm_rows(survey, stopped=True)
     return Summary((*sites,), (*hosts,), (*ves,), (*vms,), voters, silent=len(survey.silent))
 
@@ -145,7 +146,7 @@ class SiteExchange(Controller):
         self._summarising = asyncio.Lock()
         self._visits: dict[str, asyncio.Task[None]] = {}
         sites.answer(EXCHANGE, Query, self._report)
-        sites.answer(INTRODUCE, Entry, lambda peer, entry: learn(sites, peer, entry))
+        sites.answer(INTRODUCE, Entry, self._introduced)
 
     @property
     def enabled(self) -> bool:
@@ -179,6 +180,10 @@ class SiteExchange(Controller):
             self._lost.discard(cell)
             for hook in self._sites.on_contact:
                 await hook(cell)
+
+    async def _introduced(self, peer: str, entry: Entry) -> None:
+        if entry.cell.name not in self._sites.cells:
+            await learn(self._sites, peer, entry)
 
     async def _report(self, _peer: str, query: Query) -> Report:
         sites, known = self._sites, int.from_bytes(query.known)

@@ -56,7 +56,6 @@ class Sites:
         self.on_contact: list[Callable[[str], Awaitable[None]]] = []
         self.on_admit: dict[str, Callable[[Cell], Awaitable[bytes]]] = {}
         self.on_joined: dict[str, Callable[[bytes], Awaitable[str]]] = {}
-        self.wake: Callable[[], None] = lambda: None
         self._unsaved: dict[str, Entry] = {}
         self._handlers: dict[str, Handler] = {}
         self._streams = defaultdict[str, set[FramedStream]](set)
@@ -167,11 +166,10 @@ class Sites:
         if (current := newest(known, entry)) is not known:
             self.entries[name], self.cells[name] = current, current.cell
             self._unsaved[name] = current
-            self.wake()
         return current.cell
 
     async def save_entries(self) -> None:
-        """Store the entries that handshakes have brought. A handshake does not wait for the registry."""
+        """Store the entries that handshakes have brought. Periodic, so that no peer sets the write rate."""
         for name, entry in [*self._unsaved.items()]:
             if name in self.cells:
                 with suppress(Refused):
@@ -272,7 +270,6 @@ class DirectoryWatcher(Controller):
 
     def start(self) -> None:
         super().start()
-        self._sites.wake = self.wake
         self._agent.runtime.register_port(SITES, lambda _message, _sender: self.wake())
 
     async def step(self) -> None:

@@ -11,7 +11,9 @@ from lucos.model.vm.exposure import Exposure
 UNCHECKED = Verdict(None, "the cluster does not manage its registry, so its voters are unknown")
 
 
-def site_rows(hosts: Sequence[NodeRow], exposure: Exposure, voting: Collection[str]) -> list[SiteRow]:
+def site_rows(
+    hosts: Sequence[NodeRow], exposure: Exposure, voting: Collection[str], *, external_store: bool = False
+) -> list[SiteRow]:
     """`voting` has the voters that answer."""
     sites: dict[str, list[NodeRow]] = {}
     for host in hosts:
@@ -25,7 +27,7 @@ def site_rows(hosts: Sequence[NodeRow], exposure: Exposure, voting: Collection[s
             vms=sum(host.vms for host in own),
             voters=sum(host.name in exposure.keepers for host in own),
             host_loss=judge.host_loss(names := {host.name for host in own}),
-            uplink_loss=judge.uplink_loss(names),
+            uplink_loss=judge.uplink_loss(names, external_store=external_store),
             site_loss=judge.site_loss(names),
         )
         for site, own in sorted(sites.items())
@@ -46,14 +48,14 @@ class _Judge:
                 return Verdict(False, f"the registry has no quorum without {host}")
         return self._failover("1", site)
 
-    def uplink_loss(self, site: set[str]) -> Verdict:
+    def uplink_loss(self, site: set[str], *, external_store: bool) -> Verdict:
         if not self._exposure.keepers:
             return UNCHECKED
         if self._lacks_quorum(self._voting - site):
             share = f"{len(self._voting & site)} of the registry's {len(self._exposure.keepers)} voters"
             return Verdict(False, f"it has {share}, which is no quorum")
-        if self._hosts - site:
-            return Verdict(None, "it keeps the quorum, but its image data may be in other sites")
+        if self._hosts - site or external_store:
+            return Verdict(None, "it keeps the quorum, but its image data may be outside the site")
         return Verdict(True)
 
     def site_loss(self, site: set[str]) -> Verdict:

@@ -13,7 +13,7 @@ from ipaddress import IPv4Network
 from lucos.common.errors import Refused
 from lucos.environments.context import TrackerContext
 from lucos.model import VirtualEnvironment
-from lucos.networks.allotments import SUBNET_PREFIX_MIN, cell_of, pool_of
+from lucos.networks.allotments import SUBNET_PREFIX_MIN, cell_of
 from lucos.networks.settings import HOST_NETWORKS, NETWORK_SETTINGS, HostNetworks, NetworkSettings
 from lucos.resources.schedulers.queue import records as queue
 
@@ -45,9 +45,9 @@ class SubnetPool:
 
     def take(self, ve: VirtualEnvironment, number: int, prefix: int) -> str:
         """The subnet for the network with this number. Raises `Refused`."""
-        pools = self._settings.pools
-        if (cell := cell_of(number)) and not self._settings.pool:
-            pools, prefix = (pool_of(cell),), max(prefix, SUBNET_PREFIX_MIN)
+        pools = self._settings.pools_of(cell := cell_of(number))
+        if cell and not self._settings.pool:
+            prefix = max(prefix, SUBNET_PREFIX_MIN)
         tries = [(self._nearby, self._used), (self._real, self._used), (self._real, self._routed)]
         for real, used in tries if is_routed(ve) else [*tries, (set(), set())]:
             for pool in pools:
