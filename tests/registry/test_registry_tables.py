@@ -23,7 +23,8 @@ alert/receivers backup/schedule/ backup/target/"""
 NOT_RESTORED = """address/ backup/luc backup/state/ backup/test/ checkpoint/ disk/ host/ images/ invitation/
 member/ network/host/ network/hosts operation/ owner-holds platform/ published queue-history/ queue/head
 queue/vjob/ registry renewal shared/copy shared/lease
-sites/cell/ sites/directory sites/exchanger sites/outage/ sites/summary/
+sites/cell/
+sites/confirmed/ sites/directory sites/exchanger sites/outage/ sites/summary/
 undo-checkpoint/ undo/ upgrade upgraded/ usage-meter ve/ vm/ volume/
 web/sessions web/settings"""
 ADVICE = {

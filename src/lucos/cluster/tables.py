@@ -15,7 +15,7 @@ from lucos.cluster.join.roster import INVITATIONS, NAMES, REMOVED
 from lucos.cluster.renewal.record import RENEWAL
 from lucos.cluster.sites.directory import DIRECTORY, ENTRIES
 from lucos.cluster.sites.shared.store import SHARED_COPY, SHARED_LEASE
-from lucos.cluster.sites.summary import EXCHANGER, OUTAGES, SUMMARIES
+from lucos.cluster.sites.summary import CONFIRMED, EXCHANGER, OUTAGES, SUMMARIES
 from lucos.compat.older_hosts import UPGRADED
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
 from lucos.environments.cluster_rules.record import CLUSTER_RULES
@@ -86,6 +86,7 @@ TABLES: tuple[Table[Any], ...] = (
     DIRECTORY,
     ENTRIES,
     SUMMARIES,
+    CONFIRMED,
     OUTAGES,
     EXCHANGER,
 )

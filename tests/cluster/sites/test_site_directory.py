@@ -104,8 +104,8 @@ async def test_only_the_primary_introduces_sites(tmp_path):
         assert ["nice" in agent.sites.cells for agent in net.values()] == [False, True]
 
 
-async def cost_of_a_minute(folder, count):
-    """One real peer answers for all other cells."""
+async def cost_of_three_periods(folder, count):
+    """One real peer answers for all other cells. Each answer has a new summary, which is the worst case."""
     async with cells(folder, "paris", "lyon") as net:
         paris, cost = net["paris"], Counter()
         lyon, connect, ask = paris.sites.cells["lyon"], paris.sites.link.connect, paris.ask
@@ -127,7 +127,7 @@ async def cost_of_a_minute(folder, count):
             return reply
 
         paris.sites.link.connect, paris.ask = counted_connect, counted_ask
-        for _ in range(6):
+        for _ in range(3):
             await net.exchange("paris")
         return cost
 
@@ -135,9 +135,9 @@ async def cost_of_a_minute(folder, count):
 @pytest.mark.slow
 @in_loop
 async def test_the_exchange_costs_the_same_with_10_and_200_sites(tmp_path):
-    few, many = [await cost_of_a_minute(tmp_path / str(count), count) for count in (10, 200)]
+    few, many = [await cost_of_three_periods(tmp_path / str(count), count) for count in (10, 200)]
     print(few, many)
-    assert few["connections"] >= 18
+    assert few["connections"] >= 9
     assert all(many[what] <= 1.1 * few[what] for what in few)
 
 

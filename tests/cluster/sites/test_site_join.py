@@ -5,14 +5,17 @@ from ipaddress import IPv4Network
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from lucos.api import requests
 from lucos.cli.main import main
+from lucos.cluster import pki
 from lucos.cluster.join import client, host_detection, init_and_join, setup
 from lucos.cluster.join.roster import Named
 from lucos.cluster.join.token import read_token
-from lucos.cluster.sites import admission
+from lucos.cluster.sites import admission, exchange
 from lucos.cluster.sites.health import examine_sites
+from lucos.cluster.sites.summary import SUMMARIES, last_known
 from lucos.common.errors import AlreadyExists, InputError, Refused, Unreachable
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
 from lucos.environments.records.ves import VES
@@ -80,11 +83,11 @@ async def test_refused_joins_change_nothing(tmp_path, monkeypatch):
         place = client.read_place(address)
         return asyncio.to_thread(setup.enter, tmp_path / "h9", options(site), place, read_token(token))
 
-    async with cells(tmp_path, "paris", "lyon") as net:
-        paris, lyon = await net.invite("paris"), await net.invite("lyon")
+    async with cells(tmp_path, "paris", "lyON") as net:
+        paris, lyon = await net.invite("paris"), await net.invite("lyON")
         with pytest.raises(Refused, match="only the primary site, paris"):
             await begin("nice", lyon)
-        for site in ("paris", "lyon"):
+        for site in ("paris", "lyon", "LYON"):
             with pytest.raises(AlreadyExists):
                 await begin(site, paris)
         for site in ("", "a/b"):
@@ -96,15 +99,15 @@ async def test_refused_joins_change_nothing(tmp_path, monkeypatch):
             await begin("metz", paris)
 
         with pytest.raises(Refused, match="another registry") as error:
-            await enter("lyon", *paris)
+            await enter("Lyon", *paris)
         assert f"on a host of lyon ({lyon[0]})" in error.value.hint
-        assert (await enter("", *lyon)).agent.site == "lyon"
+        assert (await enter("", *lyon)).agent.site == "lyON"
 
         await (await net.create("used")).call(requests.Run(file=SHOP))
         with pytest.raises(Refused, match="has VEs"):
             await net.join("used")
         with pytest.raises(Refused, match="site of another cluster"):
-            await net["lyon"].call(requests.SiteJoin(*await net.invite("used")))
+            await net["lyON"].call(requests.SiteJoin(*await net.invite("used")))
         await net["paris"].roster.hold("old", Named("", "127.0.0.1"))
         with pytest.raises(Refused, match="old is too old"):
             await net.join("metz")
@@ -150,3 +153,31 @@ async def test_an_unreachable_site_is_listed_and_reported(tmp_path, capfd):
         net.heal("lyon")
         await net.exchange()
         assert not await examine_sites(paris)
+
+
+@in_loop
+async def test_a_join_trusts_only_the_ca_of_its_token(tmp_path):
+    async with cells(tmp_path, "paris") as net:
+        other = await net.create("other")
+        (address, text), (elsewhere, _) = await net.invite("paris"), await net.invite("other")
+        greeting, _ = await asyncio.to_thread(client.meet, client.Place(address), token := read_token(text))
+        both = replace(greeting, ca=greeting.ca + Path(other.config.security.ca).read_text())
+        host = pki.create_key()[0], "h9", ("127.0.0.1",)
+        with pytest.raises(Refused, match="cannot prove that it belongs"):
+            await asyncio.to_thread(client.join, client.Place(elsewhere), token, both, *host)
+
+
+@in_loop
+async def test_an_unchanged_summary_is_only_confirmed(tmp_path, monkeypatch):
+    monkeypatch.setattr(exchange, "SUMMARY_AGE_S", 0.0)
+    async with cells(tmp_path, "paris", "lyon") as net:
+        await net.exchange("paris")
+        stored, before = await SUMMARIES.records(net["paris"]), (await last_known(net["paris"]))["lyon"]
+        with monkeypatch.context() as unchanged:
+            unchanged.delattr(exchange, "site_rows")
+            await net.exchange("paris")
+        assert await SUMMARIES.records(net["paris"]) == stored
+        assert (await last_known(net["paris"]))["lyon"].heard_s > before.heard_s
+        await net["lyon"].call(requests.Run(file=SHOP))
+        await net.exchange("paris")
+        assert [vm.id for vm in (await last_known(net["paris"]))["lyon"].summary.vms] == ["shop.db"]

@@ -120,7 +120,7 @@ def join(
     application = msgspec.json.encode(
         Application(node, addresses, request, installed_release(), nat, renews, witness, site)
     )
-    membership = accepted(_apply(place, token, greeting.ca, application))
+    membership = accepted(_apply(place, token, greeting, application))
     _check_certificate(membership, greeting, key)
     return membership
 
@@ -133,20 +133,22 @@ def join_site(place: Place, token: Token, proposal: bytes) -> bytes:
             f"{greeting.node} runs a release that admits no autonomous site",
             hint="luc cluster upgrade FILE.deb there upgrades all hosts",
         )
-    # The token vouches only for one of the greeting's CAs.
-    ca = parse_authorities(greeting.ca.encode()).certificates[token.authority.hex()]
-    answer = _apply(place, token, ca.public_bytes(Encoding.PEM).decode(), proposal, autonomous=True)
+    answer = _apply(place, token, greeting, proposal, autonomous=True)
     if not answer.welcome:
         raise from_wire(answer.kind, answer.error, answer.hint)
     return answer.welcome
 
 
-def _apply(place: Place, token: Token, ca: str, application: bytes, *, autonomous: bool = False) -> Answer:
+def _apply(
+    place: Place, token: Token, greeting: Greeting, application: bytes, *, autonomous: bool = False
+) -> Answer:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     # The CA authenticates the server, whose certificate may not list this address.
     context.check_hostname = False
-    context.load_verify_locations(cadata=ca)
+    # The token vouches only for one of the greeting's CAs.
+    ca = parse_authorities(greeting.ca.encode()).certificates[token.authority.hex()]
+    context.load_verify_locations(cadata=ca.public_bytes(Encoding.DER))
     with _connected(place, context) as connection:
         _read(connection, Greeting)
         server = connection.getpeercert(binary_form=True)

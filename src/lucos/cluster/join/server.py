@@ -42,8 +42,8 @@ from lucos.cluster.join.roster import Invitation, Roster, named, taken
 from lucos.cluster.join.token import make_token
 from lucos.common.errors import AlreadyExists, InputError, LucError, Refused
 from lucos.common.jsonlines import encode_line
-from lucos.common.plain import listed
 from lucos.common.retries import Attempts
+from lucos.compat.host_records import refuse_older_hosts
 from lucos.model.events import EventKind
 from lucos.model.host_port import at_port
 from lucos.networks.encryption import ENCRYPT_TAG
@@ -306,11 +306,7 @@ class JoinServer:
                 "a witness would have no vote: this cluster uses an external etcd",
                 hint="add a member to that etcd instead",
             )
-        if older := sorted(name for name, host in hosts.items() if host.witness is msgspec.UNSET):
-            raise Refused(
-                f"LUC OS on {listed(older, 3)} is too old for a cluster with a witness",
-                hint="luc cluster upgrade FILE.deb upgrades all hosts; luc host rm removes a lost host",
-            )
+        refuse_older_hosts(hosts, "a cluster with a witness")
 
     def _check_relaying(self) -> None:
         """Refuse a host behind NAT that some member could not reach."""

@@ -27,6 +27,7 @@ from lucos.cluster.sites.own_entry import describe
 from lucos.cluster.sites.service import Sites
 from lucos.common.errors import LucError, Refused, UnknownObject
 from lucos.common.plain import listed
+from lucos.compat.host_records import refuse_older_hosts
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
 from lucos.environments.cluster_rules.record import CLUSTER_RULES
 from lucos.environments.records.ves import VES
@@ -58,7 +59,7 @@ class Welcome(msgspec.Struct, frozen=True):
 
 async def admit(agent: AgentContext, sites: Sites, proposal: Proposal) -> Welcome:
     """The inviting side. The caller has verified the invitation."""
-    site, entry = proposal.site, proposal.entry
+    site, entry = proposal.site.lower(), proposal.entry
     check_name(site)
     await sites.refresh()
     if sites.name != sites.primary:
@@ -70,7 +71,7 @@ async def admit(agent: AgentContext, sites: Sites, proposal: Proposal) -> Welcom
     copy = sites.directory if sites.federated else await _first_directory(agent)
     if site != copy.me and site in sites.entries and entry and _is_same_cell(sites.entries[site], entry):
         number = copy.numbers[site]
-    elif site in {*copy.numbers, *_site_names(agent, sites)}:
+    elif site in {*copy.numbers, *map(str.lower, _site_names(agent, sites))}:
         raise site_exists(site)
     else:
         number = copy.free_number(site)
@@ -96,7 +97,7 @@ async def admit(agent: AgentContext, sites: Sites, proposal: Proposal) -> Welcom
 
 async def _first_directory(agent: AgentContext) -> Directory:
     """A cluster that was restored from the backup of a later cell keeps that cell's allotments."""
-    site = agent.config.agent.site
+    site = agent.config.agent.site.lower()
     name = site if re.match(NAME, site) else FIRST_NAME
     return Directory(name, name, {name: allotments.cell_of(await LAST_NUMBER.get(agent) or 0)})
 
@@ -120,7 +121,7 @@ async def join(
 ) -> list[str]:
     """The joining side. Returns the text of `Sites.on_joined`."""
     await sites.refresh()
-    site = sites.name or agent.config.agent.site
+    site = sites.name or agent.config.agent.site.lower()
     check_name(site)
     if not (entry := sites.entries.get(site)):
         await _check_unused(agent)
@@ -161,11 +162,7 @@ async def _check_unused(agent: AgentContext) -> None:
 async def _check_upgraded(agent: AgentContext) -> None:
     """Releases up to 0.3.0 would rotate the CA without an endorsement, and change shared settings locally."""
     hosts = await agent.roster.hosts()
-    if older := sorted(name for name, host in hosts.items() if host.witness is msgspec.UNSET):
-        raise Refused(
-            f"LUC OS on {listed(older, 3)} is too old for autonomous sites",
-            hint="luc cluster upgrade FILE.deb upgrades all hosts; luc host rm removes a lost host",
-        )
+    refuse_older_hosts(hosts, "autonomous sites")
 
 
 def send(place: client.Place, token: Token, proposal: Proposal) -> Welcome:

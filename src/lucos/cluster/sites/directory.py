@@ -29,7 +29,7 @@ ADDRESSES_MAX = 6
 SITES_MAX = 256
 KEYS_MAX = 64
 """A cell that misses this many CA rotations of another cell can no longer verify that cell."""
-NAME = r"^[A-Za-z0-9][A-Za-z0-9_.-]{0,62}\Z"
+NAME = r"^[a-z0-9][a-z0-9_.-]{0,62}\Z"
 
 _ECDSA = ec.ECDSA(hashes.SHA256())
 _ENTRY, _SUCCESSOR = b"luc cell entry 1 ", b"luc cell key 1 "
@@ -37,7 +37,10 @@ _Short = Annotated[bytes, Meta(max_length=80)]
 
 
 class Cell(msgspec.Struct, frozen=True):
-    """`number` selects the cell's allotments, and is never reused. `ca` has CA certificates, as PEM."""
+    """`name` is the cell's first site, in lower case. `ca` has CA certificates, as PEM.
+
+    `number` selects the cell's allotments, and is never reused.
+    """
 
     name: Annotated[str, Meta(pattern=NAME)]
     number: Annotated[int, Meta(ge=0, lt=CELLS_MAX)]
@@ -120,7 +123,7 @@ def site_exists(name: str) -> AlreadyExists:
 
 
 def check_name(site: str) -> None:
-    if not re.match(NAME, site):
+    if not re.match(NAME, site.lower()):
         raise InputError(
             f"{site!r} is not a name for an autonomous site" if site else "an autonomous site needs a name",
             hint="give --site NAME, with letters, digits, dots and hyphens",

@@ -14,6 +14,7 @@ from math import inf
 from typing import Annotated
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.agent.context import AgentContext
 from lucos.agent.controllers.controller import Controller
@@ -24,13 +25,16 @@ from lucos.cluster.sites.directory import Entry, record_name
 from lucos.cluster.sites.own_entry import has_ca_key, publish, voters_of
 from lucos.cluster.sites.service import CALL_S, Sites
 from lucos.cluster.sites.summary import (
+    CONFIRMED,
     EXCHANGER,
     OUTAGES,
     SUMMARIES,
+    Confirmed,
     Outage,
     Packed,
     Received,
     Summary,
+    digest_of,
     pack,
     unpack,
 )
@@ -45,6 +49,8 @@ CELLS_PER_PERIOD = 3
 SUMMARY_AGE_S = 30.0
 """How long a host reuses its cell's summary, unless a user waits for the summary."""
 FRESH_AGE_S = 1.0
+LOADS_AGE_S = 300.0
+"""How long a summary stays valid while only loads change."""
 ENTRIES_MAX = 8
 CALLS_MAX = 32
 EXCHANGE, INTRODUCE = "exchange", "introduce"
@@ -58,16 +64,19 @@ class Query(msgspec.Struct, frozen=True):
     known: Annotated[bytes, msgspec.Meta(max_length=32)]
     lost: dict[str, int] = {}
     fresh: bool = False
+    digest: bytes = b""
 
 
 class Report(msgspec.Struct, frozen=True):
+    """`summary` is empty if it has the query's digest."""
+
     summary: Packed
     age_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = 0.0
     entries: Annotated[tuple[Entry, ...], msgspec.Meta(max_length=ENTRIES_MAX)] = ()
 
 
-async def summarise(agent: AgentContext) -> Summary:
-    """Raises `Unreachable` without a quorum, as the VEs are unknown then."""
+async def summarise(agent: AgentContext, previous: Summary | None = None) -> Summary:
+    """Returns `previous` if only loads have changed. Raises `Unreachable` without a quorum."""
     from lucos.environments.exposure import exposure_of
 
     survey, voters, voting = await survey_of(agent), voters_of(agent), set[str]()
@@ -76,13 +85,16 @@ async def summarise(agent: AgentContext) -> Summary:
         voters = tuple(member.host for member in members if not member.learning)
         voting = {member.host for member in members if not (member.error or member.learning)}
     hosts = node_rows(survey, agent.members())
+    ves, vms = ve_rows(survey), vm_rows(survey, stopped=True)
+    summary = Summary((), (*hosts,), (*ves,), (*vms,), voters, (*sorted(voting),), silent=len(survey.silent))
+    if previous and previous.without_loads() == summary.without_loads():
+        return previous
     exposure = Exposure("", keepers=voters, absent=tuple(survey.silent))
     if any(vm.leased for ve in survey.ves for vm in ve.on):
         exposure = await asyncio.to_thread(exposure_of, survey, await lineages_of(agent), voters)
     external = any(not store.startswith("luc:") for store in agent.config.images.stores)
     sites = await asyncio.to_thread(site_rows, hosts, exposure, voting, external_store=external)
-    ves, vms = ve_rows(survey), vm_rows(survey, stopped=True)
-    return Summary((*sites,), (*hosts,), (*ves,), (*vms,), voters, silent=len(survey.silent))
+    return replace(summary, sites=(*sites,))
 
 
 async def learn(sites: Sites, peer: str, entry: Entry) -> None:
@@ -97,14 +109,20 @@ async def contact(agent: AgentContext, sites: Sites, cell: str, query: Query) ->
     if cell not in sites.cells:
         return False
     name = record_name(sites.cells[cell].number)
+    if confirmed := await CONFIRMED.get(agent, name):
+        query = replace(query, digest=confirmed.digest)
     try:
         report = await sites.call(cell, EXCHANGE, query, Report, CALL_S * (1 if query.fresh else 2))
-        unpack(report.summary)
+        if report.summary or not confirmed:
+            unpack(report.summary)
     except LucError as error:
         why = one_line(error.message.removeprefix(f"the site {cell} is unreachable: "))[:300]
         await OUTAGES.update(agent, name, lambda old: Outage(cell, old.failed_s if old else unix_s(), why))
         return False
-    await SUMMARIES.update(agent, name, lambda _: Received(report.summary, unix_s() - report.age_s))
+    heard_s, digest = unix_s() - report.age_s, digest_of(report.summary) if report.summary else query.digest
+    if report.summary:
+        await SUMMARIES.update(agent, name, lambda _: Received(report.summary, heard_s))
+    await CONFIRMED.update(agent, name, lambda _: Confirmed(digest, heard_s))
     await OUTAGES.delete(agent, name)
     for entry in report.entries:
         try:
@@ -142,7 +160,8 @@ class SiteExchange(Controller):
         self._agent, self._sites = agent, sites
         self._last = ""
         self._lost: set[str] = set()
-        self._summary, self._summarised_s = b"", -inf
+        self._summary, self._packed = Summary(), b""
+        self._summarised_s = self._changed_s = -inf
         self._summarising = asyncio.Lock()
         self._visits: dict[str, asyncio.Task[None]] = {}
         sites.answer(EXCHANGE, Query, self._report)
@@ -189,11 +208,16 @@ class SiteExchange(Controller):
         sites, known = self._sites, int.from_bytes(query.known)
         async with self._summarising:
             if now_s() >= self._summarised_s + (FRESH_AGE_S if query.fresh else SUMMARY_AGE_S):
-                self._summary, self._summarised_s = pack(await summarise(self._agent)), now_s()
+                outdated = query.fresh or now_s() >= self._changed_s + LOADS_AGE_S
+                summary = await summarise(self._agent, None if outdated else self._summary)
+                if summary is not self._summary:
+                    self._summary, self._packed, self._changed_s = summary, pack(summary), now_s()
+                self._summarised_s = now_s()
         news = [
             sites.entries[name]
             for name, cell in sites.cells.items()
             if cell.version > query.lost.get(name, inf)
             or (not known >> cell.number & 1 and sites.primary in (sites.name, name))
         ]
-        return Report(self._summary, now_s() - self._summarised_s, tuple(news[:ENTRIES_MAX]))
+        packed = b"" if query.digest == digest_of(self._packed) else self._packed
+        return Report(packed, now_s() - self._summarised_s, tuple(news[:ENTRIES_MAX]))

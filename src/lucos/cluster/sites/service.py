@@ -20,7 +20,7 @@ from lucos.agent.guests.streams import ByteStream
 from lucos.cluster.sites.directory import DIRECTORY, ENTRIES, Cell, Directory, Entry, newest, record_name
 from lucos.cluster.sites.link import FramedStream, Handler, Link, read_message, unreachable
 from lucos.cluster.sites.own_entry import SITES, change_directory
-from lucos.cluster.sites.summary import OUTAGES, SUMMARIES
+from lucos.cluster.sites.summary import CONFIRMED, OUTAGES, SUMMARIES
 from lucos.cluster.sites.tls_link import TlsLink
 from lucos.common.errors import Busy, LucError, Refused, UnknownObject, Unreachable
 from lucos.common.jsonlines import defect
@@ -76,8 +76,10 @@ class Sites:
 
     def cell_of(self, site: str) -> Cell:
         """A cell lists its own sites, so its list cannot override the name of a cell or a local site."""
-        found = {name: cell for name, cell in self.cells.items() if site in cell.sites}
-        if cell := self.cells.get(site) or found.get(self.name):
+        found = {
+            name: cell for name, cell in self.cells.items() if site.lower() in map(str.lower, cell.sites)
+        }
+        if cell := self.cells.get(site.lower()) or found.get(self.name):
             return cell
         if len(found) > 1:
             raise Refused(f"{listed(found)} each have a site {site!r}", hint="name one of these instead")
@@ -143,7 +145,7 @@ class Sites:
         if number not in self.directory.removed:
             await self._change(lambda copy: copy.without(number))
             if number not in self.directory.numbers.values():
-                for table in (ENTRIES, SUMMARIES, OUTAGES):
+                for table in (ENTRIES, SUMMARIES, CONFIRMED, OUTAGES):
                     await table.delete(self._agent, record_name(number))
 
     async def _store(self, entry: Entry) -> None:

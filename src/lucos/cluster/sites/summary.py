@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable
+from hashlib import sha256
 from typing import Annotated
 
 import msgspec
@@ -31,14 +32,30 @@ class Summary(msgspec.Struct, frozen=True):
     ves: tuple[VeRow, ...] = ()
     vms: tuple[VmRow, ...] = ()
     voters: tuple[str, ...] = ()
+    voting: tuple[str, ...] = ()
     omitted: int = 0
     silent: int = 0
+
+    def without_loads(self) -> Summary:
+        hosts = (
+            NodeRow(host.name, host.site, host.status, host.address, draining=host.draining)
+            for host in self.hosts
+        )
+        vms = (replace(vm, cpu_demand_pct=0.0, cpu_used_pct=0.0) for vm in self.vms)
+        return replace(self, sites=(), hosts=(*hosts,), vms=(*vms,))
 
 
 class Received(msgspec.Struct, frozen=True):
     """Times in records are Unix times by this cell's clock."""
 
     summary: Packed
+    heard_s: float
+
+
+class Confirmed(msgspec.Struct, frozen=True):
+    """The summary with this `digest` was still current at `heard_s`."""
+
+    digest: bytes
     heard_s: float
 
 
@@ -61,6 +78,7 @@ class State(msgspec.Struct, frozen=True):
 
 SUMMARIES = Table("sites/summary/", Received)
 EXCHANGER = Table("sites/exchanger", bytes)
+CONFIRMED = Table("sites/confirmed/", Confirmed)
 OUTAGES = Table("sites/outage/", Outage)
 
 
@@ -72,6 +90,10 @@ def pack(summary: Summary, rows_max: int = ROWS_MAX) -> bytes:
     packed = zlib.compress(text := msgspec.json.encode(replace(cut, sites=summary.sites[:SITES_MAX])))
     fits = len(packed) <= PACKED_BYTES_MAX and len(text) <= UNPACKED_BYTES_MAX
     return packed if fits or not rows_max else pack(summary, rows_max // 2)
+
+
+def digest_of(packed: bytes) -> bytes:
+    return sha256(packed).digest()
 
 
 def unpack(packed: bytes) -> Summary:
@@ -91,6 +113,9 @@ async def last_known(agent: AgentContext, cells: Iterable[str] | None = None) ->
         name, state = record_name(copy.numbers[cell]), State()
         if received := await SUMMARIES.get(agent, name):
             state = State(unpack(received.summary), received.heard_s)
+            confirmed = await CONFIRMED.get(agent, name)
+            if confirmed and confirmed.digest == digest_of(received.summary):
+                state = replace(state, heard_s=confirmed.heard_s)
         outage = outages.get(name)
         return replace(state, failed_s=outage.failed_s, error=outage.error) if outage else state
 
