@@ -7,7 +7,7 @@ export TMPDIR ?= /var/tmp
 # Container images set this. Each of the tests' many processes would then compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup image demo deb check test test-quick test-all test-python313 test-release test-servers-readme test-invariants fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-upgrade-command test-keys test-backups histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images test-openapi test-page test-integrations test-network-boot clean
+.PHONY: help setup image demo deb check test test-quick test-all test-python313 test-release test-servers-readme test-invariants fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-upgrade-command test-keys test-witness test-backups histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images test-openapi test-page test-integrations test-network-boot clean
 
 help:  ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile
@@ -93,10 +93,13 @@ test-upgrade: deb  ## three stock servers go from the previous release to this o
 	@$(BIN)/pytest -q -x tests/servers/upgrade.py </dev/null
 
 test-upgrade-command: deb  ## luc upgrade on three stock servers, with reboots and a power cut; says how long guests paused (as root)
-	@$(BIN)/pytest -q -x tests/servers/upgrade_command.py </dev/null
+	@$(BIN)/pytest -q -x tests/servers/release/upgrade_command.py </dev/null
 
 test-keys: deb  ## certificates and keys change on stock servers while VMs run, and a host is shut out (as root)
 	@$(BIN)/pytest -q -x tests/servers/keys.py --debian $(DEBIAN) </dev/null
+
+test-witness: deb  ## two stock servers and a witness are lost in turn while a VM writes (as root)
+	@$(BIN)/pytest -q -x tests/servers/witness.py --debian $(DEBIAN) </dev/null
 
 histories-servers: deb  ## commands and faults on four stock servers, whose guests lose nothing (as root); HISTORIES=20, SEED=N
 	@$(BIN)/python tests/servers/histories.py --histories $(or $(HISTORIES),20) --seed $(or $(SEED),1) $(if $(ONLY),--only $(ONLY))

@@ -612,3 +612,35 @@ def test_a_removed_host_learns_of_it_when_the_cluster_has_other_keys(
                 assert [type(error) for error in removed.refusals] == [Removed]
 
     asyncio.run(story())
+
+
+def test_one_witness_joins_and_never_beside_an_earlier_release(tmp_path, monkeypatch) -> None:
+    async def story() -> None:
+        async with inviting(tmp_path) as h1:
+            token = await h1.join_server.invite()
+
+            async def witness(node: str, listen: str) -> AgentConfig:
+                options = SetupOptions(node, listen, state_dir=str(tmp_path / node / "state"), witness=True)
+                return await asyncio.to_thread(
+                    setup.enter, tmp_path / node, options, h1.place, read_token(token)
+                )
+
+            await h1.roster.claim("old", Named("key", "127.0.0.9"))
+            with pytest.raises(Refused, match="on old is too old"):
+                await witness("w", H2)
+            await h1.roster.report("old", Named("key", "127.0.0.9", witness=False))
+            config = await witness("w", H2)
+            assert (config.agent.witness, config.images.offer) == (True, False)
+            assert await h1.roster.witnesses() == {"w"}
+            with pytest.raises(Refused, match="has the witness w already"):
+                await witness("w2", "127.0.0.3")
+            await h1.enter(tmp_path / "h4", token, "h4", "127.0.0.4")
+            application = client.Application
+            monkeypatch.setattr(client, "Application", lambda *fields: application(*fields[:6]))
+            with pytest.raises(Refused, match="on h5 is too old"):
+                await h1.enter(tmp_path / "h5", token, "h5", "127.0.0.5")
+
+    asyncio.run(story())
+    for options, text in ({"nat": True}, "relay"), ({"lans": ("a=eth1",)}, "no VMs"), ({}, "not a witness"):
+        with pytest.raises(LucError, match=text):
+            setup.check_witness(tmp_path / "h4", SetupOptions(witness=True, **options))

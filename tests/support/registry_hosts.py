@@ -24,6 +24,7 @@ from lucos.cluster import etcd
 from lucos.cluster.etcd.connection import open_registry
 from lucos.cluster.etcd.member import client_url, keeps, service, tls
 from lucos.cluster.etcd.supervisor import RegistrySupervisor
+from lucos.cluster.join.roster import Roster
 from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.common.errors import LucError
 from lucos.overlay import Member, Status
@@ -64,6 +65,8 @@ class Host:
         self._luc = luc
         self.name = name
         self.up = False
+        self.tags: dict[str, str] = {}
+        self.roster = Roster(lambda question: self.runtime.ask(REGISTRY, question, 10.0))
         self.refusal: LucError | None = None
         self.news: list[str] = []
         folder = luc.folder / name
@@ -137,7 +140,7 @@ class Host:
 
     def members(self) -> list[Member]:
         return [
-            Member(other.name, other.config.agent.listen, 0, 0, status=other.status)
+            Member(other.name, other.config.agent.listen, 0, 0, status=other.status, tags=other.tags)
             for other in self._luc.by_name.values()
         ]
 

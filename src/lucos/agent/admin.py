@@ -158,7 +158,7 @@ def stored_secrets() -> tuple[Secret, ...]:
     return SECRETS
 
 
-def recover_registry(config: Path, confirm: Callable[[], None]) -> None:
+def recover_registry(config: Path, confirm: Callable[[], None], *, witness_retired: bool = False) -> None:
     """Make this host the registry's only voter. `confirm` is called before any change, and may raise."""
     from lucos.agent.config import load_config
     from lucos.cluster import etcd
@@ -172,7 +172,7 @@ def recover_registry(config: Path, confirm: Callable[[], None]) -> None:
     if managed:
         systemd.stop_agent()
     try:
-        etcd.recover(settings)
+        etcd.recover(settings, witness_retired=witness_retired)
     finally:
         if managed:
             systemd.start(Path(settings.agent.socket))

@@ -107,6 +107,7 @@ from lucos.networks.tracker import Networks
 from lucos.networks.traffic import NEAR
 from lucos.networks.underlay import MTU_TAG, MTU_USUAL
 from lucos.overlay import MEMBERSHIP, Leave, Lookup, Member, Membership, MembershipSettings
+from lucos.overlay.members import WITNESS_TAG
 from lucos.overlay.messages import SetTags
 from lucos.registry.client import TIMEOUT_S
 from lucos.resources.host.actor import Host
@@ -283,7 +284,7 @@ class Agent:
         self._controllers.start(uplinks)
         runtime.spawn(MEMBERSHIP, self._make_membership)
         runtime.spawn(NETWORKS, self._make_networks)
-        runtime.spawn(PORTS, lambda world: Publisher(world, self.config.lease))
+        runtime.spawn(PORTS, lambda world: Publisher(world, self.config.lease, witness=me.witness))
         runtime.spawn(KEEPER, lambda world: VolumeManager(world, self._all_keep_volumes))
         runtime.spawn(RULES, lambda world: RulesWatcher(world, me.site))
         runtime.spawn(HOST, lambda world: Host(world, self._host_settings()))
@@ -308,7 +309,7 @@ class Agent:
         yield HealthProbes(config, lambda: self._datagrams.heard.ahead_s(now_s()), self.members, self._probed)
         if config.ganglia.address:
             yield GangliaReader(config.ganglia, partial(self.runtime.deliver, HOST, sender=AGENT))
-        if any(url.startswith("luc://") for url in config.images.stores):
+        if not config.agent.witness and any(url.startswith("luc://") for url in config.images.stores):
             yield StandbyImages(self, self.disk_service)
 
     def _probed(self, probed: Probed) -> None:
@@ -450,6 +451,7 @@ class Agent:
             evicts=config.scheduler.strategy != "none",
             volumes=True,
             rules=True,
+            witness=config.agent.witness,
             boots_at_once=at_once_for(most.cpu_pct),
         )
 
@@ -460,6 +462,8 @@ class Agent:
         if self.config.registry.managed and (etcd := installed_release()):
             tags[ETCD_TAG] = etcd
         tags |= self._encryption.keys.me.tags
+        if me.witness:
+            tags[WITNESS_TAG] = "1"
         if storage := self.config.images.address:
             tags[STORAGE_TAG] = storage
         member = Member(self.node, me.listen, me.transport_port, me.membership_port, me.site, tags=tags)

@@ -26,7 +26,7 @@ from lucos.common.retries import Attempts, poll
 from lucos.disks.replicas.choice import shortlist
 from lucos.disks.service import control
 from lucos.disks.service.succession import announce, replace_service
-from lucos.hypervisors.settings import HypervisorSettings
+from lucos.hypervisors.settings import WITNESS_DRIVER, HypervisorSettings
 from lucos.images.peers import Peer
 from lucos.images.stores.addresses import S3, SHARED, folder_of
 from lucos.images.stores.registry import ANSWER_S
@@ -82,7 +82,7 @@ def hypervisor_settings(config: AgentConfig) -> HypervisorSettings:
         node=config.agent.node,
         bandwidth_mibps=hypervisor.bandwidth_mibps,
         migration_timeout_s=hypervisor.migration_timeout_s,
-        driver=hypervisor.driver,
+        driver=WITNESS_DRIVER if config.agent.witness else hypervisor.driver,
         program=hypervisor.program,
     )
 
@@ -184,7 +184,7 @@ def peers_of(me: Member, members: Iterable[Member], port: int) -> list[Peer]:
             LEAVES_TAG in other.tags,
         )
         for other in members
-        if other.present and other.node != me.node
+        if other.present and other.node != me.node and not other.witness
     ]
     return shortlist(peers)
 

@@ -71,6 +71,7 @@ class NodeRow(msgspec.Struct, frozen=True, tag="node"):
     `cpu_others_pct`: CPU used by VMs that the cluster does not manage.
     `memory_others_mib`: memory used by unmanaged VMs and by huge pages.
     `conditions`: what is wrong with the host itself, such as a drive that is nearly full.
+    `witness`: true on a host that only votes in the registry; otherwise left out.
     """
 
     name: str
@@ -88,6 +89,7 @@ class NodeRow(msgspec.Struct, frozen=True, tag="node"):
     cpu_others_pct: float = 0.0
     memory_others_mib: float = 0.0
     conditions: tuple[Condition, ...] = ()
+    witness: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class SiteVmRow(VmRow, frozen=True):

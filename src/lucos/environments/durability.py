@@ -36,6 +36,7 @@ def with_durability(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironm
     spare = int(not all(snapshot.tracks for snapshot in survey.snapshots.values()))
     hosts = len(
         {*survey.snapshots, *survey.silent, *survey.lost, *(node for node, _ in survey.away.values())}
+        - {member.node for member in survey.members if member.witness}
     )
     enough = survey.partial or hosts >= REPLICATING_HOSTS + spare
 

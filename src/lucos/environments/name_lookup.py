@@ -202,7 +202,7 @@ def check_move(survey: Surveyed, vm: str, node: str) -> None:
     own = here.node.platform
     if there is not here.node and (why := there.refusal(spec.ve)):
         hint = f"luc doctor on {node} says what to do" if there.closure else "luc rules show lists the rules"
-        raise Refused(f"{vm} cannot move: {why}", hint=hint)
+        raise Refused(f"{vm} cannot move: {why}", hint="choose another host" if there.witness else hint)
     if why := there.platform.lacks(spec.cpu_model, spec.machine, own.processor, spec.lan_names, own.vendor):
         hint = f"a VM keeps its processor, machine and LAN until it is stopped: luc stop {vm}"
         raise Refused(f"{vm} cannot move to {node}, which lacks {why}", hint=hint)

@@ -168,6 +168,8 @@ class Reconciler(Actor):
     def _members_changed(self, message: MembersChanged) -> None:
         self._whole = message.whole
         here = {self.world.node, *(member.node for member in message.members if member.present)}
+        if self._whole:  # a witness may be slow and far away
+            here = here - {member.node for member in message.members if member.witness} or here
         gone = [node for node in self._ring.names if node not in here]
         for node in gone:
             self._ring.discard(node)
@@ -263,6 +265,9 @@ class Reconciler(Actor):
 
     async def _list(self) -> bool:
         """List the VEs that this host reconciles. Returns False if the registry read fails."""
+        if self._reconciler_of(self.world.node) != self.world.node:  # a witness is not on the ring
+            self._mine = []
+            return True
         listed = await read_keys(self._calls, VES.prefix)
         if failure(listed) or listed is None:
             return False

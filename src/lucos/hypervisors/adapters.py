@@ -14,7 +14,7 @@ from lucos.api.findings import Check
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import EnvironmentMissing, InputError, Refused
 from lucos.hypervisors.disk_client import Disks
-from lucos.hypervisors.settings import LIBVIRT_DRIVER, HypervisorSettings
+from lucos.hypervisors.settings import LIBVIRT_DRIVER, WITNESS_DRIVER, HypervisorSettings
 from lucos.hypervisors.timeouts import MigrationProgress
 from lucos.model.platform import Platform
 
@@ -70,6 +70,8 @@ def chosen_driver(driver: str, program: str) -> tuple[str, str]:
 
 def find_driver(name: str) -> Driver:
     """Raises `InputError` for an unknown name, and `EnvironmentMissing` for a package that is broken."""
+    if name == WITNESS_DRIVER:
+        return cast(Driver, import_module("lucos.hypervisors.witness"))
     if name in BUILT_IN:
         return cast(Driver, import_module(f"lucos.hypervisors.{name}.driver"))
     offered = entry_points(group=GROUP)

@@ -10,6 +10,7 @@ import msgspec
 
 DISKS_PORT = 7412
 LIBVIRT_DRIVER = "libvirt"
+WITNESS_DRIVER = "none (witness)"
 _LIBVIRTD_SOCKETS = "/run/libvirt/virtqemud-sock", "/run/libvirt/libvirt-sock"
 
 

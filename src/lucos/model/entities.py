@@ -179,6 +179,7 @@ class Node(msgspec.Struct, frozen=True):
     `drive_mib`: the free space for more disks, if the host has reported it.
     `terms`: the cluster rules for this host. Earlier releases neither report nor enforce them.
     `conditions`: the host's own faults, if any.
+    `witness`: the host only votes in the registry.
     """
 
     name: str
@@ -190,6 +191,7 @@ class Node(msgspec.Struct, frozen=True):
     drive_mib: int | msgspec.UnsetType = msgspec.UNSET
     terms: Terms | msgspec.UnsetType = msgspec.UNSET
     conditions: tuple[Condition, ...] | msgspec.UnsetType = msgspec.UNSET
+    witness: bool | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def closure(self) -> str:
@@ -203,6 +205,8 @@ class Node(msgspec.Struct, frozen=True):
 
     def refusal(self, ve: str) -> str:
         """Why a condition or a cluster rule keeps this VE's VMs off the host; "" if they are allowed."""
+        if self.witness:
+            return f"{self.name} is a witness, which runs no VMs"
         return (self.closure if self.conditions else "") or self.rules_refusal(ve)
 
     def rules_refusal(self, ve: str) -> str:

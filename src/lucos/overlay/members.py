@@ -24,6 +24,9 @@ _PRESENT = frozenset((Status.ALIVE, Status.SUSPECT))
 _RANK = {status: rank for rank, status in enumerate(Status)}
 
 
+WITNESS_TAG = "witness"
+
+
 class Coordinate(msgspec.Struct, frozen=True, array_like=True):
     """Where a node is in Vivaldi's space: a plane and a height, in seconds, and the relative error of that.
 
@@ -65,6 +68,11 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     def present(self) -> bool:
         """Whether the host counts as running: alive or only suspect."""
         return self.status in _PRESENT
+
+    @property
+    def witness(self) -> bool:
+        """Whether the host only votes in the registry."""
+        return WITNESS_TAG in self.tags
 
 
 class Change(msgspec.Struct, frozen=True):

@@ -250,11 +250,11 @@ def _unfit(configuration: Configuration) -> Iterator[Constraint]:
 
 def barred(nodes: Mapping[str, Host], instances: Iterable[Instance]) -> Iterator[Constraint]:
     """Convert the hosts' conditions and cluster rules to bans. No VM is banned from its current host."""
-    if unfit := [node for node in nodes.values() if node.conditions and node.closure]:
+    if unfit := [node for node in nodes.values() if node.witness or (node.conditions and node.closure)]:
         instances = [*instances]
         for node in unfit:
             if others := tuple(vm.spec.id for vm in instances if vm.node != node.name):
-                yield Constraint("ban", others, (node.name,), label=node.closure)
+                yield Constraint("ban", others, (node.name,), label=node.refusal(""))
     if not any(node.kept_terms.revision or node.kept_terms.closed for node in nodes.values()):
         return
     binding = any(node.kept_terms.binding for node in nodes.values())

@@ -27,7 +27,7 @@ class Luc:
 
     def step(self) -> MemberChange | None:
         seats = [replace_answer(seat, seat.host in self.up) for seat in self.seats.values()]
-        step = next_step(self.up - self.gone, seats, self.gone, self.sites)
+        step = next_step(self.up - self.gone, seats, self.gone, self.sites, {"w"})
         match step:
             case MemberChange(do=Do.ADD, host=host):
                 assert not any(seat.learns for seat in seats), "etcd has one learner at most"
@@ -174,3 +174,30 @@ def test_no_step_ever_costs_the_registry(events: list[tuple[str, str]], sites: s
     if hosts:
         assert len(luc.voters) == seats_wanted(len(hosts))
         assert set(luc.voters) <= hosts
+
+
+def test_a_witness_is_a_member_only_beside_two_other_hosts() -> None:
+    luc = Luc().begin("x1", "w")
+    assert luc.settle() == []
+    luc.up.add("x2")
+    assert luc.settle() == ["add x2", "start x2", "promote x2", "add w", "start w", "promote w"]
+    luc.up.remove("x1")
+    assert luc.settle() == []
+    assert luc.works
+    luc.gone.add("x1")
+    assert luc.settle() == ["remove x1", "remove w"]
+
+
+@given(st.integers(1, 5), st.integers(1, 5), st.randoms())
+def test_two_sites_and_a_witness_survive_the_loss_of_any_one(in_a, in_b, random) -> None:
+    hosts = ["w", *(f"a{n}" for n in range(1, in_a)), *(f"b{n}" for n in range(in_b))]
+    random.shuffle(hosts)
+    luc = Luc(sites={host: host[0] for host in ("a0", *hosts)}).begin("a0")
+    for host in hosts:
+        luc.up.add(host)
+        luc.settle()
+    assert len(luc.voters) == (5 if min(in_a, in_b) > 1 else 3)
+    for site in "abw":
+        luc.up = {host for host in luc.sites if host[0] != site}
+        assert luc.works
+        assert luc.settle() == []

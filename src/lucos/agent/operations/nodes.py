@@ -28,6 +28,7 @@ from lucos.agent.queries.trackers import (
     member_of,
     survey_of,
     warn_of_overloads,
+    without_witness,
 )
 from lucos.agent.storage.replica_handover import FORCE, check_primaries, hand_replicas_over, warn_of_replicas
 from lucos.api import requests
@@ -146,6 +147,12 @@ async def depart(context: Context, request: requests.Depart) -> None:
     )
     me = context.agent.node
     others = [node for node in context.agent.present() if node != me]
+    if others and not (request.force or without_witness(context.agent, others)):
+        raise Refused(
+            f"only the witness {others[0]} answers, and it cannot take over from {me}",
+            hint=f"start the other hosts; if there are none: luc cluster leave on {others[0]} first",
+        )
+    others = without_witness(context.agent, others)
     images = context.agent.disk_service
     behind = [m.node for m in context.agent.members() if m.present and m.tags.get(RELAY_TAG) == me]
     if behind and not request.force:
@@ -164,7 +171,7 @@ async def depart(context: Context, request: requests.Depart) -> None:
         )
     try:
         async with AsyncExitStack() as undo:
-            if not request.force:
+            if not (request.force or context.agent.config.agent.witness):
                 await _warn_of_targets(context, others)
                 await _hand_disks_over(context)
                 if shares_images(context.agent.config):

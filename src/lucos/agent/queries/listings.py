@@ -106,6 +106,8 @@ def node_rows(survey: Surveyed, members: Iterable[Member]) -> list[NodeRow]:
     for _, member in sorted(known.items()):
         snapshot = survey.snapshots.get(member.node)
         row = NodeRow(member.node, member.site, member.status, member.address)
+        if member.witness:
+            row = replace(row, witness=True)
         if left := sum(node == member.node for node, _ in survey.away.values()):
             row = replace(row, vms=left, violation="its agent is stopped")
         if snapshot is not None:

@@ -160,6 +160,11 @@ async def all_hosts(agent: AgentContext) -> tuple[list[str], list[str]]:
     return sorted({*present, *others}), []
 
 
+def without_witness(agent: AgentContext, hosts: Iterable[str]) -> list[str]:
+    witnesses = {member.node for member in agent.members() if member.witness}
+    return [host for host in hosts if host not in witnesses]
+
+
 async def member_of(agent: AgentContext, node: str) -> Member | None:
     """The membership record of a host, even outside the view; None if unknown. Raises `Unreachable`."""
     known = next((member for member in agent.members() if member.node == node), None)

@@ -111,7 +111,11 @@ def _check_successor(me: str, survey: Surveyed, host: str, disk: LocalDisk, size
     """Raise `Refused` unless another host can take the replica of a disk of `host`."""
     there = survey.snapshots[host]
     leaving = {member.node for member in survey.members if LEAVES_TAG in member.tags}
-    others = [s.node for name, s in survey.snapshots.items() if name not in (me, host, *leaving)]
+    others = [
+        s.node
+        for name, s in survey.snapshots.items()
+        if name not in (me, host, *leaving) and not s.node.witness
+    ]
     which, setting = "no other host answers", 'durability = "host"'
     if others and any(vm.spec.id == disk.vm and vm.spec.other_site for vm in there.instances):
         others = [node for node in others if node.site != there.node.site]

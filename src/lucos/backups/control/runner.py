@@ -70,6 +70,10 @@ class BackupRunner(Controller):
         self._defect: Exception | None = None
         self._tidied_s: dict[str, float] = {}
 
+    @property
+    def enabled(self) -> bool:
+        return not self._agent.config.agent.witness
+
     def receive(self, message: Message, sender: str) -> None:
         match message:
             case ProbeTarget():

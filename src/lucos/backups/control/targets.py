@@ -73,7 +73,7 @@ def _silent(where: str) -> Unreachable:
 
 
 async def hosts_without(agent: AgentComponents, target: str) -> dict[str, str]:
-    """The hosts that cannot open the target, with their errors."""
+    """The hosts that cannot open the target, with their errors. A witness is not asked."""
 
     async def ask(node: str) -> str:
         try:
@@ -86,6 +86,7 @@ async def hosts_without(agent: AgentComponents, target: str) -> dict[str, str]:
         return answer.error.message if answer.error else ""
 
     hosts, unknown = await all_hosts(agent)
+    hosts = sorted({*hosts} - await agent.roster.witnesses())
     found = zip(hosts, await asyncio.gather(*map(ask, hosts)), strict=True)
     return {node: why for node, why in found if why} | dict.fromkeys(unknown, "unknown")
 

@@ -15,6 +15,7 @@ from lucos.actors import address
 from lucos.agent.operations.context import Context
 from lucos.agent.operations.journal import Cancellation
 from lucos.agent.operations.trackers import until_abort, with_progress
+from lucos.agent.queries.trackers import without_witness
 from lucos.api import requests
 from lucos.api.backups import BackupRow
 from lucos.backups.control import registry
@@ -23,7 +24,7 @@ from lucos.backups.control.targets import hosts_without, in_repository, probe
 from lucos.backups.environments.records import TARGETS_MAX, TargetRecord
 from lucos.backups.repository import Backup
 from lucos.backups.rows import rows_of
-from lucos.common.errors import LucError, OperationFailed
+from lucos.common.errors import LucError, OperationFailed, Refused
 
 RELAYED = (
     requests.RunBackup,
@@ -48,11 +49,17 @@ async def at_target(context: Context, request: requests.Request[T], target: str,
     record, runner = await registry.find_target(agent, target)
     own = replace(context, cancellation=Cancellation())
     try:
+        if agent.config.agent.witness:
+            raise Refused(
+                "a witness does no backup work", hint=f"mount {record.access.address} on another host"
+            )
         await probe(record.access)
     except LucError as error:
         if runner in ("", agent.node):
             runner = min(
-                {*agent.present()} - {agent.node, *await hosts_without(agent, record.name)}, default=""
+                {*without_witness(agent, agent.present())}
+                - {agent.node, *await hosts_without(agent, record.name)},
+                default="",
             )
         if not runner:
             # Change the error's type: after `UnknownObject`, the agent would retry with other spellings.

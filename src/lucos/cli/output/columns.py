@@ -92,7 +92,10 @@ def _notes(row: NodeRow) -> list[str]:
     partition = row.partition and f"partition {row.partition}"
     draining = row.draining and "draining" not in row.violation and "draining"
     others = row.memory_others_mib and f"{mib(row.memory_others_mib)} used by others"
-    return [note for note in (*map(str, row.conditions), draining, row.violation, partition, others) if note]
+    role = "witness" if row.witness else ""
+    return [
+        note for note in (role, *map(str, row.conditions), draining, row.violation, partition, others) if note
+    ]
 
 
 def _transition(row: VmRow) -> str:

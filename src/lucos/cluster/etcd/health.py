@@ -17,7 +17,7 @@ from lucos.agent.config import AgentConfig
 from lucos.agent.disks import certificates
 from lucos.cluster.etcd.defragmentation import NEARLY_FULL
 from lucos.cluster.etcd.member import keeps
-from lucos.cluster.etcd.member_plan import Seat, majority, seats_wanted
+from lucos.cluster.etcd.member_plan import Seat, hosts_counted, majority, seats_wanted
 from lucos.cluster.etcd.state_file import known
 from lucos.cluster.etcd.survey import survey
 from lucos.common.errors import LucError
@@ -83,10 +83,12 @@ def health(config: AgentConfig, timeout_s: float = 3.0) -> Health:
 
     with ThreadPoolExecutor(len(urls)) as threads:
         found = list(threads.map(ask, sorted(urls)))
+    if config.agent.witness:
+        return judge(kind, found, witness=config.agent.node)
     return judge(kind, found, config.agent.node if kind == "managed" and keeps(config) else "")
 
 
-def judge(kind: str, members: Sequence[MemberHealth], copy: str = "") -> Health:
+def judge(kind: str, members: Sequence[MemberHealth], copy: str = "", witness: str = "") -> Health:
     """Assess the members' answers. `copy` names a further host that has the records, if any."""
     voters = [member for member in members if not member.learning]
     lost = [member for member in voters if member.error]
@@ -105,8 +107,8 @@ def judge(kind: str, members: Sequence[MemberHealth], copy: str = "") -> Health:
             )
     if not works:
         text = "the registry has no quorum, so nothing can be changed"
-        left = sorted({member.host for member in voters if member.version} | ({copy} - {""}))
-        problems.append(Problem(text, _recovery_advice(kind, left)))
+        left = sorted({copy, *(member.host for member in voters if member.version)} - {"", witness})
+        problems.append(Problem(text, _recovery_advice(kind, left or ["another voter"] * bool(witness))))
     return Health(kind, works, survival([member.host for member in voters]), tuple(members), tuple(problems))
 
 
@@ -119,8 +121,13 @@ def missing_members(config: AgentConfig, hosts: Collection[Member], timeout_s: f
         states = survey(EtcdCluster([*known(config).members.values()], tls, timeout_s), {})
     except (LucError, EtcdFailed):  # `health` says why
         return []
-    able = sum(host.present and RELAY_TAG not in host.tags for host in hosts)
-    return judge_seats([state.seat for state in states], able)
+    return judge_seats([state.seat for state in states], possible_voters(hosts))
+
+
+def possible_voters(hosts: Collection[Member]) -> int:
+    """The number of hosts that could run a member; see `hosts_counted`."""
+    sites = {host.node: host.site for host in hosts if host.present and RELAY_TAG not in host.tags}
+    return hosts_counted(sites, sites, [host.node for host in hosts if host.witness])
 
 
 def judge_seats(seats: Sequence[Seat], hosts: int) -> list[Problem]:

@@ -6,8 +6,11 @@ import shutil
 import time
 from collections.abc import Collection, Mapping
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from ssl import Purpose, SSLContext
+
+from cryptography import x509
 
 from lucos.actors.ports import RegistryPut
 from lucos.actors.real.etcd.client import EtcdClient
@@ -15,6 +18,7 @@ from lucos.actors.real.etcd.member import as_environment, member_options, revoki
 from lucos.actors.real.etcd.registry import EtcdRecords
 from lucos.agent.config import REGISTRY_PEER_PORT, REGISTRY_PORT, AgentConfig
 from lucos.agent.disks import certificates
+from lucos.cluster import pki
 from lucos.cluster.etcd import identity
 from lucos.cluster.etcd.revocation import write_revoked
 from lucos.cluster.etcd.service import UNIT, Service
@@ -35,7 +39,7 @@ def peer_url(address: str) -> str:
 
 
 def authority_key(config: AgentConfig) -> Path:
-    """The path of the CA key, which only registry members have."""
+    """The path of the CA key, which only registry members have. A witness never has it."""
     return Path(config.security.ca).with_name("ca.key")
 
 
@@ -51,6 +55,11 @@ def service(config: AgentConfig) -> Service:
 def keeps(config: AgentConfig) -> bool:
     """Whether this host runs an etcd member."""
     return service(config).environment.exists()
+
+
+def holds_ca_key(config: AgentConfig) -> bool:
+    """Whether this host is meant to have the CA key."""
+    return keeps(config) and not config.agent.witness
 
 
 def begin(config: AgentConfig) -> None:
@@ -89,7 +98,7 @@ def become(config: AgentConfig, member: int, peers: Mapping[str, str], key: byte
     folder = f"{member:x}"
     if not _has(config, folder):
         resign(config)
-        if key:
+        if key and not config.agent.witness:
             write_durably(authority_key(config), key, 0o600)
         _start(config, folder, peers, {"initial-cluster-state": "existing"})
     service(config).start()
@@ -100,13 +109,26 @@ def revoke(config: AgentConfig, serials: Collection[str]) -> None:
 
     A member that an older release started needs a restart of luc-registry first.
     """
-    if keeps(config) and authority_key(config).exists():
+    if keeps(config) and _can_revoke(config):
         path, here = revoked_file(config), service(config)
-        write_revoked(path, authority_key(config).parent, serials)
+        write_revoked(path, partial(_crl_signer, config), serials)
         known_options = here.environment.read_text()
         more = _lines(as_environment(revoking(path)))
         if more not in known_options:
             write_durably(here.environment, (known_options + more).encode())
+
+
+def _can_revoke(config: AgentConfig) -> bool:
+    return config.agent.witness or authority_key(config).exists()
+
+
+def _crl_signer(config: AgentConfig) -> pki.Authority:
+    """A witness signs with its host key: etcd reads only the serial numbers of its local file."""
+    if not config.agent.witness:
+        return pki.read_authority(authority_key(config).parent)
+    files = certificates(config)
+    certificate = x509.load_pem_x509_certificate(files.certificate.read_bytes())
+    return pki.Authority(certificate, pki.read_keys(files.key.read_bytes())[0])
 
 
 def accepted(config: AgentConfig) -> frozenset[str]:
@@ -167,7 +189,7 @@ def _has(config: AgentConfig, folder: str) -> bool:
 
 def _start(config: AgentConfig, folder: str, peers: Mapping[str, str], more: Mapping[str, str]) -> None:
     here, files = service(config), certificates(config)
-    revoked = revoked_file(config) if authority_key(config).exists() else None
+    revoked = revoked_file(config) if _can_revoke(config) else None
     options = member_options(
         config.agent.node,
         client_url(config.agent.listen),
@@ -179,7 +201,7 @@ def _start(config: AgentConfig, folder: str, peers: Mapping[str, str], more: Map
     shutil.rmtree(here.data, ignore_errors=True)
     here.data.mkdir(parents=True, exist_ok=True, mode=0o700)
     if revoked:
-        write_revoked(revoked, authority_key(config).parent, ())
+        write_revoked(revoked, partial(_crl_signer, config), ())
     write_durably(here.environment, _lines(as_environment(options | dict(more))).encode())
     here.start()
 

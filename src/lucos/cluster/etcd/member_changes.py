@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping
+from functools import partial
 from ssl import SSLContext
 
 from lucos.actors import address
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster
+from lucos.agent.config import AgentConfig
 from lucos.agent.context import AgentContext
 from lucos.cluster.etcd.defragmentation import Note, Upkeep
-from lucos.cluster.etcd.member import authority_key, client_url, peer_url
+from lucos.cluster.etcd.member import authority_key, client_url, peer_url, tls
 from lucos.cluster.etcd.member_plan import Do, MemberChange, next_step
 from lucos.cluster.etcd.messages import KEEPER, Keeping, KeepRegistry
 from lucos.cluster.etcd.releases import releases_of, too_old
@@ -64,14 +66,18 @@ class MemberManager:
             if state.host in hosts and not state.seat.answers
             if peer_url(hosts[state.host]) not in state.member.peer_urls
         ]
-        step = next_step(able, [state.seat for state in states], (*gone, *moved), sites)
+        plan = partial(next_step, able, [state.seat for state in states], (*gone, *moved), sites)
+        witnesses = {member.node for member in self._agent.members() if member.witness}
+        if step := plan(witnesses):  # gossip may lack the witness, so the roster confirms each change
+            witnesses |= await self._agent.roster.witnesses()
+            step = plan(witnesses)
         if step is None or step.do is Do.START:
             self._watch_learner(states, now_s)
         if step is None:
             await asyncio.to_thread(self._upkeep.tidy, states)
             return False, states
         log.info("%s %s: members are %s", step.do, step.host, [state.seat for state in states])
-        return await self._carry_out(step, states, hosts), states
+        return await self._carry_out(step, states, hosts, step.host in witnesses), states
 
     async def relieve(self) -> None:
         """Free space in a full registry that refuses writes, if this host's member is the leader."""
@@ -79,7 +85,7 @@ class MemberManager:
         await asyncio.to_thread(self._upkeep.relieve, own)
 
     async def _carry_out(
-        self, step: MemberChange, states: list[MemberState], hosts: Mapping[str, str]
+        self, step: MemberChange, states: list[MemberState], hosts: Mapping[str, str], witness: bool
     ) -> bool:
         host = step.host
         if step.do is Do.ADD:
@@ -89,7 +95,7 @@ class MemberManager:
         match step.do:
             case Do.START:
                 peers = {state.host: state.member.peer_urls[0] for state in states}
-                await self._start(host, member.id, peers)
+                await self._start(host, member.id, peers, witness)
             case Do.PROMOTE:
                 try:
                     await asyncio.to_thread(self._cluster.promote, member.id)
@@ -103,9 +109,9 @@ class MemberManager:
                 self._note(EventKind.REGISTRY_LEFT, f"{host} is no longer a registry member")
         return True
 
-    async def _start(self, host: str, member: int, peers: dict[str, str]) -> None:
+    async def _start(self, host: str, member: int, peers: dict[str, str], witness: bool) -> None:
         key = authority_key(self._config)
-        secret = key.read_bytes() if key.exists() else b""
+        secret = key.read_bytes() if key.exists() and not witness else b""
         asking = asyncio.create_task(
             self._agent.runtime.ask(
                 address(host, KEEPER), lambda call: KeepRegistry(call, member, peers, secret), START_TIMEOUT_S
@@ -143,3 +149,21 @@ class MemberManager:
     def _give_up(self, host: str, why: str) -> None:
         self._unable_until_s[host] = clock.now_s() + UNABLE_S
         self._note(EventKind.REGISTRY_REFUSED, f"{host} cannot be a registry member: {why}")
+
+
+def step_down(config: AgentConfig) -> None:
+    """If the local member leads, make another voter the leader; blocks. Raises `EtcdFailed`.
+
+    A witness calls this: every write passes through the leader, and a witness may be slow.
+    """
+    url = client_url(config.agent.listen)
+    cluster = EtcdCluster([url], tls(config), STATUS_TIMEOUT_S)
+    if not (own := cluster.status(url)).leads:
+        return
+    for state in survey(cluster, {}):
+        other = state.status
+        follows = other and other.leader == own.leader and not (other.leads or other.learns)
+        # etcd takes no writes until the successor has caught up.
+        if other and follows and other.header.revision >= own.header.revision:
+            cluster.move_leader(url, state.member.id)
+            return

@@ -4,6 +4,7 @@ etcd works while a majority of its voting members does. So one member changes at
 majority answers, and a new member catches up before it votes. An even number of members survives no more
 failures than the odd number below it, so there are one, three or five. A single member gets a learner, so
 that the records exist twice. Members spread over the sites, so that the loss of one takes the fewest.
+A witness is a member only beside two other hosts, so every quorum has a host with the CA key.
 """
 
 from __future__ import annotations
@@ -43,6 +44,17 @@ def seats_wanted(hosts: int) -> int:
     return 1 if hosts < 3 else 3 if hosts < 5 else 5
 
 
+def hosts_counted(hosts: Collection[str], sites: Mapping[str, str], witnesses: Collection[str]) -> int:
+    """The cluster size that decides the number of voters. Without a witness, the number of `hosts`."""
+    servers = sum(host not in witnesses for host in hosts)
+    if servers < 2 or servers == len(hosts):
+        return servers
+    by_site = Counter(sites.get(host) for host in hosts)
+    # Three voters in three sites survive the loss of a site. Five do not, if one site must have three.
+    lopsided = len(by_site) >= 3 and sum(min(count, 2) for count in by_site.values()) < 5
+    return 3 if lopsided else len(hosts)
+
+
 def majority(members: int) -> int:
     return members // 2 + 1
 
@@ -52,6 +64,7 @@ def next_step(
     seats: Sequence[Seat],
     gone: Collection[str] = (),
     sites: Mapping[str, str] | None = None,
+    witnesses: Collection[str] = (),
 ) -> MemberChange | None:
     """The next membership change; None if none is needed or possible now.
 
@@ -63,13 +76,15 @@ def next_step(
     running = sum(seat.answers for seat in voters)
     if running < majority(len(voters)):
         return None
+    if len({*present, *(seat.host for seat in voters)}.difference(gone, witnesses)) < 2:
+        gone = {*gone, *witnesses}
     for seat in voters:
         if not seat.answers and seat.host in gone:
             return MemberChange(Do.REMOVE, seat.host)
     all_run = running == len(voters)
     staying = {seat.host for seat in voters if seat.host not in gone}
-    wanted = seats_wanted(len(staying.union(present).difference(gone)))
     site_of = sites if sites and sites.keys() >= {*present, *(seat.host for seat in seats)} else {}
+    wanted = seats_wanted(hosts_counted(staying.union(present).difference(gone), site_of, witnesses))
     by_site = Counter(site_of.get(host) for host in staying)
 
     def crowd(host: str) -> int:
@@ -81,6 +96,8 @@ def next_step(
         return len(staying) == len(voters) == wanted and most >= majority(wanted) and crowd(host) + 1 < most
 
     spare = sorted(sorted(set(present).difference(gone, (seat.host for seat in seats))), key=crowd)
+    if len(voters) == 1:  # the second copy must be on a host that can recover the registry
+        spare.sort(key=lambda host: host in witnesses)
     for seat in seats:
         if seat.learns:
             needed = len(staying) < wanted or spreads(seat.host)

@@ -31,6 +31,7 @@ class KeepRegistry(Message, frozen=True):
     """Ask a host to start its etcd member, which has the id `member`; answered by `Keeping`.
 
     `peers` has the URLs of all members by host. `authority_key` is the CA key, needed to admit new hosts.
+    A witness gets no key.
     """
 
     call_id: int

@@ -17,6 +17,7 @@ from lucos.cluster.etcd import identity, member
 from lucos.cluster.etcd.from_sqlite import fill, refuse_running
 from lucos.cluster.etcd.health import health
 from lucos.cluster.etcd.state_file import known
+from lucos.cluster.join.roster import NAMES, Named
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import OperationFailed, Refused
 from lucos.common.retries import Attempts, retry
@@ -25,17 +26,20 @@ ANSWER_TIMEOUT_S = 30.0
 SAVED = "registry.saved"
 
 
-def recover(config: AgentConfig) -> None:
+def recover(config: AgentConfig, *, witness_retired: bool = False) -> None:
     """Start a new registry from this host's copy of the records. Other hosts join it automatically.
 
     Raises `Refused` if the agent runs, if the registry works, or if this host has no copy. The registry gets
-    a new id, so lost hosts that return discard their old data.
+    a new id, so lost hosts that return discard their old data. If a witness votes, the administrator must
+    confirm `witness_retired`.
     """
     saved = Path(config.agent.state_dir) / SAVED
     if not saved.exists():
         _check(config)
         refuse_running(config)
-        write_durably(saved, msgspec.msgpack.encode(_copy(config)), 0o600)
+        records = _copy(config)
+        _check_witness(config, records, witness_retired)
+        write_durably(saved, msgspec.msgpack.encode(records), 0o600)
     # The file now has the records, so a repeated command continues from it.
     values = msgspec.msgpack.decode(saved.read_bytes(), type=dict[str, bytes])
     old = identity.decode(values.pop(identity.IDENTITY.prefix))
@@ -48,6 +52,11 @@ def recover(config: AgentConfig) -> None:
 
 def _check(config: AgentConfig) -> None:
     node = config.agent.node
+    if config.agent.witness:
+        raise Refused(
+            f"{node} is a witness: it has no CA key and no images, and cannot continue the cluster",
+            hint="luc cluster recover on another voter; if all are lost: luc cluster create --from-backup",
+        )
     if not member.keeps(config):
         voters = " or ".join(known(config).members) if config.registry.managed else "the hosts of your etcd"
         raise Refused(f"{node} has no copy of the registry", hint=f"run luc cluster recover on {voters}")
@@ -56,6 +65,21 @@ def _check(config: AgentConfig) -> None:
             "the registry works: there is nothing to recover",
             hint="luc host rm HOST removes a host that is permanently lost",
         )
+
+
+def _check_witness(config: AgentConfig, records: dict[str, bytes], retired: bool) -> None:
+    """Refuse while a witness could give a returning host the old registry's quorum."""
+    for voter in health(config).members:
+        record = records.get(NAMES.key(voter.host))
+        if not (record and msgspec.json.decode(unpacked(record), type=Named).witness):
+            continue
+        if voter.version or not retired:
+            raise Refused(
+                f"the witness {voter.host} {'still runs' if voter.version else 'may still run'}: with a "
+                "returning host it would continue the old registry, and VMs would run twice",
+                hint=f"reconnect {voter.host}; or else run luc cluster leave --force on it, or erase it, "
+                "and then add --witness-retired here",
+            )
 
 
 def _copy(config: AgentConfig) -> dict[str, bytes]:

@@ -3,26 +3,23 @@
 from __future__ import annotations
 
 import datetime
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from lucos.cluster.pki import AUTHORITY_DAYS, read_authority
+from lucos.cluster.pki import AUTHORITY_DAYS, Authority
 from lucos.common.atomic_files import write_durably
 
 
-def write_revoked(path: Path, authority: Path, serials: Collection[str]) -> None:
-    """Write a CRL of exactly these hexadecimal serial numbers, signed by the CA in the folder `authority`.
-
-    Raises `InputError` if the CA key is missing.
-    """
+def write_revoked(path: Path, read_signer: Callable[[], Authority], serials: Collection[str]) -> None:
+    """Write a CRL of exactly these hexadecimal serial numbers, unless the file lists them already."""
     numbers = {int(serial, 16) for serial in serials}
     if _read(path) == numbers:
         return
-    signer = read_authority(authority)
+    signer = read_signer()
     now = datetime.datetime.now(datetime.UTC)
     builder = x509.CertificateRevocationListBuilder().issuer_name(signer.certificate.subject)
     builder = builder.last_update(now).next_update(now + datetime.timedelta(days=AUTHORITY_DAYS))

@@ -25,7 +25,7 @@ from lucos.cluster.etcd import identity, member
 from lucos.cluster.etcd.connection import place_of
 from lucos.cluster.etcd.defragmentation import Note
 from lucos.cluster.etcd.identity import odd_one_out
-from lucos.cluster.etcd.member_changes import MemberManager
+from lucos.cluster.etcd.member_changes import MemberManager, step_down
 from lucos.cluster.etcd.messages import KEEPER, Keeping, KeepRegistry, ThisRegistry, WhichRegistry
 from lucos.cluster.etcd.state_file import (
     KnownRegistry,
@@ -83,6 +83,7 @@ class RegistrySupervisor(Controller):
         self._id = known(self._config).id if self._managed else ""
         self._before: tuple[str, ...] = ()
         self._tries = 0
+        self._confirmed: set[str] = set()
         self._here = False
         self._followed_s = 0.0
         self._rounds = 0
@@ -104,7 +105,9 @@ class RegistrySupervisor(Controller):
     async def leave(self) -> None:
         """Remove this host from etcd before it leaves the cluster; see `remove`."""
         self._here = True
-        if any(other.present and other.node != self._node for other in self._agent.members()):
+        others = (other for other in self._agent.members() if other.node != self._node)
+        # The witness's vote may be needed when the other hosts return.
+        if self._config.agent.witness or any(other.present and not other.witness for other in others):
             await self.remove(self._node)
 
     async def remove(self, node: str) -> None:
@@ -203,6 +206,9 @@ class RegistrySupervisor(Controller):
         keeps = self._managed and member.keeps(self._config)
         if keeps or (self._managed and now_s() > self._followed_s + FOLLOW_S):
             await self._follow(keeps)
+        if keeps:
+            await self._ask_returned_voters()
+            keeps = member.keeps(self._config)
         if self._tries < TRIES_MAX:
             await self._compare()
         if self._managed and not self._here:
@@ -210,6 +216,9 @@ class RegistrySupervisor(Controller):
             await self._mark(self._node, gone=False)
             self._here = True
         if not keeps:
+            return False
+        if self._config.agent.witness:  # it could give new members no CA key
+            await asyncio.to_thread(step_down, self._config)
             return False
         try:
             return await self._maintain()
@@ -307,13 +316,30 @@ class RegistrySupervisor(Controller):
                 )
             )
 
+    async def _ask_returned_voters(self) -> None:
+        """Follow a voter that has recovered the registry while it was unreachable.
+
+        The old registry may have a quorum again, so no failure would reveal the recovery.
+        """
+        voters = (known(self._config).members.keys() - {self._node}) & {*self._agent.present()}
+        self._confirmed &= voters
+        for host, answer in (await self._ask_each(sorted(voters - self._confirmed), ROUND_S)).items():
+            if self._id in answer.before:
+                await self._switch_registry(answer)
+                return
+            if answer.id == self._id:
+                self._confirmed.add(host)
+
     async def _ask_hosts(self) -> dict[str, ThisRegistry]:
         """Ask a few random hosts which registry they use."""
         others = [other.node for other in self._agent.members() if other.present and other.node != self._node]
         asked = rng().sample(others, min(ASKED_MAX, len(others)))
         self._tries += bool(asked)
+        return await self._ask_each(asked, ASK_TIMEOUT_S)
+
+    async def _ask_each(self, asked: list[str], timeout_s: float) -> dict[str, ThisRegistry]:
         questions = [
-            self._agent.runtime.ask(address(host, KEEPER), WhichRegistry, ASK_TIMEOUT_S) for host in asked
+            self._agent.runtime.ask(address(host, KEEPER), WhichRegistry, timeout_s) for host in asked
         ]
         answers = await asyncio.gather(*questions, return_exceptions=True)
         return {h: a for h, a in zip(asked, answers, strict=True) if isinstance(a, ThisRegistry)}

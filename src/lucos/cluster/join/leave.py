@@ -100,7 +100,8 @@ def _depart(config: AgentConfig, force: bool, say: Callable[[str], None]) -> Non
 
 
 def _own_vms(config: AgentConfig) -> dict[str, str]:
-    return find_driver(config.hypervisor.driver).running(hypervisor_settings(config))
+    settings = hypervisor_settings(config)
+    return find_driver(settings.driver).running(settings)
 
 
 def _clear(state_dir: Path, images: bool, kept: Container[str]) -> None:

@@ -183,7 +183,16 @@ class JoinServer:
         former = former_luc(Path(self._config.agent.state_dir))
         writer.write(
             encode_line(
-                Greeting(node, ca, time.time(), lucos.__version__, former, True, sites=bool(self._sites))
+                Greeting(
+                    node,
+                    ca,
+                    time.time(),
+                    lucos.__version__,
+                    former,
+                    True,
+                    witnesses=True,
+                    sites=bool(self._sites),
+                )
             )
         )
         await writer.drain()

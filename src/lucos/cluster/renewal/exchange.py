@@ -29,7 +29,7 @@ _NO_SIGNER = "no host with the CA's key signs"
 
 
 class Exchange:
-    """Requests and serves keys and certificates. Only registry members (`keepers()`) get a CA key."""
+    """Requests and serves keys and certificates. Only registry members get a CA key, except a witness."""
 
     def __init__(
         self, agent: AgentContext, files: KeyFiles, voters: Callable[[], Awaitable[Collection[str]]]
@@ -90,6 +90,8 @@ class Exchange:
         signer = self._signer(key)
         if host not in await self._voters():
             raise Refused(f"{host} is not a registry member")
+        if host in await self._agent.roster.witnesses():
+            raise Refused(f"{host} is a witness, which gets no CA key")
         return pki.key_text(signer.key)
 
     def _sign(self, message: RenewCertificate, host: str) -> bytes:

@@ -136,13 +136,14 @@ class HostKeys(NamedTuple):
     """A host's state for one kind of key. The first of `accepted` is active.
 
     For CAs: `signer` issued the host certificate, and `registry` has the CAs that the local etcd member
-    trusts, or None without a member.
+    trusts, or None without a member. A `witness` gets no CA key.
     """
 
     accepted: tuple[str, ...]
     secrets: Collection[str]
     signer: str = ""
     registry: frozenset[str] | None = None
+    witness: bool = False
 
 
 class Duty(Enum):
@@ -156,7 +157,7 @@ def missing(change: Change, has: HostKeys) -> list[str]:
     """The secrets that a host needs and lacks. Only registry members get a CA key."""
     if change.kind is Kind.MEMBERSHIP:
         return [key for key in change.accepted if key not in has.secrets]
-    return [] if has.registry is None or change.wanted in has.secrets else [change.wanted]
+    return [] if has.registry is None or has.witness or change.wanted in has.secrets else [change.wanted]
 
 
 def duty(change: Change, has: HostKeys) -> Duty | None:

@@ -15,6 +15,7 @@ from lucos.actors.real import Secrets
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.agent.context import AgentContext
 from lucos.agent.controllers.controller import Controller
+from lucos.agent.queries.trackers import without_witness
 from lucos.api.answers import KeyState
 from lucos.cluster import pki
 from lucos.cluster.authorities import parse_authorities
@@ -200,6 +201,7 @@ class Renewer(Controller):
             self._files.signers(parse_authorities(change.certificates.encode())),
             own.signer_of(self._files.certificate()),
             member.accepted(self._config) if member.keeps(self._config) else None,
+            self._config.agent.witness,
         )
 
     async def _take_part(self, read: Read, change: Change) -> Progress:
@@ -265,15 +267,21 @@ class Renewer(Controller):
             await asyncio.to_thread(self._files.write_keyring, [*self._files.keyring().values(), secret])
             return
         async with self._keeper.changing:
-            if member.keeps(self._config):
+            if member.holds_ca_key(self._config):
                 await asyncio.to_thread(self._files.add_authority_key, secret)
 
     async def _keep_authority_key(self) -> None:
         """Fetch the active CA's key if it is missing, as on a host that joined etcd during a rotation."""
         used = self._files.authorities().used
-        if self._config.registry.managed and member.keeps(self._config) and used not in self._files.signers():
+        if (
+            self._config.registry.managed
+            and member.holds_ca_key(self._config)
+            and used not in self._files.signers()
+        ):
             with suppress(Unreachable):
-                secret = await self._exchange.fetch(used, holders(self._agent)[:1])
+                secret = await self._exchange.fetch(
+                    used, without_witness(self._agent, holders(self._agent))[:1]
+                )
                 await self._add_secret(Kind.AUTHORITY, secret)
 
     # --- advancing the rotation ---------------------------------------------------------------------------
@@ -281,7 +289,7 @@ class Renewer(Controller):
     def _leads(self) -> bool:
         """Whether this host advances rotations. Several hosts may, since they write by compare-and-swap."""
         if self._config.registry.managed:
-            return member.keeps(self._config)
+            return member.holds_ca_key(self._config)
         return self._agent.node == self._agent.present()[0]
 
     async def _steps(self) -> dict[str, int]:

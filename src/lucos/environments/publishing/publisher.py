@@ -42,8 +42,9 @@ class _PollDue(Reminder, frozen=True):
 
 
 class Publisher(Actor):
-    def __init__(self, world: World, lease: LeaseSettings) -> None:
+    def __init__(self, world: World, lease: LeaseSettings, *, witness: bool = False) -> None:
         super().__init__(world)
+        self._witness = witness
         self._calls = Calls(world)
         self._holding = FloatingIps(world, self._calls, lease)
         self._version = 0
@@ -104,7 +105,8 @@ class Publisher(Actor):
         free_udp = {place: entrance for place, entrance in record.udp.items() if place not in taken}
         self.world.send(NETWORKS, TakePorts(numbers, free, record.at, free_udp))
         self._names = record.names
-        self._holding.want(record.addresses)
+        if not self._witness:
+            self._holding.want(record.addresses)
         return True
 
     async def _left_to_programs(self, record: Published, protocol: Protocol) -> Collection[int]:

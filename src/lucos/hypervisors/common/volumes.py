@@ -46,7 +46,9 @@ Request = ListDisks | StoreDisk | CloseDisk | DropDisk | LookUpImages | ChangeIm
 
 
 class Storage:
-    def __init__(self, call: Call, disks: Disks, deliver: Callable[[str, Message], None]) -> None:
+    """`call` reaches the host's VMs; None on a host without a hypervisor."""
+
+    def __init__(self, call: Call | None, disks: Disks, deliver: Callable[[str, Message], None]) -> None:
         self._call = call
         self._disks = disks
         self._deliver = deliver
@@ -138,7 +140,7 @@ class Storage:
         Reservations are read first, because a reservation ends once the driver knows the disk.
         """
         promised = {disk: Machine("", spec) for disk, spec in [*self._disks.promised.items()]}
-        machines = await self._call("disks", lambda d: d.holders(), self._thread)
+        machines = await self._call("disks", lambda d: d.holders(), self._thread) if self._call else ()
         return promised | {name: each for each in machines for name in names_of(each.disk, each.spec)}
 
     async def _store(self, disk: str, image: str) -> int:

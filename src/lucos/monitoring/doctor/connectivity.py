@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Coroutine, Iterable, Sequence
+from collections.abc import Collection, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain
@@ -19,6 +19,8 @@ from lucos.api.answers import Finding, Status
 from lucos.api.findings import Check
 from lucos.backups.control.health import examine_backups
 from lucos.cluster.etcd import known
+from lucos.cluster.etcd.health import possible_voters
+from lucos.cluster.etcd.member_plan import seats_wanted
 from lucos.cluster.etcd.releases import releases_of
 from lucos.cluster.key_exchange import KeyExchange
 from lucos.cluster.renewal.status import examine_keys
@@ -30,6 +32,7 @@ from lucos.monitoring.doctor.checks.conditions import judge_conditions
 from lucos.monitoring.doctor.checks.encryption import judge_encryption
 from lucos.monitoring.doctor.checks.services import judge_vms
 from lucos.monitoring.doctor.checks.volumes import examine_volumes
+from lucos.monitoring.doctor.checks.witness import judge_witness
 from lucos.monitoring.doctor.host import TIMEOUT_S, examine_with
 from lucos.monitoring.doctor.host_facts import about_this_host
 from lucos.monitoring.doctor.host_pairs import (
@@ -113,12 +116,16 @@ class Doctor:
         assert isinstance(answer, Examined)
         return answer.findings
 
-    def _keepers(self, members: Iterable[Member]) -> list[Finding]:
+    def _keepers(self, members: Collection[Member]) -> list[Finding]:
         config = self._agent.config
         if not config.registry.managed:
             return []
         releases = releases_of(member for member in members if member.present)
-        return judge_voters(self._agent.node, releases, known(config).members)
+        node, voters = self._agent.node, known(config).members
+        too_few = len(voters) < seats_wanted(possible_voters(members))
+        return (judge_voters(node, releases, voters) if too_few else []) + judge_witness(
+            node, members, voters
+        )
 
     async def _stopped(self) -> list[str]:
         """The hosts whose agents were stopped but that are still members; none if the registry is down."""

@@ -75,7 +75,8 @@ def examine_with(
 
 def _driver_checks(config: AgentConfig) -> Mapping[str, Check]:
     try:
-        return find_driver(config.hypervisor.driver).checks(hypervisor_settings(config))
+        settings = hypervisor_settings(config)
+        return find_driver(settings.driver).checks(settings)
     except LucError as failure:
         found = error(failure.message, failure.hint)
         return {"hypervisor": lambda: [found]}

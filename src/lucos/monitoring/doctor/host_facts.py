@@ -20,9 +20,10 @@ from lucos.monitoring.doctor.messages import About
 
 
 def about_this_host(config: AgentConfig) -> About:
-    text = Path("/proc/cpuinfo").read_text()
+    runs_vms = not config.agent.witness
+    text = Path("/proc/cpuinfo").read_text() if runs_vms else ""
     # Query libvirt before reading the clock. Only libvirt refuses to migrate between equal SMBIOS UUIDs.
-    board = _board(config.hypervisor.uri) if config.hypervisor.driver == LIBVIRT_DRIVER else ""
+    board = _board(config.hypervisor.uri) if runs_vms and config.hypervisor.driver == LIBVIRT_DRIVER else ""
     return About(
         lucos.__version__,
         time.time(),

@@ -35,7 +35,7 @@ class RedundancyProbe:
     def measure(self) -> Redundancy:
         if time.monotonic() >= self._registry_s:
             self._registry, self._registry_s = self._measure_registry(), time.monotonic() + REGISTRY_S
-        store, alone = self._ask(protocol.StoreHealth()), len(self.members) < 2
+        store, alone = self._ask(protocol.StoreHealth()), sum(not host.witness for host in self.members) < 2
         if store and alone and store.hosts < 2:  # a single host has no redundancy to lose
             store = None
         degraded, node = self._registry, self._config.agent.node

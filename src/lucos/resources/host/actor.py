@@ -38,6 +38,7 @@ from lucos.model import (
     Migrate,
     Node,
     Pause,
+    Resources,
     Resume,
     Shutdown,
     ShutdownNode,
@@ -136,6 +137,8 @@ class Host(Actor):
         self._urgent: dict[str, tuple[Execute, str]] = {}  # orders that wait for the abort of a migration
         self._reported: dict[str, int] | None = None
         node = Node(world.node, settings.capacity, settings.site, platform=settings.platform)
+        if settings.witness:
+            node = Node(world.node, Resources(), settings.site, witness=True)
         self._inventory = Inventory(node, settings.room)
         self._platforms = Platforms(self._calls, node)
         self._monitor = Monitor(world, self._inventory, settings.monitor)

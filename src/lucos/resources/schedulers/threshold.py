@@ -99,6 +99,7 @@ class _Moves:
     ) -> None:
         self._settings = settings
         self._lasted_s = lasted_s
+        snapshots = {name: s for name, s in snapshots.items() if not s.node.witness}
         self._nodes = {name: s.node for name, s in snapshots.items()}
         self._capacity = {name: s.node.capacity for name, s in snapshots.items()}
         self._held = {name: holding(s.instances) + s.reserved for name, s in snapshots.items()}

@@ -117,6 +117,10 @@ class EtcdCluster:
     def remove(self, member: int) -> None:
         self._ask("/v3/cluster/member/remove", {"ID": str(member)}, _Done)
 
+    def move_leader(self, endpoint: str, member: int) -> None:
+        """Make the leader, which is at `endpoint`, hand its leadership to a voter."""
+        self._ask("/v3/maintenance/transfer-leadership", {"targetID": str(member)}, _Done, endpoint)
+
     def status(self, endpoint: str) -> EtcdStatus:
         return self._ask("/v3/maintenance/status", {}, EtcdStatus, endpoint)
 

@@ -17,6 +17,9 @@ app = typer.Typer()
 def recover(
     yes: Yes = False,
     config: Annotated[Path, typer.Option(help="The configuration of this host.")] = CONFIG,
+    witness_retired: Annotated[
+        bool, typer.Option("--witness-retired", help="The witness has left the cluster, or was erased.")
+    ] = False,
 ) -> None:
     """Make this host the registry's only voter, after a permanent loss of quorum.
 
@@ -24,5 +27,5 @@ def recover(
     The lost hosts must be off: VMs that still run there would run twice (split brain).
     """
     question = "are the other voters permanently off?"
-    admin.recover_registry(config, lambda: confirm(question, yes))
+    admin.recover_registry(config, lambda: confirm(question, yes), witness_retired=witness_retired)
     print("the registry works again; luc host rm HOST takes each lost host out")

@@ -30,12 +30,13 @@ CHECK = "replicas"
 def examine_replicas(agent: AgentContext, vms: Collection[VmSpec]) -> list[Finding]:
     sites = {m.node: m.site for m in agent.members() if m.status is not MemberStatus.LEFT}
     voters = known(agent.config).members if agent.config.registry.managed else ()
-    return [*judge_replicas(agent.node, vms, sites, voters)]
+    witnesses = [member.node for member in agent.members() if member.witness]
+    return [*judge_replicas(agent.node, vms, sites, voters, witnesses)]
 
 
 def examine_store_sites(agent: AgentContext, vms: Collection[VmSpec]) -> list[Finding]:
     """Check that images are on two sites; blocks. Skipped if the disk service or the registry is down."""
-    if any(vm.other_site for vm in vms) and len({member.site for member in agent.members()}) > 1:
+    if any(vm.other_site for vm in vms) and len({m.site for m in agent.members() if not m.witness}) > 1:
         with suppress(LucError):
             sites = control.ask(disks_dir(agent.config), protocol.StoreSites())
             return judge_store_sites(agent.node, vms, sites)
@@ -71,7 +72,11 @@ def judge_risks(snapshots: Mapping[str, Snapshot]) -> Iterator[Finding]:
 
 
 def judge_replicas(
-    node: str, vms: Collection[VmSpec], sites: Mapping[str, str], voters: Collection[str]
+    node: str,
+    vms: Collection[VmSpec],
+    sites: Mapping[str, str],
+    voters: Collection[str],
+    witnesses: Collection[str] = (),
 ) -> Iterator[Finding]:
     """Warn about too few hosts or sites. `sites` has each host's site, and `voters` lists the voters."""
 
@@ -80,12 +85,13 @@ def judge_replicas(
 
     replicated = [vm for vm in vms if vm.durability == REPLICATED and has_kept_disks(vm)]
     apart = [vm.id for vm in replicated if vm.other_site]
-    if replicated and len(sites) < 2:
+    storing = [site for host, site in sites.items() if host not in witnesses]
+    if replicated and len(storing) < 2:
         text = "degraded, as the cluster has no other host for a replica"
         yield warning(
             [vm.id for vm in replicated], text, "luc cluster invite adds a host, which then gets one"
         )
-    elif apart and len({*sites.values()}) < 2:
+    elif apart and len({*storing}) < 2:
         fix = "luc cluster invite, and add --site NAME to the command that it prints"
         yield warning(apart, "degraded, as the cluster has no other site for a replica", fix)
     elif apart and (counted := Counter(sites[host] for host in voters if host in sites).most_common(1)):
@@ -94,7 +100,7 @@ def judge_replicas(
             there = f"the site {site}" if site else "the hosts without a site"
             text = f"no VM restarts by itself after the loss of {there}, as the registry would lose quorum"
             fix = (
-                "add hosts of a third site until no site has most voters; or luc cluster recover after "
-                "the loss"
+                "add a witness (luc cluster join --witness) or hosts of a third site until no site has "
+                "most voters; or luc cluster recover after the loss"
             )
             yield warning(apart, text, fix)

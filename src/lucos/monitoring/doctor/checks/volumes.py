@@ -41,7 +41,7 @@ async def examine_volumes(agent: AgentContext) -> list[Finding]:
         *examine_replicas(agent, vms),
         *await asyncio.to_thread(examine_store_sites, agent, vms),
         *judge_risks(survey.snapshots),
-        *judge_ves(agent.node, survey.ves, len(survey.snapshots)),
+        *judge_ves(agent.node, survey.ves, sum(not each.node.witness for each in survey.snapshots.values())),
     ]
     if rest := found[NAMED_MAX:]:
         found[NAMED_MAX:] = [Finding(agent.node, CHECK, Status.WARNING, f"{len(rest)} more", "luc disk ls")]

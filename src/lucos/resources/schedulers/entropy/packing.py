@@ -58,7 +58,11 @@ def _load(vm: Instance, host: str) -> VmLoad:
 def _is_free(snapshot: Snapshot) -> bool:
     terms = snapshot.node.kept_terms
     closed = (
-        snapshot.node.draining or snapshot.node.closure or terms.closed or any(bar.but for bar in terms.bars)
+        snapshot.node.draining
+        or snapshot.node.witness
+        or snapshot.node.closure
+        or terms.closed
+        or any(bar.but for bar in terms.bars)
     )
     return not closed and all(
         i.state is VmState.RUNNING and not (i.spec.constraints or i.spec.near_to) for i in snapshot.instances

@@ -88,7 +88,7 @@ function Actions({ vm, drives }) {
 /** @param {{vm: Luc.VmRow}} props */
 function Move({ vm }) {
   const hosts = overview.value.data?.hosts.filter(
-    (host) => host.status === "alive" && !host.draining && host.name !== vm.node,
+    (host) => host.status === "alive" && !host.draining && !host.witness && host.name !== vm.node,
   );
   return html`<datalist id="destinations">
       ${hosts?.map((host) => html`<option value=${host.name} />`)}

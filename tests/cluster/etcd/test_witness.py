@@ -1,0 +1,153 @@
+"""Two hosts and a witness, with real members of etcd."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack, suppress
+
+import pytest
+from msgspec.structs import replace
+
+from lucos.actors.real.etcd.client import EtcdFailed
+from lucos.actors.real.etcd.cluster import EtcdCluster
+from lucos.agent.controllers.supervisor import ControllerSupervisor
+from lucos.cluster import etcd, pki
+from lucos.cluster.etcd.member import client_url, revoke, tls
+from lucos.cluster.join.roster import named
+from lucos.cluster.renewal import renewer
+from lucos.cluster.renewal.exchange import Exchange
+from lucos.cluster.renewal.key_files import KeyFiles
+from lucos.common.errors import Refused, Unreachable
+from lucos.overlay.members import WITNESS_TAG
+from support.registry_hosts import Hosts, until
+
+pytestmark = pytest.mark.slow
+
+
+def tell(folder, story, *, configured=True):
+    """Without `configured`, the witness has lost the setting in its agent.toml."""
+
+    async def main():
+        async with AsyncExitStack() as stack:
+            hosts = Hosts(folder)
+            stack.push_async_callback(hosts.close)
+            h1, h2, w = (hosts.add(name) for name in ("h1", "h2", "a-witness"))
+            keyring = pki.create_keyring(folder / "keyring").read_bytes()
+            for host in (h1, h2, w):
+                (own := host.authority_key.with_name("keyring")).write_bytes(keyring)
+                host.config = replace(host.config, security=replace(host.config.security, keyring=str(own)))
+                host.node, host.files = host.name, KeyFiles(host.config.security)
+            if configured:
+                w.config = replace(w.config, agent=replace(w.config.agent, witness=True))
+                w.tags = {WITNESS_TAG: "1"}
+            await h1.begin()
+            for host in (h1, h2, w):
+                entry = named(host.files.certificate().public_key(), host.config.agent.listen)
+                await h1.roster.claim(host.name, replace(entry, witness=host is w))
+            await h1.put("ve/web", b"1")
+            w.join(h1)
+            h2.join(h1)
+            await until(lambda: all(len(it.keeper.endpoints) == 3 for it in (h1, h2, w)), "three voters")
+            await story(h1, h2, w, stack)
+
+    asyncio.run(main())
+
+
+def url(host):
+    return client_url(host.config.agent.listen)
+
+
+def status(host):
+    with suppress(EtcdFailed):
+        return EtcdCluster([], tls(host.config), 2.0).status(url(host))
+
+
+def test_any_one_may_be_lost_and_the_witness_does_not_stay_leader(tmp_path):
+    async def story(h1, h2, w, _):
+        await w.stop_agent()
+        leader = next(host for host in (h1, h2, w) if status(host).leads)
+        EtcdCluster([], tls(h1.config), 30.0).move_leader(url(leader), status(w).header.member_id)
+        assert status(w).leads
+        w.start_agent()
+        await until(lambda: not status(w).leads, "another leader")
+
+        for version, (lost, other) in enumerate([(h1, h2), (h2, h1), (w, h1)], 1):
+            await lost.cut_power()
+            assert await other.get("ve/web") == b"%d" % version
+            assert (await other.put("ve/web", b"%d" % (version + 1), version)).ok
+            lost.start_agent()
+            await until(lambda back=lost: (now := status(back)) and now.leader, "its return")
+
+        await h1.keeper.leave()
+        await until(lambda: not w.keeps, "no vote for the witness of one host")
+        assert await h2.get("ve/web") == b"4"
+        assert h2.authority_key.exists()
+
+    tell(tmp_path, story)
+
+
+def test_the_hosts_with_the_ca_key_withhold_it_whatever_the_witness_is_configured_as(tmp_path):
+    async def story(h1, h2, w, stack):
+        assert not w.authority_key.exists()
+        start_renewer(h1, stack)
+        await w.roster.report(w.name, named(w.files.certificate().public_key(), w.config.agent.listen))
+        used = h1.files.authorities().used
+        assert await Exchange(h2, h2.files, h2.keeper.keepers).fetch(used, ["h1"])
+        with pytest.raises(Unreachable, match="is a witness, which gets no CA key"):
+            await Exchange(w, w.files, w.keeper.keepers).fetch(used, ["h1"])
+
+    tell(tmp_path, story, configured=False)
+
+
+def start_renewer(host, stack):
+    part = renewer.Renewer(host, host.keeper, lambda *_: None, lambda: True, lambda *_: None)
+    stack.push_async_callback(part.close)
+    ControllerSupervisor(host, lambda *_: None).start(part)
+    return part
+
+
+def test_the_witness_follows_a_ca_rotation_and_revocations_without_the_key(tmp_path, monkeypatch):
+    monkeypatch.setattr(renewer, "HURRIED_S", 3600.0)
+
+    async def story(h1, h2, w, stack):
+        old_ca, old_keyring = w.files.authorities().used, w.files.keyring()
+        parts = [start_renewer(host, stack) for host in (h1, h2, w)]
+        await parts[-1].ask(authority=True)
+        await until(lambda: old_keyring.keys().isdisjoint(w.files.keyring()), "both rotations")
+        assert w.files.authorities().signer_of(w.files.certificate()) not in ("", old_ca)
+        assert not w.authority_key.exists()
+
+        client = EtcdCluster([], tls(h2.config), 2.0)
+        assert client.status(url(w))
+        revoke(w.config, [f"{h2.files.certificate().serial_number:x}"])
+        with pytest.raises(EtcdFailed):
+            client.status(url(w))
+        assert status(w)
+
+    tell(tmp_path, story)
+
+
+def test_recovery_needs_a_retired_witness_and_an_old_quorum_yields_when_it_meets_the_new(tmp_path):
+    async def story(h1, h2, w, _):
+        with pytest.raises(Refused, match="is a witness"):
+            etcd.recover(w.config)
+        await h2.cut_power()
+        await w.cut_power()
+        await h1.stop_agent()
+        old = etcd.known(h1.config).id
+        with pytest.raises(Refused, match="the witness a-witness may still run"):
+            await asyncio.to_thread(etcd.recover, h1.config)
+        assert etcd.known(h1.config).id == old
+
+        # The administrator is wrong: both return, while h1 is unreachable.
+        await asyncio.to_thread(etcd.recover, h1.config, witness_retired=True)
+        h1.kill_etcd()
+        h2.start_agent()
+        w.start_agent()
+        await until(lambda: h2.keeper._here and w.keeper._here, "the old quorum")
+        h1.start_agent()
+        new = etcd.known(h1.config).id
+        await until(lambda: etcd.known(h2.config).id == etcd.known(w.config).id == new, "one registry")
+        assert await h2.get("ve/web") == b"1"
+
+    tell(tmp_path, story)
