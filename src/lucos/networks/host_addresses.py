@@ -77,7 +77,10 @@ class HostAddresses:
         ranges = self._ranges()
         for network, (subnet, mtu) in sorted(ranges.items()):
             old = before[network].addresses[:1] if network in before else ()
-            addresses = (*old, *self._addresses(subnet))
+            addresses = self._addresses(subnet)
+            # A number that this host has lost may belong to an ingress host, whose reports do not come here.
+            if not addresses or {*old} <= {*addresses}:
+                addresses = (*old, *addresses)
             if address := next((a for a in addresses if self._is_free(network, mac_at(network, a))), ""):
                 mac = mac_at(network, address)
                 own = [address]
@@ -95,7 +98,7 @@ class HostAddresses:
             self._changed({network for network, _ in before.items() ^ self.links.items()})
 
     def may_change(self, network: int) -> bool:
-        """Whether `poll` is due after another host's report. Each host reports on each published network."""
+        """Whether `poll` is due after another host's report."""
         link = self.links.get(network)
         return not self._has_all or (link is not None and not self._is_free(network, link.mac))
 

@@ -54,13 +54,15 @@ class TakePart(Message, frozen=True):
     """Registers `member` with a rendezvous host of `network`. Answered by `TakingPart`.
 
     `says` lists the member's own VMs (`VmLocations.by_host`). `belief` is a checksum of the member's view of
-    the VMs of all hosts. Older releases send neither.
+    the VMs of all hosts. Older releases send neither. An `ingress` host has and expects no VMs of the
+    network, and is not told of other such hosts.
     """
 
     network: int
     member: Member
     says: tuple[str, ...] | None = None
     belief: int = 0
+    ingress: bool = False
 
 
 class TakingPart(Message, frozen=True):
@@ -78,11 +80,13 @@ class TakingPart(Message, frozen=True):
 class Compare(Message, frozen=True):
     """The sender's view of the receiver's VMs: MAC addresses by network, and failed checks in `silent`.
 
-    Answered by an `Attached` for each network in which that view is wrong.
+    Answered by an `Attached` for each network in which that view is wrong. The sender has and expects no VMs
+    of the networks in `ingress`.
     """
 
     known: dict[int, tuple[str, ...]]
     silent: dict[int, tuple[str, ...]] = {}
+    ingress: tuple[int, ...] = ()
 
 
 class Entrance(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -3,12 +3,13 @@
 Each network has two rendezvous hosts: the owner of its name on the ring, and the next host as a backup. Each
 host of the network periodically sends a rendezvous host its own VMs, and a checksum of its view of the other
 VMs. On a mismatch, the sender learns which hosts to query, and need not query all.
+Ingress hosts learn only of the hosts with VMs.
 """
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from functools import partial
 
 from lucos.actors import Calls, World, address
@@ -31,6 +32,7 @@ class Group:
     def __init__(self) -> None:
         self.members: dict[str, Member] = {}
         self.says: Says = {}
+        self.with_vms: dict[str, Member] = {}  # on a rendezvous host: all members but the ingress hosts
         self._until_s: dict[str, float] = {}
         self._all_until_s = 0.0  # no member expires earlier
         self._summed: Says | None = None
@@ -51,6 +53,7 @@ class Group:
             return
         for node in [node for node, until_s in self._until_s.items() if until_s <= now_s]:
             del self.members[node], self._until_s[node]
+            self.with_vms.pop(node, None)
             self.says = {other: macs for other, macs in self.says.items() if other != node}
             self._summed = None
         self._all_until_s = min(self._until_s.values(), default=0.0)
@@ -58,9 +61,12 @@ class Group:
     def checksum(self, says: Says, visitor: str) -> int:
         """A checksum of the VMs of the members and the visitor. Cached: never change `says` in place."""
         if says is not self._summed:
-            text = ";".join(f"{n} {' '.join(says.get(n, ()))}" for n in sorted({visitor, *self.members}))
-            self._summed, self._sum = says, zlib.crc32(text.encode())
+            self._summed, self._sum = says, _checksum(says, {visitor, *self.members})
         return self._sum
+
+
+def _checksum(says: Says, nodes: Iterable[str]) -> int:
+    return zlib.crc32(";".join(f"{n} {' '.join(says.get(n, ()))}" for n in sorted(nodes)).encode())
 
 
 class Rendezvous:
@@ -73,6 +79,8 @@ class Rendezvous:
         self._guests: dict[int, Group] = {}
         self._visits = 0
         self._met: dict[int, Group] = {}
+        self._ingress: Container[int] = ()
+        self._to_greet: set[int] = set()  # networks whose ingress hosts may have forgotten this host
 
     def met(self, network: int) -> Iterable[str]:
         """The other known hosts of a network that this host is in."""
@@ -98,7 +106,7 @@ class Rendezvous:
     def _found(self, network: int, me: Member, which: slice, place: LookedUp | None) -> None:
         taken = self._locations.by_host(network)
         belief = (self._met.get(network) or Group()).checksum(taken, me.node)
-        part = TakePart(network, me, taken.get(me.node, ()), belief)
+        part = TakePart(network, me, taken.get(me.node, ()), belief, network in self._ingress)
         for host in place.holders[which] if place else ():
             self._world.send(address(host.node, NETWORKS), part)
 
@@ -106,20 +114,30 @@ class Rendezvous:
         """As the rendezvous host, register the sender and reply with the network's other hosts."""
         here, network = part.member.node, part.network
         group = self._live_group(self._guests, network)
-        guests = group.members
         group.add(part.member, self._world.now_s())
         if part.says is not None and part.says != group.says.get(here):
             group.says = {**group.says, here: part.says}
-        if len(group.says) == len(guests) and group.checksum(group.says, here) == part.belief:
+        if part.ingress:
+            group.with_vms.pop(here, None)
+            guests = {**group.with_vms, here: part.member}
+            says = {node: group.says[node] for node in guests if node in group.says}
+            checksum = _checksum(says, guests)
+        else:
+            group.with_vms[here] = part.member
+            guests, says, checksum = group.members, group.says, group.checksum(group.says, here)
+        if len(says) == len(guests) and checksum == part.belief:
             answer = TakingPart(network, (), agreed=True)
         else:
             others = (member for node, member in guests.items() if node != here)
-            answer = TakingPart(network, tuple(others), group.says)
+            answer = TakingPart(network, tuple(others), says)
         self._world.send(address(here, NETWORKS), answer)
 
     def introduced(self, part: TakingPart, me: Member | None) -> list[str]:
         """Record the hosts that a rendezvous host listed. Return the hosts to query for their VMs."""
         group, now_s = self._live_group(self._met, part.network), self._world.now_s()
+        if me and part.network in self._to_greet:
+            self._to_greet.remove(part.network)
+            self._greet(part.network, me, group.members)
         if part.agreed:
             group.renew(now_s)
             return []
@@ -128,19 +146,25 @@ class Rendezvous:
         wrong = [n for n in named if text is None or n not in known or taken.get(n, ()) != text.get(n)]
         if text is not None and self._world.node in text:
             # The rendezvous host listed all hosts that it knows, so the others may have left.
-            wrong += [node for node in known if node not in named and taken.get(node)]
+            needed = self._locations.with_vms(part.network) if part.network in self._ingress else taken
+            wrong += sorted(node for node in known.keys() - named if node in needed)
             # Announce this host directly: a restarted rendezvous host does not know which hosts have met.
             if me:
-                hello = TakingPart(part.network, (me,), {me.node: taken.get(me.node, ())})
-                for node in (node for node in named if node not in known):
-                    self._world.send(address(node, NETWORKS), hello)
+                self._greet(part.network, me, (node for node in named if node not in known))
         for member in part.members:
             group.add(member, now_s)
         return wrong
 
-    def keep(self, networks: Iterable[int]) -> None:
-        """Forget the groups of all networks except these."""
-        for network in self._met.keys() - set(networks):
+    def _greet(self, network: int, me: Member, nodes: Iterable[str]) -> None:
+        hello = TakingPart(network, (me,), {me.node: self._locations.by_host(network).get(me.node, ())})
+        for node in nodes:
+            self._world.send(address(node, NETWORKS), hello)
+
+    def keep(self, networks: set[int], ingress: set[int]) -> None:
+        """Forget the groups of all networks except these. This host has no VMs of those in `ingress`."""
+        self._to_greet = {n for n in networks - ingress if n in self._ingress or n in self._to_greet}
+        self._ingress = ingress
+        for network in self._met.keys() - networks:
             del self._met[network]
 
     def _live_group(self, groups: dict[int, Group], network: int) -> Group:

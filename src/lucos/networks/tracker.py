@@ -6,6 +6,7 @@ restart, so each host also periodically asks the others to correct what it belie
 hosts if a view holds them all. Otherwise they are the hosts of the network, found through `rendezvous`.
 
 A host also joins a network, with an address of its own, to forward connections to VMs (`host_addresses`).
+Without VMs there, it is an *ingress host* of that network, and talks only to the hosts with VMs.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from lucos.networks.messages import (
     TakingPart,
 )
 from lucos.networks.rendezvous import Rendezvous
+from lucos.networks.vm_hosts import VmHosts
 from lucos.networks.vm_locations import VmLocations
 from lucos.overlay.members import Member
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
@@ -45,6 +47,8 @@ COMPARE_S, VISIT_S = 10.0, 30.0
 EARLY_S = 3.0
 # With more other hosts than this, each is asked less often.
 MANY_OTHERS = 64
+# A host that has not named a network for this many rounds has no VMs of it.
+QUIET_ROUNDS = 2.5
 # A new agent changes nothing for this long, so that the others can first tell it where VMs are.
 LISTEN_S = 1.5
 # Extra time if the agent must first find those hosts through a rendezvous host.
@@ -118,6 +122,8 @@ class Networks(Actor):
         self._visit_s = VISIT_S
         self._comparing = False
         self._joined: set[int] = set()
+        self._ingress: set[int] = set()  # the joined networks without local or expected VMs
+        self._vm_hosts = VmHosts()
         world.send(HYPERVISOR, Subscribe())
         world.send(MEMBERSHIP, Watch())
         perform(self._inherited.keep(self._calls, AWAY_S, self._rearrange, then=self._sample))
@@ -156,18 +162,15 @@ class Networks(Actor):
                     if self._host_addresses.may_change(network):
                         self._recheck_addresses()
                     self._arrange()
-            case Compare(known=known, silent=silent_ones):
-                for network, macs in known.items():
-                    here = self._attached(network)
-                    believed = macs, silent_ones.get(network, ())
-                    if believed != (tuple(sorted(i.mac for i in here.interfaces)), here.silent):
-                        self.world.send(sender, here)
+            case Compare():
+                self._correct(message, sender)
             case LeasesDue():
                 self._lans.receive(message, _GONE)
             case CompareDue():
                 self._comparing = False
                 self._met = self._rendezvous.addresses()
                 self._hosts_changed()
+                self._forget_ingress_hosts()
                 self._follow(compare=True)
                 self._disputes.ask_earlier(sorted(self._joined), self._hosts)
             case AnswerDue():
@@ -261,10 +264,14 @@ class Networks(Actor):
     def _announce(self, changed: set[int]) -> None:
         """Send the local VMs of these networks to the other hosts, then update the joined networks."""
         self._passing.clear()
+        hosted = (self._joined - self._ingress).union(self._present())  # until now, or from now on
         for network in sorted(changed):
             here = self._attached(network)
             self._said(self.world.node, network, here.interfaces, here.silent)
-            for node in self._others() if self._whole else self._rendezvous.met(network):
+            nodes = self._others() if self._whole else self._rendezvous.met(network)
+            if self._whole and network not in hosted:
+                nodes = sorted(self._with_vms(network).intersection(nodes))
+            for node in nodes:
                 self.world.send(address(node, NETWORKS), here)
         self._follow(changed)
 
@@ -283,6 +290,38 @@ class Networks(Actor):
         if self._locations.said(node, network, interfaces, silent) or inherited:
             self._neighbours.pop(network, None)
             self._passing.pop(network, None)
+
+    def _correct(self, belief: Compare, sender: str) -> None:
+        """Report the networks in which the sender's view of this host is wrong."""
+        if self._whole:
+            self._vm_hosts.heard(node_of(sender), belief.known.keys() - belief.ingress, self.world.now_s())
+            self._vm_hosts.prune(self._quiet_since_s(), self.world.now_s())
+        for network, macs in belief.known.items():
+            if self._whole and not macs and network in self._ingress and network in belief.ingress:
+                continue
+            here = self._attached(network)
+            believed = macs, belief.silent.get(network, ())
+            if believed != (tuple(sorted(i.mac for i in here.interfaces)), here.silent):
+                self.world.send(sender, here)
+
+    def _round_s(self) -> float:
+        return COMPARE_S * max(1.0, (len(self._hosts) - 1) / MANY_OTHERS)
+
+    def _quiet_since_s(self) -> float:
+        return self.world.now_s() - QUIET_ROUNDS * self._round_s()
+
+    def _with_vms(self, network: int) -> set[str]:
+        """The hosts that may have or expect VMs of the network."""
+        if not self._whole:
+            return self._locations.with_vms(network).union(self._rendezvous.met(network))
+        return self._locations.with_vms(network) | self._vm_hosts.of(network, self._quiet_since_s())
+
+    def _forget_ingress_hosts(self) -> None:
+        """Drop the entries of other ingress hosts, which no report would update."""
+        for network in sorted(self._ingress):
+            needed = {self.world.node, *self._with_vms(network)}
+            for node in sorted(self._locations.by_host(network).keys() - needed):
+                self._said(node, network, (), ())
 
     def partners(self) -> list[Member]:
         """The hosts that share a network with this one, if views do not hold all hosts."""
@@ -326,6 +365,8 @@ class Networks(Actor):
                 self._away[node] = before[node], now_s
                 self.world.after(AWAY_S, AbsenceExpired(node, now_s))
                 continue
+            if self._whole:
+                self._vm_hosts.met(node, now_s)
             was = self._away.pop(node)[0] if node in self._away else before.get(node)
             known &= was == self._hosts[node]
             if was not in (None, self._hosts[node]):
@@ -339,15 +380,19 @@ class Networks(Actor):
 
     def _compare(self, nodes: list[str], networks: set[int]) -> None:
         """Ask `nodes` to correct what this host believes about their VMs."""
+        only = {network: self._with_vms(network) for network in networks & self._ingress} if nodes else {}
         for node in nodes if networks else ():
-            known = {network: self._locations.macs(node, network) for network in sorted(networks)}
+            asked = (network for network in sorted(networks) if network not in only or node in only[network])
+            if not (known := {network: self._locations.macs(node, network) for network in asked}):
+                continue
             for network in known:
                 if any(entry.host == self._hosts.get(node) for entry in self._inherited.of(network)):
                     known[network] = ("",)  # never right, so the host answers also if it has no VM left
             silent = {
                 network: reported for network in known if (reported := self._locations.silent(node, network))
             }
-            self.world.send(address(node, NETWORKS), Compare(known, silent))
+            ingress = tuple(network for network in known if network in only)
+            self.world.send(address(node, NETWORKS), Compare(known, silent, ingress))
 
     # --- what this host needs -----------------------------------------------------------------------------
 
@@ -367,23 +412,24 @@ class Networks(Actor):
         now_s = self.world.now_s()
         self._expected = {mac: (link, s) for mac, (link, s) in self._expected.items() if s > now_s}
         self._local = None
-        before, self._joined = self._joined, {*self._host_addresses.links, *self._present()}
+        hosted = self._present().keys()
+        before = self._joined - (self._ingress & hosted)  # an ingress host that gets a VM joins anew
+        self._joined = {*self._host_addresses.links, *hosted}
+        self._ingress = self._joined - hosted
         self._locations.keep(self._joined)
         for network in self._neighbours.keys() - self._joined:
             del self._neighbours[network]
             self._passing.pop(network, None)
-        self._rendezvous.keep(self._joined)
+        self._rendezvous.keep(self._joined, self._ingress)
         due = self._joined if compare else self._joined - before
-        others = self._others() if self._whole else []
         if self._whole:
-            self._compare(others, due)
+            self._compare(self._others(), due)
         else:
             self._visit(due.union(changed), news=not compare)
         if self._joined and not self._comparing:
             self._comparing = True
-            crowd = max(1.0, len(others) / MANY_OTHERS)
             self._visit_s = min(self._visit_s + EARLY_S, VISIT_S)
-            self.world.after(COMPARE_S * crowd if self._whole else self._visit_s, CompareDue())
+            self.world.after(self._round_s() if self._whole else self._visit_s, CompareDue())
         self._arrange()
 
     def _all_addresses(self) -> tuple[str, ...]:

@@ -48,7 +48,12 @@ class VmLocations:
     def macs(self, node: str, network: int) -> tuple[str, ...]:
         """The sorted MAC addresses that `node` reports."""
         claims = self._claims.get(network, {})
-        return tuple(sorted(mac for mac, nodes in claims.items() if node in nodes))
+        return tuple(mac for mac in self.by_host(network).get(node, ()) if mac in claims)
+
+    def with_vms(self, network: int) -> set[str]:
+        """The hosts that report more than their own interface."""
+        claims = self._claims.get(network, {}).values()
+        return {node for nodes in claims for node, link in nodes.items() if not link.of_host}
 
     def silent(self, node: str, network: int) -> tuple[str, ...]:
         """The VMs that `node` reports as failing their checks."""
