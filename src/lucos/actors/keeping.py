@@ -53,6 +53,7 @@ class LocalDisk(msgspec.Struct, frozen=True):
     `unsaved_bytes`: the data that is not in the store yet.
     `progress`: a text for users on the progress of `StoreDisk`.
     `local_bytes`: the drive space of a served disk, which is the data that its guest has written or read.
+    `fetched`: a text for users: "whole" if the disk can be read without the store, or the progress to that.
     """
 
     disk: str
@@ -75,6 +76,7 @@ class LocalDisk(msgspec.Struct, frozen=True):
     local_bytes: int = 0
     at_risk: str = ""
     replica_leaves: bool = False
+    fetched: str = ""
 
     @property
     def moved_bytes(self) -> int:

@@ -143,6 +143,7 @@ class Images(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `offer`: other hosts may store chunks here.
     `port`: TCP port for disks, images and migrations.
     `address`: the address at which other hosts read images from this host; empty: `listen`.
+    `fetch_mibps`: this host's rate limit for fetching kept disks whole in the background; 0: off.
     """
 
     stores: tuple[str, ...] = ()
@@ -150,6 +151,7 @@ class Images(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     offer: bool = False
     port: int = DISKS_PORT
     address: str = ""
+    fetch_mibps: Annotated[int, msgspec.Meta(ge=0, le=100_000)] = 32
 
 
 class Relay(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -139,6 +139,7 @@ def service_settings(config: AgentConfig) -> ServiceSettings:
         offered=store if config.images.offer else None,
         registry=registry,
         site=config.agent.site,
+        fetch_mibps=config.images.fetch_mibps,
         bandwidth_mibps=config.hypervisor.bandwidth_mibps,
     )
 

@@ -37,12 +37,15 @@ from lucos.disks.service.control import operation
 from lucos.disks.service.qemu_user import known_user, open_way
 from lucos.disks.service.revocation import RevokedCertificates
 from lucos.disks.service.succession import PREDECESSOR, announce, notify_starter, succeed, write_out
+from lucos.disks.store.background_fetch import BackgroundFetch
 from lucos.disks.store.collector import Collector
 from lucos.disks.store.repair import Repairer
 from lucos.disks.store.upkeep import SharedUpkeep, Upkeep
+from lucos.images.blobs.fetched import Fetched
 from lucos.images.blobs.maintenance.repair import take_in
+from lucos.images.blobs.standby import Standby
 from lucos.images.peers import Peer, Peers
-from lucos.images.stores import StoreAway
+from lucos.images.stores import StoreAway, StoreFailed
 from lucos.images.stores.chunk_server import ChunkServer, Handler, store_handlers, taking_handlers
 from lucos.images.stores.files import FileStore
 from lucos.images.stores.packs import begin_packs
@@ -53,6 +56,8 @@ from lucos.storage.settings import ServiceSettings as ServiceSettings
 
 COPIES = "copies"
 """The folder, beside the disks' folder, for local copies of a remote store."""
+FETCHED = "fetched"
+"""The folder, beside the disks' folder, for the chunks that make kept disks whole."""
 
 
 def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None:
@@ -89,6 +94,17 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
         if predecessor:
             write_out(settings.folder)
             queued = succeed(predecessor, settings.socket, user)
+        offered = None
+        if settings.offered:
+            offered = stack.enter_context(closing(FileStore(settings.offered, reserve=True)))
+        first, *others = (provider.store for provider in blobs.providers.all)
+        # A single store is a folder, or `Upkeep` keeps copies of it.
+        if storage_hosts or others or not isinstance(first, FileStore | Standby):
+            try:
+                blobs.fetched = Fetched(settings.folder.with_name(FETCHED), offered)
+                stack.callback(blobs.fetched.close)
+            except StoreFailed as error:
+                logging.getLogger(__name__).warning("disks are not fetched in the background: %s", error)
         mirrors = [settings.folder, *map(settings.folder.with_name, ("disks", "mounts"))]
         collector = Collector(blobs, partial(command, "gc"), partial(renew_pins, blobs, mirrors))
         blobs.freed = stack.enter_context(closing(collector)).freed
@@ -104,9 +120,11 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
         server.opened()
         handlers: dict[int, Handler] = {**disk_handlers(disks), **peers.handlers}
         handlers |= {**disks.replication.journals.handlers, **disks.replication.secondaries.handlers}
-        offered = None
-        if settings.offered:
-            offered = stack.enter_context(closing(FileStore(settings.offered, reserve=True)))
+        fetch = None
+        if blobs.fetched:
+            rate_bytes_s = settings.fetch_mibps * 2**20
+            fetch = BackgroundFetch(settings.folder, blobs, blobs.fetched, disks.busy, rate_bytes_s)
+            stack.callback(fetch.close)
         upkeep: Upkeep | SharedUpkeep
         counter: CopyCounter | ConfiguredStore
         if storage_hosts:
@@ -128,7 +146,8 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
         elif offered:
             handlers |= store_handlers(offered)
         durability, tasks = Durability(disks, blobs), ImageTasks(blobs, disks.replication)
-        uploads, inventory = Uploads(disks, blobs), Inventory(settings.folder, disks, blobs, counter)
+        uploads = Uploads(disks, blobs)
+        inventory = Inventory(settings.folder, disks, blobs, counter, fetch.status if fetch else None)
         memories = stack.enter_context(closing(Memories(settings.folder.with_name("memories"), blobs, peers)))
         backups = stack.enter_context(
             closing(BackupJobs(blobs, settings.targets, partial(command, "backup")))

@@ -39,7 +39,7 @@ class ServiceSettings(msgspec.Struct, frozen=True):
     store URLs, and `offered` is a folder that this host offers as a store. With only `SHARED`, hosts discover
     the offered stores through the `registry`: etcd URLs, or one SQLite file. `libvirt` lists candidate paths
     of libvirtd's socket. Live migration needs `certificates`. `bandwidth_mibps` limits the copy of a disk
-    that has migrated here.
+    that has migrated here, and `fetch_mibps` the background fetch of kept disks.
     """
 
     node: str
@@ -57,6 +57,7 @@ class ServiceSettings(msgspec.Struct, frozen=True):
     registry: tuple[str, ...] = ()
     bandwidth_mibps: float = 0.0
     site: str = ""
+    fetch_mibps: float = 0.0
 
     @property
     def shared(self) -> bool:

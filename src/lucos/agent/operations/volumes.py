@@ -80,6 +80,7 @@ class VolumeRows:
             unsaved_mib=(disk or volume).unsaved_bytes / 2**20,
             safety=safety(volume, disk, self._absent, risk),
             why=REASONS[volume.why] if volume.why else "",
+            fetched=disk.fetched if disk else "",
         )
 
 

@@ -187,6 +187,7 @@ DISK_COLUMNS = (
     Column("VM", lambda r: r.vm or "-", keep=True),
     Column("HOST", lambda r: r.hosts[-1] if r.hosts else r.node),
     Column("DATA", lambda r: r.safety, keep=True),
+    Column("FETCHED", lambda r: r.fetched),
     Column("IN STORE", lambda r: mib(r.room_mib) if r.kind == "data" else "", right=True),
     Column("IMAGE", lambda r: r.image),
     Column("ID", lambda r: r.id),

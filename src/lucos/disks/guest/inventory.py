@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from array import array
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from math import inf
@@ -58,7 +58,9 @@ class Inventory:
         disks: GuestDisks,
         blobs: Blobs,
         counter: CopyCounter | ConfiguredStore | None = None,
+        fetched: Callable[[str, Version], str] | None = None,
     ) -> None:
+        self._fetched = fetched
         self._counter = counter or ConfiguredStore(blobs)
         self._root = root
         self._disks = disks
@@ -187,6 +189,8 @@ class Inventory:
             unsaved_bytes=content.unsaved_bytes,
             whole=content.whole,
         )
+        if self._fetched and content.base and content.whole and not (label.fresh or left):
+            disk = replace(disk, fetched=self._fetched(name, content.base))
         return disk, content.base
 
     def _closed_content(self, folder: DiskFolder) -> _Content:

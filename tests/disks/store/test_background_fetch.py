@@ -1,0 +1,177 @@
+"""Kept disks become whole in the background. Then their guests read without the store and the registry."""
+
+import random
+from contextlib import ExitStack, closing
+from threading import Event
+
+import pytest
+from msgspec.structs import replace
+from test_storage_hosts import Host, free_port
+
+from lucos.disks.mirrors import Mirror, MirrorSettings
+from lucos.disks.nbd.protocol import FLUSH, READ, WRITE
+from lucos.disks.replicas.secondaries import COUNTED
+from lucos.disks.service import control
+from lucos.disks.store import background_fetch
+from lucos.disks.store.background_fetch import BackgroundFetch
+from lucos.images.blobs import Blobs
+from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.blobs.fetched import Fetched, plain
+from lucos.images.stores import FileStore
+from lucos.images.stores.base import keys_in
+from lucos.lab.processes import wait_until
+from lucos.storage import protocol
+from support.images.nbd_client import Client
+
+CHUNK = 256 << 10
+CHUNKS = {index: random.Random(index).randbytes(CHUNK) for index in (0, 1, 5, 200, 20_000)}
+LEAVES = 3
+HOLES = {index: bytes(CHUNK) for index in (2, 300, 30_000)}
+
+
+def make_image(blobs, size_bytes=8 << 30):
+    with blobs.keeping():
+        blob = blobs.create(size_bytes, chunk_bytes=CHUNK, chunks=[*CHUNKS.items()])
+        Catalogue(blobs).add("debian", blob)
+    return blobs.open(blob)
+
+
+@pytest.fixture(autouse=True)
+def impatient(monkeypatch):
+    for name in ("DELAY_S", "SCAN_S", "GUARD_S", "BUSY_S"):
+        monkeypatch.setattr(background_fetch, name, 0.02)
+    monkeypatch.setattr(background_fetch, "REST_FACTOR", 0.0)
+    monkeypatch.setattr(background_fetch, "free_share", lambda _: 0.5)
+    monkeypatch.setattr("lucos.disks.mirrors.lazy_disk.AWAY_S", 0.0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("replicated", [False, True])
+def test_a_restarted_service_reads_a_sparse_terabyte_without_other_hosts(tmp_path, replicated):
+    port = free_port()
+    far, here = Host(tmp_path, 1, port), Host(tmp_path, 2, port)
+    here.settings = replace(here.settings, offered=None, fetch_mibps=100.0)
+
+    def ask(request):
+        return control.ask(here.settings.folder, request)
+
+    def wait_whole():
+        wanted = {"kept": "whole", "fresh": ""}
+        wait_until(lambda: {d.disk: d.fetched for d in ask(protocol.ListDisks())[0]} == wanted, 60.0, "whole")
+
+    with ExitStack() as stack:
+        for host in (far, here):
+            host.start()
+            stack.callback(host.stop)
+        with closing(far.settings.open_blobs()) as blobs:
+            make_image(blobs, 1 << 40)
+        ask(protocol.Attach("kept", "debian", "shop.db", replicated=replicated))
+        ask(protocol.Attach("fresh", "debian", "shop.web", fresh=True))
+        wait_whole()
+        with Client(str(here.settings.socket)) as guest:
+            guest.choose("kept")
+            assert not guest.ask(WRITE, CHUNK, 4096, b"a" * 4096).error
+            ask(protocol.Save("kept", "shop.db", "debian"))
+            assert not guest.ask(WRITE, 5 * CHUNK, 4096, b"b" * 4096).error
+            assert not guest.ask(FLUSH).error
+        wait_whole()
+    here.settings = replace(here.settings, registry=(f"http://127.0.0.1:{port}",))  # where `far` was
+    with ExitStack() as stack:
+        here.start()
+        stack.callback(here.stop)
+        written = {1: b"a" * 4096 + CHUNKS[1][4096:], 5: b"b" * 4096 + CHUNKS[5][4096:]}
+        with Client(str(here.settings.socket)) as guest:
+            guest.choose("kept")
+            for index, data in (CHUNKS | HOLES | written).items():
+                assert guest.ask(READ, index * CHUNK, CHUNK).data == data, index
+        wait_whole()
+        with Client(str(here.settings.socket)) as guest:
+            guest.choose("fresh")
+            assert guest.ask(READ, 200 * CHUNK, CHUNK).error
+
+
+class Clones:
+    """Two disks of one image."""
+
+    def __init__(self, folder, stack):
+        self.folder, self.store = folder, FileStore(folder / "store")
+        self.blobs = stack.enter_context(closing(Blobs([self.store])))
+        self.fetched = self.blobs.fetched = stack.enter_context(closing(Fetched(folder / "fetched")))
+        self.base = make_image(self.blobs)
+        for name in "ab":
+            self.create(f"guests/{name}")
+        self.guest_waits, self.polls = Event(), 0
+        self.guest_waits.set()
+        self.fetch = BackgroundFetch(folder / "guests", self.blobs, self.fetched, self.busy, 1e9)
+        stack.callback(self.fetch.close)
+
+    def create(self, name):
+        Mirror.create(self.folder / name, self.blobs, self.base, MirrorSettings(learn=False)).close()
+
+    def busy(self):
+        self.polls += 1
+        return self.guest_waits.is_set()
+
+    def cached(self):
+        return len(keys_in(self.fetched.store, "chunks/"))
+
+    def wait(self, text):
+        self.guest_waits.clear()
+        wait_until(lambda: all(text in self.fetch.status(n, self.base.version) for n in "ab"), 60.0, text)
+
+    def check(self, name):
+        with closing(Mirror.open(self.folder / name, self.blobs)) as mirror:
+            for index, data in (CHUNKS | HOLES).items():
+                assert mirror.read_surely(index * CHUNK, CHUNK) == data
+
+
+@pytest.fixture
+def clones(tmp_path):
+    with ExitStack() as stack:
+        yield Clones(tmp_path, stack)
+
+
+def test_guests_come_first_and_clones_and_replicas_share_one_copy(clones):
+    wait_until(lambda: clones.polls > 5, 60.0, "pauses")
+    assert not clones.cached()
+    clones.create("replicas/c")
+    (clones.folder / "replicas/c" / COUNTED).touch()
+    clones.wait("whole")
+    wait_until(lambda: len(keys_in(clones.fetched.store, "maps/")) == 3, 60.0, "the replica")
+    assert clones.cached() == len(CHUNKS) + LEAVES
+    clones.store.delete(keys_in(clones.store, "chunks/"))
+    clones.check("guests/a")
+    clones.check("replicas/c")
+
+
+def test_the_space_goes_back_to_guests(clones, monkeypatch):
+    clones.wait("whole")
+    monkeypatch.setattr(background_fetch, "free_share", lambda _: 0.1)
+    wait_until(lambda: not clones.cached(), 60.0, "eviction")
+    clones.wait("of the drive is free")
+    clones.check("guests/a")
+    monkeypatch.setattr(background_fetch, "free_share", lambda _: 0.5)
+    clones.wait("whole")
+    assert clones.cached() == len(CHUNKS) + LEAVES
+
+
+def test_a_lost_chunk_holds_up_no_other_leaf_and_a_damaged_copy_is_replaced(clones):
+    (ref,) = clones.base.refs(0, 1)
+    clones.store.delete([ref.key])
+    clones.wait("66 %: failing")
+    clones.fetched.store.put([(plain(ref.hash).key, bytes(CHUNK))], vouch=False)
+    clones.store.put([(ref.key, CHUNKS[0])])
+    clones.wait("whole")
+    clones.check("guests/a")
+    clones.wait("whole")
+    assert clones.fetched.store.get(ref.key) == CHUNKS[0]
+
+
+def test_chunks_stay_while_a_disk_needs_them(clones, monkeypatch):
+    clones.wait("whole")
+    clones.guest_waits.set()
+    monkeypatch.setattr(background_fetch, "GONE_S", 0.0)
+    for name, maps, left in (("a", 1, len(CHUNKS) + LEAVES), ("b", 0, 0)):
+        Mirror.delete(clones.folder / "guests" / name, clones.blobs)
+        wait_until(lambda maps=maps: len(clones.fetched.maps) == maps, 60.0, "a sweep")
+        assert clones.cached() == left
