@@ -73,6 +73,6 @@ def test_agents_that_restart_find_each_other_again(hosts):
         story.luc.simulation.nodes[node].crash()
         story.pass_time(5.0)
         story.move("shop.a2", "h4" if node == "h7" else "h3")
-        story.luc.simulation.nodes[node].restart()
+        story.luc.simulation.nodes[node].start()
         story.pass_time(15.0)
         assert_connected(story)
