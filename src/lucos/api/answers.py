@@ -198,6 +198,7 @@ class DiskRow(msgspec.Struct, frozen=True):
     `expires_s`: seconds until it is deleted from the trash; null if it does not expire.
     `kept_for`: the checkpoint that needs it, and so keeps it from being deleted.
     `owner`: the user who made the data disk.
+    `fetched`: `whole` if its host can read it without the image store, or the progress to that in words.
     """
 
     name: str
@@ -218,6 +219,7 @@ class DiskRow(msgspec.Struct, frozen=True):
     kept_for: str = ""
     owner: str = ""
     tags: tuple[str, ...] = ()
+    fetched: str = ""
 
 
 @ready
