@@ -497,7 +497,7 @@ class Mirror(LazyDisk):
             if self._source.read_chunk(chunk, into) != len(into):
                 raise OperationFailed("the host on which it was modified sent something else", hint=_RESTORE)
             return True
-        base = self._base.snapshot()
+        base = self._readable_base()
         if base.refs(chunk, 1)[0] is None:
             return False
         if self._peers is None:
@@ -507,11 +507,15 @@ class Mirror(LazyDisk):
         return True
 
     def _read_original(self, chunk: int, into: memoryview) -> None:
-        self._base.snapshot().read_chunk(chunk, into)
+        self._readable_base().read_chunk(chunk, into)
+
+    def _readable_base(self) -> Snapshot:
+        base, fetched = self._base.snapshot(), self._blobs.fetched
+        return fetched.over(self._base.state.id, base) if fetched else base
 
     def _zeros(self, first: int, count: int) -> list[bool]:
         try:
-            return [ref is None for ref in self._base.snapshot().refs(first, count)]
+            return [ref is None for ref in self._readable_base().refs(first, count)]
         except (LucError, OSError):  # data is always a right answer
             return [False] * count
 

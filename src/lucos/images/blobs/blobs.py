@@ -23,6 +23,7 @@ from lucos.images.blobs.chunks import (
     pack,
     zeros_digest,
 )
+from lucos.images.blobs.fetched import Fetched
 from lucos.images.blobs.headers import Version
 from lucos.images.blobs.intents import Intents
 from lucos.images.blobs.providers import BlobSettings, Providers
@@ -69,6 +70,8 @@ class Blobs:
         self.node = node
         self.freed: Callable[[], None] = lambda: None
         """Called after a version, name or mirror was deleted, to schedule garbage collection."""
+        self.fetched: Fetched | None = None
+        """This host's cache, which only mirrors read: checks of the store must not see it."""
         self.providers = Providers(providers, settings or BlobSettings())
         self.records = Records(self.providers, records)
         self.intents = Intents(self.records.home, node)
