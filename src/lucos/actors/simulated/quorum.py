@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from lucos.actors.simulated.runtime import Simulation
 
 ELECTION_S = 1.5
-"""etcd's followers wait between one and two election timeouts of 1 s."""
+"""etcd's followers wait between one and two election timeouts of 1 s. A single voter does not wait."""
 
 
 class Quorum:
@@ -32,7 +32,7 @@ class Quorum:
         self._round_trips_s.clear()
         if not (self.leader and self._can_lead(self.leader)):
             self.leader = next(filter(self._can_lead, self.voters), "")
-            self.elected_s = self._simulation.now_s + ELECTION_S
+            self.elected_s = self._simulation.now_s + (ELECTION_S if len(self.voters) > 1 else 0.0)
 
     def round_trip_s(self, host: str) -> float | None:
         """The network time of one request, or None without a quorum.
