@@ -155,12 +155,13 @@ def test_a_large_summary_says_what_it_omits():
         ("a1 a2", "a1", "", {"a": (False, True, False)}),
         ("a1 a2 a3", "a1 a2 a3", "", {"a": (True, True, False)}),
         ("a1 a2 a3", "a1 a2 a3", "a3", {"a": (False, True, False)}),
+        ("a1 a2 w1", "a1 a2 w1", "", {"a": (True, True, False)}),
         ("a1 a2 b1", "a1 a2 b1", "", {"a": (True, None, False), "b": (True, False, True)}),
         ("a1 a2", "", "", {"a": (None, None, False)}),
     ],
 )
 def test_what_sites_survive(hosts, voters, down, expected):
-    rows = [NodeRow(host, host[0], "alive", "") for host in hosts.split()]
+    rows = [NodeRow(host, host[0], "alive", "", witness=host == "w1") for host in hosts.split()]
     found = site_rows(rows, Exposure("", keepers=(*voters.split(),)), {*voters.split()} - {down})
     assert {
         row.name: (row.host_loss.survives, row.uplink_loss.survives, row.site_loss.survives) for row in found

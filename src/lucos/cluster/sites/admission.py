@@ -104,7 +104,7 @@ async def _first_directory(agent: AgentContext) -> Directory:
 
 def _site_names(agent: AgentContext, sites: Sites) -> set[str]:
     others = (site for name in sites.others for site in sites.cells[name].sites)
-    return {*others, *(member.site for member in agent.members())}
+    return {*others, *(member.site for member in agent.members() if not member.witness)}
 
 
 def _is_same_cell(known: Entry, entry: Entry) -> bool:

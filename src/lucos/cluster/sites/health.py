@@ -29,7 +29,7 @@ async def examine_sites(agent: AgentContext) -> list[Finding]:
         return Finding(agent.node, "sites", status, text, fix)
 
     found = []
-    if len(sharing := sorted({m.site for m in agent.members() if m.site})) > 1:
+    if len(sharing := sorted({m.site for m in agent.members() if m.site and not m.witness})) > 1:
         text = f"{listed(sharing, 5)} share a registry: VMs fail over between them, but a cut can stop a site"
         found += [finding(Status.OK, text), finding(Status.OK, CHOICE)]
     try:

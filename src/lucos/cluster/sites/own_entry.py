@@ -48,10 +48,12 @@ async def describe(agent: AgentContext, name: str, number: int, old: Entry | Non
     """This cell's signed entry; `old` if that is current. Needs the CA key."""
     me = agent.config.agent
     hosts = {*(voters_of(agent) or agent.present()[:3])} - {agent.node}
-    others = [member for host in sorted(hosts) if (member := await member_of(agent, host))]
+    others = [
+        member for host in sorted(hosts) if (member := await member_of(agent, host)) and not member.witness
+    ]
     places = [(me.listen, me.transport_port), *((m.address, m.transport_port) for m in others)]
     addresses = sorted({at_port(ip, port + LINK_OFFSET) for ip, port in places[: directory.ADDRESSES_MAX]})
-    sites = {me.site, *(member.site for member in agent.members())}
+    sites = {me.site, *(member.site for member in agent.members() if not member.witness)}
     if old and not agent.whole:
         sites.update(old.cell.sites)
     named = tuple(sorted(sites - {""})[: directory.SITES_MAX])

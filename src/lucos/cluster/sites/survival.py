@@ -18,12 +18,13 @@ def site_rows(
     sites: dict[str, list[NodeRow]] = {}
     for host in hosts:
         sites.setdefault(host.site, []).append(host)
+    sites = {site: own for site, own in sites.items() if not all(host.witness for host in own)}
     judge = _Judge(hosts, exposure, {*voting})
     return [
         SiteRow(
             site,
-            hosts=len(own),
-            hosts_up=sum(host.status == "alive" for host in own),
+            hosts=sum(not host.witness for host in own),
+            hosts_up=sum(host.status == "alive" and not host.witness for host in own),
             vms=sum(host.vms for host in own),
             voters=sum(host.name in exposure.keepers for host in own),
             host_loss=judge.host_loss(names := {host.name for host in own}),
@@ -36,7 +37,7 @@ def site_rows(
 
 class _Judge:
     def __init__(self, hosts: Sequence[NodeRow], exposure: Exposure, voting: set[str]) -> None:
-        self._hosts = {host.name for host in hosts}
+        self._hosts = {host.name for host in hosts if not host.witness}
         self._exposure, self._voting = exposure, voting
         self._stranded: dict[str, dict[frozenset[str], Verdict]] = {}
 

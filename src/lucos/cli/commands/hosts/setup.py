@@ -176,7 +176,7 @@ def _join_site(socket: str, address: str, token: str, site: str) -> None:
 def _explain_site(site: str) -> None:
     with suppress(LucError):
         hosts = Client(admin.agent_socket(CONFIG)).call(requests.Nodes(quick=True))
-        if any(host.site != site for host in hosts):
+        if any(host.site != site and not host.witness for host in hosts):
             say(one_line(f"{site} shares a registry with other sites: VMs fail over, but a cut can stop it"))
             say("a new site that joins with --autonomous works alone; its VMs stay in that site")
 
