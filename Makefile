@@ -41,7 +41,7 @@ test-python313:  ## the quick tests on a fresh Debian 13, which has Python 3.13 
 test-invariants: setup  ## the invariants with many more seeds than make test-all; run it when you change what decides
 	@$(BIN)/pytest -q -n auto --maxprocesses 8 --dist worksteal tests/invariants \
 		--run-seeds 200 --campaigns 1000 --histories 200 --store-histories 40 --storage-histories 500 \
-		--rules-seeds 12 </dev/null
+		--rules-seeds 12 --site-histories 200 </dev/null
 
 fuzz: setup  ## random input for what reads other hosts' data and for the solver, FUZZ_S=60 seconds a test; SEED=N ONLY=TEST repeats a case
 	@FUZZ_S=$(or $(FUZZ_S),60) SEED=$(SEED) $(BIN)/pytest -q -n auto --maxprocesses 8 $(if $(ONLY),-k $(ONLY)) \
