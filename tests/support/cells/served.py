@@ -44,12 +44,19 @@ class ServedCells:
 
 @contextmanager
 def served_cells(folder):
-    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
-        loop, stack = runner.get_loop(), AsyncExitStack()
-        (thread := threading.Thread(target=loop.run_forever)).start()
-        try:
-            yield ServedCells(loop, stack, folder)
-        finally:
-            asyncio.run_coroutine_threadsafe(stack.aclose(), loop).result(300)
-            loop.call_soon_threadsafe(loop.stop)
-            thread.join()
+    loop, stack, ended = asyncio.new_event_loop(), AsyncExitStack(), asyncio.Event()
+
+    async def serve():
+        async with stack:
+            await ended.wait()
+
+    def run():
+        with asyncio.Runner(loop_factory=lambda: loop) as runner:
+            runner.run(serve())
+
+    (thread := threading.Thread(target=run)).start()
+    try:
+        yield ServedCells(loop, stack, folder)
+    finally:
+        loop.call_soon_threadsafe(ended.set)
+        thread.join()

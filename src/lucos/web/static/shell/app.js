@@ -61,7 +61,15 @@ function Shell({ me }) {
     <${Navigation} view=${view} me=${me} />
     <main id="content" class="stack" tabindex="-1">
       <${ConnectionNote} />
-      ${otherSite && html`<${Note}><p>You are managing the site ${otherSite}. <a href=${siteHref("")}>Back to ${me.sites?.[0] ?? "this site"}</a></p><//>`}
+      ${
+        otherSite &&
+        html`<${Note}
+          ><p>
+            You are managing the site ${otherSite}.
+            <a href=${siteHref("")}>Back to ${me.sites?.[0] ?? "this site"}</a>
+          </p><//
+        >`
+      }
       <${Outlet} key="${view}/${name}" view=${view} name=${name} query=${query} />
     </main>
     <${OverviewPoll} /><${OpenedAction} /><${Tray} />
@@ -101,7 +109,9 @@ function Outlet({ view, name, query }) {
   return html`<div class="waiting">
     <${Note} tone="warn">
       <p>This view has not come from ${location.host}.</p>
-      <a href="${url}/${location.search}${location.hash}" target="_blank">Open it from ${new URL(url).host}</a>
+      <a href="${url}/${location.search}${location.hash}" target="_blank"
+        >Open it from ${new URL(url).host}</a
+      >
     <//>
   </div>`;
 }

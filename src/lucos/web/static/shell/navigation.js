@@ -1,6 +1,17 @@
 /** The side bar, which is a menu on phones. */
 
-import { Badge, href, html, may, number, otherSite, overview, useEffect, useState, useStore } from "../kit.js";
+import {
+  Badge,
+  href,
+  html,
+  may,
+  number,
+  otherSite,
+  overview,
+  useEffect,
+  useState,
+  useStore,
+} from "../kit.js";
 import { Connection } from "./connection.js";
 import { logOut } from "./login.js";
 import { Preferences } from "./preferences.js";

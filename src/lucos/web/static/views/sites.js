@@ -1,4 +1,18 @@
-import { Badge, duration, ErrorNote, html, identity, otherSite, Page, seesAll, siteHref, State, Table, useQuery, useStore } from "../kit.js";
+import {
+  Badge,
+  duration,
+  ErrorNote,
+  html,
+  identity,
+  otherSite,
+  Page,
+  seesAll,
+  siteHref,
+  State,
+  Table,
+  useQuery,
+  useStore,
+} from "../kit.js";
 
 /** @typedef {Partial<Luc.SiteRow> & {name: string, registry: string}} Row */
 
@@ -16,11 +30,14 @@ const verdict = (title, field) => ({
   title,
   wide: true,
   cell: ({ [field]: found }) =>
-    html`<span title=${found?.why}>${found?.survives == null ? "unknown" : found.survives ? "survives" : "fails"}</span>`,
+    html`<span title=${found?.why}
+      >${found?.survives == null ? "unknown" : found.survives ? "survives" : "fails"}</span
+    >`,
 });
 
 /** @param {Row} row */
-const stateOf = (row) => (row.age_s == null && !row.error ? "unknown" : row.hosts_up && !row.error ? "up" : "unreachable");
+const stateOf = (row) =>
+  row.age_s == null && !row.error ? "unknown" : row.hosts_up && !row.error ? "up" : "unreachable";
 
 /** @type {import("../kit.js").Column<Row>[]} */
 const COLUMNS = [
@@ -41,6 +58,10 @@ export default function Sites() {
   return html`<${Page} title="Sites">
     <p>Choose a site to show it in all views.</p>
     <${ErrorNote} error=${error} />
-    <${Table} label="Sites" rows=${data ?? [...names].sort().map((name) => ({ name, registry: name }))} columns=${data ? COLUMNS : COLUMNS.slice(0, 1)} />
+    <${Table}
+      label="Sites"
+      rows=${data ?? [...names].sort().map((name) => ({ name, registry: name }))}
+      columns=${data ? COLUMNS : COLUMNS.slice(0, 1)}
+    />
   <//>`;
 }
