@@ -26,6 +26,7 @@ from lucos.cli.main import main
 from lucos.common.errors import OperationFailed, Refused, Unreachable
 from lucos.lab.processes import PATIENCE_S
 from support.cells.served import served_cells
+from support.web.owners import add_image
 
 
 @pytest.fixture(scope="module")
@@ -68,7 +69,7 @@ def test_root_logs_in_and_pauses_only_the_ve_of_lyon(cluster, luc):
     states = {row["ve"]: row["state"] for row in luc("ps --format json")}
     assert (states["shop"], states["lyon/shop"]) == ("running", "paused")
     assert "lyon" not in luc("ps --local") + luc("--site paris ps")
-    luc("--site lyon resume shop")
+    luc("--site Lyon resume shop")
     row = audit.read(cluster.net["lyon"].socket.parent, requests.Audit())[-1]
     assert (row.caller, row.op, row.result) == ("token:sites-admin", "resume", "done")
     assert row.address.startswith("paris/")
@@ -190,9 +191,8 @@ def test_https_callers_keep_their_roles_and_own_ves(cluster, luc):
     set_password(cluster.paris, "anna", password)
     anna = http("", "/auth/login", user="anna", password=password)["secret"]
     viewer = cluster.paris.call(requests.CreateToken("viewer")).secret
-    luc("launch mini lyon/wiki --memory 64m")
-    luc("give lyon/wiki anna")
-    assert http(anna, "/sites/lyon/v1/pause", target="wiki")[0]["ok"]
+    add_image(cluster.net["lyon"].config, "mini", tags=["shared"])
+    assert http(anna, "/sites/lyon/v1/launch", image="mini", name="wiki", memory_mib=64)["owner"] == "anna"
     assert [row["ve"] for row in http(anna, "/v1/sitevms")] == ["lyon/wiki"]
     assert [row["ve"] for row in http(viewer, "/sites/lyon/v1/ps")] == ["shop", "wiki"]
     assert http(anna, "/sites/lyon/v1/pause", target="shop") == 404
@@ -200,3 +200,11 @@ def test_https_callers_keep_their_roles_and_own_ves(cluster, luc):
     luc("site login --user anna", 5, stdin="another password")
     luc("site login --user anna", stdin=password)
     assert [row["ve"] for row in luc("--site lyon ps --format json")] == ["wiki"]
+
+
+@pytest.mark.slow
+def test_an_image_travels_to_lyon_and_back(luc, tmp_path):
+    (tmp_path / "in.raw").write_bytes(data := os.urandom(2**22))
+    luc(f"--site lyon image import {tmp_path}/in.raw --name noise")
+    luc(f"--site lyon image export noise {tmp_path}/out.raw")
+    assert (tmp_path / "out.raw").read_bytes() == data

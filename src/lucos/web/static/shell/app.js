@@ -64,10 +64,10 @@ function Shell({ me }) {
       ${
         otherSite &&
         html`<${Note}
-          ><p>
-            You are managing the site ${otherSite}.
+          ><div class="row">
+            <span>You are managing the site ${otherSite}.</span>
             <a href=${siteHref("")}>Back to ${me.sites?.[0] ?? "this site"}</a>
-          </p><//
+          </div><//
         >`
       }
       <${Outlet} key="${view}/${name}" view=${view} name=${name} query=${query} />
