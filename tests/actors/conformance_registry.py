@@ -51,8 +51,8 @@ class Client:
         assert reply.error == ""
         return reply
 
-    async def get(self, prefix: str, *, keys_only: bool = False) -> RegistryReply:
-        return await self._call(lambda i: RegistryGet(i, prefix, keys_only))
+    async def get(self, prefix: str, *, keys_only: bool = False, exact: bool = False) -> RegistryReply:
+        return await self._call(lambda i: RegistryGet(i, prefix, keys_only, exact))
 
     async def put(self, key: str, value: bytes, expected: int) -> RegistryReply:
         return await self._call(lambda i: RegistryPut(i, key, value, expected))
@@ -99,6 +99,9 @@ async def get_lists_a_prefix_in_order(driver: RegistryDriver) -> None:
     assert len((await two.get("")).records) == 8
     keys = await two.get("ve/", keys_only=True)
     assert keys.records == tuple(replace(record, value=b"") for record in found.records)
+    leased = await one.lease("ve/web", "h1", 60.0)
+    assert (await two.get("ve/web", exact=True)).records == leased.records
+    assert (await two.get("ve/we", exact=True)).records == ()
     nothing = await two.get("x")
     assert (nothing.ok, nothing.records) == (True, ())
 

@@ -62,6 +62,14 @@ def test_a_vm_can_run_on_hosts_that_are_away_when_it_begins(mixed: Story) -> Non
     assert mixed.move("late.web", "h3").outcomes[0].ok
 
 
+def test_new_vms_follow_a_change_of_the_oldest_host(mixed: Story) -> None:
+    for name, platform, model in (("a", OLD, "EPYC"), ("b", NEW, "EPYC-Rome"), ("c", OLD, "EPYC")):
+        show(mixed, "h3", platform)
+        mixed.pass_time(5.0)
+        mixed.started(name, "web")
+        assert shown(mixed, f"{name}.web").cpu_model == model
+
+
 def test_a_vm_runs_and_moves_only_where_its_model_is(mixed: Story) -> None:
     assert not mixed.run(wanting("fast", "EPYC-Rome")).error
     assert {mixed.where(f"fast.{vm}") for vm in "abc"} == {"h1", "h2"}

@@ -20,8 +20,10 @@ from lucos.registry.table import Table
 
 RESTORED = """rules/luc removed/ network/last network/settings reserved-name/ web/access owner/ usage/
 alert/receivers backup/schedule/ backup/target/"""
-NOT_RESTORED = """address/ backup/luc backup/state/ backup/test/ checkpoint/ disk/ host/ images/ invitation/
-member/ network/host/ network/hosts operation/ owner-holds platform/ published queue-history/ queue/head
+NOT_RESTORED = """address/ backup/luc backup/state/ backup/test/ checkpoint/ claimed/
+disk/ host/ images/ invitation/
+member/ network/host/ network/hosts operation/ owner-holds platform/ platforms published
+queue-history/ queue/head
 queue/vjob/ registry renewal shared/copy shared/lease
 sites/cell/
 sites/confirmed/ sites/directory sites/exchanger sites/outage/ sites/summary/

@@ -380,12 +380,13 @@ class Record(msgspec.Struct, frozen=True):
 class RegistryGet(Message, frozen=True):
     """The records whose key starts with `prefix` (a whole key is its own prefix), sorted by key.
 
-    With `keys_only` they come without their values.
+    With `keys_only` they come without their values. With `exact`, only the record whose key is `prefix`.
     """
 
     call_id: int
     prefix: str
     keys_only: bool = False
+    exact: bool = False
 
 
 class RegistryPut(Message, frozen=True):

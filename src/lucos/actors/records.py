@@ -11,7 +11,9 @@ Request = RegistryGet | Write
 
 
 def without_values(records: tuple[Record, ...], request: RegistryGet) -> tuple[Record, ...]:
-    """The records, without their values if the request is `keys_only`."""
+    """Apply the request's `exact` and `keys_only` to the sorted records with its prefix."""
+    if request.exact:
+        records = tuple(record for record in records[:1] if record.key == request.prefix)
     if not request.keys_only:
         return records
     return tuple(msgspec.structs.replace(record, value=b"") for record in records)

@@ -30,7 +30,8 @@ from lucos.monitoring.alerts.receivers import RECEIVERS
 from lucos.networks.settings import HOST_NETWORKS, NETWORK_SETTINGS
 from lucos.registry.secrets import Secret
 from lucos.registry.table import Scope, Table
-from lucos.resources.cpu_models import PLATFORMS
+from lucos.resources.claim_index import CLAIMED
+from lucos.resources.cpu_models import PLATFORM_SET, PLATFORMS
 from lucos.resources.ownership import HOSTS, VMS
 from lucos.resources.schedulers.queue.records import ENDED, HEAD, VJOBS
 from lucos.volumes.records import VOLUMES
@@ -74,6 +75,8 @@ TABLES: tuple[Table[Any], ...] = (
     IMAGE_RECORDS,
     HOST_NETWORKS,
     PLATFORMS,
+    PLATFORM_SET,
+    CLAIMED,
     HOSTS,
     VMS,
     ENDED,

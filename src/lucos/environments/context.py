@@ -128,23 +128,29 @@ class TrackerContext:
         new: bool = False,
         quick: bool = False,
         records: bool = True,
+        other_ves: bool = True,
     ) -> Surveyed:
         """Survey the hosts and the records. The result's `error` says why records could not be read.
 
         With `ve`, in a cluster larger than the membership view, only that VE's hosts and `nodes` are asked.
         `room` adds the hosts in the view. This needs a recorded VE, or a `new` one whose VMs are all leased.
+        Without `other_ves`, their records are read only if `ve` is not on record.
         """
         if ve and not self.surveyor.whole and (part := await self._look_at(ve, nodes, room=room, new=new)):
             return part
         # Read records first: a returning host deletes its note, and then reports its VMs itself.
         stopped = any(m.status is Status.LEFT for m in self.surveyor.members.values())
-        wanted = (VES.prefix, HOSTS.prefix) if stopped or not self.surveyor.whole else (VES.prefix,)
-        replies = await read_each(self.calls, wanted) if records else {}
+        own = () if other_ves or not ve else (VES.key(ve),)
+        key = own[0] if own else VES.prefix
+        wanted = (key, HOSTS.prefix) if stopped or not self.surveyor.whole else (key,)
+        replies = await read_each(self.calls, wanted, exact=own) if records else {}
+        if own and decode(replies.get(key)) == ((), ""):
+            return await self.poll(quick=quick)
         found = await self.surveyor.all_hosts(quick=quick)
         silent = (*sorted(found.silent), *(f"the hosts after {host}" for host in sorted(found.gaps)))
         departed = [found.members[host] for host in found.departed if host not in found.snapshots]
         left = {member.node for member in departed if member.status is Status.LEFT}
-        ves, error = decode(replies[VES.prefix]) if records else ((), "registry: no quorum")
+        ves, error = decode(replies[key]) if records else ((), "registry: no quorum")
         survey = Surveyed(
             0,
             found.snapshots,
@@ -158,10 +164,16 @@ class TrackerContext:
         return once_each(survey)
 
     async def survey(
-        self, ve: str = "", nodes: Iterable[str] = (), *, room: bool = False, new: bool = False
+        self,
+        ve: str = "",
+        nodes: Iterable[str] = (),
+        *,
+        room: bool = False,
+        new: bool = False,
+        other_ves: bool = True,
     ) -> Surveyed:
         """As `poll`. Raises `RegistryFailed` when the records cannot be read."""
-        survey = await self.poll(ve, nodes, room=room, new=new)
+        survey = await self.poll(ve, nodes, room=room, new=new, other_ves=other_ves)
         if survey.error:
             raise RegistryFailed(survey.error)
         return survey
@@ -178,7 +190,7 @@ class TrackerContext:
     async def _look_at(self, name: str, nodes: Iterable[str], *, room: bool, new: bool) -> Surveyed | None:
         """Ask the hosts in the VE's ownership records. None if other hosts may have VMs of it."""
         keys = (VES.key(name), VMS.key(f"{name}."))
-        replies = await read_each(self.calls, keys)
+        replies = await read_each(self.calls, keys, exact=keys[:1])
         ves, error = decode(replies[keys[0]])
         claims, wrong = records_of(replies[keys[1]], Claim)
         ve = next((ve for ve in ves if ve.name == name), None)
@@ -202,7 +214,8 @@ class TrackerContext:
 
     async def _with_missing(self, survey: Surveyed, missing: list[str], lost: set[str]) -> Surveyed | None:
         """Classify the `missing` hosts as stopped, silent or lost, from their registry records."""
-        replies = await read_each(self.calls, [HOSTS.key(node) for node in missing])
+        keys = [HOSTS.key(node) for node in missing]
+        replies = await read_each(self.calls, keys, exact=keys)
         silent, away = [], dict[str, tuple[str, str]]()
         for node, reply in zip(missing, replies.values(), strict=True):
             if (record := record_of(reply, HOSTS.key(node))) is None:

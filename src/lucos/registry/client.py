@@ -5,7 +5,7 @@ A failure raises `Unreachable`. A failed write may still take effect, even later
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Container, Iterable
 from enum import Enum
 from functools import partial
 from typing import Final, Protocol, TypeVar
@@ -59,7 +59,7 @@ async def records(caller: Caller, prefix: str) -> tuple[Record, ...]:
 
 
 async def find_record(caller: Caller, key: str) -> Record | None:
-    return record_of(await ask(caller, partial(RegistryGet, prefix=key)), key)
+    return record_of(await ask(caller, partial(RegistryGet, prefix=key, exact=True)), key)
 
 
 async def put(caller: Caller, key: str, value: object, version: int = 0) -> bool:
@@ -87,11 +87,15 @@ async def compare_and_swap(
     *,
     tries: float = TRIES_MAX,
     contended: LucError | None = None,
+    likely_new: bool = False,
 ) -> None:
     """Write the result of `change`, unless the result is `NO_WRITE`. None stands for no record.
 
-    Raises `contended`, or a general error, after `tries` conflicts.
+    Raises `contended`, or a general error, after `tries` conflicts. With `likely_new`, the first try skips
+    the read. `change` must then accept None even if the record exists.
     """
+    if likely_new and (first := change(None)) is not NO_WRITE and await put(caller, key, first):
+        return
 
     async def attempt() -> bool:
         record = await find_record(caller, key)
@@ -148,14 +152,26 @@ async def delete(caller: Caller, key: str) -> None:
 
 
 def read(
-    calls: Calls, prefix: str, then: Callable[[RegistryReply | None], None], timeout_s: float = TIMEOUT_S
+    calls: Calls,
+    prefix: str,
+    then: Callable[[RegistryReply | None], None],
+    timeout_s: float = TIMEOUT_S,
+    *,
+    exact: bool = False,
 ) -> None:
-    calls.ask(REGISTRY, partial(RegistryGet, prefix=prefix), timeout_s, then)
+    calls.ask(REGISTRY, partial(RegistryGet, prefix=prefix, exact=exact), timeout_s, then)
 
 
-async def read_each(calls: Calls, prefixes: Iterable[str]) -> dict[str, RegistryReply | None]:
-    """The registry's answer for each prefix. All questions go out at once."""
-    questions = {prefix: (REGISTRY, partial(RegistryGet, prefix=prefix)) for prefix in prefixes}
+async def read_each(
+    calls: Calls, prefixes: Iterable[str], exact: Container[str] = ()
+) -> dict[str, RegistryReply | None]:
+    """The registry's answer for each prefix, or for the one key if that is in `exact`.
+
+    All questions go out at once.
+    """
+    questions = {
+        prefix: (REGISTRY, partial(RegistryGet, prefix=prefix, exact=prefix in exact)) for prefix in prefixes
+    }
     return await calls.replies(questions, TIMEOUT_S)
 
 

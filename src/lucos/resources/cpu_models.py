@@ -9,16 +9,29 @@ from collections.abc import Callable
 
 import msgspec
 
-from lucos.actors import Calls
-from lucos.actors.ports import RegistryReply
+from lucos.actors import Calls, Reply, perform
+from lucos.actors.ports import REGISTRY, RegistryReply
 from lucos.common.errors import LucError
 from lucos.model import Node, Platform, Resources, VmSpec, shared
-from lucos.registry.client import read
-from lucos.registry.encoding import decode, failure
+from lucos.registry.client import NO_WRITE, NoWrite, compare_and_swap, read
+from lucos.registry.encoding import decode, failure, record_of, write
 from lucos.registry.table import Table
 
 PLATFORMS = Table("platform/", Node)
 TIMEOUT_S = 2.0
+
+
+class PlatformSet(msgspec.Struct, frozen=True):
+    """The distinct platforms of all hosts, so that a start need not read a record for each host.
+
+    Each host adds its own. A host's change or removal resets the set, and the next start completes it.
+    """
+
+    platforms: tuple[Platform, ...] = ()
+    complete: bool = False
+
+
+PLATFORM_SET = Table("platforms", PlatformSet)
 
 
 class Platforms:
@@ -29,18 +42,31 @@ class Platforms:
         self._here = node.platform
         self._mine = Node(node.name, Resources(), platform=node.platform)
         self._reported = not node.platform.machine
+        self._changed = False
         self._others: tuple[Platform, ...] = ()
 
     def tell(self) -> None:
         """Write this host's platform to the registry, once per agent start."""
-        if self._reported:
-            return
+        if not self._reported:
+            self._reported = True
+            perform(self._report())
 
-        def on_done(error: LucError | None, _node: Node | None) -> None:
-            self._reported = error is None
+    async def _report(self) -> None:
+        def replaced(before: Node | None) -> Node:
+            self._changed |= before is not None and before.platform != self._here
+            return self._mine
 
-        self._reported = True
-        PLATFORMS.update_then(self._calls, self._mine.name, lambda _: self._mine, on_done)
+        def added(before: PlatformSet | None) -> PlatformSet | NoWrite:
+            if before is None or self._changed:
+                return PlatformSet((self._here,))
+            known = self._here in before.platforms
+            return NO_WRITE if known else PlatformSet((*before.platforms, self._here), before.complete)
+
+        try:
+            await PLATFORMS.update(self._calls, self._mine.name, replaced)
+            await compare_and_swap(self._calls, PLATFORM_SET.prefix, PlatformSet, added)
+        except LucError:
+            self._reported = False
 
     def trace(self, spec: VmSpec, source: str, then: Callable[[VmSpec], None]) -> None:
         """Fill in the vendor of a VM that wants to move here. A `source` of an earlier release names none."""
@@ -52,7 +78,7 @@ class Platforms:
             vendors = (host.platform.vendor for host in decode(reply, Node)[0] if host.name == source)
             then(msgspec.structs.replace(spec, vendor=next(vendors, "")))
 
-        read(self._calls, PLATFORMS.key(source), answered, TIMEOUT_S)
+        read(self._calls, PLATFORMS.key(source), answered, TIMEOUT_S, exact=True)
 
     def settle(self, spec: VmSpec, then: Callable[[VmSpec], None]) -> None:
         """Fill in the CPU model and machine type of a VM that starts here, if its spec has none."""
@@ -60,9 +86,8 @@ class Platforms:
             then(spec)
             return
 
-        def answered(reply: RegistryReply | None) -> None:
-            if not failure(reply):
-                self._others = tuple(host.platform for host in decode(reply, Node)[0])
+        async def settled() -> None:
+            await self._read_others()
             cpu_model, machine = shared(self._here, self._others)
             then(
                 msgspec.structs.replace(
@@ -70,4 +95,22 @@ class Platforms:
                 )
             )
 
-        read(self._calls, PLATFORMS.prefix, answered, TIMEOUT_S)
+        perform(settled())
+
+    async def _read_others(self) -> None:
+        """A failure keeps the platforms of the last read."""
+        key = PLATFORM_SET.prefix
+        if failure(reply := await self._read(key)):
+            return
+        known = next(iter(decode(reply, PlatformSet)[0]), PlatformSet())
+        if known.complete:
+            self._others = known.platforms
+        elif not failure(hosts := await self._read(PLATFORMS.prefix)):
+            listed = (host.platform for host in decode(hosts, Node)[0])
+            self._others = tuple(dict.fromkeys((*known.platforms, *listed)))
+            version = record.version if (record := record_of(reply, key)) else 0
+            completed = write(key, PlatformSet(self._others, complete=True), version)
+            self._calls.ask(REGISTRY, completed, TIMEOUT_S, lambda _reply: None)
+
+    def _read(self, prefix: str) -> Reply[RegistryReply | None]:
+        return Reply(lambda then: read(self._calls, prefix, then, TIMEOUT_S))

@@ -9,12 +9,13 @@ local VMs with the held ownership records, which repairs missed events and faile
 from __future__ import annotations
 
 from collections.abc import Callable, Container
+from contextlib import suppress
 from functools import partial
 from math import inf
 
 import msgspec
 
-from lucos.actors import Calls, Reminder, World
+from lucos.actors import Calls, Reminder, World, perform
 from lucos.actors.ports import (
     HYPERVISOR,
     REGISTRY,
@@ -29,8 +30,9 @@ from lucos.model import Kill
 from lucos.model.events import EventKind
 from lucos.registry.client import TIMEOUT_S, read
 from lucos.registry.encoding import failure, record_of, write
+from lucos.resources.claim_index import ClaimIndex
 from lucos.resources.host.inventory import Inventory
-from lucos.resources.ownership import HOSTS, VMS, Claim, leave_note, naming, without
+from lucos.resources.ownership import HOSTS, VMS, Claim, leave_note, without
 
 KILL_TIMEOUT_S = 60.0
 
@@ -100,6 +102,8 @@ class Leases:
         self._seen = False  # whether the inventory has been read
         # After an agent restart or a lost lease, records may name this host for VMs that are gone.
         self._unread = True
+        self._reading = False
+        self._index = ClaimIndex(world, calls)
         self._held: set[str] = set()
         self._keeping: set[str] = set()  # VMs whose records are being rewritten
         self._shared: set[str] = set()  # VMs whose records may also name a migration's other end
@@ -122,6 +126,16 @@ class Leases:
         return bool(self._inventory.traits.leased)
 
     # --- calls from the host actor ------------------------------------------------------------------------
+
+    def prepare(self, vm: str) -> None:
+        """Index a VM beside the other steps that precede `begin`, which retries after a failure."""
+
+        async def add() -> None:
+            with suppress(LucError):
+                await self._index.add(vm)
+
+        if self.lasts:
+            perform(add())
 
     def begin(self, vm: str, then: Claimed) -> None:
         """Take ownership of a VM before it starts here. `then` gets an error and its kind, or ""."""
@@ -191,7 +205,9 @@ class Leases:
             else:
                 self._reconcile()
 
-        def noted() -> None:
+        def noted(written: bool) -> None:
+            if written:
+                perform(self._index.host_rewritten())
             if self._has_leased or self._held:
                 # All later renewals are long too. The registry gets the new deadline before the hypervisor.
                 self._ttl_s = max(self._ttl_s, self._settings.stopped_s)
@@ -242,8 +258,10 @@ class Leases:
         def made(reply: RegistryReply | None) -> None:
             if why := failure(reply):
                 then(RegistryFailed(why))
-            else:
-                self._renew(then)
+                return
+            if reply is not None and reply.ok:
+                self._index.host_created()
+            self._renew(then)
 
         lease = HOSTS.lease(here, ttl_s, here)
         self._calls.ask(REGISTRY, lease.request, self._settings.ttl_s / 4, leased)
@@ -260,7 +278,10 @@ class Leases:
             record = record_of(reply, HOSTS.key(here))
             if why := failure(reply):
                 then(RegistryFailed(why))
-            elif record is None or record.holder != here:
+            elif record is None:
+                self._curbed = True
+                self._renew(then)
+            elif record.holder != here:
                 curbed(None)
             else:
                 curb = partial(Curb, until_s=self._world.now_s() + self._settings.safe_s)
@@ -274,14 +295,20 @@ class Leases:
 
         def curbed(_done: Performed | None) -> None:
             self._curbed = True
-            leave_note(self._calls, here, {}, lambda: self._renew(then))
+            leave_note(self._calls, here, {}, lambda written: perform(noted(written)))
 
-        read(self._calls, HOSTS.key(here), found)
+        async def noted(written: bool) -> None:
+            if written:
+                await self._index.host_rewritten()
+            self._renew(then)
+
+        read(self._calls, HOSTS.key(here), found, exact=True)
 
     def _renewed(self, until_s: float) -> None:
         if not self.lasts:
             # The lease had expired and other hosts may have taken the VMs, so rewrite each record first.
             self._held.clear()
+            self._index.forget_stored()
             self._unread = True
         if self._lost:
             self._lost = False
@@ -318,7 +345,7 @@ class Leases:
     def _write(self, vm: str, change: Callable[[Claim | None], Claim], then: _Done) -> None:
         """Write the ownership record, and let the VM run."""
 
-        def written(error: LucError | None, _claim: Claim | None) -> None:
+        def written(error: LucError | None) -> None:
             if error is None and not self.lasts:
                 error = Refused(f"{self._world.node} has lost its lease; luc doctor there says why")
             if error is None:
@@ -327,7 +354,17 @@ class Leases:
             then(error)
 
         self._leaving.pop(vm, None)
-        VMS.update_then(self._calls, vm, change, written)
+        perform(self._update(vm, change, written))
+
+    async def _update(self, vm: str, change: Callable[[Claim | None], Claim], then: _Done) -> None:
+        """Make a change that may add this host to a record."""
+        try:
+            await self._index.add(vm)
+            await VMS.update(self._calls, vm, change)
+        except LucError as error:
+            then(error)
+        else:
+            then(None)
 
     def _reconcile(self) -> None:
         """Take ownership of local VMs that lack it. Release VMs that were missing at two beats in a row."""
@@ -354,8 +391,8 @@ class Leases:
         for vm in sorted(missing & self._missed):
             self.ended(vm, "lost")
         self._missed = missing
-        if self._unread:
-            read(self._calls, VMS.prefix, self._read)
+        if self._unread and not self._reading:
+            perform(self._read())
         self._guard()
 
     def _keep(self, vm: str, alone: bool) -> None:
@@ -371,7 +408,7 @@ class Leases:
                 raise _TakenOver(f"it was stopped while {here} was unreachable")
             return msgspec.structs.replace(before, nodes=(here,)) if alone else before
 
-        def kept(error: LucError | None, _claim: Claim | None) -> None:
+        def kept(error: LucError | None) -> None:
             self._keeping.discard(vm)
             if error is None:
                 self._held.add(vm)
@@ -384,7 +421,7 @@ class Leases:
             self._guard()
 
         self._keeping.add(vm)
-        VMS.update_then(self._calls, vm, keep, kept)
+        perform(self._update(vm, keep, kept))
 
     def _give_up(self, vm: str, how: str) -> None:
         here = self._world.node
@@ -414,12 +451,15 @@ class Leases:
 
         VMS.update_then(self._calls, vm, ended, written)
 
-    def _read(self, reply: RegistryReply | None) -> None:
+    async def _read(self) -> None:
         """Find records that name this host for absent VMs. The next beats release them."""
-        if reply is None or reply.error:
-            return
-        self._unread = False
-        for vm, claim in naming(self._world.node, reply.records).items():
+        self._unread, self._reading = False, True
+        try:
+            claims = await self._index.claims()
+        except LucError:
+            self._unread, claims = True, {}
+        self._reading = False
+        for vm, claim in claims.items():
             if self._world.node in claim.fenced:
                 self._fenced.add(vm)
             elif self._world.node in claim.nodes and self._inventory.get(vm) is None:

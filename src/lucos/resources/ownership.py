@@ -58,13 +58,13 @@ def naming(node: str, found: Iterable[Record]) -> dict[str, Claim]:
     return {VMS.name(r.key): VMS.value(r) for r in found if name in r.value}
 
 
-def leave_note(calls: Calls, node: str, vms: Mapping[str, str], then: Callable[[], None]) -> None:
-    """Write a stopping agent's VMs and their states to its host's record, then call `then`."""
+def leave_note(calls: Calls, node: str, vms: Mapping[str, str], then: Callable[[bool], None]) -> None:
+    """Write a stopping agent's VMs and their states to its host's record. `then` gets whether it wrote."""
 
     def noted(before: bytes | None) -> bytes | None:
         return None if before is None and not vms else msgspec.json.encode(vms) if vms else b""
 
-    HOSTS.update_then(calls, node, noted, lambda _error, _note: then())
+    HOSTS.update_then(calls, node, noted, lambda _error, note: then(note is not None))
 
 
 def read_note(value: bytes) -> dict[str, str]:
@@ -118,7 +118,7 @@ async def free(calls: Calls, vm: str, ended: str = "lost") -> None:
         return
     claim = VMS.value(record)
     # Read leases after the record: a host that regains its lease later rewrites the record, failing our put.
-    holders = {host.holder for node in claim.nodes for host in await HOSTS.records(calls, node)}
+    holders = {host.holder for node in claim.nodes if (host := await HOSTS.record(calls, node))}
     if alive := [node for node in claim.nodes if node in holders]:
         hint = f"try again in {FREE_S:g} s, when hosts that are gone have lost their leases"
         raise StillOwned(vm, alive, hint)

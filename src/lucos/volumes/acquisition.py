@@ -87,7 +87,8 @@ class Acquisition:
         for _ in range(TRIES_MAX):
             salt = self._world.random.randrange(2**40)
             try:
-                lineage = await change(self._calls, name, partial(self._opened, source, way, salt))
+                opened = partial(self._opened, source, way, salt)
+                lineage = await change(self._calls, name, opened, likely_new=way.seen is None)
             except _Changed:
                 way = await self._plan_open(name, source)
                 continue

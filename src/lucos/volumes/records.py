@@ -44,7 +44,9 @@ async def read_named(calls: Calls, names: Collection[str]) -> dict[str, Lineage]
     return {name: lineage for part in parts for name, lineage in part.items() if name in names}
 
 
-async def change(calls: Calls, name: str, step: Callable[[Lineage], Lineage]) -> Lineage:
+async def change(
+    calls: Calls, name: str, step: Callable[[Lineage], Lineage], *, likely_new: bool = False
+) -> Lineage:
     """Replace a record with the result of `step`, which gets an empty one if there is none.
 
     It writes nothing if nothing changes. Raises the error of `step` or of the registry.
@@ -63,7 +65,7 @@ async def change(calls: Calls, name: str, step: Callable[[Lineage], Lineage]) ->
             after, ended = after.queue(Verb.FORGET, name), False
         return None if ended else after
 
-    await compare_and_swap(calls, key_of(name), Lineage, changed)
+    await compare_and_swap(calls, key_of(name), Lineage, changed, likely_new=likely_new)
     return after
 
 

@@ -46,9 +46,6 @@ from lucos.environments.messages import (
     RunVe,
     TagVe,
 )
-from lucos.environments.name_lookup import (
-    find_ve,
-)
 from lucos.environments.ownership import select
 from lucos.environments.placement import SOLVE_TIMEOUT_S
 from lucos.environments.records.ves import VES
@@ -97,13 +94,12 @@ async def _run(context: Context, described: VirtualEnvironment, timeout_s: float
     ve = await checked(context, with_host_seed(described))
     about = {ve.name, f"{ve.name}.*"}
     outcomes = await placed(context, lambda c: RunVe(c, ve), about, timeout_s)
-    await _warn_of_waiting(context, ve)
     nodes = tuple(sorted({o.node for o in outcomes}))
     row = VeRow(ve.name, "running", len(ve.vms), len(outcomes), nodes)
     with suppress(LucError):  # the operation itself has succeeded
-        for record in await documents_of(context.agent, VES, ve.name):
-            if record.name == ve.name:  # a previously stopped VE keeps its owner
-                return replace(row, owner=record.owner, tags=record.tags or ())
+        if record := await VES.get(context.agent, ve.name):  # a previously stopped VE keeps its owner
+            await _warn_of_waiting(context, ve, record)
+            return replace(row, owner=record.owner, tags=record.tags or ())
     return row
 
 
@@ -179,12 +175,14 @@ async def _warn_of_cpus(context: Context, ve: VirtualEnvironment) -> None:
             await context.warn(largest.id, f"{text}; it runs more slowly than with cpu = {most}")
 
 
-async def _warn_of_waiting(context: Context, ve: VirtualEnvironment) -> None:
+async def _warn_of_waiting(
+    context: Context, ve: VirtualEnvironment, record: VirtualEnvironment | None = None
+) -> None:
     """Warn about VMs with a `restart` policy that are not replicated for lack of hosts."""
     if not any(vm.waits_for_host for vm in ve.vms):
         return
     with suppress(LucError):  # the operation itself has succeeded
-        vms = (find_ve(await survey_of(context.agent, ve.name), ve.name) or replace(ve, vms=())).vms
+        vms = (record or await VES.get(context.agent, ve.name) or replace(ve, vms=())).vms
         if waiting := [
             vm.id for vm in vms if vm.waits_for_host and has_kept_disks(vm) and vm.durability != REPLICATED
         ]:
@@ -205,7 +203,7 @@ async def checked(context: Context, ve: VirtualEnvironment, *, warn: bool = True
     if ve.after:
         ve = replace(ve, after=checked_after(ve, await documents_of(context.agent, VES)))
     checking = check_images(context.agent, ve.vms)
-    await (with_progress(context, checking, {vm.image for vm in ve.vms}) if warn else checking)
+    known = await (with_progress(context, checking, {vm.image for vm in ve.vms}) if warn else checking)
     await check_name(context, ve.name)
     if warn:
         await _warn_of_cpus(context, ve)
@@ -213,8 +211,8 @@ async def checked(context: Context, ve: VirtualEnvironment, *, warn: bool = True
         await warn_of_firmware(context.agent, ve.vms, context.emit)
         for lack in examine_replicas(context.agent, ve.vms):
             await context.warn(ve.name, f"{lack.text} ({lack.fix})")
-    vms = await with_memory(context.agent, ve.vms)
-    return replace(ve, vms=await with_hardware(context.agent, vms))
+    vms = await with_memory(context.agent, ve.vms, known)
+    return replace(ve, vms=await with_hardware(context.agent, vms, known))
 
 
 @operation(requests.Near, needs=Permission.LOOK, owners=rule(work=masked, ve=Scope.ve))

@@ -20,19 +20,21 @@ from lucos.agent.operations.trackers import abort_moves, ask_hosts, managed, pla
 from lucos.agent.queries.listings import vm_rows
 from lucos.agent.queries.trackers import (
     best_effort_survey,
+    documents_of,
     survey_of,
 )
 from lucos.agent.storage.image_checks import check_cd
 from lucos.api import requests
 from lucos.api.answers import Outcome, VmRow
 from lucos.backups.control.health import troubles_of
-from lucos.common.errors import Unreachable
+from lucos.common.errors import UnknownObject, Unreachable
 from lucos.environments.messages import (
     AdoptVm,
     ChangeCd,
     ManageVms,
     MoveVm,
     ReleaseVm,
+    Surveyed,
     SwitchVe,
 )
 from lucos.environments.name_lookup import (
@@ -44,6 +46,7 @@ from lucos.environments.name_lookup import (
     ve_of,
 )
 from lucos.environments.ownership import select
+from lucos.environments.records.ves import VES
 from lucos.environments.workflows.adopt import ve_name
 from lucos.environments.workflows.power import moves_of
 from lucos.model import VeState, VmState
@@ -133,7 +136,13 @@ async def start(context: Context, request: requests.Start) -> list[Outcome]:
 
 async def _start(context: Context, request: requests.Start, target: str) -> list[Outcome]:
     """Start stopped or failed VMs with their disks."""
-    vms = resolve_target(await survey_of(context.agent, ve_of(target)), target, request.tags)
+    found = await documents_of(context.agent, VES, ve_of(target), exact=True)
+    owner = context.caller.confined_to
+    recorded = Surveyed(0, {}, (), tuple(each for each in found if not owner or each.owner == owner))
+    try:
+        vms = resolve_target(recorded, target, request.tags)
+    except UnknownObject:  # a VM's short name, or a mistake that needs a hint
+        vms = resolve_target(await survey_of(context.agent, ve_of(target)), target, request.tags)
     ve = ve_of(vms[0])
     question = partial(
         SwitchVe, ve=ve, event="start", restart=tuple(vms), lost=tuple(vms) if request.from_store else ()

@@ -178,9 +178,12 @@ async def member_of(agent: AgentContext, node: str) -> Member | None:
     return next((holder for holder in found.holders if holder.node == node), None)
 
 
-async def documents_of(agent: AgentContext, table: Table[T], name_prefix: str = "") -> tuple[T, ...]:
+async def documents_of(
+    agent: AgentContext, table: Table[T], name_prefix: str = "", *, exact: bool = False
+) -> tuple[T, ...]:
     """A table's values, for users: a failure raises `Unreachable` with a diagnosis of the registry."""
-    reply = await agent.runtime.ask(REGISTRY, partial(RegistryGet, prefix=table.key(name_prefix)), TIMEOUT_S)
+    question = partial(RegistryGet, prefix=table.key(name_prefix), exact=exact)
+    reply = await agent.runtime.ask(REGISTRY, question, TIMEOUT_S)
     assert isinstance(reply, RegistryReply)
     found, error = decode(reply, table.kind)
     if error:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cache, partial
 
 from msgspec import UNSET, UnsetType, convert
@@ -24,13 +24,25 @@ from lucos.model.vm.volume import may_be_volume
 
 USUAL_MIB, WINDOWS_MIB = 1024, 4096
 
+Metadata = Mapping[str, dict[str, str]]
+"""By image."""
 
-async def with_memory(agent: AgentComponents, vms: Sequence[VmSpec]) -> tuple[VmSpec, ...]:
+
+async def _described(agent: AgentComponents, images: Iterable[str], known: Metadata | None) -> Metadata:
+    about = {"": {}, **(known or {})}
+    return about | {
+        image: await agent.check_image(image) for image in dict.fromkeys(images) if image not in about
+    }
+
+
+async def with_memory(
+    agent: AgentComponents, vms: Sequence[VmSpec], known: Metadata | None = None
+) -> tuple[VmSpec, ...]:
     """Choose the default memory of VMs that specify none, from the image or else the first CD."""
     # A program may have changed the size since it read the file.
     vms = [vm if vm.memory_mib == SMALL_MIB else replace(vm, unset=()) for vm in vms]
     media = {vm.id: vm.image or next(iter(vm.cdroms), "") for vm in vms if "memory_mib" in vm.unset}
-    about = {image: await agent.check_image(image) if image else {} for image in {*media.values()}}
+    about = await _described(agent, media.values(), known)
     return tuple(_sized(vm, about[media[vm.id]]) if vm.id in media else vm for vm in vms)
 
 
@@ -42,9 +54,11 @@ def _sized(vm: VmSpec, about: dict[str, str]) -> VmSpec:
     return replace(vm, memory_mib=min(memory_mib, vm.memory_max_mib or memory_mib))
 
 
-async def with_hardware(agent: AgentComponents, vms: Sequence[VmSpec]) -> tuple[VmSpec, ...]:
+async def with_hardware(
+    agent: AgentComponents, vms: Sequence[VmSpec], known: Metadata | None = None
+) -> tuple[VmSpec, ...]:
     """Note the hardware that each VM's image asks for, as not every hypervisor has it."""
-    about = {image: await agent.check_image(image) if image else {} for image in {vm.image for vm in vms}}
+    about = await _described(agent, (vm.image for vm in vms), known)
 
     @cache
     def added(own: Hardware, image: str) -> Hardware | UnsetType:
@@ -64,14 +78,16 @@ async def update_images(agent: AgentComponents, images: Iterable[str]) -> None:
             raise await explained(agent, answer.kind, answer.error, answer.hint)
 
 
-async def check_images(agent: AgentComponents, vms: Sequence[VmSpec]) -> None:
+async def check_images(agent: AgentComponents, vms: Sequence[VmSpec]) -> Metadata:
     await update_images(agent, (vm.image for vm in vms))
-    for image in dict.fromkeys(vm.image for vm in vms if vm.image):
-        if CD in await agent.check_image(image):
+    known = await _described(agent, (vm.image for vm in vms), {})
+    for image, about in known.items():
+        if CD in about:
             hint = f'in [[vm]] of a VE file, write cdrom = "{image}" and disk_gib = 20, and no image'
             raise InputError(f"{image} is a CD, and cannot be the disk of a VM", hint=hint)
     for image in dict.fromkeys(cd for vm in vms for cd in vm.cdroms):
         await check_cd(agent, image)
+    return known
 
 
 async def warn_of_firmware(agent: AgentComponents, vms: Sequence[VmSpec], emit: Emit) -> None:

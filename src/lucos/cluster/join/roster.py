@@ -17,9 +17,9 @@ from lucos.environments.publishing.ports import NUMBERS, Numbers
 from lucos.model.ready import ready
 from lucos.networks.settings import HOST_NETWORKS
 from lucos.overlay.members import Member, Status
-from lucos.registry.client import NO_WRITE, Ask, NoWrite, compare_and_swap, find_record, put
+from lucos.registry.client import NO_WRITE, Ask, NoWrite, compare_and_swap, find_record, overwrite, put
 from lucos.registry.table import Table
-from lucos.resources.cpu_models import PLATFORMS
+from lucos.resources.cpu_models import PLATFORM_SET, PLATFORMS, PlatformSet
 from lucos.resources.ownership import HOSTS
 
 KEPT_S = 24 * 3600.0
@@ -152,6 +152,8 @@ class Roster:
         for table in (PLATFORMS, HOST_NETWORKS):
             if report := await table.record(self._ask, node):
                 await self.put(report.key, None, report)
+        if platforms := await PLATFORM_SET.record(self._ask):
+            await overwrite(self._ask, platforms.key, PlatformSet(), platforms.version)
         if numbers := await NUMBERS.record(self._ask):
             others = {host: mine for host, mine in NUMBERS.value(numbers).hosts.items() if host != node}
             await self.put(NUMBERS.prefix, Numbers(others), numbers)

@@ -47,12 +47,21 @@ class DiskCreator:
         except StoreAway as away:
             raise _no_copy(image, away) from None
 
+    def describe(self, image: str) -> dict[str, str]:
+        """An image's metadata, which its name's record holds. Errors are as in `find`."""
+        if "@" in image:
+            return self.find(image).image.about
+        try:
+            return self._catalogue.get(image).about
+        except StoreAway as away:
+            raise _no_copy(image, away) from None
+
     def about(self, *images: str) -> dict[str, str]:
         """The metadata of the first of `images` that exists."""
         away = None
         for image in filter(None, images):
             try:
-                return self.find(image).image.about
+                return self.describe(image)
             except StoreAway as error:
                 away = error
             except InputError:  # removed since
@@ -156,11 +165,13 @@ class DiskCreator:
             if not self._catalogue.has(image):
                 check()
                 # A clone: the base's blob may be another image's by now.
-                blob = self._blobs.clone(base.blob, base.number, base.note)
+                first = self._blobs.branch(self._blobs.versions.get(base.blob, base.number), base.note)
+                about = about_for(image, self.about(*origins))
                 with suppress(AlreadyExists):
-                    self._catalogue.add(image, blob, about=about_for(image, self.about(*origins)))
-                    base = self._blobs.versions.get(blob, 1)
-                    self._keep_if_writer(image, blob, check)
+                    self._catalogue.add(image, first.blob, about=about, just_made=True)
+                    # `first` was the latest version when it got its name, so the order is as below.
+                    self._keep_if_writer(image, first.blob, check)
+                    return first
             with self._blobs.records.surely():
                 latest = self._blobs.latest(self._catalogue.get(image).blob)
                 # Order matters: a generation that starts after the check publishes after `latest`.
@@ -211,14 +222,16 @@ class DiskCreator:
 
     def _branch(self, folder: DiskFolder, vm: str, found: Reference, size_bytes: int) -> Mirror:
         note = f"from {found.image.name}@{found.version.number}"
-        if self._catalogue.has(vm):
+        if named := self._catalogue.has(vm):
             version = self._blobs.succeed(self._catalogue.get(vm).blob, found.version, note)
         else:
-            version = self._blobs.latest(self._blobs.clone(found.version.blob, found.version.number, note))
+            version = self._blobs.branch(found.version, note)
         if size_bytes > version.size_bytes:
             version = self._blobs.enlarge(version, size_bytes)
         snapshot = self._blobs.snapshot(version)
-        return Mirror.create(folder.path, self._blobs, snapshot, epoch=version.epoch, peers=self._peers)
+        return Mirror.create(
+            folder.path, self._blobs, snapshot, epoch=version.epoch, peers=self._peers, unnamed=not named
+        )
 
     def _make_alone(
         self, folder: DiskFolder, label: Label, found: Reference, size_bytes: int, away: StoreAway

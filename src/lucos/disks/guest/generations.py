@@ -9,14 +9,13 @@ disk, or a journal, and `verdicts/NAME` ends that; see `replicas.records`. A dat
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import NamedTuple
 
 from lucos.actors.keeping import BEHIND
 from lucos.common.errors import Refused
 from lucos.disks.guest.folders import FRESH, Label
 from lucos.images.blobs import Blobs
-from lucos.images.stores.base import NoObject
+from lucos.images.stores.base import NoObject, objects_in
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import is_later, may_commit
 
@@ -106,11 +105,8 @@ class Generations:
 
     def journals(self, vm: str = "") -> list[Journal]:
         """The journal records of one VM, or of all. Ignores local copies, which may be stale."""
-        found, home = [], self._records.home
-        for entry in [*home.list(f"{_JOURNALS}{vm}/" if vm else _JOURNALS)]:
-            with suppress(NoObject):  # dropped just now
-                found.append(Journal(*entry.key.split("/")[1:], *home.get(entry.key).decode().split()))
-        return found
+        found = objects_in(self._records.home, f"{_JOURNALS}{vm}/" if vm else _JOURNALS)
+        return [Journal(*key.split("/")[1:], *value.decode().split()) for key, value in found.items()]
 
     def replica(self, vm: str) -> str:
         """The host that has an in-sync replica or a journal; "" for none."""

@@ -138,7 +138,7 @@ class GuestDisks:
 
     def describe(self, image: str) -> dict[str, str]:
         """An image's metadata. Raises `UnknownObject`, which lists the existing images."""
-        return self.creator.find(image).image.about
+        return self.creator.describe(image)
 
     def attach(
         self,

@@ -44,10 +44,12 @@ class ImageTasks:
         """The state of these images, and whether the store is nearly full. May raise `StoreFailed`."""
         found = {}
         with self._blobs.records.surely():
-            self._blobs.records.home.has(["names"])
+            if not names:  # fail all the same if the store is unreachable
+                self._blobs.records.home.has(["names"])
             for name in names:
                 # In this order: once a disk is not open, the image has all of it.
-                writer, is_open = self._generations.writer(name), self._generations.has_newer(name)
+                writer = self._generations.writer(name)
+                is_open = bool(writer) and self._generations.has_newer(name)
                 latest = self._latest(name)
                 age_s = max(time.time() - self._changed_s(latest), 0.0) if latest else 0.0
                 replica = self._generations.replica(name) if is_open else ""

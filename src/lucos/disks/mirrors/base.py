@@ -97,10 +97,9 @@ class Base:
         `epoch` is the disk's new epoch, if that changes.
         """
         before = self.state
-        snapshot = self._blobs.open(version.blob, version.number)
         stray = (self.folder / STRAY_PINS).exists()
         note_stray_pins(self.folder)
-        self._blobs.pin(before.id, version.blob, version.number)
+        snapshot = self._blobs.snapshot(self._blobs.pin(before.id, version.blob, version.number))
         after = msgspec.structs.replace(
             before,
             blob=version.blob,

@@ -124,12 +124,13 @@ class Mirror(LazyDisk):
         source: Source | None = None,
         peers: Peers | None = None,
         own: bool = True,
+        unnamed: bool = False,
     ) -> Self:
         """Create a mirror of a version, which is pinned against garbage collection until `delete`.
 
         Without `own`, the store is not contacted, and the mirror has no blob of its own: see `settle`. With
         `handover`, it continues another host's frozen mirror. `snapshot` then has the content of that
-        mirror's base, and modified chunks come from `source`.
+        mirror's base, and modified chunks come from `source`. For `unnamed`, see `Blobs.pin_unnamed`.
         """
         if not snapshot.size_bytes:
             raise InputError(f"blob {snapshot.blob} is empty: no disk can be made of it")
@@ -157,7 +158,9 @@ class Mirror(LazyDisk):
             version=snapshot.version,
             own=own,
         )
-        if own:
+        if unnamed:
+            blobs.pin_unnamed(state.id, snapshot.version)
+        elif own:
             blobs.pin(state.id, state.blob, state.number)
         write_state(folder, state)
         mirror = cls(folder, blobs, settings, source, peers)

@@ -67,6 +67,8 @@ class Holder:
         """Withdraw all in-sync records except `kept`, including `others`, whose writes may be in flight."""
         journals = [journal for journal in self._generations.journals(self._vm) if journal.name not in kept]
         self.check()  # so these are not the records of a later disk
+        if not (journals or others):
+            return
         for name in {*others, *(journal.name for journal in journals if journal.replica)}:
             if (verdict := self._generations.judge(name, BEHIND)) == taken(self._disk):
                 raise superseded(self._vm)

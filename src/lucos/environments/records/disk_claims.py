@@ -43,8 +43,8 @@ class _Taken(Refused):
 
 async def read_disks(ctx: TrackerContext, name: str = "") -> dict[str, DiskRecord]:
     """All data disks, or the one of that name."""
-    found = (DISKS.value(record) for record in await DISKS.records(ctx.calls, name))
-    return {record.disk.name: record for record in found if name in ("", record.disk.name)}
+    found = [await DISKS.get(ctx.calls, name)] if name else await DISKS.values(ctx.calls)
+    return {record.disk.name: record for record in found if record}
 
 
 async def claim(ctx: TrackerContext, ve: VirtualEnvironment) -> None:

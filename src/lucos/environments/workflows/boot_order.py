@@ -6,18 +6,19 @@ A VE none of whose VMs runs waits until the guests of the VEs that it names are 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import partial
 
 from lucos.actors import address
-from lucos.common.errors import InputError, RegistryFailed
+from lucos.actors.conversation import together
+from lucos.common.errors import InputError
 from lucos.common.plain import listed
 from lucos.environments.context import TrackerContext
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve
-from lucos.environments.records.ves import VES, decode
+from lucos.environments.records.ves import VES
 from lucos.environments.workflows.restart import WAITING
 from lucos.model import Outcome, VeState, VirtualEnvironment, VmState
 from lucos.model.names import spelled
-from lucos.registry.client import read_each
 from lucos.resources.messages import HOST, CheckBoots
 
 Ves = Mapping[str, VirtualEnvironment]
@@ -108,18 +109,23 @@ def waits_in(survey: Surveyed) -> dict[str, str]:
     return {ve.name: why for ve, why in reasons if why}
 
 
+async def _read_chain(ctx: TrackerContext, ve: VirtualEnvironment) -> Ves:
+    """The VE, and the VEs that it starts after, directly or through others."""
+    ves, asked = {ve.name: ve}, {ve.name}
+    while names := sorted({name for each in ves.values() for name in each.after or ()} - asked):
+        asked.update(names)
+        found = await together([partial(VES.get, ctx.calls, name) for name in names], len(names))
+        ves |= {each.name: each for each in found if each}
+    return ves
+
+
 async def held_back(ctx: TrackerContext, ve: VirtualEnvironment, survey: Surveyed) -> tuple[Outcome, ...]:
     """One outcome that says for what the VE waits; none if its VMs may start."""
     if not ve.after or not Guests(survey).is_down(ve):
         return ()
-    ves, error = (
-        decode((await read_each(ctx.calls, [VES.prefix]))[VES.prefix]) if survey.partial else (survey.ves, "")
-    )
-    if error:
-        raise RegistryFailed(error)
     reasons = []
-    for first in _predecessors(ve, {each.name: each for each in ves}):
-        seen = await ctx.survey(first.name) if survey.partial else survey
+    for first in _predecessors(ve, await _read_chain(ctx, ve)):
+        seen = await ctx.survey(first.name, other_ves=False) if survey.partial else survey
         guests = Guests(seen)
         reasons.append(guests.wait_for(ve, find_ve(seen, first.name) or first))
         booting = [vm.id for vm in first.on if vm.id in guests.booting]

@@ -80,7 +80,7 @@ async def _wake_in_turn(calls: Calls, vms: list[VmSpec]) -> list[Managed | None]
 async def wake(ctx: TrackerContext, request: WakeVms) -> tuple[Outcome, ...]:
     here, name = ctx.world.node, request.ve
     async with ctx.lock(name) as lock:
-        survey = await ctx.survey(name, (here,))
+        survey = await ctx.survey(name, (here,), other_ves=False)
         snapshot = survey.snapshots.get(here)
         suspended = {
             view.instance.spec.id: view

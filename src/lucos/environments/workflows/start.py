@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from lucos.actors.conversation import together
 from lucos.common.errors import (
     AlreadyExists,
     ErrorKind,
@@ -64,8 +65,7 @@ async def run(ctx: TrackerContext, request: RunVe) -> tuple[Outcome, ...]:
         where: dict[str, str] = {}
         new: list[str] = []
         try:
-            await reserve(ctx, ve)
-            new = await new_volumes(ctx, ve)
+            new = await _reserve_new(ctx, ve)
             await _place_and_boot(ctx, ve, survey, where)
             await amend(ctx.calls, ve.name, running, f"{ve.name} was started, but ")
         except LucError as error:
@@ -91,6 +91,17 @@ async def new_volumes(ctx: TrackerContext, ve: VirtualEnvironment) -> list[str]:
     with suppress(Unreachable):
         return [name for name, image in (await look_up(ctx.calls, names)).images.items() if not image.version]
     return []
+
+
+async def _reserve_new(ctx: TrackerContext, ve: VirtualEnvironment) -> list[str]:
+    """`reserve` and `new_volumes` at once."""
+    new: list[str] = []
+
+    async def find() -> None:
+        new.extend(await new_volumes(ctx, ve))
+
+    await together([lambda: reserve(ctx, ve), find], 2)
+    return new
 
 
 async def _look_for(ctx: TrackerContext, ve: VirtualEnvironment) -> Surveyed:

@@ -7,19 +7,19 @@ numbers with the real service.
 RECHECK_S = 300.0
 """The period of `CHECK_REPLICA`."""
 
-CREATE = 17
+CREATE = 12
 """Create a disk from an image."""
-REUSE = 14
+REUSE = 11
 """Attach a disk that a host still has."""
-FIRST_REPLICA = 36
+FIRST_REPLICA = 23
 """In place of `RECORD_REPLICA` for a new volume, which also needs its image."""
-RECORD_REPLICA = 20
-WITHDRAW_REPLICA = 5
-CHECK_REPLICA = 3
-PROMOTE = 32
-COMMIT = 28
-HAND_OVER = 15
-LOOK_UP = 12
+RECORD_REPLICA = 17
+WITHDRAW_REPLICA = 4
+CHECK_REPLICA = 2
+PROMOTE = 29
+COMMIT = 27
+HAND_OVER = 13
+LOOK_UP = 10
 CHANGE_IMAGE = 35
 """Move an image to the trash. The other tasks on images count as much."""
 

@@ -99,12 +99,16 @@ class Blobs:
         nothing = Version(
             blob=blob, number=0, size_bytes=size_bytes, chunk_bytes=chunk_bytes, codec=codec, root=NOTHING
         )
-        return self._first(blob, nothing, note, chunks)
+        return self._first(blob, nothing, note, chunks).blob
 
     def clone(self, blob: str, number: int | None = None, note: str = "") -> str:
         """A new blob whose version 1 is the given one (the latest without `number`). Copies nothing."""
         with self.intents.held():
-            return self._first(uuid.uuid4().hex[:16], self._version(blob, number), note)
+            return self.branch(self._version(blob, number), note).blob
+
+    def branch(self, source: Version, note: str = "") -> Version:
+        """Like `clone`, for a version that was read within the same `keeping`. Returns the new version."""
+        return self._first(uuid.uuid4().hex[:16], source, note)
 
     def keeping(self) -> AbstractContextManager[str]:
         """Within this context, protect this thread's new, unnamed blobs from garbage collection."""
@@ -202,7 +206,7 @@ class Blobs:
             latest = self.versions.latest(blob)
             return latest if latest.epoch == epoch else self.versions.publish(latest, change)
 
-    def pin(self, holder: str, blob: str, number: int) -> None:
+    def pin(self, holder: str, blob: str, number: int) -> Version:
         """Keep a blob, and this version of it, until `holder` unpins it.
 
         A blob that was just made has to be pinned within `keeping`.
@@ -213,10 +217,14 @@ class Blobs:
             self.records.put(key, self.node.encode())
             try:
                 # `drop` looks for pins after it dropped a version: one of both sees the other.
-                self.versions.get(blob, number)
+                return self.versions.get(blob, number)
             except UnknownObject:
                 self.records.delete([key])
                 raise
+
+    def pin_unnamed(self, holder: str, version: Version) -> None:
+        """Like `pin`, within the `keeping` that made the blob. No other writer knows it, so none drops it."""
+        self.records.put(pin_key(holder, version.blob, version.number), self.node.encode())
 
     def unpin(self, holder: str, blob: str, number: int) -> None:
         self.records.delete([pin_key(holder, blob, number)])
@@ -284,14 +292,16 @@ class Blobs:
     def _version(self, blob: str, number: int | None) -> Version:
         return self.versions.latest(blob) if number is None else self.versions.get(blob, number)
 
-    def _first(self, blob: str, source: Version, note: str, chunks: Iterable[tuple[int, Data]] = ()) -> str:
+    def _first(
+        self, blob: str, source: Version, note: str, chunks: Iterable[tuple[int, Data]] = ()
+    ) -> Version:
         """Publish version 1 of a new blob: what `source` has, with `chunks` changed."""
         with self.intents.held() as intent:
             fields = msgspec.structs.replace(source, blob=blob, epoch=0, note=note, intent=intent)
             draft, rest = self._drafted(fields, source, chunks)
-            if self.versions.create(fields, source, rest, draft=draft) is None:
+            if (version := self.versions.create(fields, source, rest, draft=draft)) is None:
                 raise Refused(f"there is a blob {blob} already")  # 64 random bits met twice
-        return blob
+        return version
 
     def _overlay(self, blob: str, offset: int | None, data: Data) -> int:
         view = memoryview(data).cast("B")

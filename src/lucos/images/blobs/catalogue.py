@@ -65,14 +65,15 @@ class Catalogue:
         about: dict[str, str] | None = None,
         owner: str = "",
         tags: Sequence[str] = (),
+        just_made: bool = False,
     ) -> Named:
-        """Name a blob, which protects it from garbage collection."""
+        """Name a blob, which protects it from garbage collection. `just_made`: within this `keeping`."""
         _check(name, "name")
         image = Named(name, blob, time.time(), parts or {}, about or {}, owner)
         self._blobs.providers.keep_reserve()
         # The intent keeps garbage collection from deleting the blobs before they are named.
         with self._blobs.intents.held():
-            for each in (blob, *image.parts.values()):
+            for each in (*([] if just_made else [blob]), *image.parts.values()):
                 self._blobs.latest(each)
             if tags:
                 self.set_image_tags(blob, tags)

@@ -377,6 +377,8 @@ class Host(Actor):
             if isinstance(order.action, Boot) and order.spec is not None:
                 if not order.spec.adopted:
                     self._inventory.loading[vm] = order.spec
+                if order.spec.leased:
+                    self._leases.prepare(vm)
                 self._platforms.settle(order.spec, claim)
             else:
                 claim(order.spec)

@@ -318,6 +318,8 @@ class EtcdRecords:
 
     def _get(self, request: RegistryGet, until_s: float) -> tuple[Record, ...]:
         ranges = [{"request_range": _range(space, request.prefix)} for space in _SPACES]
+        if request.exact:
+            ranges = _read(request.prefix)
         ranges[_SPACES.index(RECORD)]["request_range"]["keys_only"] = request.keys_only
         txn = {"success": ranges}
         read = self._carry_out(txn, until_s)[1]
