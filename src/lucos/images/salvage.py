@@ -13,14 +13,20 @@ from lucos.images.stores.base import StoreAway, StoreFailed
 class DiskExport:
     """A version as `export_disk` reads it. An unreachable store is an error, also with `salvage`."""
 
-    def __init__(self, snapshot: Snapshot, *, salvage: bool) -> None:
+    def __init__(self, snapshot: Snapshot, *, salvage: bool, offset: int = 0) -> None:
         self.size_bytes = snapshot.size_bytes
         self.unreadable: list[tuple[int, int]] = []
         """(offset, size) in bytes, in order."""
         self._snapshot = snapshot
         self._salvage = salvage
+        self._offset = offset
 
     def extents(self) -> Iterator[tuple[int, int]]:
+        for start, size_bytes in self._all_extents():
+            if (skipped_bytes := max(self._offset - start, 0)) < size_bytes:
+                yield start + skipped_bytes, size_bytes - skipped_bytes
+
+    def _all_extents(self) -> Iterator[tuple[int, int]]:
         snapshot, chunk_bytes = self._snapshot, self._snapshot.chunk_bytes
         if not self._salvage:
             with self._reading(0, self.size_bytes):

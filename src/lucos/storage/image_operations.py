@@ -142,7 +142,8 @@ class ImageOperations:
         self.bring_up_to_date(request.reference)
         image, version = self.images.catalogue.resolve(request.reference)
         answer = self._version_answer(image, version, modified_bytes=self._left_out_bytes(request.reference))
-        return answer, DiskExport(self.images.blobs.snapshot(version), salvage=request.salvage)
+        snapshot = self.images.blobs.snapshot(version)
+        return answer, DiskExport(snapshot, salvage=request.salvage, offset=request.offset)
 
     # --- Looking ----------------------------------------------------------------------------------------
 

@@ -86,7 +86,9 @@ async def import_image(context: Context, request: requests.ImportImage) -> None:
     await _in_worker(context, request)
 
 
-@operation(requests.ExportImage, needs=Permission.OPERATE, owners=rule("salvage", reference=Scope.image))
+@operation(
+    requests.ExportImage, needs=Permission.OPERATE, owners=rule("salvage offset", reference=Scope.image)
+)
 async def export_image(context: Context, request: requests.ExportImage) -> answers.ImageVersion:
     return await _in_worker(context, request)
 

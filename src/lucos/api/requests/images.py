@@ -76,12 +76,16 @@ class ImportImage(Request[None], frozen=True):
 
 
 class ExportImage(Request[answers.ImageVersion], frozen=True):
-    """After the answer the agent [sends the disk](#disks-as-streams). `salvage` skips damaged ranges."""
+    """After the answer the agent [sends the disk](#disks-as-streams). `salvage` skips damaged ranges.
+
+    `offset`: omit the data before this byte, to resume a transfer.
+    """
 
     carries_bytes: ClassVar[bool] = True
 
     reference: str
     salvage: bool = False
+    offset: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
 class CloneImage(Request[answers.ImageVersion], frozen=True):

@@ -13,6 +13,7 @@ import typer
 from lucos.api import requests
 from lucos.api.answers import ImageDetails, ImageRow, ImageVersion
 from lucos.cli.commands.storage.image_disks import Reference, add_to
+from lucos.cli.commands.storage.image_pull import pull
 from lucos.cli.commands.storage.salvage import Salvage, fail_if_unreadable
 from lucos.cli.image_client import ImageClient
 from lucos.cli.options import Format, Output, Yes, confirm, examples, group
@@ -437,4 +438,5 @@ def verify(
         )
 
 
+image.command(epilog=examples("luc image pull debian --from paris"))(pull)
 add_to(image)
