@@ -192,7 +192,9 @@ class _Connection:
             # This client sends only arguments that the agent of its own release knows.
             if cause is ErrorKind.UNKNOWN_ARGUMENT:
                 raise UnknownArgument(f"the agent does not know this form of {op}", hint=_OLDER_AGENT)
-            raise answer.error.error()
+            error = answer.error.error()
+            error.cause = cause or error.cause
+            raise error
         return self._decoded(op, answer.result, result)
 
     def _line(self, op: str) -> _Line:

@@ -25,6 +25,7 @@ from lucos.cluster.etcd.releases import releases_of
 from lucos.cluster.key_exchange import KeyExchange
 from lucos.cluster.renewal.status import examine_keys
 from lucos.cluster.sites.health import examine_sites
+from lucos.cluster.sites.shared.health import examine_shared_settings
 from lucos.common.errors import LucError
 from lucos.model.conditions import ConditionKind
 from lucos.monitoring.alerts.status import examine_alerts
@@ -93,6 +94,7 @@ class Doctor:
         general += await examine_backups(self._agent)
         general += await examine_alerts(self._agent)
         general += await examine_keys(self._agent)
+        general += await examine_shared_settings(self._agent)
         general += await examine_sites(self._agent)
         if not everyone:
             return [*await self._examine([name for name in sorted(members) if name != me]), *general]
