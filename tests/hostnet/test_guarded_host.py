@@ -110,7 +110,7 @@ if __name__ == "__main__":
         ip("link set vm7 master luc-7\n")
         no_router(neighbour, inner)
 
-        listening = [str(port) for port in (80, 4789, *range(7410, 7417))]
+        listening = [str(port) for port in (80, 4789, *range(7410, 7416))]
         server = stack.enter_context(python(neighbour, ANSWER, *listening))
         stack.callback(server.kill)
         assert server.stdout is not None

@@ -72,7 +72,6 @@ from lucos.cluster.pki import read_keyring
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.renewer import Renewer
 from lucos.cluster.sites.admission import Admissions
-from lucos.cluster.sites.link import LINK_OFFSET
 from lucos.cluster.sites.service import Sites
 from lucos.cluster.upgrade.installer import Installer
 from lucos.cluster.upgrade.messages import INSTALLER
@@ -134,7 +133,6 @@ def _host_ports(config: AgentConfig) -> set[int]:
         me.transport_port,
         me.membership_port,
         me.transport_port + JOINING_OFFSET,
-        me.transport_port + LINK_OFFSET,
         config.images.port,
     }
 

@@ -149,8 +149,7 @@ class WireGuard:
         if plan.relay:
             rules[7413] = f"iif lo from {self._address} lookup {_TUNNEL_ROUTES}"
             rules[7414] = f"to {plan.relay[0]} {tcp} {plan.relay[1]} lookup main"
-            # Not the last port: the site link leads to hosts that the relay does not know.
-            rules[7415] = f"{tcp} {self._port}-{self._port + len(HOST_PORTS) - 2} lookup {_TUNNEL_ROUTES}"
+            rules[7415] = f"{tcp} {self._port}-{self._port + len(HOST_PORTS) - 1} lookup {_TUNNEL_ROUTES}"
         return rules if plan != Plan() else {}
 
     def _reachable(self, addresses: Sequence[str]) -> list[str]:

@@ -21,7 +21,7 @@ from lucos.hostnet.firewall.published_rules import published_rules
 from lucos.networks.settings import LINK_LOCAL
 
 VXLAN_PORT = 4789
-HOST_PORTS = range(7410, 7417)
+HOST_PORTS = range(7410, 7416)
 
 # Adding before deleting makes the deletion succeed also when there is no table yet.
 NO_RULES = "table inet luc\ndelete table inet luc\n"
