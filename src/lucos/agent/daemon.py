@@ -187,7 +187,7 @@ class Agent:
             state_dir / "datagrams",
         )
         self._datagrams.on_plain = self._hear_plain
-        self.runtime = RealRuntime(
+        self.runtime: RealRuntime = RealRuntime(
             self.node,
             state_dir=state_dir,
             transport=self.transport,
