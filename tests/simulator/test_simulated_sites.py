@@ -89,6 +89,17 @@ def test_an_autonomous_site_works_and_fails_over_in_a_cut(overlay):
     assert (story.broken, story.fleet.store.writers) == ([], {})
 
 
+def test_an_agent_restarts_although_its_stop_waits_for_a_quorum():
+    story = Story()
+    story.luc.cut(LYON)
+    story.luc.stop_agent("h5")
+    story.wait(1.0)
+    story.luc.start_agent("h5")
+    story.wait(30.0)
+    agent = story.luc.simulation.nodes["h5"]
+    assert (agent.up, agent.generation) == (True, 2)
+
+
 def test_a_start_waits_for_distant_voters():
     assert Story().start_s > Story(autonomous=True).start_s + 1.0
 

@@ -217,8 +217,10 @@ class SimulatedCluster:
         node.spawn(STOPPING, lambda world: _Stopping(world, node))
 
     def start_agent(self, name: str) -> None:
-        """Start a host's agent, unless the host is powered off."""
-        if self.fleet.host(name).up:
+        """Start a host's agent, unless the host is powered off. A stopping agent ends first."""
+        if self.simulation.nodes[name].actor(STOPPING):
+            self.simulation.schedule(LEAVE_S, self.start_agent, None, (name,))
+        elif self.fleet.host(name).up:
             self.simulation.nodes[name].start()
             if oracle := self.cell_of[name].oracle:
                 oracle.returned(name)
