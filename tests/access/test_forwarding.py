@@ -93,6 +93,13 @@ def test_refusals(luc, line, code, text):
     assert text in luc(line, code)
 
 
+def test_advice_after_success_names_the_site(luc, monkeypatch):
+    luc("launch mini lyon/old --memory 64m")
+    assert "luc --site lyon checkpoint restore old" in luc("checkpoint create lyon/old")
+    monkeypatch.setattr("sys.stderr.isatty", lambda: True)
+    assert "luc --site lyon trash restore ve old" in luc("rm lyon/old --yes")
+
+
 def test_an_agent_without_forwarding_sees_an_unknown_operation():
     assert op_at("lyon", "stop") not in requests.REQUESTS
 

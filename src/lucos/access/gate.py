@@ -165,8 +165,10 @@ def _caller(records: Records, credentials: Credentials) -> Caller:
         if session.expires_s <= time.time() or not records.access.honours(session):
             raise Unauthenticated("this session has ended", hint="log in again")
         permissions = PERMISSIONS.get(records.access.users[session.user].role, frozenset())
-        signer = session.delegation and Signer(
-            seed_of(credentials.token), session.user, "", session.delegation
+        signer = (
+            Signer(seed_of(credentials.token), session.user, "", session.delegation)
+            if session.delegation
+            else None
         )
         return Caller(session.user, None, permissions, session_name(key), credentials.address, signer)
     if (token := records.access.tokens.get(key)) is None:

@@ -23,8 +23,16 @@ _LOCAL = (
 _NAMED = ("info", "launch", "give", "ve ", "host ")
 """In these commands, the argument `name` may have a site."""
 _COMMAND_IN_HINT = re.compile(
-    r"\bluc (?!--site|site |login|token |user |quota |cluster |agent |lab |as |and )"
+    r"\bluc (?=[a-z]+(?![a-z:]))(?!site |login|token |user |quota |cluster |agent |lab |as |and )"
 )
+
+
+def with_site(text: str, site: str = "") -> str:
+    """Add the site to suggested commands, which would otherwise act on local objects of the same name."""
+    from lucos.api.client import Client
+
+    site = site or Client.default_site
+    return _COMMAND_IN_HINT.sub(lambda _: f"luc --site {site} ", text) if site else text
 
 
 def add_site_choice(command: Any, path: str) -> None:
@@ -55,7 +63,8 @@ def add_site_choice(command: Any, path: str) -> None:
         try:
             return invoke(context)
         except LucError as error:
-            error.hint = _COMMAND_IN_HINT.sub(f"luc --site {site} ", error.hint)
+            error.hint = with_site(error.hint)
+            error.message = with_site(error.message)
             raise
         finally:
             Client.default_site = ""

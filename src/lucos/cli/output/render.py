@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TextIO
 import msgspec
 
 from lucos.cli.options import Format
+from lucos.cli.site_choice import with_site
 from lucos.common.plain import one_line
 from lucos.model import Event
 from lucos.model.events import EventKind
@@ -80,7 +81,7 @@ def _fit(widths: dict[int, int], first: list[int], then: list[int], width: int) 
             over -= 1
 
 
-def show(value: Any, output: Format, lines: Callable[[], Sequence[str]]) -> None:
+def show(value: Any, output: Format, lines: Callable[[], Sequence[str]], *, verbatim: bool = False) -> None:
     """Print `value` (structs of api.answers) as JSON or YAML, or else the `lines` made for people."""
     if output is Format.JSON:
         print(msgspec.json.format(msgspec.json.encode(value), indent=2).decode())
@@ -89,7 +90,8 @@ def show(value: Any, output: Format, lines: Callable[[], Sequence[str]]) -> None
 
         print(yaml.safe_dump(msgspec.to_builtins(value), sort_keys=False, allow_unicode=True), end="")
     else:
-        print("\n".join(lines()))
+        text = "\n".join(lines())
+        print(text if verbatim else with_site(text))
 
 
 def show_rows(
@@ -113,7 +115,7 @@ def fact_lines(title: str, facts: Mapping[str, str]) -> list[str]:
 
 def say(line: str) -> None:
     """Print a progress message on standard error, so that standard output stays clean."""
-    print(line, file=sys.stderr, flush=True)
+    print(with_site(line), file=sys.stderr, flush=True)
 
 
 # The last matching word of an event's kind decides: violation.start, migration.failed, node.dead.

@@ -113,7 +113,7 @@ def execute(
     if output is Format.TABLE and len(results) == 1 and not each:
         _print(results[0])
     else:
-        show(results, output, lambda: _by_guest(results) if each else _folded(results))
+        show(results, output, lambda: _by_guest(results) if each else _folded(results), verbatim=True)
     failed = [ran for ran in results if ran.code != 0]
     if len(results) == 1 and failed and failed[0].code is not None:
         raise typer.Exit(failed[0].code if 0 < failed[0].code < 256 else 255)  # Windows has larger exit codes

@@ -54,7 +54,8 @@ def node_ls(local: Local = False, output: Output = Format.TABLE, socket: Socket 
     """List hosts: their state, their load, and what is wrong."""
     rows = Client(socket).call(requests.Nodes(), on_event=warn)
     if not local:
-        rows += rows_of_other_sites(Client(socket), requests.SiteNodes(), warn)
+        others = rows_of_other_sites(Client(socket), requests.SiteNodes(), warn)
+        rows.extend(others)
     show_rows(rows, (*NODE_COLUMNS, LAST_SEEN), output, empty="no host")
 
 

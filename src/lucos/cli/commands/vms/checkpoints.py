@@ -12,6 +12,7 @@ from lucos.cli.commands.vms.lifecycle import Target, act, print_undo, report, se
 from lucos.cli.options import Format, Output, Socket, Tagged, Watch, Yes, confirm, examples, group
 from lucos.cli.output.columns import CHECKPOINT_COLUMNS
 from lucos.cli.output.render import say, show_rows
+from lucos.cli.site_choice import with_site
 from lucos.common.errors import InputError
 
 app = typer.Typer()
@@ -55,9 +56,8 @@ def checkpoint(
     if output is Format.TABLE and kept and kept[0].vm.startswith(f"{target}."):
         rows = Client(socket).call(requests.Checkpoints(target))
         if number := max((row.number for row in rows if kept[0].image in row.images.values()), default=0):
-            print(
-                f"checkpoint {number}: luc checkpoint restore {target} --checkpoint {number} goes back to it"
-            )
+            command = with_site(f"luc checkpoint restore {target} --checkpoint {number}")
+            print(f"checkpoint {number}: {command} goes back to it")
 
 
 @checkpoint_group.command("ls", epilog=examples("luc checkpoint ls", "luc checkpoint ls shop"))

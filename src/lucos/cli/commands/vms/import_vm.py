@@ -18,6 +18,7 @@ from lucos.cli.options import Yes, confirm, examples
 from lucos.cli.output.columns import size
 from lucos.cli.output.render import byte_bar
 from lucos.cli.restart_option import RestartCommand, Restarts
+from lucos.cli.site_choice import with_site
 from lucos.common.atomic_files import replacing
 from lucos.common.errors import AlreadyExists, InputError, LucError
 from lucos.common.plain import one_line
@@ -89,7 +90,7 @@ def import_(
         print(one_line(f"imported {image.name}: {size(read.size_bytes)}, from {source}"))
         notes += [one_line(f"left out: snapshot {each} of {source}") for each in read.snapshots]
     unused = "; its last lines name the settings that were not used" if machine.unused else ""
-    print(*notes, f"wrote {target}{unused}", f"luc run {target} starts the VM", sep="\n")
+    print(*notes, f"wrote {target}{unused}", with_site(f"luc run {target} starts the VM"), sep="\n")
 
 
 def _name(own: str, asked: str) -> str:

@@ -19,6 +19,7 @@ from lucos.cli.options import Format, Local, Output, Socket, Tagged, examples, t
 from lucos.cli.output.columns import COLUMNS, VM_COLUMNS, workload_word
 from lucos.cli.output.other_sites import LAST_SEEN, rows_of_other_sites
 from lucos.cli.output.render import event_line, fact_lines, rows_for_people, show, show_rows, warn
+from lucos.cli.site_choice import with_site
 from lucos.common.errors import InputError, UnknownObject
 from lucos.common.plain import one_line, plain
 from lucos.model import Event
@@ -37,6 +38,14 @@ _NOUNS = {
     "disk": ("disk", "data disk", "{}" + OF_DISK),
 }
 _SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+
+
+def _with_site_in_notes(row: VmRow) -> VmRow:
+    notes = {field: getattr(row, field) for field in ("trouble", "no_heartbeat", "at_risk", "backup")}
+    site = row.id.rpartition("/")[0]
+    return msgspec.structs.replace(
+        row, **{field: with_site(text, site) for field, text in notes.items() if text}
+    )
 
 
 def _no_vm(ve: str, tags: tuple[str, ...], *, everything: bool) -> str:
@@ -78,10 +87,11 @@ def ps(
     if any(warning.subject in ("hosts", "registry", "sites") for warning in warnings):
         empty = "no VM found on the hosts that answer"
     show_rows(rows, (*VM_COLUMNS, LAST_SEEN), output, empty=empty)
+    rows = [_with_site_in_notes(row) for row in rows]
     if output is Format.TABLE and (troubled := [row for row in rows if row.trouble]):
         print("", *(one_line(f"{row.id}: {row.trouble}") for row in troubled), sep="\n")
         if stuck := [row for row in troubled if row.state == "stuck"]:
-            print(f"luc screen {stuck[0].id} -o shot.png writes a picture of its screen")
+            print(with_site(f"luc screen {stuck[0].id} -o shot.png writes a picture of its screen"))
     if output is Format.TABLE:
         for why in sorted({row.no_heartbeat for row in rows} - {""}):
             print(one_line(f"no heartbeat of {named([r.id for r in rows if r.no_heartbeat == why])}: {why}"))
