@@ -145,9 +145,12 @@ def test_recovery_needs_a_retired_witness_and_an_old_quorum_yields_when_it_meets
         h2.start_agent()
         w.start_agent()
         await until(lambda: h2.keeper._here and w.keeper._here, "the old quorum")
+        assert (await h2.put("ve/later", b"2")).ok
         h1.start_agent()
         new = etcd.known(h1.config).id
         await until(lambda: etcd.known(h2.config).id == etcd.known(w.config).id == new, "one registry")
+        copies = [etcd.member.replaced_file(host.config) for host in (h2, w)]
+        assert any(b"ve/later" in copy.read_bytes() for copy in copies if copy.exists())
         assert await h2.get("ve/web") == b"1"
 
     tell(tmp_path, story)

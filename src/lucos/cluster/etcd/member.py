@@ -167,6 +167,11 @@ def end(config: AgentConfig) -> None:
     """
     resign(config)
     discard(config)
+    replaced_file(config).unlink(missing_ok=True)
+
+
+def replaced_file(config: AgentConfig) -> Path:
+    return Path(config.agent.state_dir) / "registry.replaced"
 
 
 def records(config: AgentConfig) -> EtcdRecords:

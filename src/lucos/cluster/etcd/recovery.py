@@ -50,6 +50,12 @@ def recover(config: AgentConfig, *, witness_retired: bool = False) -> None:
     saved.unlink()
 
 
+def save_replaced(config: AgentConfig) -> Path:
+    """Save the local member's records, which may be newer than those of a recovered registry; blocks."""
+    write_durably(path := member.replaced_file(config), msgspec.msgpack.encode(_copy(config)), 0o600)
+    return path
+
+
 def _check(config: AgentConfig) -> None:
     node = config.agent.node
     if config.agent.witness:

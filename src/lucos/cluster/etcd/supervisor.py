@@ -27,6 +27,7 @@ from lucos.cluster.etcd.defragmentation import Note
 from lucos.cluster.etcd.identity import odd_one_out
 from lucos.cluster.etcd.member_changes import MemberManager, step_down
 from lucos.cluster.etcd.messages import KEEPER, Keeping, KeepRegistry, ThisRegistry, WhichRegistry
+from lucos.cluster.etcd.recovery import save_replaced
 from lucos.cluster.etcd.state_file import (
     KnownRegistry,
     by_distance,
@@ -84,6 +85,7 @@ class RegistrySupervisor(Controller):
         self._before: tuple[str, ...] = ()
         self._tries = 0
         self._confirmed: set[str] = set()
+        self._became_member = False  # during this round
         self._here = False
         self._followed_s = 0.0
         self._rounds = 0
@@ -203,10 +205,11 @@ class RegistrySupervisor(Controller):
 
     async def _round(self) -> bool:
         """Run one round. Returns whether the next should follow soon."""
+        self._became_member = False
         keeps = self._managed and member.keeps(self._config)
         if keeps or (self._managed and now_s() > self._followed_s + FOLLOW_S):
             await self._follow(keeps)
-        if keeps:
+        if keeps and any(host.witness for host in self._agent.members()):
             await self._ask_returned_voters()
             keeps = member.keeps(self._config)
         if self._tries < TRIES_MAX:
@@ -270,6 +273,8 @@ class RegistrySupervisor(Controller):
     async def _switch_registry(self, to: ThisRegistry) -> None:
         """Switch to the registry that was recovered from this host's, and delete the old one's data."""
         async with self.changing:
+            if self._became_member:  # the data may belong to the new registry already
+                return
             await asyncio.to_thread(member.resign, self._config)
             remember(self._config, KnownRegistry(to.id, to.members))
             self._id = to.id
@@ -319,12 +324,14 @@ class RegistrySupervisor(Controller):
     async def _ask_returned_voters(self) -> None:
         """Follow a voter that has recovered the registry while it was unreachable.
 
-        The old registry may have a quorum again, so no failure would reveal the recovery.
+        A witness may give the old registry a quorum again, so no failure would reveal the recovery.
         """
         voters = (known(self._config).members.keys() - {self._node}) & {*self._agent.present()}
         self._confirmed &= voters
         for host, answer in (await self._ask_each(sorted(voters - self._confirmed), ROUND_S)).items():
             if self._id in answer.before:
+                path = await asyncio.to_thread(save_replaced, self._config)
+                log.warning("%s has recovered the registry; the replaced records are in %s", host, path)
                 await self._switch_registry(answer)
                 return
             if answer.id == self._id:
@@ -394,6 +401,7 @@ class RegistrySupervisor(Controller):
         if not self._managed:
             return "its configuration names another registry"
         async with self.changing:
+            self._became_member = True
             try:
                 await asyncio.to_thread(
                     member.become, self._config, order.member, order.peers, order.authority_key
