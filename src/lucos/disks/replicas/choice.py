@@ -9,7 +9,7 @@ from hashlib import blake2b
 
 import msgspec
 
-from lucos.images.peers import Peer
+from lucos.images.peer import Peer
 from lucos.model.ready import ready
 
 PEERS_MAX, SITE_PEERS = 32, 4

@@ -23,7 +23,7 @@ from lucos.hypervisors.simulated.guests import Guests
 from lucos.hypervisors.simulated.host import Disk, Domain, FleetSettings, Host
 from lucos.hypervisors.simulated.progress import OnProgress, Then
 from lucos.hypervisors.simulated.store import Instant, Replica, Store, Version, Writer
-from lucos.images.peers import Peer
+from lucos.images.peer import Peer
 from lucos.model import VmSpec, VmState
 from lucos.model.vm.data_disk import DataDisk
 from lucos.model.vm.durability import HOST, REPLICATED, every_s

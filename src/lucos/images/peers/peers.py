@@ -15,13 +15,13 @@ import msgspec
 
 from lucos.images.blobs import Snapshot
 from lucos.images.blobs.chunks import digest
+from lucos.images.peer import Peer
 from lucos.images.peers.images import Fetch, Holder, Image
 from lucos.images.peers.messages import Ask, News, Read
 from lucos.images.peers.uploads import Uploads
 from lucos.images.stores.base import NoObject, StoreFailed
 from lucos.images.stores.chunk_server import IDLE_S
 from lucos.images.stores.wire import Answer, Certificates, Connection, Dialler, Frame, Op, Timeouts
-from lucos.model.ready import ready
 
 ASKING_THREADS = 16
 PRESERVING_S = 600.0
@@ -49,22 +49,6 @@ class PeerSettings(msgspec.Struct, frozen=True):
     news_s: float = 1.0
     news_peers: int = 8
     connect_s: float = 1.0
-
-
-@ready
-class Peer(msgspec.Struct, frozen=True):
-    """Another host: where its `ChunkServer` is, and how far away. One that `leaves` takes no replica."""
-
-    name: str
-    host: str
-    port: int
-    distance_s: float = 0.0
-    site: str = ""
-    leaves: bool = False
-
-    @property
-    def address(self) -> str:
-        return f"{self.host}:{self.port}"
 
 
 @dataclass
