@@ -9,7 +9,7 @@ import msgspec
 from lucos.actors import Message, address
 from lucos.actors.ports import Record
 from lucos.actors.simulated.quorum import Quorum
-from lucos.cluster.etcd.member_plan import Do, Seat, next_step
+from lucos.cluster.member_plan import Do, Seat, next_step
 from lucos.environments.cluster_rules.record import CLUSTER_RULES
 from lucos.hypervisors.simulated.fleet import SimulatedFleet
 from lucos.overlay import MEMBERSHIP, Coordinate, Member

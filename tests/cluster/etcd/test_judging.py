@@ -9,8 +9,8 @@ from lucos.actors.real.etcd.cluster import EtcdMember, EtcdStatus
 from lucos.cluster.etcd.defragmentation import next_to_shrink
 from lucos.cluster.etcd.health import MemberHealth, judge, judge_seats, survival
 from lucos.cluster.etcd.identity import odd_one_out
-from lucos.cluster.etcd.member_plan import Seat
 from lucos.cluster.etcd.survey import MemberState
+from lucos.cluster.member_plan import Seat
 
 MIB = 2**20
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from lucos.cluster.etcd.member_plan import Do, MemberChange, Seat, next_step
 from lucos.cluster.etcd.releases import installed_release, numbers, refuse_too_old, too_old
+from lucos.cluster.member_plan import Do, MemberChange, Seat, next_step
 from lucos.common.errors import Refused
 
 

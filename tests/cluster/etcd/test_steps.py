@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lucos.cluster.etcd.member_plan import Do, MemberChange, Seat, majority, next_step, seats_wanted
+from lucos.cluster.member_plan import Do, MemberChange, Seat, majority, next_step, seats_wanted
 
 
 @dataclass

@@ -17,9 +17,9 @@ from lucos.agent.config import AgentConfig
 from lucos.agent.disks import certificates
 from lucos.cluster.etcd.defragmentation import NEARLY_FULL
 from lucos.cluster.etcd.member import keeps
-from lucos.cluster.etcd.member_plan import Seat, hosts_counted, majority, seats_wanted
 from lucos.cluster.etcd.state_file import known
 from lucos.cluster.etcd.survey import survey
+from lucos.cluster.member_plan import Seat, hosts_counted, majority, seats_wanted
 from lucos.common.errors import LucError
 from lucos.networks.encryption import RELAY_TAG
 from lucos.overlay import Member

@@ -15,10 +15,10 @@ from lucos.agent.config import AgentConfig
 from lucos.agent.context import AgentContext
 from lucos.cluster.etcd.defragmentation import Note, Upkeep
 from lucos.cluster.etcd.member import authority_key, client_url, peer_url, tls
-from lucos.cluster.etcd.member_plan import Do, MemberChange, next_step
 from lucos.cluster.etcd.messages import KEEPER, Keeping, KeepRegistry
 from lucos.cluster.etcd.releases import releases_of, too_old
 from lucos.cluster.etcd.survey import MemberState, survey
+from lucos.cluster.member_plan import Do, MemberChange, next_step
 from lucos.common import clock
 from lucos.common.errors import Unreachable
 from lucos.model.events import EventKind

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Mapping
 
-from lucos.cluster.etcd.member_plan import seats_wanted
+from lucos.cluster.member_plan import seats_wanted
 from lucos.common.child_processes import run_program
 from lucos.common.errors import EnvironmentMissing, Refused
 from lucos.networks.encryption import RELAY_TAG

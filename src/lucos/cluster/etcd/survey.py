@@ -9,8 +9,8 @@ import msgspec
 
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster, EtcdMember, EtcdStatus
-from lucos.cluster.etcd.member_plan import Seat
 from lucos.cluster.etcd.releases import numbers
+from lucos.cluster.member_plan import Seat
 
 
 class MemberState(msgspec.Struct, frozen=True):

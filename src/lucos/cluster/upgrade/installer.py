@@ -20,7 +20,7 @@ from lucos.agent.disks import UNIT_VARIABLE, disks_dir, shares_images
 from lucos.api.answers import Status
 from lucos.api.releases import HostRelease
 from lucos.cluster.etcd import health
-from lucos.cluster.etcd.member_plan import majority
+from lucos.cluster.member_plan import majority
 from lucos.cluster.upgrade import package
 from lucos.cluster.upgrade.messages import (
     INSTALLER,

@@ -20,9 +20,9 @@ from lucos.api.findings import Check
 from lucos.backups.control.health import examine_backups
 from lucos.cluster.etcd import known
 from lucos.cluster.etcd.health import possible_voters
-from lucos.cluster.etcd.member_plan import seats_wanted
 from lucos.cluster.etcd.releases import releases_of
 from lucos.cluster.key_exchange import KeyExchange
+from lucos.cluster.member_plan import seats_wanted
 from lucos.cluster.renewal.status import examine_keys
 from lucos.cluster.sites.health import examine_sites
 from lucos.cluster.sites.shared.health import examine_shared_settings

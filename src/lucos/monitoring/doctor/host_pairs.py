@@ -9,8 +9,8 @@ import msgspec
 
 from lucos.agent.config import REGISTRY_PEER_PORT, REGISTRY_PORT
 from lucos.api.answers import Finding, Status
-from lucos.cluster.etcd.member_plan import seats_wanted
 from lucos.cluster.etcd.releases import UPGRADE, registry_release, too_old
+from lucos.cluster.member_plan import seats_wanted
 from lucos.hostnet.firewall.host_rules import VXLAN_PORT
 from lucos.hypervisors.settings import DISKS_PORT
 from lucos.monitoring.doctor.checks.policy import judge_policies

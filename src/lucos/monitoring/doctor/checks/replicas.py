@@ -11,7 +11,7 @@ from lucos.agent.disks import disks_dir
 from lucos.api.answers import Finding, Status
 from lucos.cluster.etcd import known
 from lucos.cluster.etcd.health import missing_members
-from lucos.cluster.etcd.member_plan import majority
+from lucos.cluster.member_plan import majority
 from lucos.common.errors import LucError
 from lucos.common.plain import listed
 from lucos.disks.service import control
