@@ -208,6 +208,13 @@ def test_https_callers_keep_their_roles_and_own_ves(cluster, luc):
     luc("site login --user anna", stdin=password)
     assert [row["ve"] for row in luc("--site lyon ps --format json")] == ["wiki"]
 
+    luc("site login", stdin=cluster.token)
+    cluster.paris.call(requests.RemoveUser("anna"))
+    luc("user add anna --role operator")
+    luc("quota set anna")
+    namesake = cluster.paris.call(requests.CreateToken("namesake", user="anna")).secret
+    assert http(namesake, "/v1/sitevms") == []
+
 
 @pytest.mark.slow
 def test_an_image_travels_to_lyon_and_back(luc, tmp_path):

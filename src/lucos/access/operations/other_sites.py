@@ -8,6 +8,7 @@ from contextlib import suppress
 from msgspec.structs import asdict, replace
 
 from lucos.access.owners.rules import Owners
+from lucos.access.quotas.accounts import ACCOUNTS
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.api import requests
@@ -26,11 +27,13 @@ _SUBJECT = "sites"
 
 @operation(requests.SiteVms, needs=Permission.LOOK, owners=Owners.FILTERED)
 async def site_vms(context: Context, request: requests.SiteVms) -> list[SiteVmRow]:
+    owner = context.caller.confined_to
+    account = await ACCOUNTS.get(context.agent, owner) if owner and context.agent.sites.others else None
     return [
         SiteVmRow(**asdict(replace(row, id=f"{site}/{row.id}", ve=f"{site}/{row.ve}")), age_s=age_s)
         for site, summary, age_s in await _summaries(context)
         for row in summary.vms
-        if context.caller.confined_to in ("", row.owner)
+        if (not owner or (account and (row.owner, summary.accounts.get(row.ve)) == (owner, account.since_s)))
         and (request.stopped or row.state != "stopped")
         and has_tags(row.tags, request.tags)
     ]

@@ -16,6 +16,7 @@ from typing import Annotated
 import msgspec
 from msgspec.structs import replace
 
+from lucos.access.quotas.accounts import ACCOUNTS
 from lucos.agent.context import AgentContext
 from lucos.agent.controllers.controller import Controller
 from lucos.agent.queries.listings import node_rows, ve_rows, vm_rows
@@ -87,6 +88,9 @@ async def summarise(agent: AgentContext, previous: Summary | None = None) -> Sum
     hosts = node_rows(survey, agent.members())
     ves, vms = ve_rows(survey), vm_rows(survey, stopped=True)
     summary = Summary((), (*hosts,), (*ves,), (*vms,), voters, (*sorted(voting),), silent=len(survey.silent))
+    if any(vm.owner for vm in vms):
+        held = {name: account.since_s for account in await ACCOUNTS.values(agent) for name in account.names}
+        summary = replace(summary, accounts={vm.ve: held[vm.ve] for vm in vms if vm.ve in held})
     if previous and previous.without_loads() == summary.without_loads():
         return previous
     exposure = Exposure("", keepers=voters, absent=tuple(survey.silent))

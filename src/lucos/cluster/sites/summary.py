@@ -25,7 +25,10 @@ Packed = Annotated[bytes, msgspec.Meta(max_length=PACKED_BYTES_MAX)]
 
 
 class Summary(msgspec.Struct, frozen=True):
-    """`sites` has the full counts. `omitted` counts the rows beyond the bound. `silent` hosts gave no VMs."""
+    """`sites` has the full counts. `omitted` counts the rows beyond the bound. `silent` hosts gave no VMs.
+
+    `accounts` has, by VE, the `since_s` of the account that holds the VE.
+    """
 
     sites: Annotated[tuple[SiteRow, ...], msgspec.Meta(max_length=SITES_MAX)] = ()
     hosts: tuple[NodeRow, ...] = ()
@@ -35,6 +38,7 @@ class Summary(msgspec.Struct, frozen=True):
     voting: tuple[str, ...] = ()
     omitted: int = 0
     silent: int = 0
+    accounts: dict[str, float] = {}
 
     def without_loads(self) -> Summary:
         hosts = (
@@ -87,6 +91,9 @@ def pack(summary: Summary, rows_max: int = ROWS_MAX) -> bytes:
     hosts, ves, vms = summary.hosts, summary.ves, summary.vms
     omitted = sum(len(rows[rows_max:]) for rows in (hosts, ves, vms))
     cut = replace(summary, hosts=hosts[:rows_max], ves=ves[:rows_max], vms=vms[:rows_max], omitted=omitted)
+    cut = replace(
+        cut, accounts={vm.ve: summary.accounts[vm.ve] for vm in cut.vms if vm.ve in summary.accounts}
+    )
     packed = zlib.compress(text := msgspec.json.encode(replace(cut, sites=summary.sites[:SITES_MAX])))
     fits = len(packed) <= PACKED_BYTES_MAX and len(text) <= UNPACKED_BYTES_MAX
     return packed if fits or not rows_max else pack(summary, rows_max // 2)
