@@ -17,6 +17,7 @@ from support.stock_debian import CODENAMES, newest_package, with_package
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--debian", type=int, choices=CODENAMES, default=13, help="the servers' release")
+    parser.addoption("--sites", default="3,3,1", help="the number of hosts of each site in sites.py")
 
 
 @pytest.fixture(scope="session")

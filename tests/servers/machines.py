@@ -69,7 +69,7 @@ class Machine:
         self.console = self._folder / "console"
         self._pid_file = self._folder / "pid"
         self._title = f"{bed.name}-{name}"
-        self._cable = f"vb-{self._title}"[:15]
+        self.cable = f"vb-{self._title}"[:15]
 
     def _runner(self) -> int | None:
         with suppress(OSError, ValueError):
@@ -115,7 +115,7 @@ class Machine:
             layers = [Path(line) for line in (self._folder / "layers").read_text().splitlines()]
             overlay(layers, self._folder / "up", self.root)
         with suppress(RuntimeError):  # that of a machine that was switched off may last for a moment
-            run("ip", "-n", self.bed.network, "link", "del", self._cable)
+            run("ip", "-n", self.bed.network, "link", "del", self.cable)
         # systemd-nspawn ends where an earlier run left its group in one hierarchy and not in the other.
         self._remove_groups()
         for group in self._groups():
@@ -194,7 +194,7 @@ class Machine:
         return time.monotonic() - began_s
 
     def plug(self, in_: bool) -> None:
-        run("ip", "-n", self.bed.network, "link", "set", self._cable, "up" if in_ else "down")
+        run("ip", "-n", self.bed.network, "link", "set", self.cable, "up" if in_ else "down")
 
     def _groups(self) -> list[Path]:
         """Control groups of its own, or machines take each other's services for theirs."""
@@ -260,6 +260,21 @@ class Bed:
     def machines(self) -> Iterator[Machine]:
         for folder in sorted(self.folder.glob("h*"), key=lambda path: int(path.name[1:])):
             yield Machine(self, folder.name)
+
+    def partition(self, names: list[str]) -> None:
+        """Drop all frames between these machines and the others until `heal`, also across power cuts."""
+        cables = "{ " + ", ".join(f'"{Machine(self, name).cable}"' for name in names) + " }"
+        self.heal()
+        self._nft(
+            "table bridge cut { chain forward { type filter hook forward priority 0; "
+            f"iifname {cables} oifname != {cables} drop; iifname != {cables} oifname {cables} drop; }}; }}"
+        )
+
+    def heal(self) -> None:
+        self._nft("add table bridge cut; delete table bridge cut")
+
+    def _nft(self, script: str) -> None:
+        run("nsenter", f"--net=/run/netns/{self.network}", "nft", script)
 
     def down(self) -> None:
         """Switch all off and forget their disks."""
