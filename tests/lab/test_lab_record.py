@@ -104,6 +104,26 @@ def test_a_cut_from_peers_and_a_site_closes_one_way() -> None:
     assert cut.pairs() == {("h1", "h2"), ("h1", "h4"), ("h1", "h5")}
 
 
+def test_the_hosts_of_a_cut_site_still_reach_each_other() -> None:
+    assert plan_cut(LAB, ["s2"], [], "", oneway=False) == Cut(("h4", "h5"), ("h1", "h2", "h3"), False)
+    with pytest.raises(InputError, match="no host is outside s1, s2"):
+        plan_cut(LAB, ["s1", "s2"], [], "", oneway=False)
+
+
+def test_an_autonomous_site_has_its_own_voters() -> None:
+    lab = msgspec.structs.replace(LAB, nodes=6, sites=3, registry="etcd", autonomous=("s2",))
+    assert [[host.number for host in cell] for cell in lab.cells] == [[1, 2, 5, 6], [3, 4]]
+    assert [host.number for host in lab.etcd_hosts] == [1, 2, 5, 3]
+
+
+@pytest.mark.parametrize(
+    ("site", "nat", "reason"), [("s1", False, "sites join"), ("s3", False, "no site"), ("s2", True, "NAT")]
+)
+def test_sites_that_cannot_be_autonomous_are_refused(site: str, nat: bool, reason: str) -> None:
+    with pytest.raises(InputError, match=reason):
+        record.check_record(msgspec.structs.replace(LAB, autonomous=(site,), nat=nat))
+
+
 def test_cuts_become_one_set_of_sender_and_port() -> None:
     cut = LabRecord(**{**msgspec.structs.asdict(LAB), "cuts": (Cut(("h1",), ("h4",), True),)})
     assert 'elements = { 02:4c:55:43:01:01 . "h4" }' in cut_rules(cut)

@@ -3,6 +3,8 @@
 Four hosts on two sites run a shop of 8 VMs. One host becomes overloaded while its neighbour is full. A DVMS
 partition grows until it has a solution, and VMs migrate. A host is drained. The host then gets a
 replicated VM, and is killed. The VM fails over, and its guest reads back what it wrote.
+
+With real guests, a fifth host is an autonomous site. That site starts a VM while it is cut off.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from lucos.api import requests
 from lucos.api.client import Client
 from lucos.api.requests import Request
 from lucos.common.errors import EnvironmentMissing, OperationFailed, Unreachable
-from lucos.lab.demo_report import Account, Echo, Report, ViolationEntry
+from lucos.lab.demo_report import Account, CutEntry, Echo, Report, ViolationEntry
 from lucos.lab.demo_scenario import (
     BUSY_PCT,
     CPUS,
@@ -34,7 +36,7 @@ from lucos.lab.demo_scenario import (
     orders_ve,
 )
 from lucos.lab.host import STORE
-from lucos.lab.lab import LabState, lab_down, lab_kill, lab_together, lab_up
+from lucos.lab.lab import LabState, lab_cut, lab_down, lab_heal, lab_kill, lab_together, lab_up
 from lucos.lab.loads import calibrate, give_workload, wait_booted
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.model import VirtualEnvironment
@@ -42,6 +44,7 @@ from lucos.storage.library import Library
 from lucos.storage.mini import install_mini
 
 LAB = "demo"
+_AUTONOMOUS = f"s{SITES + 1}"
 _ATTEMPTS, _ATTEMPT_S = 5, 60.0
 
 Answer = TypeVar("Answer")
@@ -67,9 +70,12 @@ def _run_real(say: Echo) -> Account:
         with closing(Library(STORE.parent)) as images:
             install_mini(images, progress=say)
         ve = demo_ve()
-        account = Account(Report(HOSTS, len(ve.vms) + 1, {}), say, time.time())
-        with account.phase("lab", f"A lab: {HOSTS} hosts on {SITES} sites, {RTT_MS:g} ms apart"):
-            lab = lab_up(LAB, nodes=HOSTS, sites=SITES, rtt_ms=RTT_MS, cpus=CPUS, memory_mib=1024, say=say)
+        hosts, sites = HOSTS + 1, SITES + 1
+        account = Account(Report(hosts, len(ve.vms) + 2, {}), say, time.time())
+        with account.phase("lab", f"A lab: {hosts} hosts on {sites} sites, {RTT_MS:g} ms apart"):
+            lab = lab_up(
+                LAB, nodes=hosts, sites=sites, rtt_ms=RTT_MS, cpus=CPUS, autonomous=[_AUTONOMOUS], say=say
+            )
     except EnvironmentMissing as error:
         hint = f"{error.hint}; or try luc demo --simulated, which needs neither root nor QEMU"
         raise EnvironmentMissing(error.message, hint=hint.removeprefix("; or ")) from None
@@ -84,7 +90,8 @@ def _run_real(say: Echo) -> Account:
 
 class _Demo:
     def __init__(self, lab: LabState, ve: VirtualEnvironment, account: Account, say: Echo) -> None:
-        self._lab = lab
+        self._hosts = lab.cell_of(lab.hosts[0])
+        self._autonomous = Client(lab.hosts[-1].socket)
         self._ve = ve
         self._account = account
         self._say = say
@@ -96,9 +103,10 @@ class _Demo:
         listener.start()
         self._run_ve()
         self._overload()
-        victim = self._lab.hosts[-1].name
+        victim = self._hosts[-1].name
         self._drain(victim)
         self._fail_over(victim)
+        self._cut_and_heal()
         self._finish()
 
     def _listen(self) -> None:
@@ -138,7 +146,7 @@ class _Demo:
 
     def _run_ve(self) -> None:
         with self._account.phase("run", f"luc run: {len(self._ve.vms)} VMs in three tiers, with rules"):
-            described = self._ask(requests.Info(self._lab.hosts[0].name))
+            described = self._ask(requests.Info(self._hosts[0].name))
             facts = described.facts
             self._account.report.hypervisor = {k: facts.get(k) for k in ("kind", "accel", "qemu", "libvirt")}
             for rule in self._ve.constraints:
@@ -179,7 +187,7 @@ class _Demo:
 
     def _relieved(self) -> bool:
         """Overload one host. Return whether the overload was detected, then resolved by a migration."""
-        hosts, report, where = self._lab.hosts, self._account.report, self._places()
+        hosts, report, where = self._hosts, self._account.report, self._places()
         on = {host.name: sorted(vm for vm, node in where.items() if node == host.name) for host in hosts}
         busiest, neighbour = busy_hosts({host.name: host.site for host in hosts}, where)
         workload, demand_pct = calibrate(self._client, on[neighbour][0], BUSY_PCT)
@@ -226,11 +234,41 @@ class _Demo:
         with self._account.phase("kill", f"{victim} is killed: agent, libvirtd, guest and all"):
             self._account.killed(victim, time.time())
             lab_kill(LAB, victim)
-            survivors, detections = len(self._lab.hosts) - 1, report.detections
+            survivors, detections = len(self._hosts) - 1, report.detections
             self._wait("detection", lambda: len({entry.by for entry in detections}) == survivors)
             self._wait(f"the failover of {ORDERS}", lambda: report.failovers)
             self._check_order(self._client, order)
             report.failovers[0].data = order
+
+    def _cut_and_heal(self) -> None:
+        site, client = _AUTONOMOUS, self._autonomous
+        boot_id = "cat /proc/sys/kernel/random/boot_id"
+        with self._account.phase("cut", f"luc lab cut {site}: the autonomous site loses its uplink"):
+            lab_cut(LAB, [site])
+            cut_s = time.monotonic()
+            client.call(requests.Run(orders_ve()), answer_timeout_s=2 * PATIENCE_S)
+            self._say(f"  luc run in {site}: the site has started its own {ORDERS}")
+            self._wait_for_site(reachable=False)
+            order = self._write_order(client)
+            boot = self._in_guest(client, boot_id)
+        with self._account.phase("heal", f"luc lab heal: {site} is reconnected"):
+            lab_heal(LAB)
+            entry = CutEntry(site, round(time.monotonic() - cut_s, 2), ORDERS, order)
+            self._wait_for_site(reachable=True)
+            self._check_order(client, order)
+            if self._in_guest(client, boot_id) != boot:
+                raise OperationFailed(f"{ORDERS} of {site} restarted when the site was reconnected")
+            self._say("  The guest has kept its data, and has not restarted.")
+            self._account.report.cuts.append(entry)
+
+    def _wait_for_site(self, *, reachable: bool) -> None:
+        def shown() -> bool:
+            rows = self._ask(requests.SiteLs())
+            return any(row.name == _AUTONOMOUS and reachable != bool(row.error) for row in rows)
+
+        text = f"luc site ls on h1: {_AUTONOMOUS} is {'reachable' if reachable else 'unreachable'}"
+        wait_until(shown, PATIENCE_S, text, poll_s=0.5)
+        self._say(f"  {text}")
 
     def _replicated(self) -> bool:
         disks = self._ask(requests.Disks(volumes=True))
@@ -258,7 +296,7 @@ class _Demo:
         return output
 
     def _finish(self) -> None:
-        with self._account.phase("check", "The VMs, once more"):
+        with self._account.phase("check", "The VMs of the other sites, once more"):
             where = self._places()
             for row in self._ask(requests.Nodes()):
                 vms = sorted(vm for vm, node in where.items() if node == row.name)

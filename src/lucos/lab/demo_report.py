@@ -57,6 +57,15 @@ class FailoverEntry(msgspec.Struct):
     data: str = ""
 
 
+class CutEntry(msgspec.Struct):
+    """`site` was cut off for `seconds`. Meanwhile the site started `vm`, whose guest wrote `data`."""
+
+    site: str
+    seconds: float
+    vm: str
+    data: str
+
+
 class Report(msgspec.Struct):
     """`demo-report.json`. Times are seconds since the demo began; `phases` and `seconds` are durations."""
 
@@ -70,6 +79,7 @@ class Report(msgspec.Struct):
     vms_lost: list[str] = []
     phases: dict[str, float] = {}
     failovers: list[FailoverEntry] = []
+    cuts: list[CutEntry] = []
 
 
 class Account:
@@ -199,6 +209,8 @@ class Account:
         for failover in report.failovers:
             data = ", and its guest read back its data" if failover.data else ""
             self._say(f"{failover.vm} failed over in {failover.seconds:.1f} s{data}.")
+        for cut in report.cuts:
+            self._say(f"Site {cut.site} was cut off for {cut.seconds:.0f} s, and started a VM meanwhile.")
         self._say(f"Rules broken: {', '.join(report.constraints_broken) or 'none'}.")
         self._say(f"VMs lost: {', '.join(report.vms_lost) or 'none'}. The whole run took {total_s:.0f} s.")
 

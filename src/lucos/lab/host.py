@@ -117,7 +117,8 @@ def create_host(record: LabRecord, host: Host) -> None:
     for place in (*_PLACES, *_CLUSTER_PLACES):
         (host.root_dir / place).mkdir(parents=True)
     _make_run_dir(host)
-    for shared in (STORE, Path("/etc/luc")):
+    store = host.cell_dir / "store" if host.autonomous else STORE
+    for shared in (store, Path("/etc/luc")):
         shared.mkdir(parents=True, exist_ok=True)
     names = "".join(f"{other.address} {other.name}\n" for other in record.hosts)
     (host.root_dir / "etc/hosts").write_text(f"127.0.0.1 localhost\n{names}")
@@ -128,8 +129,8 @@ def create_host(record: LabRecord, host: Host) -> None:
     _write_agent_files(record, host)
     for part in ("", "-agent", "-guests", "-disks", "-watchdog", "-etcd"):
         cgroups.create(host.lab, host.name + part)
-    registry = data_dir(host.lab) / "registry"
-    shell = ["sh", str(_SCRIPT), host.name, *map(str, (host.root_dir, host.run_dir, STORE, registry))]
+    registry = host.cell_dir / "registry"
+    shell = ["sh", str(_SCRIPT), host.name, *map(str, (host.root_dir, host.run_dir, store, registry))]
     if record.program:
         shell.append(str(guests_group(host)))
     start(cgroups.tree(host.lab) / host.name, ["unshare", "--mount", "--uts", "--net", *shell])
@@ -207,7 +208,7 @@ def kill_libvirtd(host: Host) -> None:
 def start_etcd(record: LabRecord, host: Host) -> None:
     """Start the host's etcd member, with its existing data, if it has one that does not run."""
     if host in record.etcd_hosts and not cgroups.pids(etcd_group(host)):
-        addresses = {member.name: member.address for member in record.etcd_hosts}
+        addresses = {member.name: member.address for member in record.voters_of(host)}
         command = member_command(host.name, addresses, Path("/var/lib/luc/etcd"), Path("/etc/luc"))
         start(etcd_group(host), inside(host, *command), log=host.etcd_log)
 
@@ -247,7 +248,7 @@ def start_agent(record: LabRecord, host: Host) -> None:
     if agent_pid(host) is not None:
         return
     start_disks(host)
-    if record.sites > 1:
+    if any(other.site != host.site for other in record.cell_of(host)):
         _make_wireguard_device(host)
     if not cgroups.pids(watchdog_group(host)):
         settings = hypervisor_settings(load_config(host.root_dir / "etc/luc/agent.toml"))
@@ -329,7 +330,7 @@ def _make_run_dir(host: Host) -> None:
 
 
 def _write_agent_files(record: LabRecord, host: Host) -> None:
-    first, others = record.hosts[0], [other for other in record.hosts if other != host]
+    first, others = record.hosts[0], [other for other in record.cell_of(host) if other != host]
     config = AgentConfig(
         agent=Identity(
             node=host.name,
@@ -347,7 +348,7 @@ def _write_agent_files(record: LabRecord, host: Host) -> None:
         if host.nat
         else NetworkConfig({"lab": "eth1"}, encrypt="between-sites"),
     )
-    luc, pki = host.root_dir / "etc/luc", data_dir(host.lab) / "pki"
+    luc, pki = host.root_dir / "etc/luc", host.cell_dir / "pki"
     (luc / "agent.toml").write_text(dump_config(config))
     if record.program:
         (luc / Path(_PROGRAM).name).write_text(_JOIN_GUESTS.format(program=shlex.quote(record.program)))
@@ -360,11 +361,13 @@ def _write_agent_files(record: LabRecord, host: Host) -> None:
         (pki / "keyring", "keyring"),
     ):
         shutil.copy(source, luc / name)
+    if record.autonomous:  # a cell signs its directory entry
+        shutil.copy(pki / "ca.key", luc)
 
 
 def _etcd_urls(record: LabRecord, host: Host) -> tuple[str, ...]:
-    """The client URLs of the lab's etcd members, the nearest first."""
-    nearest = sorted(record.etcd_hosts, key=lambda other: (other != host, other.site != host.site))
+    """The client URLs of the cell's etcd members, the nearest first."""
+    nearest = sorted(record.voters_of(host), key=lambda other: (other != host, other.site != host.site))
     return tuple(client_url(member.address, secure=True) for member in nearest)
 
 

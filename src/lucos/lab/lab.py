@@ -24,6 +24,7 @@ from lucos.common.retries import Attempts
 from lucos.hypervisors.adapters import chosen_driver, find_driver
 from lucos.hypervisors.settings import LIBVIRT_DRIVER
 from lucos.lab import cgroups, host, network
+from lucos.lab.autonomous import copy_mini, join_site
 from lucos.lab.processes import PATIENCE_S
 from lucos.lab.record import (
     DATA_ROOT,
@@ -90,6 +91,13 @@ class LabState(msgspec.Struct, frozen=True):
     hosts: tuple[HostState, ...]
     cuts: tuple[Cut, ...]
     registry: str = "sqlite"
+    autonomous: tuple[str, ...] = ()
+
+    def cell_of(self, host: HostState) -> tuple[HostState, ...]:
+        """The hosts that share a registry with `host`, which is one of them."""
+        if host.site in self.autonomous:
+            return tuple(other for other in self.hosts if other.site == host.site)
+        return tuple(other for other in self.hosts if other.site not in self.autonomous)
 
     def host(self, name: str) -> HostState:
         """The host of that name; raises `UnknownObject`."""
@@ -110,6 +118,7 @@ def lab_up(
     registry: str = "sqlite",
     scheduler: SchedulerSettings | None = None,
     nat: bool = False,
+    autonomous: Iterable[str] = (),
     agents: bool = True,
     luc: list[str] | None = None,
     driver: str = "",
@@ -119,12 +128,17 @@ def lab_up(
     """Make `nodes` hosts on `sites` sites `rtt_ms` apart, each with `cpus` cores for its guests.
 
     With `nat` the last site is behind NAT, and h1 is its relay.
+    The sites named in `autonomous` each get their own CA, image store and etcd, whatever `registry` says.
     With `registry="etcd"` the first hosts each run an etcd member; otherwise all share an SQLite file. `luc`
     is the command that starts the CLI, with an absolute path; agents run it. When anything fails, what was
     made is removed. Raises `InputError`, `EnvironmentMissing`, `AlreadyExists`, `OperationFailed`.
     """
     command = tuple(luc or [sys.executable, "-m", "lucos.cli"])
-    plan = LabRecord(name, nodes, sites, rtt_ms, cpus, memory_mib, agents, command)
+    plan = LabRecord(
+        name, nodes, sites, rtt_ms, cpus, memory_mib, agents, command, autonomous=tuple(autonomous)
+    )
+    if plan.autonomous:  # a host with an SQLite registry cannot invite
+        registry = "etcd"
     record = msgspec.structs.replace(
         plan, nat=nat, registry=registry, scheduler=scheduler or SchedulerSettings()
     )
@@ -149,12 +163,13 @@ def lab_up(
 
 
 def lab_together(state: LabState, timeout_s: float = PATIENCE_S) -> None:
-    """Wait until every agent sees all hosts as alive. Raises `OperationFailed` on timeout."""
+    """Wait until every agent sees all hosts of its cell as alive. Raises `OperationFailed` on timeout."""
     deadline_s = time.monotonic() + timeout_s
     for one in state.hosts:
+        wanted = {other.name for other in state.cell_of(one)}
         nodes = functools.partial(Client(one.socket).call, requests.Nodes(), answer_timeout_s=timeout_s)
         for _ in Attempts(0.1, deadline_s - time.monotonic()):
-            if sum(row.status == "alive" for row in nodes()) >= len(state.hosts):
+            if wanted <= {row.name for row in nodes() if row.status == "alive"}:
                 break
         else:
             raise OperationFailed(
@@ -167,10 +182,13 @@ def _build(record: LabRecord, say: Echo) -> None:
     started_s = time.monotonic()
     data_dir(record.name).mkdir(parents=True, mode=0o700)
     write_record(record)
-    (data_dir(record.name) / "registry").mkdir()
-    pki = data_dir(record.name) / "pki"
-    create_authority(pki)
-    create_keyring(pki / "keyring")
+    for folder in (cell[0].cell_dir for cell in record.cells):
+        (folder / "registry").mkdir(parents=True)
+        create_authority(folder / "pki")
+        create_keyring(folder / "pki/keyring")
+    founders = [cell[0] for cell in record.cells[1:]]
+    for founder in founders:
+        copy_mini(founder)
     network.create_switch(record)
     # A cgroup counts as one process, so other work would starve a whole lab until its hosts seem dead.
     cgroups.weigh(cgroups.tree(record.name), _PROCESSES_PER_HOST * record.nodes)
@@ -195,6 +213,8 @@ def _build(record: LabRecord, say: Echo) -> None:
         if record.agents:
             each(host.start_agent, record.hosts)
             say("an agent answers on every host")
+            for founder in founders:
+                join_site(record, founder, say)
     say(f"lab {record.name} is up after {time.monotonic() - started_s:.1f} s")
 
 
@@ -205,7 +225,15 @@ def lab_state(name: str = "lab") -> LabState:
     cut = {name for one in record.cuts for name in one.hosts}
     hosts = tuple(_host_state(one, cut=one.name in cut) for one in record.hosts)
     return LabState(
-        name, record.sites, record.rtt_ms, record.cpus, record.memory_mib, hosts, record.cuts, record.registry
+        name,
+        record.sites,
+        record.rtt_ms,
+        record.cpus,
+        record.memory_mib,
+        hosts,
+        record.cuts,
+        record.registry,
+        record.autonomous,
     )
 
 
@@ -278,6 +306,7 @@ def lab_cut(
 ) -> None:
     """Cut each of `hosts` from `peers` and the hosts of `from_site`; with neither, from every other host.
 
+    A site in `hosts` stands for its hosts, which by default still reach each other.
     With `oneway` only what `hosts` send is lost, and they still hear the others. Cuts add up until healed.
     """
     require_root()
@@ -318,7 +347,10 @@ def lab_revive(name: str, host_name: str) -> None:
 
 def lab_seen(name: str, host_name: str, timeout_s: float = 60.0) -> bool:
     """Wait until another host sees this host as alive again. False if none does in time."""
-    others = [one for one in lab_state(name).hosts if one.name != host_name and "agent" in one.pids]
+    state = lab_state(name)
+    others = [
+        one for one in state.cell_of(state.host(host_name)) if one.name != host_name and "agent" in one.pids
+    ]
     for _ in Attempts(0.1, timeout_s) if others else ():
         for one in others:
             with suppress(LucError):

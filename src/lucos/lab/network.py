@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from lucos.common.errors import OperationFailed, Refused
+from lucos.common.errors import InputError, OperationFailed, Refused
 from lucos.lab import cgroups
 from lucos.lab.processes import run, start
 from lucos.lab.record import Cut, Host, LabRecord, data_dir
@@ -122,11 +122,20 @@ def sent_bytes(host: Host) -> int:
 def plan_cut(
     record: LabRecord, hosts: Iterable[str], peers: Iterable[str], from_site: str, *, oneway: bool
 ) -> Cut:
-    """The cut of `hosts` from `peers` and the hosts of `from_site`, or from all; raises `UnknownObject`."""
-    named = tuple(record.host(name).name for name in hosts)
+    """The cut of hosts or sites from `peers` and `from_site`, or from all others; raises `UnknownObject`."""
+    names = tuple(hosts)
+    in_sites = [host for name in names if name.startswith("s") for host in record.hosts_at(name)]
+    single = [record.host(name) for name in names if not name.startswith("s")]
+    named = tuple(host.name for host in (*single, *in_sites))
     others = [record.host(name) for name in peers]
     if from_site:
         others += record.hosts_at(from_site)
+    if in_sites and not others:
+        others = [host for host in record.hosts if host.name not in named]
+        if not others:
+            raise InputError(
+                f"no host is outside {', '.join(names)}", hint="name fewer sites, or single hosts"
+            )
     if any(host.nat for host in (*map(record.host, named), *(others or record.hosts))):
         raise Refused(
             "a lab cannot cut the links of hosts behind NAT", hint="luc lab kill cuts a host's power"

@@ -32,7 +32,7 @@ def serve_page(lab: str, port: int, tell: Callable[[str], None]) -> None:
     """Forward the web UI until a signal arrives. `tell` gets the login link. `port` 0 picks a free port."""
     require_root()
     require_web_ui()
-    hosts = read_record(lab).hosts
+    hosts = read_record(lab).cells[0]
     with listen_on_loopback(port) as listening:
         state = _call(hosts, requests.WebStatus())
         state = state if state.settings else _call(hosts, requests.EnableWeb())

@@ -42,6 +42,7 @@ class Host(msgspec.Struct, frozen=True):
     number: int
     site_number: int
     nat: bool = False
+    autonomous: bool = False
 
     @property
     def name(self) -> str:
@@ -68,6 +69,11 @@ class Host(msgspec.Struct, frozen=True):
     def root_dir(self) -> Path:
         """The host's private files: `etc/luc` in this folder is its /etc/luc."""
         return DATA_ROOT / self.lab / self.name
+
+    @property
+    def cell_dir(self) -> Path:
+        """The folder with the CA of the host's cell. An autonomous site also has its image store here."""
+        return data_dir(self.lab) / self.site if self.autonomous else data_dir(self.lab)
 
     @property
     def agent_socket(self) -> Path:
@@ -108,7 +114,7 @@ class Cut(msgspec.Struct, frozen=True):
 
 
 @ready
-class LabRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class LabRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """What `lab_up` was asked for, and the cuts made since."""
 
     name: str
@@ -125,22 +131,37 @@ class LabRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     nat: bool = False
     driver: str = LIBVIRT_DRIVER
     program: str = ""
+    autonomous: tuple[str, ...] = ()
 
     @property
     def hosts(self) -> tuple[Host, ...]:
         """Neighbours in number share a site, and sites differ by at most one host."""
         sites = (number * self.sites // self.nodes + 1 for number in range(self.nodes))
         return tuple(
-            Host(self.name, n, site, self.nat and site == self.sites) for n, site in enumerate(sites, 1)
+            Host(self.name, n, site, self.nat and site == self.sites, f"s{site}" in self.autonomous)
+            for n, site in enumerate(sites, 1)
         )
+
+    def cell_of(self, host: Host) -> tuple[Host, ...]:
+        """The hosts that share a registry with `host`, which is one of them."""
+        return tuple(other for other in self.hosts if other.cell_dir == host.cell_dir)
+
+    @property
+    def cells(self) -> tuple[tuple[Host, ...], ...]:
+        """The hosts of all ordinary sites, then those of each autonomous site."""
+        return tuple(dict.fromkeys(map(self.cell_of, self.hosts)))
+
+    def voters_of(self, host: Host) -> tuple[Host, ...]:
+        """The etcd members of the host's cell: three, of which one may fail, or one, as two are no safer."""
+        if self.registry != "etcd":
+            return ()
+        able = tuple(other for other in self.cell_of(host) if not other.nat)
+        return able[: 3 if len(able) >= 3 else 1]
 
     @property
     def etcd_hosts(self) -> tuple[Host, ...]:
-        """The hosts with an etcd member: three, of which one may fail, or one, as two are no safer."""
-        if self.registry != "etcd":
-            return ()
-        able = tuple(host for host in self.hosts if not host.nat)
-        return able[: 3 if len(able) >= 3 else 1]
+        """The hosts with an etcd member."""
+        return tuple(voter for cell in self.cells for voter in self.voters_of(cell[0]))
 
     @property
     def consoles(self) -> dict[str, Path]:
@@ -181,6 +202,18 @@ def check_record(record: LabRecord) -> None:
         raise InputError(
             "rtt_ms is the round trip between sites, and there is one site", hint="add --sites 2"
         )
+    for site in record.autonomous:
+        _check_autonomous(record, site)
+
+
+def _check_autonomous(record: LabRecord, site: str) -> None:
+    first = next((host for host in record.hosts if host.site == site), None)
+    if first is None:
+        raise InputError(f"the lab has no site {site!r}", hint="--sites 3 makes the sites s1, s2 and s3")
+    if first.site_number == 1:
+        raise InputError("s1 is the site that autonomous sites join", hint="use --sites 2 --autonomous s2")
+    if record.nat:
+        raise InputError("a lab with NAT cannot have autonomous sites", hint="omit --nat or --autonomous")
 
 
 def check_name(name: str) -> None:

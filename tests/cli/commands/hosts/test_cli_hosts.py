@@ -115,11 +115,11 @@ def lab(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...]]:
     ("command", "call"),
     [
         (
-            "up --nodes 3 --sites 2 --rtt-ms 10 --scheduler queue --name x",
+            "up --nodes 3 --sites 2 --rtt-ms 10 --autonomous s2 --scheduler queue --name x",
             (
                 "lab_up",
                 "x",
-                {"nodes": 3, "sites": 2, "rtt_ms": 10.0, **DEFAULTS}
+                {"nodes": 3, "sites": 2, "rtt_ms": 10.0, "autonomous": ["s2"], **DEFAULTS}
                 | {"scheduler": SchedulerSettings("queue", queue=QUICK_QUEUE)},
             ),
         ),

@@ -62,6 +62,8 @@ def _show(state: LabState, output: Format) -> None:
     )
     if state.sites > 1:
         head += f", on {state.sites} sites {state.rtt_ms:g} ms apart"
+    if state.autonomous:
+        head += f"; autonomous: {', '.join(state.autonomous)}"
     if state.registry == "etcd":
         members = [host.name for host in state.hosts if "etcd" in host.pids]
         head += f"; etcd runs on {', '.join(members) or 'none'}"
@@ -90,6 +92,10 @@ def up(
     nat: Annotated[
         bool, typer.Option("--nat", help="Put the last site behind NAT, with h1 as its relay.")
     ] = False,
+    autonomous: Annotated[
+        list[str] | None,
+        typer.Option(metavar="SITE", help="An autonomous site, such as s2; may be repeated. Implies etcd."),
+    ] = None,
     name: Name = "lab",
     output: Output = Format.TABLE,
 ) -> None:
@@ -105,6 +111,7 @@ def up(
         memory_mib=memory_mib,
         registry=registry.value,
         nat=nat,
+        autonomous=autonomous or (),
         scheduler=_scheduler(scheduler, queue_policy, table),
         driver=driver,
         program=program,
@@ -172,10 +179,15 @@ def shell(host: Host, name: Name = "lab") -> None:
 
 
 @lab.command(
-    epilog=examples("luc lab cut h3", "luc lab cut h1 h2 --from-site s2", "luc lab cut h1 --from h2 --oneway")
+    epilog=examples(
+        "luc lab cut h3",
+        "luc lab cut s2",
+        "luc lab cut h1 h2 --from-site s2",
+        "luc lab cut h1 --from h2 --oneway",
+    )
 )
 def cut(
-    hosts: Annotated[list[str], typer.Argument(help="The hosts to cut off.")],
+    hosts: Annotated[list[str], typer.Argument(help="The hosts or sites to cut off.")],
     peers: Annotated[
         list[str] | None, typer.Option("--from", help="Only from this host; may be repeated.")
     ] = None,
@@ -183,7 +195,7 @@ def cut(
     oneway: Annotated[bool, typer.Option("--oneway", help="Drop only what the hosts send.")] = False,
     name: Name = "lab",
 ) -> None:
-    """Cut hosts off the network, from all others or from some."""
+    """Cut hosts or sites off the network, from all others or from some."""
     from lucos.lab import lab_cut
 
     lab_cut(name, hosts, peers=peers or (), from_site=from_site, oneway=oneway)
@@ -256,5 +268,5 @@ def demo(
         Path | None, typer.Option(help="Also write the report as JSON.", show_default=False)
     ] = None,
 ) -> None:
-    """Show an overload, a host drained and a host lost, in a lab that is removed afterwards."""
+    """Show an overload, a drain, a failover and a cut-off site, in a lab that is removed afterwards."""
     import_module("lucos.lab.demo").run_demo(simulated=simulated, report=report)
