@@ -1,4 +1,4 @@
-"""LUC OS: virtual machines over many hypervisors on many sites, with no central controller."""
+"""LUC OS: virtual machines over many hypervisors on many sites, with no management server."""
 
 from lucos.compat import moved_modules as moved_modules  # makes released paths importable
 
