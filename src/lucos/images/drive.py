@@ -17,9 +17,9 @@ class Drive(NamedTuple):
     nearly_full: bool
 
 
-def measure_drive(folder: Path) -> Drive:
+def measure_drive(folder: Path, reclaimable_bytes: int = 0) -> Drive:
     usage = shutil.disk_usage(folder)
-    room_bytes = max(usage.free - spare_bytes(usage.total), 0)
+    room_bytes = max(usage.free + reclaimable_bytes - spare_bytes(usage.total), 0)
     return Drive(room_bytes, usage.free < min(FULL_SHARE * usage.total, FULL_BYTES))
 
 

@@ -1,6 +1,7 @@
 """Kept disks become whole in the background. Then their guests read without the store and the registry."""
 
 import random
+import shutil
 from contextlib import ExitStack, closing
 from threading import Event
 
@@ -8,9 +9,10 @@ import pytest
 from msgspec.structs import replace
 from test_storage_hosts import Host, free_port
 
+from lucos.common.errors import Refused
 from lucos.disks.mirrors import Mirror, MirrorSettings
 from lucos.disks.nbd.protocol import FLUSH, READ, WRITE
-from lucos.disks.replicas.secondaries import COUNTED
+from lucos.disks.replicas.secondaries import COUNTED, Secondaries
 from lucos.disks.service import control
 from lucos.disks.store import background_fetch
 from lucos.disks.store.background_fetch import BackgroundFetch
@@ -20,6 +22,7 @@ from lucos.images.blobs.fetched import Fetched, plain
 from lucos.images.stores import FileStore
 from lucos.images.stores.base import keys_in
 from lucos.lab.processes import wait_until
+from lucos.model.conditions import spare_bytes
 from lucos.storage import protocol
 from support.images.nbd_client import Client
 
@@ -155,6 +158,14 @@ def test_the_space_goes_back_to_guests(clones, monkeypatch):
     assert clones.cached() == len(CHUNKS) + LEAVES
 
 
+def test_an_evicted_pack_is_fetched_again(clones):
+    clones.wait("whole")
+    clones.fetched.evict_pack(*clones.fetched.packs())
+    clones.wait("whole")
+    clones.store.delete(keys_in(clones.store, "chunks/"))
+    clones.check("guests/a")
+
+
 def test_a_lost_chunk_holds_up_no_other_leaf_and_a_damaged_copy_is_replaced(clones):
     (ref,) = clones.base.refs(0, 1)
     clones.store.delete([ref.key])
@@ -175,3 +186,84 @@ def test_chunks_stay_while_a_disk_needs_them(clones, monkeypatch):
         Mirror.delete(clones.folder / "guests" / name, clones.blobs)
         wait_until(lambda maps=maps: len(clones.fetched.maps) == maps, 60.0, "a sweep")
         assert clones.cached() == left
+
+
+def write_and_commit(clones):
+    with closing(Mirror.open(clones.folder / "guests/a", clones.blobs)) as mirror:
+        mirror.write(3 * CHUNK, b"a" * CHUNK)
+        mirror.commit()
+        return mirror.known_base
+
+
+def test_a_stale_map_still_leads_to_cached_chunks(clones):
+    clones.wait("whole")
+    clones.fetch.close()
+    version = write_and_commit(clones)
+    for mirror in clones.fetched.maps:
+        assert clones.fetched.over(mirror, clones.blobs.snapshot(version)).read(3 * CHUNK, 1) == b"a"
+    clones.store.delete(keys_in(clones.store, "chunks/"))
+    clones.check("guests/a")
+
+
+def test_a_map_follows_a_commit_while_guests_wait(clones):
+    clones.wait("whole")
+    clones.guest_waits.set()
+    version, maps = write_and_commit(clones), clones.fetched.maps
+    wait_until(lambda: any(it.root == version.root for it in maps.values()), 20.0, "a new map")
+    (mirror,) = (mirror for mirror in maps if maps[mirror].root == version.root)
+    base = clones.blobs.snapshot(version)
+    base.tree = base.tree._replace(load=lambda *_: pytest.fail("the store is cut off"))
+    clones.store.delete(keys_in(clones.store, "chunks/"))
+    for index, data in (CHUNKS | HOLES).items():
+        assert clones.fetched.over(mirror, base).read(index * CHUNK, CHUNK) == data
+
+
+def test_a_rate_of_zero_frees_the_packs(clones):
+    clones.wait("whole")
+    clones.fetch.close()
+    fetched, packs = clones.fetched, clones.folder / "fetched/packs"
+    with closing(BackgroundFetch(clones.folder / "guests", clones.blobs, fetched, clones.busy, 0)):
+        wait_until(lambda: not (clones.cached() or fetched.maps or any(packs.glob("*.pack"))), 20.0, "space")
+    clones.check("guests/a")
+
+
+@pytest.mark.slow
+def test_a_sweep_spares_disks_that_are_absent_for_a_moment(clones, monkeypatch):
+    clones.wait("whole")
+    clones.guest_waits.set()
+    for name in "ab":
+        (clones.folder / "guests" / name).rename(clones.folder / name)
+    clones.wait("0 %")
+    monkeypatch.setattr(background_fetch, "SWEEP_S", 0.0)
+    unused = plain(bytes(32)).key
+    for _ in range(2):  # so the first sweep has ended
+        clones.fetched.store.put([(unused, b"x")])
+        wait_until(lambda: not clones.fetched.store.has([unused]), 60.0, "a sweep")
+    assert (clones.cached(), len(clones.fetched.maps)) == (len(CHUNKS) + LEAVES, 2)
+
+
+def fill_drive(folder, monkeypatch):
+    usage = shutil.disk_usage(folder)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=spare_bytes(usage.total)))
+
+
+def test_a_replica_may_take_the_space_of_the_cache(clones, monkeypatch):
+    clones.wait("whole")
+    fill_drive(clones.folder, monkeypatch)
+    with closing(Secondaries(clones.folder / "replicas", clones.folder / "guests", clones.blobs)) as replicas:
+        replicas._create("a" * 16, clones.base.version, len(CHUNKS) * CHUNK)
+        with pytest.raises(Refused, match="has space for"):
+            replicas._create("b" * 16, clones.base.version, 2 * len(CHUNKS) * CHUNK)
+
+
+@pytest.mark.slow
+def test_placement_counts_the_cache_as_free(tmp_path, monkeypatch):
+    host = Host(tmp_path, 1, free_port())
+    host.settings = replace(host.settings, fetch_mibps=100.0)
+    with closing(Fetched(host.settings.folder.with_name("fetched"))) as fetched:
+        fetched.store.put([(plain(bytes(32)).key, CHUNKS[0])])
+    with ExitStack() as stack:
+        host.start()
+        stack.callback(host.stop)
+        fill_drive(tmp_path, monkeypatch)
+        assert CHUNK <= control.ask(host.settings.folder, protocol.ListDisks())[2] < 2 * CHUNK

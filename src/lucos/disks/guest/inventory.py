@@ -91,7 +91,8 @@ class Inventory:
             self._labels = {name: self._labels[name] for name in names if name in self._labels}
             self._closed = {name: self._closed[name] for name in names if name in self._closed}
         self._disks.sweep_soon()
-        drive = measure_drive(self._root)
+        fetched = self._blobs.fetched
+        drive = measure_drive(self._root, fetched.reclaimable_bytes(self._root) if fetched else 0)
         return self._with_store_risks(found), drive.nearly_full, drive.room_bytes
 
     def _with_store_risks(self, found: Sequence[tuple[LocalDisk, Version | None]]) -> tuple[LocalDisk, ...]:

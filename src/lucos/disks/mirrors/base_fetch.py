@@ -58,9 +58,14 @@ class BaseFetch:
                 self._left.rotate(-1)  # one lost chunk must not hold up the rest
                 raise
         if self._unsaved and (not self._left or monotonic() > self._saved_s + SAVE_S):
-            self._fetched.save(self._mirror)
-            self._unsaved, self._saved_s = False, monotonic()
+            self._save()
         return size_bytes
+
+    def renew(self) -> None:
+        """Update a stale map, so that the cached chunks can be found without the store. Raises as `step`."""
+        if (found := self._fetched.maps.get(self._mirror)) and found.root != self.base.version.root:
+            self._follow_base()
+            self._save()
 
     def needed(self) -> Iterator[list[ChunkRef]]:
         """The objects of the cache that the mirror needs, leaf by leaf. Raises `OSError`."""
@@ -72,12 +77,19 @@ class BaseFetch:
                     refs = (plain(ref.hash) for at in missing if (ref := ref_in(leaf, at)))
                     yield [plain(digest(leaf)), *refs]
 
+    def _save(self) -> None:
+        self._fetched.save(self._mirror)
+        self._unsaved, self._saved_s = False, monotonic()
+
     def _follow_base(self) -> dict[int, bytes]:
         fetched, root, losses = self._fetched, self.base.version.root, self._fetched.losses
         now = earlier = fetched.maps.get(self._mirror)
         if now is None or now.root != root:
-            now = fetched.maps[self._mirror] = LeafMap.of(self.base.tree, earlier)
-            self._unsaved = True
+            now = LeafMap.of(self.base.tree, earlier)
+            for number, entry in earlier.leaves.items() if earlier else ():
+                if entry[POINTER_BYTES:] and now.leaves.get(number, entry) != entry and self._missing(number):
+                    self._leaf(now.leaves, number, may_write=True)  # it leads to chunks that are cached
+            fetched.maps[self._mirror], self._unsaved = now, True
         if self._checked != (root, losses):
             done = dict(earlier.leaves) if earlier and self._checked == (earlier.root, losses) else {}
             for number in self._left:

@@ -291,7 +291,10 @@ class Secondaries:
             raise Refused("it leaves the cluster")
         if lie_apart(self._root, self._disks):
             raise Refused(f"its {self._root} and {self._disks} are on two file systems")
-        free_bytes = measure_drive(self._root).room_bytes
+        fetched = self._blobs.fetched
+        free_bytes = measure_drive(
+            self._root, fetched.reclaimable_bytes(self._root) if fetched else 0
+        ).room_bytes
         if size_bytes >= free_bytes:
             raise Refused(f"its drive has space for {amount(free_bytes)}, not for {amount(size_bytes)}")
         with self._locks.held(replica), _failing():

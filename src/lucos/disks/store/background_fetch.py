@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 from threading import Event, Thread
 from time import monotonic
@@ -31,7 +32,7 @@ DELAY_S = 30.0
 """How long a new disk waits while its guest boots, and any disk after a failure."""
 SCAN_S, GUARD_S, BUSY_S = 5.0, 1.0, 0.1
 GONE_S = 3600.0
-"""The delay of a sweep after a disk has left, as its VM may return."""
+"""How long the chunks of a disk stay after it has left, as its VM may return."""
 SWEEP_S = 24 * 3600.0
 CLOSE_S = 0.5
 
@@ -56,7 +57,7 @@ def free_share(folder: str) -> float:
 class BackgroundFetch:
     """Fetches for the disks in `root` in turn, then for the replicas, one request at a time.
 
-    It pauses while a guest is `busy` waiting for data. With a rate of 0 it only frees space.
+    It pauses while a guest is `busy` waiting for data. With a rate of 0 it empties the cache.
     """
 
     def __init__(
@@ -107,12 +108,19 @@ class BackgroundFetch:
                 due_s = monotonic() + DELAY_S
 
     def _round(self) -> None:
+        if not self._rate_bytes_s:
+            for mirror in [*self._fetched.maps]:
+                self._fetched.forget(mirror)
+            return
         self._scan()
+        for each in self._disks.values():
+            with suppress(*_FAILURES):  # the disk's next step reports it
+                each.fetch.renew()
         until_s = monotonic() + SCAN_S
         oldest_s = min(self._seen_s.values(), default=monotonic())
         if monotonic() > min(self._swept_s + SWEEP_S, max(self._swept_s, oldest_s) + GONE_S):
             self._sweep()
-        while self._rate_bytes_s and monotonic() < until_s and not self._closing.is_set():
+        while monotonic() < until_s and not self._closing.is_set():
             if self._busy():
                 self._closing.wait(BUSY_S)
             elif disk := self._next():
@@ -173,12 +181,19 @@ class BackgroundFetch:
             return free_share(self._fetched.store.root) >= FETCH_ABOVE
         return False
 
+    def _may_keep(self) -> bool:
+        return bool(self._rate_bytes_s) and free_share(self._fetched.store.root) >= EVICT_BELOW
+
     def _make_space(self) -> None:
         store = self._fetched.store
-        if free_share(store.root) >= EVICT_BELOW or next(store.list("chunks/"), None) is None:
+        for pack in () if self._may_keep() else self._fetched.packs():
+            self._fetched.evict_pack(pack)
+            if self._closing.is_set() or self._may_keep():
+                return
+        if self._may_keep() or next(store.list("chunks/"), None) is None:
             return
         for folder in _FOLDERS:
-            if self._closing.is_set() or free_share(store.root) >= EVICT_BELOW:
+            if self._closing.is_set() or self._may_keep():
                 return
             if keys := keys_in(store, folder):
                 self._fetched.evict(keys)
@@ -187,7 +202,10 @@ class BackgroundFetch:
         """Delete the chunks that no disk needs any more, then check all disks again."""
         self._swept_s = began_s = monotonic()
         needed = ChunkFilter()
-        for refs in (refs for disk in self._disks.values() for refs in disk.fetch.needed()):
+        absent = self._seen_s.keys() - self._disks.keys()
+        gone = {mirror for mirror in absent if began_s >= self._seen_s[mirror] + GONE_S}
+        present = (disk.fetch.needed() for disk in self._disks.values())
+        for refs in chain(*present, *map(self._fetched.reachable, absent - gone)):
             needed.add(ref.pack() for ref in refs)
             if self._rest(began_s):
                 return
@@ -200,6 +218,6 @@ class BackgroundFetch:
                 self._fetched.store.delete(keys)
             if self._rest(began_s):
                 return
-        for mirror in self._seen_s.keys() - self._disks.keys():
+        for mirror in gone:
             self._fetched.forget(mirror)
             del self._seen_s[mirror]

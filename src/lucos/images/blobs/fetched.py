@@ -6,7 +6,7 @@ leaves of trees are stored like chunks. A disk's `LeafMap` replaces the inner no
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
@@ -19,7 +19,7 @@ from lucos.images.blobs.snapshot import Snapshot
 from lucos.images.blobs.tree import FANOUT, LEAF_BYTES, NOTHING, POINTER_BYTES, Tree, children
 from lucos.images.stores import FileStore, NoObject, StoreFailed
 from lucos.images.stores.base import keys_in
-from lucos.images.stores.packs import begin_packs
+from lucos.images.stores.packs import PACKS, begin_packs
 from lucos.model.ready import ready
 
 _MAPS = "maps/"
@@ -97,7 +97,7 @@ class Fetched:
     def over(self, mirror: str, base: Snapshot) -> Snapshot:
         """The base version of a mirror, read from this host where possible."""
         found = self.maps.get(mirror)
-        return _LocalSnapshot(base, self, found) if found and found.root == base.version.root else base
+        return _LocalSnapshot(base, self, found) if found else base
 
     def leaf(self, entry: bytes) -> bytes:
         """The leaf of an entry in a `LeafMap`. Raises `NoObject`."""
@@ -106,6 +106,14 @@ class Fetched:
         buffer = bytearray(LEAF_BYTES)
         self.read(plain(hash_), memoryview(buffer))
         return bytes(buffer)
+
+    def reachable(self, mirror: str) -> Iterator[list[ChunkRef]]:
+        """All objects that a mirror's map leads to, leaf by leaf."""
+        for entry in self.maps[mirror].leaves.values() if mirror in self.maps else ():
+            with suppress(NoObject):
+                leaf = self.leaf(entry)
+                refs = (plain(ref.hash) for at in range(FANOUT) if (ref := ref_in(leaf, at)))
+                yield [plain(digest(leaf)), *refs]
 
     def lacking(self, refs: Iterable[ChunkRef]) -> set[ChunkRef]:
         """The chunks that are not on this host. Raises `StoreFailed`."""
@@ -129,6 +137,23 @@ class Fetched:
                 return read_checked(self._own, ref, buffer)
         raise NoObject(ref.key)
 
+    def packs(self) -> list[Path]:
+        return [*Path(self.store.root, PACKS).glob("*.pack")]
+
+    def evict_pack(self, pack: Path) -> None:
+        """Much faster than a hole for each chunk. The store treats the chunks of a lost pack as absent."""
+        pack.unlink(missing_ok=True)
+        self.losses += 1
+
+    def reclaimable_bytes(self, folder: Path) -> int:
+        """The space that eviction frees on the drive of `folder`. Only packs are quick to measure."""
+        device, size_bytes = folder.stat().st_dev, 0
+        for pack in self.packs():
+            with suppress(OSError):
+                if (file := pack.stat()).st_dev == device and file.st_nlink == 1:
+                    size_bytes += file.st_blocks * 512
+        return size_bytes
+
     def evict(self, keys: list[str]) -> None:
         try:
             self.store.delete(keys)
@@ -144,13 +169,21 @@ class _LocalSnapshot(Snapshot):
         super().__init__(base.version, base.tree, base._providers, base._threads, base._pending)
         self._fetched = fetched
         self._leaves = leaves.leaves
+        self._stale = leaves.root != base.version.root
+
+    def _entry(self, number: int) -> bytes:
+        entry = self._leaves.get(number, NOTHING)
+        if not self._stale:
+            return entry
+        pointer = self.tree.leaf_pointer(number * FANOUT)
+        return entry if entry.startswith(pointer) else pointer
 
     def refs(self, first: int, count: int) -> list[ChunkRef | None]:
         found: list[ChunkRef | None] = []
         while len(found) < count:
             number, at = divmod(first + len(found), FANOUT)
             size = min(FANOUT - at, count - len(found))
-            if (entry := self._leaves.get(number)) is None:
+            if (entry := self._entry(number)) == NOTHING:
                 found += [None] * size
                 continue
             try:

@@ -95,13 +95,18 @@ class Tree(NamedTuple):
                 found.append(None if entry == _NO_CHUNK else ChunkRef.unpack(entry))
         return found
 
-    def _leaf(self, index: int) -> bytes | None:
+    def leaf_pointer(self, index: int) -> bytes:
+        """The pointer to the leaf of chunk `index`."""
         pointer = self.root
         for level in range(self.level, 0, -1):
             if pointer == NOTHING:
-                return None
+                break
             at = index // FANOUT**level % FANOUT * POINTER_BYTES
             pointer = self.load(pointer, INNER_BYTES)[at : at + POINTER_BYTES]
+        return pointer
+
+    def _leaf(self, index: int) -> bytes | None:
+        pointer = self.leaf_pointer(index)
         return None if pointer == NOTHING else self.load(pointer, LEAF_BYTES)
 
     def leaves_after(self, blob: str, number: int) -> Iterator[tuple[int, int]]:
