@@ -17,9 +17,10 @@ from threading import Event
 from typing import NamedTuple
 
 import pytest
-from keys import SHORTEN, file_of, least_lease_s, left_s
+from keys import SHORTEN, file_of, left_s
 
 from lucos.api import requests
+from lucos.hypervisors import watchdog
 from lucos.lab.processes import PATIENCE_S, wait_until
 from servers import Servers, figures
 from support.stock_debian import newest_package, with_package
@@ -128,7 +129,7 @@ class Sites(Servers):
         machines = [self.machines[host] for site in sites for host in site.hosts]
         guards = [Path(f"/proc/{machine.init}/cwd/run/luc/guard") for machine in machines]
         with ThreadPoolExecutor(1) as thread:
-            lease_s = thread.submit(least_lease_s, guards, over)
+            lease_s = thread.submit(least_lease_s, guards, [site.guest for site in sites], over)
             try:
                 yield
                 self.wait_flushed()
@@ -147,6 +148,17 @@ class Sites(Servers):
             self.client(site.first).call(requests.Events(began_s, limit=500), on_event=events.append)
             assert not {event.kind for event in events} & {"lease.lost", "vm.fenced", "vm.disk-failed"}
         assert observer.ran_twice == observer.ledger.damaged == observer.ledger.setbacks() == []
+
+
+def least_lease_s(guards, guests, over):
+    """How near a guest comes to being fenced. Its former host may keep an expired deadline for it."""
+    least_s = inf
+    while not over.wait(0.05):
+        deadlines = [watchdog.read(guard) for guard in guards]
+        for guest in guests:
+            until_s = max((until_s for until_s, vms in deadlines if guest in vms), default=0.0)
+            least_s = min(least_s, until_s - watchdog.since_boot_s())
+    return least_s
 
 
 def wait(what, condition):
