@@ -413,7 +413,7 @@ class Networks(Actor):
         self._expected = {mac: (link, s) for mac, (link, s) in self._expected.items() if s > now_s}
         self._local = None
         hosted = self._present().keys()
-        before = self._joined - (self._ingress & hosted)  # an ingress host that gets a VM joins anew
+        before = self._joined - (self._ingress & hosted)  # an ingress host that gets a VM joins again
         self._joined = {*self._host_addresses.links, *hosted}
         self._ingress = self._joined - hosted
         self._locations.keep(self._joined)

@@ -1,7 +1,7 @@
 """The directory of cells, and the signed entry in which each cell describes itself. Sans-IO.
 
 A cell signs its entry with its active CA key, and endorses each new CA key with the previous key. A cell that
-missed CA rotations can therefore verify the entry, whoever relays it.
+missed CA rotations can therefore verify the entry, also from a relay.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from lucos.registry.table import Table
 ADDRESSES_MAX = 6
 SITES_MAX = 256
 KEYS_MAX = 64
-"""A cell that misses this many CA rotations of another cell can no longer verify that cell."""
+"""A cell that misses this many CA rotations of another cell cannot verify that cell."""
 NAME = r"^[a-z0-9][a-z0-9_.-]{0,62}\Z"
 
 _ECDSA = ec.ECDSA(hashes.SHA256())
