@@ -43,7 +43,7 @@ from lucos.api.answers import (
 )
 from lucos.backups.control.registry import targets
 from lucos.backups.control.targets import hosts_without
-from lucos.cluster.etcd import known
+from lucos.cluster.etcd.state_file import known_voters
 from lucos.cluster.join.server import VALID_S
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, Refused, Unreachable
@@ -96,7 +96,7 @@ async def exposure(context: Context, request: requests.Exposure) -> Exposure:
     restarts = any(vm.leased for ve in survey.ves for vm in ve.on)
     if request.restarting and not (restarts and len(survey.snapshots) > 1):
         return Exposure("")
-    keepers = tuple(known(agent.config).members) if agent.config.registry.managed else ()
+    keepers = known_voters(agent.config)
     return await asyncio.to_thread(exposure_of, survey, await lineages_of(agent), keepers)
 
 

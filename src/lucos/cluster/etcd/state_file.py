@@ -59,6 +59,11 @@ def use(config: AgentConfig, registry: KnownRegistry) -> None:
     remember(config, registry)
 
 
+def known_voters(config: AgentConfig) -> tuple[str, ...]:
+    """The voters in the order of the file; empty unless the cluster manages its registry."""
+    return tuple(known(config).members) if config.registry.managed else ()
+
+
 def remember(config: AgentConfig, registry: KnownRegistry) -> None:
     path = state_file(config)
     path.parent.mkdir(parents=True, exist_ok=True)

@@ -25,6 +25,7 @@ from lucos.cluster import pki
 from lucos.cluster.authorities import read_authorities
 from lucos.cluster.etcd import known
 from lucos.cluster.etcd.releases import refuse_too_old, releases_of
+from lucos.cluster.etcd.state_file import known_voters
 from lucos.cluster.join.former_cluster import former_luc
 from lucos.cluster.join.protocol import (
     JOIN_REQUEST_BYTES_MAX,
@@ -234,7 +235,7 @@ class JoinServer:
         elif application.nat:
             self._check_relaying()
         else:
-            refuse_too_old(node, application.etcd, staying, _voters(self._config))
+            refuse_too_old(node, application.etcd, staying, sorted(known_voters(self._config)))
         # Claim the name before reading the key files: from here on, a key rotation waits for the new host.
         with_role = partial(msgspec.structs.replace, witness=application.witness)
         await self._roster.claim(node, with_role(named(public, application.addresses[0])))
@@ -257,7 +258,7 @@ class JoinServer:
         """Raise `Refused` without the CA key, which only registry members have."""
         if not self.may_invite:
             me = self._config.agent
-            others = [voter for voter in _voters(self._config) if voter != me.node]
+            others = [voter for voter in sorted(known_voters(self._config)) if voter != me.node]
             raise Refused(
                 f"{me.node} is a witness, which has no CA key and cannot invite"
                 if me.witness
@@ -349,11 +350,6 @@ class JoinServer:
             config.images.stores,
             config.images.replicas,
         )
-
-
-def _voters(config: AgentConfig) -> list[str]:
-    """The voters of the managed registry."""
-    return sorted(known(config).members) if config.registry.managed else []
 
 
 def _check_addresses(application: Application) -> None:

@@ -11,7 +11,7 @@ from lucos.actors import Message, address
 from lucos.actors.message import node_of
 from lucos.agent.context import AgentContext
 from lucos.cluster import pki
-from lucos.cluster.etcd import known
+from lucos.cluster.etcd.state_file import known_voters
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.messages import (
     RENEWER,
@@ -110,7 +110,7 @@ class Exchange:
 def holders(agent: AgentContext, *first: str) -> list[str]:
     """The other hosts, in the order in which they are likely to have a secret."""
     present = [host for host in agent.present() if host != agent.node]
-    voters = [*known(agent.config).members] if agent.config.registry.managed else []
+    voters = [*known_voters(agent.config)]
     return [host for host in (*first, *voters, *present) if host in present or not agent.whole]
 
 

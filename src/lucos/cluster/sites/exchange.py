@@ -22,8 +22,10 @@ from lucos.agent.controllers.controller import Controller
 from lucos.agent.queries.listings import node_rows, ve_rows, vm_rows
 from lucos.agent.queries.trackers import HEALTH_S, lineages_of, survey_of
 from lucos.cluster.etcd import health
+from lucos.cluster.etcd.member import authority_key
+from lucos.cluster.etcd.state_file import known_voters
 from lucos.cluster.sites.directory import Entry, record_name
-from lucos.cluster.sites.own_entry import has_ca_key, publish, voters_of
+from lucos.cluster.sites.own_entry import publish
 from lucos.cluster.sites.service import CALL_S, Sites
 from lucos.cluster.sites.summary import (
     CONFIRMED,
@@ -80,7 +82,7 @@ async def summarise(agent: AgentContext, previous: Summary | None = None) -> Sum
     """Returns `previous` if only loads have changed. Raises `Unreachable` without a quorum."""
     from lucos.environments.exposure import exposure_of
 
-    survey, voters, voting = await survey_of(agent), voters_of(agent), set[str]()
+    survey, voters, voting = await survey_of(agent), known_voters(agent.config), set[str]()
     if voters:
         members = (await asyncio.to_thread(health, agent.config, HEALTH_S)).members
         voters = tuple(member.host for member in members if not member.learning)
@@ -173,7 +175,7 @@ class SiteExchange(Controller):
 
     @property
     def enabled(self) -> bool:
-        return self._sites.federated and has_ca_key(self._agent)
+        return self._sites.federated and authority_key(self._agent.config).exists()
 
     async def step(self) -> None:
         sites = self._sites

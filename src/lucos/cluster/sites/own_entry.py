@@ -12,7 +12,7 @@ from lucos.actors import Message, address
 from lucos.agent.context import AgentContext
 from lucos.agent.queries.trackers import member_of
 from lucos.cluster import pki
-from lucos.cluster.etcd import known
+from lucos.cluster.etcd.state_file import known_voters
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.sites import directory
 from lucos.cluster.sites.directory import DIRECTORY, ENTRIES, Cell, Directory, Entry, public_of, record_name
@@ -28,15 +28,6 @@ class DirectoryChanged(Message, frozen=True):
     """Tells a host of the same cell to read the directory now."""
 
 
-def voters_of(agent: AgentContext) -> tuple[str, ...]:
-    """Empty unless the cell manages its registry."""
-    return tuple(sorted(known(agent.config).members)) if agent.config.registry.managed else ()
-
-
-def has_ca_key(agent: AgentContext) -> bool:
-    return Path(agent.config.security.ca).with_name("ca.key").exists()
-
-
 async def change_directory(agent: AgentContext, change: Callable[[Directory], Directory]) -> None:
     """Write a new revision, and notify the cell's hosts."""
     await DIRECTORY.update(agent, "", lambda old: old and replace(change(old), revision=old.revision + 1))
@@ -47,7 +38,7 @@ async def change_directory(agent: AgentContext, change: Callable[[Directory], Di
 async def describe(agent: AgentContext, name: str, number: int, old: Entry | None = None) -> Entry:
     """This cell's signed entry; `old` if that is current. Needs the CA key."""
     me = agent.config.agent
-    hosts = {*(voters_of(agent) or agent.present()[:3])} - {agent.node}
+    hosts = {*(known_voters(agent.config) or agent.present()[:3])} - {agent.node}
     others = [
         member for host in sorted(hosts) if (member := await member_of(agent, host)) and not member.witness
     ]

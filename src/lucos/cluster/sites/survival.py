@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from lucos.api.answers import NodeRow, SiteRow, Verdict
+from lucos.cluster.member_plan import majority
 from lucos.common.plain import listed
 from lucos.model.vm.exposure import Exposure
 
@@ -68,7 +69,7 @@ class _Judge:
 
     def _lacks_quorum(self, lost: set[str]) -> bool:
         voters = self._exposure.keepers
-        return bool(voters) and 2 * len(self._voting - lost) <= len(voters)
+        return bool(voters) and len(self._voting - lost) < majority(len(voters))
 
     def _failover(self, cases: str, site: set[str]) -> Verdict:
         if cases not in self._stranded:

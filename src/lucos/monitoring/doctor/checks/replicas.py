@@ -9,8 +9,8 @@ from contextlib import suppress
 from lucos.agent.context import AgentContext
 from lucos.agent.disks import disks_dir
 from lucos.api.answers import Finding, Status
-from lucos.cluster.etcd import known
 from lucos.cluster.etcd.health import missing_members
+from lucos.cluster.etcd.state_file import known_voters
 from lucos.cluster.member_plan import majority
 from lucos.common.errors import LucError
 from lucos.common.plain import listed
@@ -29,7 +29,7 @@ CHECK = "replicas"
 
 def examine_replicas(agent: AgentContext, vms: Collection[VmSpec]) -> list[Finding]:
     sites = {m.node: m.site for m in agent.members() if m.status is not MemberStatus.LEFT}
-    voters = known(agent.config).members if agent.config.registry.managed else ()
+    voters = known_voters(agent.config)
     witnesses = [member.node for member in agent.members() if member.witness]
     return [*judge_replicas(agent.node, vms, sites, voters, witnesses)]
 
