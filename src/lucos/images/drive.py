@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -10,6 +11,8 @@ from lucos.model.conditions import spare_bytes
 
 FULL_SHARE, FULL_BYTES = 0.05, 50 << 30
 """A drive is nearly full when less than both is free."""
+UNEVICTABLE = "unevictable"
+"""An empty file in the cache of fetched chunks: the image store has not confirmed the cache's content."""
 
 
 class Drive(NamedTuple):
@@ -28,7 +31,17 @@ def reserve_bytes(size_bytes: int) -> int:
     return 2 * spare_bytes(size_bytes)
 
 
-def unreserved_bytes(folder: Path | str) -> int:
+def unreserved_bytes(folder: Path | str, reclaimable_bytes: int = 0) -> int:
     """How much background work may still write to the drive of `folder`."""
     usage = shutil.disk_usage(folder)
-    return max(usage.free - reserve_bytes(usage.total), 0)
+    return max(usage.free + reclaimable_bytes - reserve_bytes(usage.total), 0)
+
+
+def evictable_bytes(cache: Path, folder: Path) -> int:
+    """The space that evicting `cache` frees on the drive of `folder`. Only packs are quick to measure."""
+    device, size_bytes = folder.stat().st_dev, 0
+    for pack in () if (cache / UNEVICTABLE).exists() else cache.glob("packs/*.pack"):
+        with suppress(OSError):
+            if (file := pack.stat()).st_dev == device and file.st_nlink == 1:
+                size_bytes += file.st_blocks * 512
+    return size_bytes

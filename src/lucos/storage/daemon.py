@@ -56,8 +56,6 @@ from lucos.storage.settings import ServiceSettings as ServiceSettings
 
 COPIES = "copies"
 """The folder, beside the disks' folder, for local copies of a remote store."""
-FETCHED = "fetched"
-"""The folder, beside the disks' folder, for the chunks that make kept disks whole."""
 
 
 def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None:
@@ -96,12 +94,13 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             queued = succeed(predecessor, settings.socket, user)
         offered = None
         if settings.offered:
-            offered = stack.enter_context(closing(FileStore(settings.offered, reserve=True)))
+            offered = FileStore(settings.offered, reserve=True, cache=settings.fetched)
+            stack.callback(offered.close)
         first, *others = (provider.store for provider in blobs.providers.all)
         # A single store is a folder, or `Upkeep` keeps copies of it.
         if storage_hosts or others or not isinstance(first, FileStore | Standby):
             try:
-                blobs.fetched = Fetched(settings.folder.with_name(FETCHED), offered)
+                blobs.fetched = Fetched(settings.fetched, offered)
                 stack.callback(blobs.fetched.close)
             except StoreFailed as error:
                 logging.getLogger(__name__).warning("disks are not fetched in the background: %s", error)

@@ -77,6 +77,11 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         return [sys.executable, "-m", f"lucos.images.serving.{part}", settings]
 
     @property
+    def fetched(self) -> Path:
+        """The folder for the chunks that make kept disks whole."""
+        return self.folder.with_name("fetched")
+
+    @property
     def targets(self) -> KnownTargets:
         return KnownTargets(self.folder.with_name(TARGETS))
 
@@ -92,7 +97,7 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         # Of several hosts that keep chunks, this one is the nearest to itself.
         addresses = self.listen, self.migration, self.storage
         mine = tuple(f"luc://{at_port(each, self.port)}" for each in addresses)
-        stores = open_stores(self.stores, mine, self.offered)
+        stores = open_stores(self.stores, mine, self.offered, self.fetched)
         near = tuple(store.name for store in stores if store.name in mine)
         if copies and isinstance(stores[0], RemoteStore):
             stores[0] = Standby(stores[0], FileStore(copies, reserve=True))
@@ -126,5 +131,5 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         host, _, port = address.rpartition(":")
         store = RemoteStore(host.strip("[]"), int(port), self.certificates)
         if self.offered is not None and address == self.own_store:
-            return FileStore(self.offered, store.name, reserve=True)
+            return FileStore(self.offered, store.name, reserve=True, cache=self.fetched)
         return store

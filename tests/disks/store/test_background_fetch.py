@@ -19,7 +19,8 @@ from lucos.disks.store.background_fetch import BackgroundFetch
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.fetched import Fetched, plain
-from lucos.images.stores import FileStore
+from lucos.images.blobs.maintenance.repair import repair
+from lucos.images.stores import FileStore, StoreAway
 from lucos.images.stores.base import keys_in
 from lucos.lab.processes import wait_until
 from lucos.model.conditions import spare_bytes
@@ -27,22 +28,23 @@ from lucos.storage import protocol
 from support.images.nbd_client import Client
 
 CHUNK = 256 << 10
-CHUNKS = {index: random.Random(index).randbytes(CHUNK) for index in (0, 1, 5, 200, 20_000)}
+CHUNKS = {index: random.Random(index).randbytes(CHUNK) for index in (0, 1, 5, 20_000)} | {200: b"z" * CHUNK}
 LEAVES = 3
 HOLES = {index: bytes(CHUNK) for index in (2, 300, 30_000)}
 
 
 def make_image(blobs, size_bytes=8 << 30):
     with blobs.keeping():
-        blob = blobs.create(size_bytes, chunk_bytes=CHUNK, chunks=[*CHUNKS.items()])
+        blob = blobs.create(size_bytes, chunk_bytes=CHUNK, codec="zstd", chunks=[*CHUNKS.items()])
         Catalogue(blobs).add("debian", blob)
     return blobs.open(blob)
 
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
-    for name in ("DELAY_S", "SCAN_S", "GUARD_S", "BUSY_S"):
+    for name in ("DELAY_S", "SCAN_S", "GUARD_S", "BUSY_S", "LOSS_S"):
         monkeypatch.setattr(background_fetch, name, 0.02)
+    monkeypatch.setattr(background_fetch, "GARBAGE_BYTES", 0)
     monkeypatch.setattr(background_fetch, "REST_FACTOR", 0.0)
     monkeypatch.setattr(background_fetch, "free_share", lambda _: 0.5)
     monkeypatch.setattr("lucos.disks.mirrors.lazy_disk.AWAY_S", 0.0)
@@ -150,7 +152,7 @@ def test_guests_come_first_and_clones_and_replicas_share_one_copy(clones):
 def test_the_space_goes_back_to_guests(clones, monkeypatch):
     clones.wait("whole")
     monkeypatch.setattr(background_fetch, "free_share", lambda _: 0.1)
-    wait_until(lambda: not clones.cached(), 60.0, "eviction")
+    wait_until(lambda: clones.cached() == LEAVES, 60.0, "eviction")
     clones.wait("of the drive is free")
     clones.check("guests/a")
     monkeypatch.setattr(background_fetch, "free_share", lambda _: 0.5)
@@ -158,12 +160,67 @@ def test_the_space_goes_back_to_guests(clones, monkeypatch):
     assert clones.cached() == len(CHUNKS) + LEAVES
 
 
-def test_an_evicted_pack_is_fetched_again(clones):
+def cut_off(*_):
+    raise StoreAway("the store is cut off")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("reason", ["the drive is full", "the disks have left"])
+def test_last_copies_stay_and_repair_the_store(clones, monkeypatch, reason):
     clones.wait("whole")
-    clones.fetched.evict_pack(*clones.fetched.packs())
+    (lost,), (damaged,) = clones.base.refs(200, 1), clones.base.refs(1, 1)
+    clones.store.delete([lost.key])
+    clones.store.put([(damaged.key, bytes(CHUNK))], vouch=False)
+    clones.fetched.store.put([(plain(bytes(32)).key, b"garbage")])
+    if reason == "the drive is full":
+        monkeypatch.setattr(background_fetch, "free_share", lambda _: 0.1)
+        wait_until(lambda: clones.cached() == 2 + LEAVES, 60.0, "eviction")
+    else:
+        monkeypatch.setattr(background_fetch, "GONE_S", 0.0)
+        for name in "ab":
+            Mirror.delete(clones.folder / "guests" / name, clones.blobs)
+        wait_until(lambda: clones.cached() == 2 and not clones.fetched.maps, 60.0, "a sweep")
+    assert {*repair(clones.blobs).lost} == {lost.key, damaged.key}
+    wait_until(lambda: len(clones.store.has([lost.key, damaged.key])) == 2, 60.0, "the refill")
+    assert {index: clones.base.read(index * CHUNK, CHUNK) for index in CHUNKS} == CHUNKS
+
+
+@pytest.mark.slow
+def test_nothing_is_evicted_or_promised_while_the_store_is_unreachable(clones, monkeypatch):
     clones.wait("whole")
-    clones.store.delete(keys_in(clones.store, "chunks/"))
-    clones.check("guests/a")
+    monkeypatch.setattr("lucos.images.blobs.providers.AVOIDED_S", 0.0)
+    with monkeypatch.context() as cut:
+        for method in ("has", "get", "list", "read_into"):
+            cut.setattr(clones.store, method, cut_off)
+        monkeypatch.setattr(background_fetch, "free_share", lambda _: 0.1)
+        wait_until(lambda: not clones.fetched.reclaimable_bytes(clones.folder), 60.0, "an attempt")
+        clones.check("guests/a")
+    wait_until(lambda: not clones.fetched.packs(), 60.0, "eviction")
+
+
+@pytest.mark.parametrize("renewed", [False, True])
+def test_a_cut_right_after_saves_blocks_no_read_even_after_a_restart(clones, monkeypatch, renewed):
+    clones.wait("whole")
+    clones.guest_waits.set()
+    if not renewed:
+        clones.fetch.close()
+    with closing(Mirror.open(clones.folder / "guests/a", clones.blobs)) as mirror:
+        for index in (5, 301):
+            mirror.write(index * CHUNK, b"a" * 4096)
+            root = mirror.commit(marked=lambda at=index * CHUNK: mirror.write(at, b"b" * 4096)).root
+    if renewed:
+        wait_until(lambda: root in [it.root for it in clones.fetched.maps.values()], 60.0, "a new map")
+        clones.fetch.close()
+    for method in ("has", "get", "list", "read_into"):
+        monkeypatch.setattr(clones.store, method, cut_off)
+    with (
+        closing(Blobs([clones.store])) as blobs,
+        closing(Fetched(clones.folder / "fetched")) as blobs.fetched,
+    ):
+        written = {5: b"b" * 4096 + CHUNKS[5][4096:], 301: (b"b" * 4096).ljust(CHUNK, b"\0")}
+        with closing(Mirror.open(clones.folder / "guests/a", blobs)) as mirror:
+            for index, data in (CHUNKS | HOLES | written).items():
+                assert mirror.read_surely(index * CHUNK, CHUNK) == data, index
 
 
 def test_a_lost_chunk_holds_up_no_other_leaf_and_a_damaged_copy_is_replaced(clones):
@@ -257,7 +314,7 @@ def test_a_replica_may_take_the_space_of_the_cache(clones, monkeypatch):
 
 
 @pytest.mark.slow
-def test_placement_counts_the_cache_as_free(tmp_path, monkeypatch):
+def test_placement_and_the_image_store_count_the_cache_as_free(tmp_path, monkeypatch):
     host = Host(tmp_path, 1, free_port())
     host.settings = replace(host.settings, fetch_mibps=100.0)
     with closing(Fetched(host.settings.folder.with_name("fetched"))) as fetched:
@@ -267,3 +324,8 @@ def test_placement_counts_the_cache_as_free(tmp_path, monkeypatch):
         stack.callback(host.stop)
         fill_drive(tmp_path, monkeypatch)
         assert CHUNK <= control.ask(host.settings.folder, protocol.ListDisks())[2] < 2 * CHUNK
+        usage = shutil.disk_usage(tmp_path)
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=2 * usage.free))
+        for settings in (host.settings, replace(host.settings, offered=None)):
+            with closing(settings.open_blobs()) as blobs:
+                assert CHUNK <= blobs.providers.free_bytes(1) < 2 * CHUNK

@@ -86,9 +86,11 @@ class BaseFetch:
         now = earlier = fetched.maps.get(self._mirror)
         if now is None or now.root != root:
             now = LeafMap.of(self.base.tree, earlier)
-            for number, entry in earlier.leaves.items() if earlier else ():
-                if entry[POINTER_BYTES:] and now.leaves.get(number, entry) != entry and self._missing(number):
-                    self._leaf(now.leaves, number, may_write=True)  # it leads to chunks that are cached
+            for number, entry in now.leaves.items():
+                # Reads that needed no other host, of cached chunks or of holes, must stay local.
+                was_local = earlier and len(earlier.leaves.get(number, b"")) != POINTER_BYTES
+                if was_local and not entry[POINTER_BYTES:] and self._missing(number):
+                    self._leaf(now.leaves, number, may_write=True)
             fetched.maps[self._mirror], self._unsaved = now, True
         if self._checked != (root, losses):
             done = dict(earlier.leaves) if earlier and self._checked == (earlier.root, losses) else {}
@@ -127,7 +129,7 @@ class BaseFetch:
         pointer = leaves[number][:POINTER_BYTES]
         leaf = self.base.tree.load(pointer, LEAF_BYTES)
         if self._fetched.lacking([ref := plain(digest(leaf))]):
-            self._fetched.store.put([(ref.key, leaf)])
+            self._fetched.put_leaf(ref, leaf)
         leaves[number], self._unsaved = pointer + ref.hash, True
         return leaf
 

@@ -103,6 +103,8 @@ class Instant:
         while self._preserved and self._failure is None:
             chunk, mask = self._preserved.popitem()
             data = self._read(self._copies.fileno(), chunk)
+            if mask != WHOLE:
+                self._complete([chunk])  # afterwards, only the store would have the missing blocks
             yield chunk, data if mask == WHOLE else self._merged(chunk, mask, data)
         try:
             check_written(self._copies.fileno())

@@ -32,6 +32,7 @@ from lucos.disks.mirrors.transfer import PAUSE_S, Transfer
 from lucos.images.blobs import Blobs, Snapshot, Version
 from lucos.images.blobs.chunks import check_codec, digest
 from lucos.images.blobs.chunks import pack as pack_chunk
+from lucos.images.blobs.fetched import Changes
 from lucos.images.peers import Peers
 from lucos.images.stores.base import Data, StoreFailed
 
@@ -429,15 +430,18 @@ class Mirror(LazyDisk):
                 marked()
             self._instant.check_fits(self._blobs.providers, check_codec(self.base.codec))
             self.upload = 0, sum(1 for _ in self._masks.having(FROZEN)) * self._local.chunk_bytes
+            changes = Changes(self.base.root)
             version = self._blobs.commit(
                 state.blob,
-                self._while_sound(self._instant.chunks(), failures),
+                self._while_sound(changes.noting(self._instant.chunks()), failures),
                 base=state.number,
                 epoch=epoch,
                 note=note,
                 writer=bytes.fromhex(state.id),
                 interim=interim,
             )
+            if self._blobs.fetched:
+                self._blobs.fetched.note_commit(state.id, version.root, changes)
             self._base.move(version, epoch)
         except BaseException as error:
             with self._gate.closed():

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import logging
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
 from threading import Event, Thread
 from time import monotonic
+from typing import TypeVar
 
 from lucos.common.errors import LucError
 from lucos.disks.guest.folders import DiskFolder
@@ -19,9 +20,14 @@ from lucos.disks.mirrors.base_fetch import BaseFetch
 from lucos.disks.replicas.secondaries import COUNTED
 from lucos.disks.replication.roles import REPLICAS
 from lucos.images.blobs import Blobs, Version
-from lucos.images.blobs.fetched import Fetched
+from lucos.images.blobs.chunks import ChunkRef
+from lucos.images.blobs.fetched import Fetched, plain
 from lucos.images.blobs.maintenance.bloom import ChunkFilter
-from lucos.images.stores import NoObject
+from lucos.images.blobs.maintenance.last_copies import confirmed, live_chunks, refill
+from lucos.images.blobs.maintenance.repair import LOSS
+from lucos.images.blobs.tree import LEAF_BYTES
+from lucos.images.drive import UNEVICTABLE
+from lucos.images.stores import NoObject, StoreAway
 from lucos.images.stores.base import keys_in
 
 FETCH_ABOVE, EVICT_BELOW = 0.2, 0.15
@@ -34,10 +40,16 @@ SCAN_S, GUARD_S, BUSY_S = 5.0, 1.0, 0.1
 GONE_S = 3600.0
 """How long the chunks of a disk stay after it has left, as its VM may return."""
 SWEEP_S = 24 * 3600.0
+GARBAGE_BYTES = 1 << 30
+"""Telling garbage from last copies reads all trees of the image store. Less than this is not worth that."""
+LOSS_S = 60.0
+"""The interval at which a host with fetched data asks whether a repair has found a loss."""
 CLOSE_S = 0.5
 
 _FOLDERS = [f"chunks/{number:02x}/" for number in range(256)]
 _FAILURES = (LucError, OSError, NoObject)
+
+T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -69,10 +81,13 @@ class BackgroundFetch:
         self._by_folder: dict[Path, _Disk] = {}
         self._seen_s = dict.fromkeys(fetched.maps, monotonic())
         self._swept_s = monotonic()
+        self._evict_s = self._cleared_s = -GONE_S
+        self._loss = b""
+        self._unevictable = Path(fetched.store.root, UNEVICTABLE)
         self._closing = Event()
         self._threads = [
             Thread(target=self._repeat, args=work, name="background-fetch", daemon=True)
-            for work in ((self._round, SCAN_S), (self._make_space, GUARD_S))
+            for work in ((self._round, SCAN_S), (self._make_space, GUARD_S), (self._repair, LOSS_S))
         ]
         for thread in self._threads:
             thread.start()
@@ -108,17 +123,18 @@ class BackgroundFetch:
                 due_s = monotonic() + DELAY_S
 
     def _round(self) -> None:
-        if not self._rate_bytes_s:
-            for mirror in [*self._fetched.maps]:
-                self._fetched.forget(mirror)
-            return
-        self._scan()
+        if self._rate_bytes_s:
+            self._scan()
         for each in self._disks.values():
             with suppress(*_FAILURES):  # the disk's next step reports it
                 each.fetch.renew()
         until_s = monotonic() + SCAN_S
         oldest_s = min(self._seen_s.values(), default=monotonic())
-        if monotonic() > min(self._swept_s + SWEEP_S, max(self._swept_s, oldest_s) + GONE_S):
+        urgent = self._unevictable.exists() or (self._seen_s and not self._rate_bytes_s)
+        if urgent and monotonic() > self._cleared_s + GONE_S:
+            self._cleared_s = monotonic()
+            self._sweep()
+        elif monotonic() > min(self._swept_s + SWEEP_S, max(self._swept_s, oldest_s) + GONE_S):
             self._sweep()
         while monotonic() < until_s and not self._closing.is_set():
             if self._busy():
@@ -185,39 +201,82 @@ class BackgroundFetch:
         return bool(self._rate_bytes_s) and free_share(self._fetched.store.root) >= EVICT_BELOW
 
     def _make_space(self) -> None:
-        store = self._fetched.store
-        for pack in () if self._may_keep() else self._fetched.packs():
-            self._fetched.evict_pack(pack)
-            if self._closing.is_set() or self._may_keep():
-                return
-        if self._may_keep() or next(store.list("chunks/"), None) is None:
-            return
+        if self._may_keep():
+            self._unevictable.unlink(missing_ok=True)
+            self._evict_s = 0.0
+        elif (began_s := monotonic()) >= self._evict_s:
+            kept = 0
+            for keys, pack in self._cached():
+                if self._closing.is_set() or self._may_keep():
+                    return
+                if stored := confirmed(self._blobs.providers, keys):
+                    if pack and stored == keys:
+                        pack.unlink(missing_ok=True)  # much faster than a hole for each chunk
+                    self._fetched.evict(stored)
+                kept += len(keys - stored)
+            if not kept:
+                self._unevictable.unlink(missing_ok=True)
+            elif not (self._may_keep() or self._unevictable.exists()):
+                log.warning("fetched data is not deleted, as the image store confirms no other copy")
+                self._unevictable.touch()
+            self._evict_s = monotonic() + DELAY_S + REST_FACTOR * (monotonic() - began_s)
+
+    def _cached(self) -> Iterator[tuple[set[str], Path | None]]:
+        """The chunks of each pack, then all that remain. Only a sweep deletes leaves."""
+        for pack in self._fetched.packs():
+            yield self._fetched.keys_in_pack(pack), pack
         for folder in _FOLDERS:
-            if self._closing.is_set() or self._may_keep():
-                return
-            if keys := keys_in(store, folder):
-                self._fetched.evict(keys)
+            yield {key for key, size in self._fetched.store.list(folder) if size != LEAF_BYTES}, None
+
+    def _repair(self) -> None:
+        """Give the image store the chunks that it has lost, once for each loss that a repair reports."""
+        if next(self._fetched.store.list("chunks/"), None) is None:
+            return
+        try:
+            loss = self._blobs.records.home.get(LOSS)
+        except NoObject:
+            loss = b""
+        except StoreAway:
+            return
+        if loss and loss != self._loss:
+            total_bytes = sum(self._paced(refill(self._blobs, self._fetched)))
+            log.info("%d bytes of fetched data were restored to the image store", total_bytes)
+        self._loss = loss
 
     def _sweep(self) -> None:
-        """Delete the chunks that no disk needs any more, then check all disks again."""
-        self._swept_s = began_s = monotonic()
-        needed = ChunkFilter()
+        """Delete the chunks that no disk here needs, except last copies. Then check all disks again."""
+        self._swept_s, self._loss = monotonic(), b""
+        needed, store, short = ChunkFilter(), self._fetched.store, not self._may_keep()
         absent = self._seen_s.keys() - self._disks.keys()
-        gone = {mirror for mirror in absent if began_s >= self._seen_s[mirror] + GONE_S}
+        gone = {mirror for mirror in absent if short or self._swept_s >= self._seen_s[mirror] + GONE_S}
         present = (disk.fetch.needed() for disk in self._disks.values())
-        for refs in chain(*present, *map(self._fetched.reachable, absent - gone)):
-            needed.add(ref.pack() for ref in refs)
-            if self._rest(began_s):
-                return
-            began_s = monotonic()
+        self._mark(needed, chain(*present, *map(self._fetched.reachable, absent - gone)))
         for disk in self._disks.values():
             disk.fetch.check_again()
-        for folder in _FOLDERS:
-            began_s = monotonic()
-            if keys := [key for key in keys_in(self._fetched.store, folder) if key not in needed]:
-                self._fetched.store.delete(keys)
-            if self._rest(began_s):
-                return
+        left_bytes = 0
+        for folder in self._paced(_FOLDERS):
+            sizes = {key: size for key, size in store.list(folder) if key not in needed}
+            if stored := confirmed(self._blobs.providers, sizes):
+                store.delete(stored)
+            left_bytes += sum(size for key, size in sizes.items() if key not in stored)
+        if left_bytes > (0 if short else GARBAGE_BYTES):
+            self._mark(needed, live_chunks(self._blobs))
+            for folder in self._paced(_FOLDERS):
+                if keys := [key for key in keys_in(store, folder) if key not in needed]:
+                    store.delete(keys)
         for mirror in gone:
             self._fetched.forget(mirror)
             del self._seen_s[mirror]
+
+    def _mark(self, needed: ChunkFilter, leaves: Iterable[list[ChunkRef]]) -> None:
+        for refs in self._paced(leaves):
+            needed.add(plain(ref.hash).pack() for ref in refs)
+
+    def _paced(self, steps: Iterable[T]) -> Iterator[T]:
+        """Rest after each step. Raises `InterruptedError` when the service closes."""
+        began_s = monotonic()
+        for step in steps:
+            yield step
+            if self._rest(began_s):
+                raise InterruptedError
+            began_s = monotonic()

@@ -1,7 +1,7 @@
 """The chunks of disks' base versions that a host has fetched ahead, so that guests need no other host.
 
-This is a cache: all disks share it, each read is verified, and any part may be deleted at any time. The
-leaves of trees are stored like chunks. A disk's `LeafMap` replaces the inner nodes and the registry.
+This is a cache: all disks share it, and each read is verified. It may have the last copy of a chunk: see
+`maintenance.last_copies`. A disk's `LeafMap` replaces the inner nodes and the registry.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
@@ -17,14 +18,20 @@ from lucos.images.blobs.chunks import ENTRY_BYTES, ChunkRef, digest
 from lucos.images.blobs.providers import WrongData, read_checked
 from lucos.images.blobs.snapshot import Snapshot
 from lucos.images.blobs.tree import FANOUT, LEAF_BYTES, NOTHING, POINTER_BYTES, Tree, children
+from lucos.images.drive import evictable_bytes
 from lucos.images.stores import FileStore, NoObject, StoreFailed
-from lucos.images.stores.base import keys_in
+from lucos.images.stores.base import Data, keys_in
+from lucos.images.stores.media_errors import media_error
+from lucos.images.stores.packfile import whole_records
 from lucos.images.stores.packs import PACKS, begin_packs
 from lucos.model.ready import ready
 
-_MAPS = "maps/"
+_MAPS, _COMMITS = "maps/", "commits/"
+_COMMITS_MAX = 8
 _HASH_BYTES = 32
 _LEAVES_CACHED = 256
+
+T = TypeVar("T")
 
 
 @ready
@@ -55,6 +62,24 @@ class LeafMap(msgspec.Struct, array_like=True):
         )
 
 
+@ready
+class Changes(msgspec.Struct, array_like=True):
+    """The chunks in which a commit differs from the tree `before`: a bitmap for each leaf number."""
+
+    before: bytes
+    bitmaps: dict[int, bytearray] = {}
+
+    def noting(self, chunks: Iterable[tuple[int, Data]]) -> Iterator[tuple[int, Data]]:
+        for index, data in chunks:
+            number, at = divmod(index, FANOUT)
+            self.bitmaps.setdefault(number, bytearray(FANOUT // 8))[at // 8] |= 1 << at % 8
+            yield index, data
+
+    def touch(self, number: int, chunks: range) -> bool:
+        bitmap = self.bitmaps.get(number)
+        return bitmap is not None and any(bitmap[at // 8] >> at % 8 & 1 for at in chunks)
+
+
 def plain(hash_: bytes) -> ChunkRef:
     """The cache keeps chunks uncompressed."""
     return ChunkRef(hash_, 0)
@@ -77,27 +102,59 @@ class Fetched:
             begin_packs(folder)
         self._own = own
         self.losses = 0
-        self.maps: dict[str, LeafMap] = {}
+        self.maps = self._load(_MAPS, LeafMap)
+        self._commits = self._load(_COMMITS, dict[bytes, Changes])  # by mirror id and new root
         self.cached_leaf = lru_cache(_LEAVES_CACHED)(self.leaf)
-        for key in keys_in(self.store, _MAPS):
+
+    def _load(self, prefix: str, kind: type[T]) -> dict[str, T]:
+        found = {}
+        for key in keys_in(self.store, prefix):
             with suppress(NoObject, StoreFailed, msgspec.MsgspecError):
                 data = self.store.get(key)
                 if digest(data[_HASH_BYTES:]) == data[:_HASH_BYTES]:  # damage must not read as zeros
-                    found = msgspec.msgpack.decode(data[_HASH_BYTES:], type=LeafMap)
-                    self.maps[key.removeprefix(_MAPS)] = found
+                    found[key.removeprefix(prefix)] = msgspec.msgpack.decode(data[_HASH_BYTES:], type=kind)
+        return found
+
+    def _write(self, key: str, value: object) -> None:
+        data = msgspec.msgpack.encode(value)
+        self.store.put([(key, digest(data) + data)])
 
     def save(self, mirror: str) -> None:
-        data = msgspec.msgpack.encode(self.maps[mirror])
-        self.store.put([(_MAPS + mirror, digest(data) + data)])
+        self._write(_MAPS + mirror, self.maps[mirror])
 
     def forget(self, mirror: str) -> None:
-        self.store.delete([_MAPS + mirror])
+        self.store.delete([_COMMITS + mirror, _MAPS + mirror])
         self.maps.pop(mirror, None)
+        self._commits.pop(mirror, None)
+
+    def note_commit(self, mirror: str, root: bytes, changes: Changes) -> None:
+        """Keep a mirror's map valid for the unchanged chunks of the tree `root`. Asks no other host."""
+        if (found := self.maps.get(mirror)) and root != changes.before:
+            earlier = self._since(mirror, found, changes.before) or {}
+            self._commits[mirror] = {root: changes, **(earlier if len(earlier) < _COMMITS_MAX else {})}
+            with suppress(StoreFailed):  # a full drive must not fail the commit
+                self._write(_COMMITS + mirror, self._commits[mirror])
+
+    def _since(self, mirror: str, leaves: LeafMap, root: bytes) -> dict[bytes, Changes] | None:
+        """The commits that lead from a map to the tree `root`. None if they are unknown."""
+        commits, chain = self._commits.get(mirror, {}), dict[bytes, Changes]()
+        while root != leaves.root:
+            if root in chain or root not in commits:
+                return None
+            chain[root] = commits[root]
+            root = commits[root].before
+        return chain
 
     def over(self, mirror: str, base: Snapshot) -> Snapshot:
         """The base version of a mirror, read from this host where possible."""
-        found = self.maps.get(mirror)
-        return _LocalSnapshot(base, self, found) if found else base
+        if found := self.maps.get(mirror):
+            return _LocalSnapshot(base, self, found, self._since(mirror, found, base.version.root))
+        return base
+
+    def put_leaf(self, ref: ChunkRef, leaf: bytes) -> None:
+        """Prefers a file of its own: the image store cannot confirm a leaf, so a leaf would pin its pack."""
+        if not self.store.create(ref.key, leaf):
+            self.store.put([(ref.key, leaf)])
 
     def leaf(self, entry: bytes) -> bytes:
         """The leaf of an entry in a `LeafMap`. Raises `NoObject`."""
@@ -129,7 +186,11 @@ class Fetched:
             return read_checked(self.store, plain(ref.hash), buffer)
         except NoObject:
             pass
-        except (WrongData, StoreFailed):
+        except StoreFailed as error:  # it may be transient, so the data stays
+            if media_error(error):
+                self.store.mark_damaged(plain(ref.hash).key)
+                self.losses += 1
+        except WrongData:
             with suppress(StoreFailed):
                 self.evict([plain(ref.hash).key])
         if self._own:
@@ -140,21 +201,16 @@ class Fetched:
     def packs(self) -> list[Path]:
         return [*Path(self.store.root, PACKS).glob("*.pack")]
 
-    def evict_pack(self, pack: Path) -> None:
-        """Much faster than a hole for each chunk. The store treats the chunks of a lost pack as absent."""
-        pack.unlink(missing_ok=True)
-        self.losses += 1
+    def keys_in_pack(self, pack: Path) -> set[str]:
+        with suppress(FileNotFoundError), pack.open("rb", buffering=0) as file:
+            records = whole_records(file.fileno(), int(pack.stem, 16), 0, verify=False)
+            return {plain(name).key for name, _ in records}
+        return set()
 
     def reclaimable_bytes(self, folder: Path) -> int:
-        """The space that eviction frees on the drive of `folder`. Only packs are quick to measure."""
-        device, size_bytes = folder.stat().st_dev, 0
-        for pack in self.packs():
-            with suppress(OSError):
-                if (file := pack.stat()).st_dev == device and file.st_nlink == 1:
-                    size_bytes += file.st_blocks * 512
-        return size_bytes
+        return evictable_bytes(Path(self.store.root), folder)
 
-    def evict(self, keys: list[str]) -> None:
+    def evict(self, keys: Iterable[str]) -> None:
         try:
             self.store.delete(keys)
         finally:
@@ -165,15 +221,17 @@ class Fetched:
 
 
 class _LocalSnapshot(Snapshot):
-    def __init__(self, base: Snapshot, fetched: Fetched, leaves: LeafMap) -> None:
+    def __init__(
+        self, base: Snapshot, fetched: Fetched, leaves: LeafMap, commits: dict[bytes, Changes] | None
+    ) -> None:
         super().__init__(base.version, base.tree, base._providers, base._threads, base._pending)
         self._fetched = fetched
         self._leaves = leaves.leaves
-        self._stale = leaves.root != base.version.root
+        self._commits = commits
 
-    def _entry(self, number: int) -> bytes:
+    def _entry(self, number: int, chunks: range) -> bytes:
         entry = self._leaves.get(number, NOTHING)
-        if not self._stale:
+        if self._commits is not None and not any(it.touch(number, chunks) for it in self._commits.values()):
             return entry
         pointer = self.tree.leaf_pointer(number * FANOUT)
         return entry if entry.startswith(pointer) else pointer
@@ -183,7 +241,7 @@ class _LocalSnapshot(Snapshot):
         while len(found) < count:
             number, at = divmod(first + len(found), FANOUT)
             size = min(FANOUT - at, count - len(found))
-            if (entry := self._entry(number)) == NOTHING:
+            if (entry := self._entry(number, range(at, at + size))) == NOTHING:
                 found += [None] * size
                 continue
             try:

@@ -56,7 +56,9 @@ def folder_of(url: str) -> Path | None:
     return Path(folder).absolute() if folder and not url.startswith((SHARED, S3)) else None
 
 
-def open_stores(urls: Sequence[str], mine: Sequence[str], offered: Path | None) -> list[ChunkStore]:
+def open_stores(
+    urls: Sequence[str], mine: Sequence[str], offered: Path | None, cache: Path | None = None
+) -> list[ChunkStore]:
     """Open the stores at `urls`. The first is the home of all versions.
 
     A store named in `mine` is this host's own, and is opened directly as the folder `offered`.
@@ -65,7 +67,7 @@ def open_stores(urls: Sequence[str], mine: Sequence[str], offered: Path | None) 
     if stores and isinstance(stores[0], S3Store):
         stores[0].home = True
     return [
-        FileStore(offered, store.name, reserve=True) if offered and store.name in mine else store
+        FileStore(offered, store.name, reserve=True, cache=cache) if offered and store.name in mine else store
         for store in stores
     ]
 

@@ -32,7 +32,7 @@ from typing import TypeVar
 
 from lucos.actors.boot import boot_id
 from lucos.actors.private import close_to_others
-from lucos.images.drive import measure_drive, unreserved_bytes
+from lucos.images.drive import evictable_bytes, measure_drive, unreserved_bytes
 from lucos.images.stores.base import FREE_SPACE, GENERATION, Data, Entry, NoObject, StoreFailed, StoreFull
 from lucos.images.stores.packfile import BLOCK_BYTES, checksum, fill, read_range, whole_blocks
 from lucos.images.stores.packindex import sync_folders
@@ -74,12 +74,15 @@ class FileStore:
 
     waits = False
 
-    def __init__(self, root: Path, name: str = "", *, reserve: bool = False) -> None:
+    def __init__(
+        self, root: Path, name: str = "", *, reserve: bool = False, cache: Path | None = None
+    ) -> None:
         """`name` is what other hosts call it, if they use it too.
 
         With `reserve`, `put` refuses chunks that would take the space reserved for guests.
+        `free_bytes` then includes the `cache` of fetched chunks, which is evicted as the drive fills.
         """
-        self._reserve = reserve
+        self._reserve, self._cache = reserve, cache
         self._seal = ExitStack()
         self.name = name or f"file:{root}"
         self.root = str(root)
@@ -266,7 +269,8 @@ class FileStore:
     def free_bytes(self) -> int:
         with self._failures():
             if self._reserve:
-                return unreserved_bytes(self.root)
+                cached_bytes = evictable_bytes(self._cache, Path(self.root)) if self._cache else 0
+                return unreserved_bytes(self.root, cached_bytes)
             room = os.statvfs(self.root)
             return room.f_bavail * room.f_frsize
 

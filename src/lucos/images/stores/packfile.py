@@ -88,17 +88,20 @@ def header_at(fd: int, name: bytes, place: Place) -> Header | None:
     return header if header and header.name == name and header.size_bytes == place.size_bytes else None
 
 
-def whole_records(fd: int, pack: int, offset: int) -> Iterator[tuple[bytes, Place]]:
-    """The names and places of all records from `offset` on whose data is as it was written."""
+def whole_records(fd: int, pack: int, offset: int, *, verify: bool = True) -> Iterator[tuple[bytes, Place]]:
+    """The names and places of all records from `offset` on whose data is as it was written.
+
+    Without `verify`, only headers are read.
+    """
     size_bytes = os.fstat(fd).st_size
     while offset < size_bytes:
         after = offset + BLOCK_BYTES
         try:
             if header := read_header(fd, pack, offset):
                 place = Place(pack, offset, header.size_bytes)
-                data = read_range(fd, offset + HEADER_BYTES, header.size_bytes)
+                data = read_range(fd, offset + HEADER_BYTES, header.size_bytes) if verify else b""
                 # Else block by block: other records may have been written where this one was cut off.
-                if checksum(header.name, data) == header.checksum:
+                if not verify or checksum(header.name, data) == header.checksum:
                     after = place.end
                     yield header.name, place
             else:

@@ -39,6 +39,8 @@ REFILLING = "refilling"
 """A marker in the home store while its records are being restored."""
 OWNER = "owner"
 """Key of a separate home store's id. In other stores, it identifies the home whose records they copy."""
+LOSS = "loss"
+"""A digest of the chunks that the last repair found no copy of. Hosts then search their fetched data."""
 LOST_MAX = 10_000
 """Limit on the lost objects that are listed by key."""
 
@@ -154,6 +156,11 @@ class _Repair:
         keys = (ChunkRef.unpack(entry).key for entries in leaves for entry in entries)
         while batch := {*islice(keys, ASKED_MAX)}:
             self._copy_chunks(batch - self._lost)
+        with suppress(StoreFull):
+            if self._lost:
+                home.store.put([(LOSS, digest("".join(sorted(self._lost)).encode()))])
+            else:
+                home.store.delete([LOSS])
         return Repaired(
             self._records, self._chunks, tuple(sorted(self._lost)), self._more_lost, self._degraded
         )
