@@ -9,7 +9,8 @@
 | Transport  | (World.send)  | gRPC and sealed UDP              | simulated network               |
 | Clock      | (World.after) | asyncio                          | virtual                         |
 
-`actors.links` has the messages of Links, `actors.keeping` those about disks and images.
+`actors.links` has the messages of Links, `actors.keeping` those about disks and images, and
+`actors.crossing` those for live migration between cells.
 Other hosts send the messages with a `tag` to the host actor, which
 checks and forwards them. The tag is the name that older agents know.
 """
@@ -19,6 +20,7 @@ from __future__ import annotations
 import msgspec
 
 from lucos.actors.attribution import By
+from lucos.actors.crossing import Arrival
 from lucos.actors.keeping import Attachment
 from lucos.actors.message import Message, Reminder
 from lucos.common.errors import ErrorKind
@@ -69,6 +71,7 @@ class Perform(Message, frozen=True):
     image: str = ""
     post_copy: bool = False
     volumes: dict[str, Attachment] = {}
+    arrival: Arrival | None = None
 
     @property
     def clones(self) -> bool:
@@ -312,6 +315,11 @@ class VmSample(msgspec.Struct, frozen=True):
     wanted_pct: float = -1.0
     trouble: str = ""
     cause: ErrorKind = ErrorKind.NONE
+
+    @property
+    def crosses_in(self) -> bool:
+        """Whether the VM comes from another cell. It has a lease and volumes here, but no reservation."""
+        return self.incoming and self.migrating
 
 
 class Sampled(Message, frozen=True):

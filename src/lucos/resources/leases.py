@@ -381,7 +381,8 @@ class Leases:
         for sample in self._inventory.present():
             if not sample.spec.leased and sample.spec.id not in self.newly_leased:
                 self.ended(sample.spec.id)  # its VE turned restarts off
-        present = {s.spec.id: s for s in self._inventory.present() if s.spec.leased and not s.incoming}
+        leased = (sample for sample in self._inventory.present() if sample.spec.leased)
+        present = {s.spec.id: s for s in leased if s.crosses_in or not s.incoming}
         for vm, sample in sorted(present.items()):
             alone = vm not in self._flights and not sample.migrating
             if vm not in self._held or (alone and vm in self._shared):

@@ -9,6 +9,7 @@ from msgspec import UNSET, UnsetType
 
 from lucos.actors import Message, Reminder
 from lucos.actors.attribution import By
+from lucos.actors.crossing import Arrival
 from lucos.actors.keeping import Attachment
 from lucos.actors.ports import Performed
 from lucos.common.errors import ErrorKind
@@ -34,7 +35,7 @@ class Execute(Message, frozen=True):
     environments tracker. A VM suspended with `rest` stays suspended until it is resumed; without, a long
     suspension is a violation. `image` is as in `Perform`. `overbook` admits a VM although CPU is short,
     unless a rule forbids that. `returns` marks a VM that continues on its host after that host was down.
-    `shutdown_s` overrides the VM's shutdown timeout.
+    `shutdown_s` overrides the VM's shutdown timeout. Earlier releases ignore `arrival`, and boot the VM.
     """
 
     call_id: int
@@ -49,6 +50,7 @@ class Execute(Message, frozen=True):
     returns: bool = False
     shutdown_s: float = 0.0
     by: By = UNSET
+    arrival: Arrival | UnsetType = UNSET
 
     @property
     def brings(self) -> bool:

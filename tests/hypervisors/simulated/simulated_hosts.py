@@ -47,6 +47,7 @@ class Hosts:
         *,
         memory_mib: float = 1024.0,
         sites: int = 1,
+        cells: int = 1,
         watts: tuple[float, ...] = (),
     ) -> None:
         self.simulation = Simulation(1)
@@ -57,7 +58,7 @@ class Hosts:
             name, site = f"h{i + 1}", f"s{i % sites + 1}"
             self.answers[name], self.changed[name] = [], []
             room = Resources(100.0, memory_mib)
-            self.fleet.add_host(name, room, site=site, watts=watts, standby_watts=5.0)
+            self.fleet.add_host(name, room, site=site, watts=watts, standby_watts=5.0, cell=i % cells)
             self.simulation.add_node(name, self._boot).start()
         self.pass_time(0.01)
 

@@ -9,6 +9,7 @@ from math import ceil
 import msgspec
 
 from lucos.actors import Actor, Message, Reminder, UnderWay, World, address
+from lucos.actors.crossing import ContinueVm, DescribeVm, SendVm, VmDescribed
 from lucos.actors.keeping import (
     ChangeImage,
     CloseDisk,
@@ -166,6 +167,8 @@ class SimulatedHypervisor(Actor):
                 self._checkpoints.let_go(self._host, vm, hold)
             case Checkpoint():
                 self._checkpoint(message, sender)
+            case DescribeVm() | SendVm() | ContinueVm():
+                self._cross(message, sender)
             case Subscribe():
                 # A subscriber has just started or restarted, so it knows no earlier reading.
                 self._last_readings.pop(sender, None)
@@ -175,6 +178,25 @@ class SimulatedHypervisor(Actor):
                     self._subscribers.append(sender)
             case _:
                 self._keep(message, sender)
+
+    def _cross(self, request: DescribeVm | SendVm | ContinueVm, sender: str) -> None:
+        crossings, call_id, began_s = self._fleet.crossings, request.call_id, self.world.now_s()
+
+        def sent(error: LucError | None, downtime_ms: float) -> None:
+            why = (error.message, error.kind) if error else ("", ErrorKind.NONE)
+            took_s = self.world.now_s() - began_s
+            self.world.send(sender, Performed(call_id, error is None, *why, took_s, downtime_ms))
+
+        if isinstance(request, SendVm):
+            crossings.send(self._host, request, sent, partial(self._under_way, call_id, sender))
+        elif isinstance(request, ContinueVm):
+            self._attempt(call_id, sender, partial(crossings.release, self._host, request))
+        else:
+            try:
+                answer = VmDescribed(call_id, True, machine=crossings.describe(self._host, request.vm))
+            except LucError as error:
+                answer = VmDescribed(call_id, False, error.in_full, error.kind)
+            self.world.send(sender, answer)
 
     def _keep(self, message: Message, sender: str) -> None:
         """Answer the messages of `actors.keeping`."""

@@ -146,6 +146,13 @@ class Disks:
         self._store.changes += 1
         return number
 
+    def overwrite(self, disk: HostDisk, data: Disk) -> None:
+        """Write and flush the content that another cell sends. Raises `Unreachable`."""
+        if not (self._replica_takes_writes(disk) or self._fall_behind(disk)):
+            raise Unreachable(f"{disk.host.name} cannot flush {disk.volume}")
+        disk.data.written, disk.data.writes = data.written, data.writes
+        self._store.changes += 1
+
     def wipe(self, host: Host) -> None:
         """Lose all disks of a host, as when it is installed anew."""
         for disk in list(self.on.get(host, {}).values()):

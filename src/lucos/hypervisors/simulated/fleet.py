@@ -13,12 +13,14 @@ from typing import NamedTuple
 
 import msgspec
 
+from lucos.actors.crossing import Crossing
 from lucos.actors.keeping import Attachment
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, Perform, Performed, VmSample
 from lucos.actors.simulated import Simulation
 from lucos.common.errors import ErrorKind, InputError, LucError, OperationFailed, Refused, UnknownObject
 from lucos.hypervisors.simulated.checkpoints import HELD, Checkpoints
 from lucos.hypervisors.simulated.contention import Boots, SharedWork, cores_each
+from lucos.hypervisors.simulated.crossings import Crossings
 from lucos.hypervisors.simulated.disks import Disks
 from lucos.hypervisors.simulated.energy import Meter, Power
 from lucos.hypervisors.simulated.guest_program import Program
@@ -74,6 +76,7 @@ class SimulatedFleet:
         self.store, self.disks, self.checkpoints = self._cells[0]
         self._guests.ended = lambda domain: self._disks_of(domain.host).end_vm(domain)
         self._migrations = Migrations(self._guests, self.settings, cpu, self._disks_of)
+        self.crossings = Crossings(self._guests, self.settings, self._disks_of)
         self._boots = Boots(self._guests, self.settings, cpu)
         self._hosts = self._guests.hosts
         self._hung: set[Domain] = set()
@@ -295,6 +298,7 @@ class SimulatedFleet:
         """Send changes on `host` to `listener`, the adapter of its present agent."""
         here = self._hosts[host]
         self._storage[host].checkpoints.let_all_go(here)
+        self.crossings.abort(here)
         here.listener, here.watcher, here.calm_pct = listener, None, None
         return here
 
@@ -351,6 +355,7 @@ class SimulatedFleet:
 
     def abort_migration(self, host: str, vm: str) -> None:
         self._migrations.abort(self._hosts[host], vm)
+        self.crossings.abort(self._hosts[host], vm)
         if (domain := self._hosts[host].domains.get(vm)) and domain.busy in ("suspend", "resume"):
             self.long.cut.add(domain)
 
@@ -429,6 +434,10 @@ class SimulatedFleet:
             domain.busy = ""
             if change == "stopped":
                 self._guests.remove(domain, change)
+            elif request.arrival:
+                domain.incoming, domain.crossing = True, Crossing(request.arrival.key, request.arrival.cell)
+                self._guests.enter(domain, VmState.PAUSED)
+                host.notify(domain, "incoming", request.arrival.cell)
             elif request.clones:
                 self._start(domain)
             elif change == "started":

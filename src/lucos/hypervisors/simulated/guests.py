@@ -104,6 +104,8 @@ class Guests:
     def remove(self, domain: Domain, change: str = "", detail: str = "", *, stays: bool = False) -> None:
         """Take a VM off its host, in any state, and report `change`. If it `stays`, it keeps its disks."""
         vm, host = domain.spec.id, domain.host
+        if change and domain.crossing:
+            change = domain.crossing.ending(change)
         self.enter(domain, VmState.KILLED)
         del host.domains[vm]
         self._domains[vm] = tuple(other for other in self._domains[vm] if other is not domain)
@@ -125,14 +127,16 @@ class Guests:
         host.power = power
         host.turns += 1
         for domain in list(host.domains.values()) if power is Power.OFF else ():
+            unowned = domain.incoming and not domain.crossing
             if domain.state is VmState.SLEEPING and not domain.cold:
                 left = domain.copy_to(host, VmState.SLEEPING)
-            elif not disks_stay or domain.incoming or domain.state is VmState.READY:
+            elif not disks_stay or unowned or domain.state is VmState.READY:
                 self.remove(domain)
                 continue
             else:
                 left = Domain(host, domain.spec, domain.workload, VmState.SLEEPING)
                 left.image, left.disk, left.cold = domain.image, domain.disk, True
+                left.crossing = domain.crossing
             self.remove(domain, stays=True)
             host.domains[left.spec.id] = left
             self._domains[left.spec.id] = (*self.lives(left.spec.id), left)

@@ -8,6 +8,7 @@ from typing import Annotated
 
 import msgspec
 
+from lucos.actors.crossing import Crossing, held_error
 from lucos.actors.ports import DomainChanged, VmSample
 from lucos.common.errors import AlreadyExists, ErrorKind, Refused, UnknownObject
 from lucos.hypervisors.simulated.bandwidth import Link
@@ -100,6 +101,7 @@ class Domain:
         "busy",
         "cold",
         "cpu_time_s",
+        "crossing",
         "demand_pct",
         "dirty_intensity",
         "dirty_mibps",
@@ -136,6 +138,7 @@ class Domain:
         self.settled_s = 0.0
         self.lacked_s = 0.0
         self.incoming = False
+        self.crossing: Crossing | None = None
         self.frozen = False
         self.cold = False
         self.busy = ""
@@ -308,13 +311,15 @@ class Host:
     def domain(self, vm: str) -> Domain:
         """The VM of that name that lives here; raises `UnknownObject`, also while it is only incoming."""
         domain = self.domains.get(vm)
-        if domain is None or domain.incoming:
+        if domain is None or (domain.incoming and not domain.crossing):
             raise UnknownObject(f"{vm} is not on {self.name}", hint="luc ps shows where VMs are")
         return domain
 
     def idle_domain(self, vm: str, *, uploaded: bool = False) -> Domain:
         """Like `domain`, but raises `Refused` during an action, or until a checkpoint is `uploaded`."""
         domain = self.domain(vm)
+        if domain.crossing:
+            raise held_error(vm)
         if busy := domain.busy or ("checkpoint" if uploaded and domain.uploading else ""):
             raise Refused(f"{vm} on {self.name} is busy: {busy}", hint="wait for it to end")
         return domain
@@ -327,7 +332,7 @@ class Host:
             if domain.version <= since_version or (state is _READY and not domain.incoming):
                 continue
             domain.settle(now_s)
-            migrating = domain.busy in ("migrate", "post-copy")
+            migrating = domain.busy in ("migrate", "post-copy") or domain.crossing is not None
             if domain.busy in ("migrate", "held") and state is VmState.PAUSED:
                 # Do not report the short pause for a migration's switch or for a checkpoint.
                 state = RUNNING

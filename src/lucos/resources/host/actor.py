@@ -543,6 +543,7 @@ class Host(Actor):
                 order.image,
                 destination is not None and destination.post_copy and self._settings.post_copy,
                 volumes or {},
+                None if order.arrival is msgspec.UNSET else order.arrival,
             ),
             timeout_s + MARGIN_S,
             lambda answer: self._finish(order, sender, answer),
@@ -591,7 +592,8 @@ class Host(Actor):
             elif not answer.ok and order.brings:
                 self._leases.ended(vm)
             elif answer.ok and order.brings and order.spec is not None:
-                self._inventory.booted(order.spec, self.world.now_s())
+                crossing = order.arrival is not msgspec.UNSET
+                self._inventory.booted(order.spec, self.world.now_s(), crossing=crossing)
                 if isinstance(action, Resume):  # it was read as suspended while its memory came in
                     self._inventory.turned(vm, VmState.RUNNING, self.world.now_s())
             elif answer.ok and isinstance(action, Pause | Unpause):

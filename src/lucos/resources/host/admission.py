@@ -11,7 +11,7 @@ from msgspec import UNSET
 
 from lucos.actors import Calls, World
 from lucos.common.errors import ErrorKind
-from lucos.model import BootNode, Migrate, Resources, Resume, ShutdownNode, Suspend, VmSpec
+from lucos.model import BootNode, Kill, Migrate, Resources, Resume, ShutdownNode, Suspend, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.overload import overload_of
 from lucos.networks.vm_setup import connect
@@ -67,7 +67,7 @@ class Admission:
             if order.spec.adopted and self._inventory.others.runs(order.spec.adopted.name):
                 return ""
             return self._no_room(order.spec, order.overbook)
-        if sample is None or sample.incoming:
+        if sample is None or (sample.incoming and not (sample.crosses_in and isinstance(order.action, Kill))):
             return f"{vm} is not on {self._world.node}"
         if isinstance(order.action, Migrate) and order.action.destination == self._world.node:
             return f"{vm} is on {self._world.node} already"

@@ -154,7 +154,12 @@ class Inventory:
         for vm, spec in self.loading.items():
             if vm not in self._samples or self._samples[vm].state not in _HOLDING:
                 coming = {**coming, vm: Reservation(spec, Resources(0.0, spec.memory_mib), "", inf)}
+        for spec in self.crossing_in():
+            coming = {**coming, spec.id: Reservation(spec, Resources(0.0, spec.memory_mib), "", inf)}
         return coming
+
+    def crossing_in(self) -> list[VmSpec]:
+        return [sample.spec for sample in self.traits.moving if sample.crosses_in]
 
     def capacity(self) -> Resources:
         """The host's capacity, with the overbooking that the rules of local and incoming VMs allow."""
@@ -275,9 +280,10 @@ class Inventory:
         self.drive.gone(vm)
         self._learnt_s[vm] = now_s
 
-    def booted(self, spec: VmSpec, now_s: float) -> None:
+    def booted(self, spec: VmSpec, now_s: float, *, crossing: bool = False) -> None:
         self._sum = self._traits = None
-        self._samples.setdefault(spec.id, VmSample(spec, VmState.RUNNING))
+        state = VmState.PAUSED if crossing else VmState.RUNNING
+        self._samples.setdefault(spec.id, VmSample(spec, state, incoming=crossing, migrating=crossing))
         self._learnt_s[spec.id] = now_s
         if spec.adopted:
             self.others.take(spec.adopted.name)

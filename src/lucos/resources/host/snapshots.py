@@ -109,7 +109,7 @@ class Snapshots:
             sum(flights.counts(inventory).values()),
             self._monitor.violation,
             granted,
-            tuple(sorted(inventory.reservations)),
+            tuple(sorted((*inventory.reservations, *(spec.id for spec in inventory.crossing_in())))),
             inventory.others.used,
             inventory.others.vms,
             tuple(vm for vm, flight in flights.items() if flight.brings) if flights else (),
