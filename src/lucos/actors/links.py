@@ -86,6 +86,7 @@ class Arrange(Message, frozen=True):
     `hosts` are the addresses of the cluster's hosts. Only they may send VXLAN frames, and outbound VM traffic
     cannot reach them. `lan_guests` are on this host or about to arrive. `ves` names the VE of each network
     whose external traffic this host carries. The port reports that traffic to `NEAR`.
+    `foreign` hosts are in other cells, and send VXLAN frames only through WireGuard.
     """
 
     call_id: int
@@ -96,6 +97,7 @@ class Arrange(Message, frozen=True):
     lan_guests: tuple[LanGuest, ...] = ()
     rates: tuple[Rate, ...] = ()
     ves: dict[int, str] = {}
+    foreign: tuple[str, ...] = ()
 
 
 class Arranged(Message, frozen=True):

@@ -21,7 +21,7 @@ from lucos.common.clock import now_s
 from lucos.common.errors import LucError, Refused
 from lucos.hostnet.firewall.table_watch import TableWatch
 from lucos.hostnet.links import link_mtu
-from lucos.hostnet.wireguard import TABLE, WireGuard, device_index, hold_address, inside_address
+from lucos.hostnet.wireguard import TABLE, WireGuard, device_index, handshakes, hold_address, inside_address
 from lucos.model.host_port import at_port, is_address
 from lucos.networks.encryption import KEY_BYTES, RENEW_S, Endpoint, Keys, Offer, Plan
 from lucos.networks.underlay import MTU_USUAL
@@ -130,7 +130,7 @@ class KeyExchange(Controller):
         """Behind NAT: assign the tunnel address, and try one key exchange with the relay if none was made."""
         if self.keys.relay:
             hold_address(self.keys.me.address)
-            await self._arrange()
+            await self.arrange()
             if not self.keys.agreements:
                 await self._exchange_with(Endpoint(self.keys.me.relay, *self.keys.relay))
 
@@ -158,14 +158,14 @@ class KeyExchange(Controller):
         if theirs.host.node != node or not is_address(theirs.host.address) or not self.keys.me.encrypt:
             raise Refused(f"{self.keys.me.node} does not take the keys that {node} offers")
         self.keys.agree(ours, theirs, (self._removals() or {}).get(node, 0.0))
-        await self._arrange()
+        await self.arrange()
 
     async def step(self) -> None:
         if now_s() > self.keys.renewed_s + RENEW_S:
             self.keys.renew(os.urandom(KEY_BYTES), now_s())
         if now_s() > self._repaired_s + REPAIR_S and self._guarded != Plan():
             self._guarded, self._connected, self._repaired_s = None, None, now_s()
-        await self._arrange()
+        await self.arrange()
         relay = [Endpoint(self.keys.me.relay, *self.keys.relay)] if self.keys.relay else []
         for host in (*relay, *self.keys.due(self._members())):
             if host.node not in self._asking:
@@ -173,7 +173,11 @@ class KeyExchange(Controller):
                 self.spawn(self._ask(host))
         self.period_s = RETRY_S if self.trouble else POLL_S
 
-    async def _arrange(self) -> None:
+    async def handshakes(self) -> dict[bytes, float]:
+        return await handshakes()
+
+    async def arrange(self) -> None:
+        """Apply `keys` to the device. A failure sets `trouble`."""
         async with self._turn:
             try:
                 plan = await self._guard()

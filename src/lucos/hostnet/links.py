@@ -143,6 +143,7 @@ def tables_of(
             closed=closed,
             passing=request.passing,
             denied=denied,
+            foreign=request.foreign,
         ),
         allow_rules.access_rules(segments),
         tap_rules(segments, request.lan_guests),
@@ -358,7 +359,7 @@ class LinuxLinks:
                     await self._queues.arrange(request.rates)
                 switch_on(ipv4=ipv4, ipv6=ipv6)
                 if self._cover:
-                    await self._cover(request.hosts)
+                    await self._cover((*request.hosts, *request.foreign))
                 await self._arrange(entries_of(request.address, segments))
                 bridges = {segment.network: bridge_of(segment.network) for segment in segments}
                 self._dhcp.serve(bridges, segments)

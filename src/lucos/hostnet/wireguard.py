@@ -11,13 +11,15 @@ before encryption. Linux does not fragment VXLAN over IPv6: there it fragments t
 
 A host behind NAT tunnels all traffic from its cluster address, and its connections to the service ports of
 other hosts. Only connections to its relay's agent bypass the tunnel, because they deliver the keys.
+
+A host of another cell may send only VXLAN of the networks that it shares, and not to their gateways.
 """
 
 from __future__ import annotations
 
 import json
 import socket
-from base64 import b64encode
+from base64 import b64decode, b64encode
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from ipaddress import ip_network
@@ -27,14 +29,14 @@ from shutil import which
 from lucos.common.atomic_files import write_durably
 from lucos.common.child_processes import run_program
 from lucos.common.errors import EnvironmentMissing, OperationFailed
-from lucos.hostnet.firewall.host_rules import HOST_PORTS, VXLAN_PORT
+from lucos.hostnet.firewall.host_rules import HOST_PORTS, TUNNEL, VXLAN_PORT
 from lucos.hostnet.lan_bridges import ip
 from lucos.hostnet.programs import read, run
 from lucos.model.host_port import at_port
 from lucos.networks.encryption import Peer, Plan
 from lucos.networks.underlay import WIREGUARD_BYTES
 
-DEVICE = "lucwg"
+DEVICE = TUNNEL
 TABLE = "luc_wg"
 INSTALL = "apt install wireguard-tools wireguard-go"
 _VXLAN_ROUTES, _TUNNEL_ROUTES, _NAT_ROUTES = _TABLES = 7410, 7411, 7412
@@ -45,7 +47,7 @@ _OWN_ADDRESS = "169.254.74.10/32"
 # systemd-networkd deletes the routes and rules of other programs, except those of the kernel.
 _KEPT = "protocol kernel"
 
-_NO_RULES = f"table inet {TABLE}\ndelete table inet {TABLE}\n"
+_NO_RULES = "".join(f"table {kind} {TABLE}\ndelete table {kind} {TABLE}\n" for kind in ("inet", "bridge"))
 _RULES = """table inet {table} {{
   set encrypted {{ type {kind}; elements = {{ {addresses} }} }}
   chain received {{
@@ -59,6 +61,30 @@ _RULES = """table inet {table} {{
   chain long {{
     type route hook output priority mangle
     oifname "{device}" meta nfproto ipv4 udp dport {port} meta length > {mtu} meta mark set {mark}
+  }}
+}}
+"""
+# The input hook sees reassembled packets. Bits 96 to 127 are the VXLAN id and a reserved byte (RFC 7348).
+# Each host is the gateway of its own guests, so no frame from another host needs the bridge's own port.
+_FOREIGN_RULES = """table inet {table} {{
+  set foreign {{ type {kind}; elements = {{ {addresses} }} }}
+  chain shared {{
+    {ip} daddr {own} udp dport {port} {ip} saddr . @th,96,32 {{ {shared} }} accept
+    drop
+  }}
+  chain foreign_input {{
+    type filter hook input priority filter - 20
+    iifname "{device}" {ip} saddr @foreign jump shared
+  }}
+  chain foreign_forward {{
+    type filter hook forward priority filter - 20
+    iifname "{device}" {ip} saddr @foreign drop
+  }}
+}}
+table bridge {table} {{
+  chain gateways {{
+    type filter hook input priority filter
+    iifname {{ {devices} }} drop
   }}
 }}
 """
@@ -87,6 +113,7 @@ class WireGuard:
         self._address, self._port, self._link_mtu, self._file = address, port, link_mtu, file
         self._family = "-6" if ":" in address else "-4"
         self._mtu = link_mtu - WIREGUARD_BYTES
+        self._restricted: set[str] | None = None
 
     async def guard(self, plan: Plan) -> None:
         """Block plaintext VXLAN to and from the plan's hosts. This works without WireGuard."""
@@ -99,7 +126,11 @@ class WireGuard:
             if 2 not in have.get(to, ())
         ]
         await self._ip([*lines, *await self._rule_changes(self._rules(plan))])
-        await _must("nft", "-f", "-", given=_NO_RULES + self._table(addresses))
+        restricted, before = {address for address, _ in plan.shared}, self._restricted
+        if (before is None or before - restricted) and device_index() and which("wg"):
+            await _remove_peers(plan.peers)  # before their restrictions end
+        self._restricted = restricted
+        await _must("nft", "-f", "-", given=_NO_RULES + self._table(addresses, plan.shared))
 
     async def connect(self, plan: Plan, private_key: bytes) -> None:
         """Set up the device with the plan's peers, and route VXLAN into it. An empty plan removes it."""
@@ -157,12 +188,20 @@ class WireGuard:
         same = (address for address in addresses if (":" in address) == (":" in self._address))
         return [str(ip_network(address).network_address) for address in same]
 
-    def _table(self, addresses: Sequence[str]) -> str:
+    def _table(self, addresses: Sequence[str], shared: Sequence[tuple[str, int]]) -> str:
         kind, header = ("ipv6_addr", "ip6") if self._family == "-6" else ("ipv4_addr", "ip")
         values = {"table": TABLE, "device": DEVICE, "port": VXLAN_PORT, "mtu": self._mtu, "mark": _LONG_MARK}
-        return (
-            _RULES.format(kind=kind, ip=header, addresses=", ".join(addresses), **values) if addresses else ""
-        )
+        values |= {"kind": kind, "ip": header}
+        text = _RULES.format(addresses=", ".join(addresses), **values) if addresses else ""
+        if shared:
+            text += _FOREIGN_RULES.format(
+                own=self._address,
+                addresses=", ".join(dict(shared)),
+                shared=", ".join(f"{address} . {network << 8:#x}" for address, network in shared),
+                devices=", ".join(sorted({f'"lucvx-{network}"' for _, network in shared})),
+                **values,
+            )
+        return text
 
     async def _routes(self, table: int) -> dict[str, set[int]]:
         """The metrics of a table's routes, by destination."""
@@ -204,6 +243,20 @@ class WireGuard:
                 await _must("wg", "addconf", DEVICE, str(self._file))
             finally:
                 self._file.unlink()
+
+
+async def _remove_peers(kept: Sequence[Peer]) -> None:
+    """Remove all other peers, and the peers whose addresses have all changed."""
+    want = {_text(peer.public_key): {*_ranges(peer)} for peer in kept}
+    rows = map(str.split, (await _must("wg", "show", DEVICE, "allowed-ips")).splitlines())
+    if gone := [key for key, *ranges in rows if want.get(key, set()).isdisjoint(ranges)]:
+        await _must("wg", "set", DEVICE, *(word for key in gone for word in ("peer", key, "remove")))
+
+
+async def handshakes() -> dict[bytes, float]:
+    """The Unix time of each peer's latest handshake, by public key; 0 before the first."""
+    output = await _must("wg", "show", DEVICE, "latest-handshakes")
+    return {b64decode(key): float(at_s) for key, at_s in map(str.split, output.splitlines())}
 
 
 def _text(key: bytes) -> str:

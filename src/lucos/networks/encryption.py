@@ -6,6 +6,8 @@ key. WireGuard needs that for its next handshake and keeps the running session, 
 
 A host behind NAT has an address that exists only in the tunnel, and one peer: its relay, which forwards all
 that it sends and receives. Other hosts route that address to the relay.
+
+A *foreign* peer is a host of another cell. Traffic to it is always encrypted.
 """
 
 from __future__ import annotations
@@ -28,6 +30,8 @@ RELAY_TAG, INSIDE_TAG = "relay", "inside"
 KEEPALIVE_S = 15
 RENEW_S = 24 * 3600.0
 FORGET_S = 24 * 3600.0
+RETIRED_S = 600.0
+"""VXLAN to a former foreign peer is blocked this long after its last use."""
 KEY_BYTES = 32
 
 Encrypt = Literal["between-sites", "always", "never"]
@@ -96,6 +100,26 @@ class Agreement(msgspec.Struct, frozen=True):
     ours: Offer
     removed_s: float = 0.0
 
+    @property
+    def preshared_key(self) -> bytes:
+        return sha256(b"".join(sorted((self.theirs.share, self.ours.share)))).digest()
+
+    def after(self, old: Agreement | None) -> Agreement:
+        """This exchange, but with the offers of `old` that have overtaken it."""
+        if old is None or old.theirs.public_key != self.theirs.public_key:
+            return self
+        theirs = max(self.theirs, old.theirs, key=lambda offer: offer.generation)
+        return Agreement(theirs, max(self.ours, old.ours, key=lambda offer: offer.generation), self.removed_s)
+
+
+class ForeignPeer(msgspec.Struct, frozen=True):
+    """A host of another cell, which may send into these `networks` only."""
+
+    public_key: bytes
+    preshared_key: bytes
+    port: int
+    networks: tuple[int, ...]
+
 
 class Peer(NamedTuple):
     """A peer of the WireGuard device. One behind NAT has no `endpoint`, and calls first."""
@@ -112,6 +136,7 @@ class Plan(NamedTuple):
 
     All traffic to the `relayed` addresses goes through it. `beside` has the addresses that are reached at
     another one, on this host's own subnet. A host behind NAT has the address and port of its `relay`.
+    `shared` pairs the address of each foreign peer with each of its networks.
     """
 
     encrypted: tuple[str, ...] = ()
@@ -120,6 +145,7 @@ class Plan(NamedTuple):
     beside: tuple[tuple[str, str], ...] = ()
     relay: tuple[str, int] | None = None
     forwards: bool = False
+    shared: tuple[tuple[str, int], ...] = ()
 
 
 class Keys(msgspec.Struct):
@@ -136,6 +162,10 @@ class Keys(msgspec.Struct):
     unseen_s: dict[str, float] = {}
     addresses: tuple[str, ...] = ()
     relay: tuple[str, int] | None = None
+    foreign: dict[str, ForeignPeer] = {}
+    """By address."""
+    retired_s: dict[str, float | None] = {}
+    """Since when the address of each former foreign peer is unused."""
 
     def renew(self, secret: bytes, now_s: float) -> None:
         """Take a new secret. Each pair keeps its key until both hosts have exchanged offers again."""
@@ -149,13 +179,29 @@ class Keys(msgspec.Struct):
     def agree(self, ours: Offer, theirs: Offer, removed_s: float = 0.0) -> None:
         """Record an exchange, unless a later one has overtaken it."""
         node = theirs.host.node
-        old = self.agreements.get(node)
-        same_boot = old and old.theirs.public_key == theirs.public_key
-        if old and same_boot:
-            theirs = max(theirs, old.theirs, key=lambda offer: offer.generation)
-            ours = max(ours, old.ours, key=lambda offer: offer.generation)
-        self.agreements[node] = Agreement(theirs, ours, removed_s)
-        self._enter(theirs.host)
+        self.agreements[node] = Agreement(theirs, ours, removed_s).after(self.agreements.get(node))
+        self._enter(self.agreements[node].theirs.host)
+
+    def admitted(self) -> dict[str, ForeignPeer]:
+        """The foreign peers that take no address and no key from a host of this cell."""
+        if not self.foreign:
+            return {}
+        offers = (self.offer(""), *(agreement.theirs for agreement in self.agreements.values()))
+        taken = {each for offer in offers for each in (offer.public_key, *offer.addresses)}
+        taken |= {host.address for host in (self.me, *self.hosts.values())}
+        peers = sorted(self.foreign.items())
+        return {at: peer for at, peer in peers if peer.networks and taken.isdisjoint((at, peer.public_key))}
+
+    def moved(self, address: str, members: Iterable[Member]) -> None:
+        """Another cell has answered at this address. Forget the local host there, unless it is present."""
+        present = {member.node for member in members if member.present}
+        for host in [*self.hosts.values()]:
+            if host.address == address and host.node not in present:
+                self._forget(host.node)
+
+    def set_foreign(self, peers: dict[str, ForeignPeer]) -> None:
+        self.retired_s |= dict.fromkeys(self.foreign.keys() - peers.keys())
+        self.foreign = peers
 
     def learn(self, members: Iterable[Member], in_use: Collection[str], now_s: float) -> None:
         """Update the known hosts from membership. A vanished host stays while its address is `in_use`."""
@@ -164,6 +210,8 @@ class Keys(msgspec.Struct):
             host, known = endpoint_of(member), self.hosts.get(member.node)
             seen.add(host.node)
             if host == known or host.node == self.me.node or not is_address(host.address):
+                continue
+            if host.address in self.foreign and not member.present:
                 continue
             # Only the host's own offer can turn encryption off, as all hosts share the gossip key.
             pinned = known and host.node in self.agreements and encrypts(self.me, known)
@@ -177,6 +225,11 @@ class Keys(msgspec.Struct):
         self.unseen_s = {node: self.unseen_s.get(node, now_s) for node in unseen}
         for node in [node for node, since_s in self.unseen_s.items() if now_s > since_s + FORGET_S]:
             self._forget(node)
+        self.retired_s = {
+            address: None if address in in_use else since_s or now_s
+            for address, since_s in self.retired_s.items()
+            if not since_s or now_s < since_s + RETIRED_S
+        }
 
     def revoke(self, removals_s: Mapping[str, float]) -> None:
         """Drop the keys of the hosts that were removed from the cluster since their key exchange."""
@@ -201,13 +254,20 @@ class Keys(msgspec.Struct):
     def plan(self) -> Plan:
         me, hosts = self.me, [host for _, host in sorted(self.hosts.items())]
         relayed = [host for host in hosts if host.relay and not me.relay]
+        foreign = self.admitted()
+        sealed = {*self.foreign, *self.retired_s} - {host.address for host in (me, *hosts)}
+        peers = [self._peer(node, relayed) for node in sorted(self._partners() & self.agreements.keys())]
+        peers += [
+            Peer(p.public_key, p.preshared_key, (at,), (at, p.port), KEEPALIVE_S) for at, p in foreign.items()
+        ]
         return Plan(
-            tuple(host.address for host in hosts if encrypts(me, host)),
-            tuple(self._peer(node, relayed) for node in sorted(self._partners() & self.agreements.keys())),
+            (*(host.address for host in hosts if encrypts(me, host)), *sorted(sealed)),
+            tuple(peers),
             tuple(host.address for host in relayed),
             tuple((h.address, str(ip_interface(h.inside).ip)) for h in hosts if side_by_side(me, h)),
             self.relay,
             any(host.relay == me.node for host in relayed),
+            tuple((at, network) for at, peer in foreign.items() for network in peer.networks),
         )
 
     def _partners(self) -> set[str]:
@@ -222,7 +282,7 @@ class Keys(msgspec.Struct):
     def _peer(self, node: str, relayed: Iterable[Endpoint]) -> Peer:
         agreement = self.agreements[node]
         theirs, host = agreement.theirs, agreement.theirs.host
-        key = sha256(b"".join(sorted((theirs.share, agreement.ours.share)))).digest()
+        key = agreement.preshared_key
         if self.me.relay:
             return Peer(theirs.public_key, key, ("0.0.0.0/0",), self.relay, KEEPALIVE_S)
         behind = (other.address for other in relayed if other.relay == node)

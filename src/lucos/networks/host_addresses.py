@@ -2,6 +2,7 @@
 
 Each host has numbers that no other host has. They count from the end of a network's range, while VMs count
 from its beginning. VMs have priority: if a VM has the address, the host uses its next number.
+In a network that spans cells, each cell has a `Slot` of these addresses.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from lucos.actors.links import Passing
 from lucos.model import Interface, mac_at
 from lucos.networks.messages import PORTS, Enter, Entered, Exit, NeedNumber, TakePorts
 from lucos.networks.published_ports import CheckDue, Checks, Targets
+from lucos.networks.spanning import ForeignNetworks, Slot
 from lucos.networks.vm_locations import VmLocations
 from lucos.overlay.members import Member
 
@@ -25,6 +27,7 @@ class _Kept(msgspec.Struct, array_like=True):
 
     ports: TakePorts = TakePorts((), {})
     links: dict[int, Interface] = {}
+    slots: dict[int, Slot] = {}
 
 
 class HostAddresses:
@@ -41,12 +44,13 @@ class HostAddresses:
         self._locations = locations
         self._changed = changed
         kept = msgspec.msgpack.decode(saved, type=_Kept) if (saved := world.load()) else _Kept()
-        self._ports, self.links = kept.ports, kept.links
+        self._ports, self.links, self._slots = kept.ports, kept.links, kept.slots
         self._visitors: dict[int, list[Interface]] = {}
         self._entering: list[tuple[Enter, str]] = []
         self._checks = Checks(world, calls, changed)
         self._targets = Targets(world.node, locations)
         self._here: Collection[str] = ()
+        self._foreign = ForeignNetworks()
         self._has_all = False  # a link in each network that it needs
 
     def receive(self, message: Message, sender: str) -> None:
@@ -77,9 +81,9 @@ class HostAddresses:
         ranges = self._ranges()
         for network, (subnet, mtu) in sorted(ranges.items()):
             old = before[network].addresses[:1] if network in before else ()
-            addresses = self._addresses(subnet)
+            addresses = self._addresses(network, subnet)
             # A number that this host has lost may belong to an ingress host, whose reports do not come here.
-            if not addresses or {*old} <= {*addresses}:
+            if not (addresses or network in self._slots) or {*old} <= {*addresses}:
                 addresses = (*old, *addresses)
             if address := next((a for a in addresses if self._is_free(network, mac_at(network, a))), ""):
                 mac = mac_at(network, address)
@@ -88,14 +92,19 @@ class HostAddresses:
                     number = int(IPv4Interface(address).ip) - int(subnet.network_address)
                     own.append(f"{subnet6[number]}/{subnet6.prefixlen}")
                 self.links[network] = Interface(network, mac, tuple(own), "", mtu, of_host=True)
-            elif not self._is_full(subnet):
+            elif not self._is_full(network, subnet):
                 self._world.send(PORTS, NeedNumber(self._ports.numbers))
         self._has_all = len(self.links) == len(ranges)
         self._targets.keep(self.links)
         self._checks.follow([entrance for _, _, entrance in self._ports.entrances], here)
         if before != self.links or save:
-            self._world.save(msgspec.msgpack.encode(_Kept(self._ports, self.links)))
+            self._world.save(msgspec.msgpack.encode(_Kept(self._ports, self.links, self._slots)))
             self._changed({network for network, _ in before.items() ^ self.links.items()})
+
+    def span(self, foreign: ForeignNetworks) -> None:
+        """Call `poll` afterwards."""
+        self._foreign = foreign
+        self._slots = {number: network.slot for number, network in foreign.networks.items()}
 
     def may_change(self, network: int) -> bool:
         """Whether `poll` is due after another host's report."""
@@ -108,18 +117,22 @@ class HostAddresses:
         visited = (interfaces[0] for interfaces in self._visitors.values())
         return {i.network: (IPv4Interface(i.addresses[0]).network, i.mtu) for i in visited} | found
 
-    def _addresses(self, subnet: IPv4Network) -> tuple[str, ...]:
+    def _addresses(self, network: int, subnet: IPv4Network) -> tuple[str, ...]:
         """The addresses of this host's numbers. The first two and the last of a range are reserved."""
         last = subnet.num_addresses - 2
-        return tuple(f"{subnet[last - n]}/{subnet.prefixlen}" for n in self._ports.numbers if last - n > 1)
+        offsets = (
+            self._slots.get(network, Slot()).offset(n, subnet.num_addresses) for n in self._ports.numbers
+        )
+        return tuple(f"{subnet[last - n]}/{subnet.prefixlen}" for n in offsets if last - n > 1)
 
-    def _is_full(self, subnet: IPv4Network) -> bool:
+    def _is_full(self, network: int, subnet: IPv4Network) -> bool:
         """Whether the range is too small for this host's numbers, so that another would not help."""
-        return len(self._addresses(subnet)) < len(self._ports.numbers)
+        return len(self._addresses(network, subnet)) < len(self._ports.numbers)
 
     def _is_free(self, network: int, mac: str) -> bool:
         others = (node for node in self._locations.hosts(network, mac) if node != self._world.node)
-        return mac not in self._here and not any(others)
+        spanning = self._foreign.networks.get(network)
+        return mac not in self._here and not any(others) and not (spanning and mac in spanning.vms)
 
     def entered(self, error: str) -> None:
         """Answer the waiting `Enter` requests, after the links were set up or failed with `error`."""
@@ -127,7 +140,7 @@ class HostAddresses:
         for request, sender in waiting:
             link = self.links.get(request.interface.network)
             subnet = IPv4Interface(request.interface.addresses[0]).network
-            if link or error or self._is_full(subnet):
+            if link or error or self._is_full(request.interface.network, subnet):
                 why = error or ("" if link else f"the range {subnet} has no address left for this host")
                 answer = Entered(request.call_id, link.addresses[0] if link else "", why)
                 self._world.send(sender, answer)
@@ -151,4 +164,4 @@ class HostAddresses:
         """
         if network not in self.links:
             return ()
-        return self._targets.passing(self._ports, network, present, leaving)
+        return self._targets.passing(self._ports, network, present, leaving, self._foreign.nics(network))

@@ -21,6 +21,7 @@ class Inherited:
     def __init__(self, locations: VmLocations) -> None:
         self._locations = locations
         self._entries: dict[int, tuple[Neighbour, ...]] = {}  # by network
+        self._excluded: set[str] = set()
 
     async def keep(
         self, calls: Calls, for_s: float, changed: Callable[[], None], then: Callable[[], None]
@@ -28,6 +29,7 @@ class Inherited:
         """Read the entries and call `then`. Drop those that are left after `for_s`."""
         found: Neighbours | None = await calls.reply(LINKS, FindNeighbours, TIMEOUT_S)
         self._entries = dict(found.by_network) if found else {}
+        self.exclude(self._excluded)
         for network in [*self._entries]:  # a VM may have arrived meanwhile
             self.replace(network, "", (link for _, link in self._locations.places(network)))
         then()
@@ -36,6 +38,13 @@ class Inherited:
             await calls.pause(for_s)
             self._entries = {}
             changed()
+
+    def exclude(self, hosts: Iterable[str]) -> None:
+        """Inherit no entries that point to these addresses."""
+        self._excluded = {*hosts}
+        for host in self._excluded & self.hosts():
+            for network in [*self._entries]:
+                self.replace(network, host, ())
 
     def of(self, network: int) -> tuple[Neighbour, ...]:
         return self._entries.get(network, ())

@@ -34,6 +34,12 @@ class Described(Message, frozen=True):
     spec: VmSpec
 
 
+class Departed(Message, frozen=True):
+    """Another cell now owns this VM, although its paused domain may still be on this host."""
+
+    vm: str
+
+
 class Prepared(Message, frozen=True):
     call_id: int
     error: str = ""

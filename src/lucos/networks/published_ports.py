@@ -12,6 +12,7 @@ from lucos.actors.ports import LINKS
 from lucos.model import mac_of
 from lucos.model.ve.network import TCP, UDP, port_name
 from lucos.networks.messages import Entrance, TakePorts
+from lucos.networks.spanning import ForeignNic
 from lucos.networks.vm_locations import VmLocations
 from lucos.overlay.members import Member
 from lucos.overlay.vivaldi import distance_s
@@ -21,6 +22,7 @@ CHECK_S, CHECK_TIMEOUT_S = 2.0, 1.5
 MISSES_MAX = 2
 # Round trips that differ by less than the larger of these count as equal.
 MARGIN_S, MARGIN_PART = 0.005, 0.25
+_FOREIGN = "/"  # stands for all hosts of other cells, as no host has this name
 
 
 class CheckDue(Reminder, frozen=True):
@@ -36,19 +38,26 @@ class Targets:
         self._nearest: dict[int, dict[Entrance, set[str]]] = {}  # the hosts last chosen, by network
 
     def passing(
-        self, ports: TakePorts, network: int, present: Mapping[str, Member], leaving: Mapping[str, int]
+        self,
+        ports: TakePorts,
+        network: int,
+        present: Mapping[str, Member],
+        leaving: Mapping[str, int],
+        foreign: Mapping[str, ForeignNic],
     ) -> tuple[Passing, ...]:
         """The forwarding of the ports in `network`: to the nearest healthy VMs on hosts that are `present`.
 
         VMs that may connect do so through their own host. `leaving` maps the VEs with an uplink on this host
-        to their networks.
+        to their networks. The VMs in `foreign` count as the farthest.
         """
         found: list[Passing] = []
         before, chosen = self._nearest.get(network, {}), {}
         for address, port, entrance in ports.entrances:
-            if entrance.network != network or not (usable := self._usable(entrance, present)):
+            if entrance.network != network or not (usable := self._usable(entrance, present, foreign)):
                 continue
             hosts = {*usable.values()}
+            if entrance.nearest:
+                hosts = hosts - {_FOREIGN} or hosts
             if entrance.nearest and hosts <= present.keys() and self._node in present:
                 others = [present[node] for node in hosts]
                 hosts = chosen[entrance] = nearest(present[self._node], others, before.get(entrance, ()))
@@ -68,13 +77,17 @@ class Targets:
     def keep(self, networks: Collection[int]) -> None:
         self._nearest = {network: chosen for network, chosen in self._nearest.items() if network in networks}
 
-    def _usable(self, entrance: Entrance, present: Collection[str]) -> dict[int, str]:
+    def _usable(
+        self, entrance: Entrance, present: Collection[str], foreign: Mapping[str, ForeignNic]
+    ) -> dict[int, str]:
         """The host of each healthy VM, by number. If there is none, of all: the checks may be at fault."""
         good: dict[int, str] = {}
         others: dict[int, str] = {}
         for number in entrance.vms:
             mac = mac_of(entrance.network, number)
-            for node in self._locations.hosts(entrance.network, mac)[-1:]:
+            if not (nodes := self._locations.hosts(entrance.network, mac)) and (nic := foreign.get(mac)):
+                (good if nic.up and _vm_port(mac, entrance) not in nic.silent else others)[number] = _FOREIGN
+            for node in nodes[-1:]:
                 silent = _vm_port(mac, entrance) in self._locations.silent(node, entrance.network)
                 (others if silent or node not in present else good)[number] = node
         return good or others

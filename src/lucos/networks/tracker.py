@@ -7,6 +7,8 @@ hosts if a view holds them all. Otherwise they are the hosts of the network, fou
 
 A host also joins a network, with an address of its own, to forward connections to VMs (`host_addresses`).
 Without VMs there, it is an *ingress host* of that network, and talks only to the hosts with VMs.
+
+If a network spans cells, a controller adds the NICs in other cells (`spanning`). Local reports have priority.
 """
 
 from __future__ import annotations
@@ -29,6 +31,7 @@ from lucos.networks.messages import (
     NETWORKS,
     Attached,
     Compare,
+    Departed,
     Described,
     Prepare,
     Prepared,
@@ -36,6 +39,7 @@ from lucos.networks.messages import (
     TakingPart,
 )
 from lucos.networks.rendezvous import Rendezvous
+from lucos.networks.spanning import SITE_NETWORKS, ForeignNetworks, HostReport, LocalNetworks
 from lucos.networks.vm_hosts import VmHosts
 from lucos.networks.vm_locations import VmLocations
 from lucos.overlay.members import Member
@@ -88,6 +92,10 @@ def _link(spec: VmSpec | None) -> Interface | None:
     return msgspec.structs.replace(spec.interface, hosts=()) if spec and spec.interface else None
 
 
+def _neighbour(link: Interface, host: str) -> Neighbour:
+    return Neighbour(link.card_mac, tuple(a.partition("/")[0] for a in link.addresses), host)
+
+
 class Networks(Actor):
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -124,6 +132,9 @@ class Networks(Actor):
         self._joined: set[int] = set()
         self._ingress: set[int] = set()  # the joined networks without local or expected VMs
         self._vm_hosts = VmHosts()
+        self._foreign = ForeignNetworks()
+        self._federated = False
+        self._reported: LocalNetworks | None = None
         world.send(HYPERVISOR, Subscribe())
         world.send(MEMBERSHIP, Watch())
         perform(self._inherited.keep(self._calls, AWAY_S, self._rearrange, then=self._sample))
@@ -134,6 +145,10 @@ class Networks(Actor):
         match message:
             case DomainChanged():
                 self._domain_changed(message)
+            case Departed(vm=vm):
+                self._attach({name: link for name, link in self._here.items() if name != vm})
+            case ForeignNetworks() if node_of(sender) == self.world.node:
+                self._foreign_changed(message)
             case MembersChanged():
                 self._members_changed(message)
             case TakePart():
@@ -238,6 +253,7 @@ class Networks(Actor):
             self._incoming.pop(vm, None)
             self._follow()
         elif change in _GONE:
+            self._incoming.pop(vm, None)
             self._attach({name: link for name, link in self._here.items() if name != vm})
         else:
             self._incoming.pop(vm, None)
@@ -394,6 +410,47 @@ class Networks(Actor):
             ingress = tuple(network for network in known if network in only)
             self.world.send(address(node, NETWORKS), Compare(known, silent, ingress))
 
+    # --- other cells --------------------------------------------------------------------------------------
+
+    def _foreign_changed(self, foreign: ForeignNetworks) -> None:
+        self._foreign, self._federated, self._reported = foreign, True, None
+        self._inherited.exclude(foreign.hosts)
+        for number, network in foreign.networks.items():
+            # An unreachable host cannot withdraw its report of a VM that has left this cell.
+            gone = [nic.link for mac, nic in network.nics.items() if mac in network.elsewhere]
+            self._inherited.replace(number, "", gone)
+            self._locations.withdraw(number, {link.mac for link in gone}, self._away)
+        self._host_addresses.span(foreign)
+        self._neighbours.clear()
+        self._recheck_addresses()
+        self._rearrange()
+
+    def _report(self) -> None:
+        present, reports = self._present(), {}
+        for network in sorted(self._joined & self._foreign.networks.keys()):
+            here = self._attached(network)
+            running = {link.mac for link in here.interfaces if not link.of_host}
+            expected = present.get(network, {}).keys() - running
+            own = tuple(link.mac for link in here.interfaces if link.of_host)
+            reports[network] = HostReport(tuple(sorted(running)), tuple(sorted(expected)), own, here.silent)
+        local = LocalNetworks(
+            frozenset(self._joined), reports, frozenset(filter(self._is_contested, reports))
+        )
+        if local != self._reported:
+            self._reported = local
+            self.world.send(SITE_NETWORKS, local)
+
+    def _is_contested(self, network: int) -> bool:
+        stale = {link.card_mac for node, link in self._locations.places(network) if node in self._away}
+        stale.update(entry.mac for entry in self._inherited.of(network))
+        return any(nic.link.card_mac in stale for nic in self._foreign.nics(network).values())
+
+    def _foreign_neighbours(self, network: int) -> Iterator[Neighbour]:
+        inherited = {entry.mac for entry in self._inherited.of(network)}
+        for mac, nic in self._foreign.nics(network).items():
+            if not self._locations.hosts(network, mac) and nic.link.card_mac not in inherited:
+                yield _neighbour(nic.link, nic.host)
+
     # --- what this host needs -----------------------------------------------------------------------------
 
     def _present(self) -> dict[int, dict[str, Interface]]:
@@ -466,17 +523,18 @@ class Networks(Actor):
 
     def _neighbours_in(self, network: int) -> tuple[Neighbour, ...]:
         if network not in self._neighbours:
-            self._neighbours[network] = tuple(
-                Neighbour(
-                    vm.card_mac, tuple(a.partition("/")[0] for a in vm.addresses), self._address_of(node)
-                )
-                for node, vm in self._locations.places(network)
-                if node != self.world.node
-            ) + self._inherited.of(network)
+            places = self._locations.places(network)
+            self._neighbours[network] = (
+                *(_neighbour(vm, self._address_of(node)) for node, vm in places if node != self.world.node),
+                *self._inherited.of(network),
+                *self._foreign_neighbours(network),
+            )
         return self._neighbours[network]
 
     def _hosts_in(self, network: int) -> tuple[str, ...]:
-        return tuple(sorted(link.mac for _, link in self._locations.places(network) if link.of_host))
+        links = [link for _, link in self._locations.places(network)]
+        links += [nic.link for nic in self._foreign.nics(network).values()]
+        return tuple(sorted({link.mac for link in links if link.of_host}))
 
     def _uplinks(self) -> dict[str, int]:
         """The network of each VE whose VMs reach the outside through this host."""
@@ -493,6 +551,8 @@ class Networks(Actor):
     def _arrange(self) -> None:
         """Send the wanted state to the Links port, one request at a time. Then answer waiting callers."""
         me = self._hosts.get(self.world.node)
+        if self._federated and not self._listening:
+            self._report()
         if self._listening or self._arranging or me is None:
             return
         segments = self._segments()
@@ -500,7 +560,8 @@ class Networks(Actor):
         if segments and (more := self._inherited.hosts()):
             hosts = tuple(sorted(more.union(hosts)))
         ves = {network: ve for ve, network in self._uplinks().items()} | self._host_addresses.ves()
-        wanted = Arrange(0, me, segments, hosts, self._passes(), self._lans.all(), self._lans.rates(), ves)
+        lans, rates = self._lans.all(), self._lans.rates()
+        wanted = Arrange(0, me, segments, hosts, self._passes(), lans, rates, ves, self._foreign.hosts)
         if wanted == self._arranged:
             self._answer("")
             return

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import combinations, starmap
 
-from lucos.networks.encryption import ENCRYPT_TAG, encrypts, endpoint_of
+from lucos.common.errors import Refused
+from lucos.common.plain import listed
+from lucos.networks.encryption import ENCRYPT_TAG, RELAY_TAG, encrypts, endpoint_of
 from lucos.overlay.members import Member
 
 MTU_TAG = "mtu"
@@ -22,13 +24,34 @@ WIREGUARD_BYTES = 80
 def guest_mtu(members: Iterable[Member]) -> int:
     """The largest guest MTU that fits the links of all these hosts, in bytes."""
     hosts = [*members]
-    plain_bytes = min(
-        int(host.tags.get(MTU_TAG, MTU_USUAL)) - (_HEADERS_IPV6 if ":" in host.address else _HEADERS_IPV4)
-        for host in hosts
-    )
+    plain_bytes = _plain_bytes(hosts)
     if any(ENCRYPT_TAG not in host.tags for host in hosts):
         return plain_bytes  # `luc apply` on an earlier release would set it back, and cut the VMs off
     pairs = combinations(map(endpoint_of, hosts), 2)
-    fitting_bytes = plain_bytes - WIREGUARD_BYTES * any(starmap(encrypts, pairs))
+    return _encrypted_bytes(plain_bytes) if any(starmap(encrypts, pairs)) else plain_bytes
+
+
+def spanning_mtu(members: Iterable[Member]) -> int:
+    """The largest guest MTU between these hosts and another cell. Raises `Refused` if they cannot tunnel."""
+    hosts = [host for host in members if not host.witness]
+    if behind := sorted(host.node for host in hosts if host.present and RELAY_TAG in host.tags):
+        raise Refused(
+            f"a VE's network cannot span autonomous sites with hosts behind NAT: {listed(behind)}",
+            hint="run the VE in one site, or in sites without such hosts",
+        )
+    # A WAN rarely carries the jumbo frames of a LAN.
+    return _encrypted_bytes(_plain_bytes(hosts, MTU_USUAL))
+
+
+def _plain_bytes(hosts: Iterable[Member], path_mtu: int = 2**16) -> int:
+    return min(
+        min(int(host.tags.get(MTU_TAG, MTU_USUAL)), path_mtu)
+        - (_HEADERS_IPV6 if ":" in host.address else _HEADERS_IPV4)
+        for host in hosts
+    )
+
+
+def _encrypted_bytes(plain_bytes: int) -> int:
+    fitting_bytes = plain_bytes - WIREGUARD_BYTES
     # Fragmenting some packets is better than guests losing IPv6.
     return max(fitting_bytes, MTU_IPV6_MIN) if plain_bytes >= MTU_IPV6_MIN else fitting_bytes

@@ -84,6 +84,13 @@ class VmLocations:
             if nodes:
                 yield next(reversed(nodes.items()))
 
+    def withdraw(self, network: int, macs: set[str], nodes: Iterable[str]) -> None:
+        """Remove these VMs from the reports of these hosts."""
+        for node in nodes:
+            if macs.intersection(reported := self.macs(node, network)):
+                left = [self._claims[network][mac][node] for mac in reported if mac not in macs]
+                self.said(node, network, left, self.silent(node, network))
+
     def forget(self, nodes: set[str]) -> None:
         """Forget these hosts and their VMs."""
         for network in self._claims:

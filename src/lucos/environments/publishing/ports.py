@@ -264,8 +264,11 @@ def _rows(ve: VirtualEnvironment) -> tuple[Row, ...]:
 def _entrance(ve: VirtualEnvironment, entry: Publish) -> Entrance:
     network = ve.network
     assert network is not None
-    links = {vm.id: vm.interface for vm in ve.vms if vm.interface}
-    numbers = tuple(number_of(links[vm]) for vm in entry.vms if vm in links)
+    # `fixed` also has the VMs that other cells own.
+    base = int(ip_network(network.subnet).network_address)
+    known = {vm: int(IPv4Address(fixed)) - base for vm, fixed in network.fixed.items()}
+    known |= {vm.id: number_of(vm.interface) for vm in ve.vms if vm.interface}
+    numbers = tuple(known[vm] for vm in entry.vms if vm in known)
     return Entrance(
         ve.name,
         network.number,

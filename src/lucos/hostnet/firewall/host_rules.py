@@ -21,6 +21,7 @@ from lucos.hostnet.firewall.published_rules import published_rules
 from lucos.networks.settings import LINK_LOCAL
 
 VXLAN_PORT = 4789
+TUNNEL = "lucwg"
 HOST_PORTS = range(7410, 7416)
 
 # Adding before deleting makes the deletion succeed also when there is no table yet.
@@ -117,11 +118,12 @@ def rules_for(
     closed: Closed = NOTHING,
     passing: Sequence[Passing] = (),
     denied: UplinkFilter = DEFAULT_FILTER,
+    foreign: Sequence[str] = (),
 ) -> str:
     """Build the table. `gateways` maps each bridge to its address/prefix, or to "" without an uplink.
 
     DNS queries to a gateway go to `resolver` ("" for none). The cluster's `hosts` listen at `ports`.
-    `passing` lists the published ports.
+    `passing` lists the published ports. `foreign` hosts may send VXLAN through the tunnel.
     """
     if not gateways and closed == NOTHING:
         return NO_RULES
@@ -137,7 +139,8 @@ def rules_for(
     if closed != NOTHING:
         text += _OTHERS
     if gateways:
-        text += _INPUT.format(port=VXLAN_PORT, members=_lines(_members(hosts)))
+        tunnelled = (f'iifname "{TUNNEL}" {rule}' for rule in _members(foreign))
+        text += _INPUT.format(port=VXLAN_PORT, members=_lines((*_members(hosts), *tunnelled)))
     if links:
         own = [str(link.ip) for link in links.values()]
         text += _LEAVE.format(

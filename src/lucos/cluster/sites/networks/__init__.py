@@ -1,0 +1,1 @@
+"""The networks of VEs that span cells."""
