@@ -50,6 +50,7 @@ OF_OPERATE = """
 """.split()  # noqa: SIM905
 OF_HOSTS = "depart evacuate installpackage leadupgrade leave reboothost restoreluc sendpackage".split()  # noqa: SIM905
 OF_HOSTS += ["passwordsalt", "sitejoin", "sitelogin", "sitelogout", "followsite", "resetsiteadmin"]
+OF_HOSTS += ["sitestoupgrade", "showpackage", "stagepackage", "passpackage"]
 REACHED = "the handler was reached"
 
 

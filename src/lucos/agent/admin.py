@@ -185,11 +185,12 @@ def upgrade(
     reboot: bool,
     ignore: tuple[str, ...],
     timeout_s: float | None,
+    only: Sequence[str] = (),
 ) -> str:
     """Run a rolling upgrade. This process coordinates it, because the local agent restarts."""
     from lucos.api.client import Client
     from lucos.api.login import SCHEME
-    from lucos.cluster.upgrade.lead import leading
+    from lucos.cluster.upgrade.all_sites import upgrade_sites
     from lucos.cluster.upgrade.package import latest_package
     from lucos.cluster.upgrade.rollout import Rollout
     from lucos.common.errors import Refused
@@ -200,8 +201,7 @@ def upgrade(
             "luc cluster upgrade works only on a host itself",
             hint="copy the package there, and type it as root",
         )
-    with leading(client.path):
-        return Rollout(client, package, say, reboot, ignore, timeout_s).run()
+    return upgrade_sites(Rollout(client, package, say, reboot, ignore, timeout_s), only)
 
 
 def examine(config: Path) -> list[Finding]:

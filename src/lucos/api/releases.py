@@ -8,6 +8,14 @@ from lucos.model.ready import ready
 
 
 @ready
+class HeldPackage(msgspec.Struct, frozen=True):
+    """The part of a package that a host has received, and that part's digest."""
+
+    size_bytes: int = 0
+    sha256: str = ""
+
+
+@ready
 class HostRelease(msgspec.Struct, frozen=True):
     """A host's upgrade status. An agent of 0.2.0 reports only `version` and `pid`.
 

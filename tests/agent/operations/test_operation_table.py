@@ -31,6 +31,9 @@ INTERNAL = {
     "screen": ("screen", "api/client.py"),
     "depart": ("leave", "cluster/**/*.py"),
     **dict.fromkeys(
+        ("sitestoupgrade", "showpackage", "stagepackage", "passpackage"), ("upgrade", "cluster/upgrade/*.py")
+    ),
+    **dict.fromkeys(
         ("releases", "examinehost", "leadupgrade", "sendpackage", "installpackage", "reboothost"),
         ("upgrade", "cluster/upgrade/*.py"),
     ),

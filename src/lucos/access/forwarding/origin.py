@@ -46,7 +46,7 @@ async def forward(
     """Write the other site's answer to `client`. That site checks the role, and audits the request."""
     agent, caller, entry = context.agent, context.caller, TABLE[type(request)]
     site = agent.sites.cell_of(envelope.site).name
-    if entry.local:
+    if entry.local and (caller.token or not entry.forwarded):
         raise Forbidden(
             f"{request.op} works only on a host itself", hint=f"type the command on a host of {site}"
         )

@@ -27,6 +27,7 @@ class Entry:
     `interruptible`: the handler stops as soon as it is cancelled, even in the middle of a step.
     `reads`: read-only, whatever permission it needs.
     `local`: a step of a command that runs on a host; not offered over HTTPS.
+    `forwarded`: although `local`, a command on a host may send the operation to another site.
     `owners`: what the operation does for an operator, who is confined to own objects. Denied by default.
     `always_audited`: audited on the local socket too. Over HTTPS, every change is audited.
     """
@@ -39,6 +40,7 @@ class Entry:
     local: bool = False
     owners: Rule | Owners = Owners.DENIED
     always_audited: bool = False
+    forwarded: bool = False
 
 
 TABLE: dict[type[Request[Any]], Entry] = {}
@@ -54,6 +56,7 @@ def operation(
     local: bool = False,
     owners: Rule | Owners = Owners.DENIED,
     always_audited: bool = False,
+    forwarded: bool = False,
 ) -> Callable[[Handler], Handler]:
     """Register a function as the handler of `request`. See `Entry`."""
     reads = reads or needs is Permission.LOOK
@@ -61,7 +64,15 @@ def operation(
     def enter(handler: Handler) -> Handler:
         assert request not in TABLE, f"{request.__name__} has two handlers"
         TABLE[request] = Entry(
-            handler, needs, recorded and not reads, interruptible, reads, local, owners, always_audited
+            handler,
+            needs,
+            recorded and not reads,
+            interruptible,
+            reads,
+            local,
+            owners,
+            always_audited,
+            forwarded,
         )
         return handler
 
@@ -71,7 +82,7 @@ def operation(
 def check_permission(context: Context, request: Request[Any]) -> None:
     entry = TABLE[type(request)]
     context.require(entry.needs, request.op)
-    if entry.local and context.caller.token:
+    if entry.local and context.caller.token and not (entry.forwarded and context.caller.from_site):
         raise Forbidden(f"{request.op} works only on a host itself", hint="type the command there, as root")
     if context.caller.confined_to and entry.owners is Owners.DENIED:
         why = f"{context.caller.name} operates only its own VEs, and {request.op} concerns more"

@@ -9,23 +9,29 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from lucos.access.forwarding.origin import is_other_site
 from lucos.actors import Message, address
+from lucos.agent.guests.streams import OPENED
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.queries.description import AGENT, Describe, Description
 from lucos.agent.queries.trackers import member_of
 from lucos.api import requests
 from lucos.api.answers import Finding
-from lucos.api.releases import HostRelease
+from lucos.api.releases import HeldPackage, HostRelease
 from lucos.cluster.tables import UPGRADE_LEADER
 from lucos.cluster.upgrade.messages import (
     INSTALLER,
     AskInstaller,
+    AskPackage,
     BeginInstall,
     InstallerState,
     PackagePiece,
+    PackageState,
+    PassPiece,
     PlanReboot,
 )
+from lucos.cluster.upgrade.rollout import PIECE_BYTES
 from lucos.common.errors import InputError, Refused, Unreachable
 from lucos.environments.name_lookup import unknown
 from lucos.monitoring.doctor.connectivity import EXAMINE_S
@@ -82,11 +88,12 @@ async def examine_host(context: Context, request: requests.ExamineHost) -> list[
     return [*answer.findings]
 
 
-@operation(requests.LeadUpgrade, needs=Permission.GOVERN, recorded=False, local=True)
+@operation(requests.LeadUpgrade, needs=Permission.GOVERN, recorded=False, local=True, forwarded=True)
 async def lead_upgrade(context: Context, request: requests.LeadUpgrade) -> None:
     if not 0 <= request.for_s <= LEAD_MAX_S:
         raise InputError(f"for_s is {request.for_s:g}, and must be from 0 to {LEAD_MAX_S:g}")
-    reply = await UPGRADE_LEADER.lease(context.agent.node, request.for_s).acquire(context.agent, create=b"")
+    holder = context.caller.address if context.caller.from_site else context.agent.node
+    reply = await UPGRADE_LEADER.lease(holder, request.for_s).acquire(context.agent, create=b"")
     if request.for_s and not reply.ok:
         leader = next((record.holder for record in reply.records), "another host")
         raise Refused(
@@ -101,12 +108,54 @@ async def send_package(context: Context, request: requests.SendPackage) -> None:
     await _order(context, request.node, partial(PackagePiece, offset=request.offset, data=request.data))
 
 
-@operation(requests.InstallPackage, needs=Permission.GOVERN, local=True)
+@operation(requests.SitesToUpgrade, needs=Permission.GOVERN, reads=True, local=True)
+async def sites_to_upgrade(context: Context, request: requests.SitesToUpgrade) -> tuple[str, list[str]]:
+    sites = context.agent.sites
+    await sites.refresh()
+    only = {site.lower() if await is_other_site(sites, site) else sites.name for site in request.only}
+    return sites.name, [site for site in (*sites.others, sites.name) if site in only or not only]
+
+
+@operation(requests.ShowPackage, needs=Permission.GOVERN, reads=True, local=True, forwarded=True)
+async def show_package(context: Context, request: requests.ShowPackage) -> HeldPackage:
+    answer = await context.agent.runtime.ask(address(request.node, INSTALLER), AskPackage, ORDER_S)
+    if isinstance(answer, InstallerState) and answer.failure:
+        raise answer.failure.error()
+    assert isinstance(answer, PackageState)
+    return answer.held
+
+
+@operation(requests.StagePackage, needs=Permission.GOVERN, recorded=False, local=True, forwarded=True)
+async def stage_package(context: Context, request: requests.StagePackage) -> None:
+    await context.stream.write(OPENED)
+    offset = request.offset
+    while True:
+        piece = b""
+        while len(piece) < PIECE_BYTES and (data := await context.stream.read()):
+            piece += data
+        if not piece:
+            break
+        await _order(context, request.node, partial(PackagePiece, offset=offset, data=piece))
+        offset += len(piece)
+    await context.stream.write(OPENED)
+
+
+@operation(requests.PassPackage, needs=Permission.GOVERN, recorded=False, local=True, forwarded=True)
+async def pass_package(context: Context, request: requests.PassPackage) -> None:
+    if request.source == request.node:
+        raise InputError(f"{request.node} cannot send a package to itself")
+    held = await show_package(context, requests.ShowPackage(request.source))
+    for offset in range(0, held.size_bytes, PIECE_BYTES):
+        piece = partial(PassPiece, node=request.node, offset=offset, size_bytes=PIECE_BYTES)
+        await _order(context, request.source, piece)
+
+
+@operation(requests.InstallPackage, needs=Permission.GOVERN, local=True, forwarded=True)
 async def install_package(context: Context, request: requests.InstallPackage) -> None:
     await _order(context, request.node, partial(BeginInstall, sha256=request.sha256))
 
 
-@operation(requests.RebootHost, needs=Permission.GOVERN, local=True)
+@operation(requests.RebootHost, needs=Permission.GOVERN, local=True, forwarded=True)
 async def reboot_host(context: Context, request: requests.RebootHost) -> None:
     await _order(context, request.node, partial(PlanReboot, now=request.now, ignore=request.ignore))
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 from lucos.api.answers import Finding
-from lucos.api.releases import HostRelease
+from lucos.api.releases import HeldPackage, HostRelease
 from lucos.api.requests.base import Request
 
 
@@ -31,6 +33,33 @@ class SendPackage(Request[None], frozen=True):
     node: str
     offset: int
     data: bytes
+
+
+class SitesToUpgrade(Request[tuple[str, list[str]]], frozen=True):
+    """The name of this autonomous site, and all sites or `only` these in the order of an upgrade."""
+
+    only: tuple[str, ...] = ()
+
+
+class ShowPackage(Request[HeldPackage], frozen=True):
+    """How much of a package a host has received."""
+
+    node: str
+
+
+class StagePackage(Request[None], frozen=True):
+    """After the answer, send a host the bytes of a package from `offset` on. A second answer follows."""
+
+    carries_bytes: ClassVar = True
+    node: str
+    offset: int = 0
+
+
+class PassPackage(Request[None], frozen=True):
+    """Have the host `source` send its package to `node`."""
+
+    source: str
+    node: str
 
 
 class InstallPackage(Request[None], frozen=True):

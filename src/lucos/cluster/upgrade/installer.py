@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import os
 from contextlib import suppress
 from functools import partial
@@ -12,22 +13,25 @@ import msgspec
 from msgspec.structs import replace
 
 import lucos
-from lucos.actors import Message
+from lucos.actors import Message, address
 from lucos.actors.boot import boot_id
 from lucos.agent.context import AgentContext
 from lucos.agent.controllers.controller import Controller
 from lucos.agent.disks import UNIT_VARIABLE, disks_dir, shares_images
 from lucos.api.answers import Status
-from lucos.api.releases import HostRelease
+from lucos.api.releases import HeldPackage, HostRelease
 from lucos.cluster.etcd import health
 from lucos.cluster.member_plan import majority
 from lucos.cluster.upgrade import package
 from lucos.cluster.upgrade.messages import (
     INSTALLER,
     AskInstaller,
+    AskPackage,
     BeginInstall,
     InstallerState,
     PackagePiece,
+    PackageState,
+    PassPiece,
     PlanReboot,
 )
 from lucos.cluster.upgrade.package import (
@@ -52,7 +56,9 @@ from lucos.storage import protocol
 PACKAGE_BYTES_MAX = 1 << 30
 ASK_S = 5.0
 RETRY_S, RETRY_MAX_S = 3.0, 120.0
+PASS_S = 90.0
 _PACKAGED = "/opt/luc"
+_Order = AskInstaller | AskPackage | PackagePiece | PassPiece | BeginInstall | PlanReboot
 
 
 class _Reboot(msgspec.Struct, frozen=True):
@@ -93,15 +99,21 @@ class Installer(Controller):
         return not self._last_reboot.done and self._last_reboot.boot not in ("", boot_id())
 
     def receive(self, message: Message, sender: str) -> None:
-        if isinstance(message, AskInstaller | PackagePiece | BeginInstall | PlanReboot):
+        if isinstance(message, _Order):
             self.spawn(self._answer(message, sender))
 
-    async def _answer(self, order: AskInstaller | PackagePiece | BeginInstall | PlanReboot, to: str) -> None:
+    async def _answer(self, order: _Order, to: str) -> None:
         answer = InstallerState(order.call_id)
         try:
             async with self._turn:
                 if isinstance(order, AskInstaller):
                     answer = replace(answer, release=await asyncio.to_thread(self._release))
+                elif isinstance(order, AskPackage):
+                    held = PackageState(order.call_id, await asyncio.to_thread(self._held))
+                    self._agent.runtime.deliver(to, held, INSTALLER)
+                    return
+                elif isinstance(order, PassPiece):
+                    answer = replace(answer, failure=await self._pass(order))
                 elif not is_packaged():
                     raise Refused(self._release().obstacle, hint="upgrade it as it was installed")
                 elif await asyncio.to_thread(self._unit_state) == "active":
@@ -162,6 +174,22 @@ class Installer(Controller):
         row = package.run("systemctl", "list-units", "--all", "--plain", "--no-legend", "--full", UNIT).stdout
         state = row.split()[2] if row.strip() else "inactive"
         return "active" if state.endswith("activating") else state
+
+    def _held(self) -> HeldPackage:
+        with suppress(FileNotFoundError), (self._folder / FILE).open("rb") as file:
+            sha256 = hashlib.file_digest(file, "sha256").hexdigest()
+            return HeldPackage(file.tell(), sha256)
+        return HeldPackage()
+
+    async def _pass(self, order: PassPiece) -> Failure | None:
+        def read() -> bytes:
+            with (self._folder / FILE).open("rb") as file:
+                return os.pread(file.fileno(), order.size_bytes, order.offset)
+
+        piece = partial(PackagePiece, offset=order.offset, data=await asyncio.to_thread(read))
+        answer = await self._agent.runtime.ask(address(order.node, INSTALLER), piece, PASS_S)
+        assert isinstance(answer, InstallerState)
+        return answer.failure
 
     def _write(self, piece: PackagePiece) -> None:
         self._folder.mkdir(mode=0o700, exist_ok=True)

@@ -16,9 +16,9 @@ LEAD_S = 60.0
 
 
 @contextmanager
-def leading(socket: str) -> Iterator[None]:
-    """Hold the upgrade lock. Raises `Refused` while another upgrade runs on any host."""
-    client, over = Client(socket), threading.Event()
+def leading(socket: str, site: str = "") -> Iterator[None]:
+    """Hold a site's upgrade lock. Raises `Refused` while another upgrade runs on any host."""
+    client, over = Client(socket, site), threading.Event()
 
     def renew() -> None:
         while not over.wait(LEAD_S / 6):

@@ -1,9 +1,9 @@
-"""Messages to the installer of a host. Each is answered by `InstallerState`."""
+"""Messages to the installer of a host. The reply is `InstallerState`, or `PackageState` to `AskPackage`."""
 
 from __future__ import annotations
 
 from lucos.actors import Message
-from lucos.api.releases import HostRelease
+from lucos.api.releases import HeldPackage, HostRelease
 from lucos.common.jsonlines import Failure
 
 INSTALLER = "installer"
@@ -17,6 +17,24 @@ class PackagePiece(Message, frozen=True):
     call_id: int
     offset: int
     data: bytes
+
+
+class AskPackage(Message, frozen=True):
+    call_id: int
+
+
+class PassPiece(Message, frozen=True):
+    """Send a piece of the held package to the installer of `node`."""
+
+    call_id: int
+    node: str
+    offset: int
+    size_bytes: int
+
+
+class PackageState(Message, frozen=True):
+    call_id: int
+    held: HeldPackage
 
 
 class BeginInstall(Message, frozen=True):

@@ -61,11 +61,11 @@ class Rollout:
 
     def run(self) -> str:
         """Upgrade all hosts. Returns a summary for the user."""
-        here = str(self._call(requests.Ping())["node"])
+        here = self._own_host()
         self._check(self._call(requests.Releases()))
         self._wait(self._unready, START_S, "no host was changed")
         # Upgrade this host last, so that the admin can still repair a bad package's damage from here.
-        hosts = sorted(self._call(requests.Releases()), key=lambda host: (host.node == here, host.node))
+        hosts = sorted(self._hosts(), key=lambda host: host.node == here)
         self._check(hosts)
         names = [host.node for host in hosts]
         if self.reboot:
@@ -82,6 +82,18 @@ class Rollout:
                 return f"all hosts run luc {self.package.version}; {here} reboots, and then takes VMs again"
             self._step(node, names, self._reboot, REBOOT_S)
         return f"all hosts run luc {self.package.version}" + ", and have rebooted with it" * self.reboot
+
+    def check(self) -> None:
+        """Raise `Refused` if a host that answers cannot follow. Changes nothing."""
+        self._check(hosts := self._call(requests.Releases()))
+        if self.reboot and all(host.version for host in hosts):  # else a reboot may be under way
+            self._check_reboots(hosts)
+
+    def _own_host(self) -> str:
+        return str(self._call(requests.Ping())["node"])
+
+    def _hosts(self) -> list[HostRelease]:
+        return sorted(self._call(requests.Releases()), key=lambda host: host.node)
 
     @property
     def _ignored(self) -> tuple[str, ...]:
@@ -124,10 +136,7 @@ class Rollout:
             raise Unreachable(f"the upgrade stops before {node}, which does not answer", hint=_AGAIN)
         self.say(f"{node}: upgrading from luc {host.version}")
         if host.installs:
-            self.say(f"  sending {amount(self.package.path.stat().st_size)}")
-            with self.package.path.open("rb") as file:
-                while data := file.read(PIECE_BYTES):
-                    self._call(requests.SendPackage(node, file.tell() - len(data), data))
+            self._send(node)
         self._wait(partial(self._working, node), START_S, f"the upgrade stops before {node}")
         if host.installs:
             self._call(requests.InstallPackage(node, self.package.sha256))
@@ -135,6 +144,12 @@ class Rollout:
             self.say(f"{node}: its agent is too old to install a package, and ssh does not help: {why}")
             line = f"apt install {shlex.quote(f'./{self.package.path.name}')}"
             self.say(f"{node}: copy {self.package.path} to {node}, and type there: {line}")
+
+    def _send(self, node: str) -> None:
+        self.say(f"  sending {amount(self.package.path.stat().st_size)}")
+        with self.package.path.open("rb") as file:
+            while data := file.read(PIECE_BYTES):
+                self._call(requests.SendPackage(node, file.tell() - len(data), data))
 
     def _reboot(self, node: str) -> None:
         self._wait(partial(self._indispensable, node), START_S, f"the upgrade stops before {node} reboots")

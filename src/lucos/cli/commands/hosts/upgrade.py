@@ -39,15 +39,24 @@ def upgrade(
             help="Seconds in which a host must be healthy; 300, and 1800 after a reboot.",
         ),
     ] = None,
+    only: Annotated[
+        list[str] | None,
+        typer.Option(metavar="SITE", help="Upgrade only this autonomous site. May be repeated."),
+    ] = None,
     socket: Socket = "",
 ) -> None:
     """Upgrade one host at a time, this one last, while the VMs run (rolling upgrade).
 
     The upgrade stops at the first host that does not come back healthy. Repeat the command to continue.
+    Autonomous sites take turns, this one last. Other sites need luc site login.
     """
     checks = tuple(check.strip().lower() for each in ignore or () for check in each.split(","))
     try:
-        print(admin.upgrade(file, socket, lambda line: say(one_line(line)), reboot, checks, timeout_s))
+        print(
+            admin.upgrade(
+                file, socket, lambda line: say(one_line(line)), reboot, checks, timeout_s, only or ()
+            )
+        )
     except KeyboardInterrupt:
         say(
             "interrupted; a host that has started its upgrade continues, or stays drained. The same "
