@@ -45,7 +45,7 @@ OF_OPERATE = """
     findimage forget history imageinfo images imageversions importimage info kill launch load login near
     operations pause ping plan ps purge queue readevents reboot recover resizedisk restore resume revertdisk
     revertimage run screen showoperation snapshotdisk start stop store submit suspend tagdisk tagimage tagve
-    tagversion undo upload ves waitoperation whoami workload
+    tagversion undo upload ves waitoperation whoami workload offerimage pullimage
     webhosts overview vmwindow hostwindow loadhistory quotas usage usagecsv
 """.split()  # noqa: SIM905
 OF_HOSTS = "depart evacuate installpackage leadupgrade leave reboothost restoreluc sendpackage".split()  # noqa: SIM905

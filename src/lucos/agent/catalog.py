@@ -20,5 +20,6 @@ from lucos.agent.operations.table import TABLE as TABLE
 from lucos.agent.operations.table import answer as answer
 from lucos.backups import operations as backups  # noqa: F401
 from lucos.cluster.sites import operations as sites  # noqa: F401
+from lucos.cluster.sites.copies import images as image_pulls  # noqa: F401
 from lucos.cluster.sites.shared import operations as shared_settings  # noqa: F401
 from lucos.monitoring import operations as monitoring  # noqa: F401

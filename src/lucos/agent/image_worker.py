@@ -28,6 +28,8 @@ from lucos.common.jsonlines import LINE_BYTES_MAX, Failure, encode_line
 from lucos.images.formats.writer import blocks_of
 from lucos.model import Event
 from lucos.model.ready import ready
+from lucos.storage.copies.jobs import Job, run_job
+from lucos.storage.copies.protocol import Copy
 from lucos.storage.image_operations import ImageOperations, StreamedSource
 
 if TYPE_CHECKING:
@@ -36,8 +38,10 @@ if TYPE_CHECKING:
 STOP_S = 10.0
 """Grace period between SIGTERM and SIGKILL. A kill harms the store no more than a power cut."""
 CLIENT_SILENCE_S = 86_400.0
+_COPY_JOB = "copy job"
 
 T = TypeVar("T")
+CopyProgress = Callable[[int, int], Awaitable[None]]
 
 
 class Task(msgspec.Struct, frozen=True):
@@ -55,6 +59,7 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     """One line of worker output: a progress event, or the final error or result."""
 
     event: Event | None = None
+    progress_bytes: tuple[int, int] | None = None
     error: Failure | None = None
     result: msgspec.Raw = msgspec.Raw(b"null")
 
@@ -68,6 +73,20 @@ async def run_worker(
 ) -> T:
     """Run a request in a new worker and return the result. Cancellation interrupts the worker."""
     task = Task(config, user, request.op, msgspec.json.encode(request), connection)
+    return await _run(task, request.result_type(), emit, None)
+
+
+async def run_copy_job(
+    config: AgentConfig, job: Job, progress: CopyProgress | None = None, connection: int = -1
+) -> list[Copy]:
+    task = Task(config, "", _COPY_JOB, msgspec.json.encode(job), connection)
+    return await _run(task, list[Copy], None, progress)
+
+
+async def _run(
+    task: Task, kind: type[T], emit: Callable[[Event], Awaitable[None]] | None, progress: CopyProgress | None
+) -> T:
+    config, connection = task.config, task.connection
     worker = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-m", __name__),
         stdin=asyncio.subprocess.PIPE,
@@ -83,15 +102,18 @@ async def run_worker(
         worker.stdin.close()
         while (line := await worker.stdout.readline()).endswith(b"\n"):
             report = msgspec.json.decode(line, type=Report)
-            if report.event:
+            if report.event and emit:
                 await emit(report.event)
+            if report.progress_bytes and progress:
+                await progress(*report.progress_bytes)
+            if report.event or report.progress_bytes:
                 continue
             await worker.wait()
             if report.error:
                 raise report.error.error()
-            return msgspec.json.decode(report.result, type=request.result_type())
+            return msgspec.json.decode(report.result, type=kind)
         raise OperationFailed(
-            f"the process for {request.op} on {config.agent.node} ended with {await worker.wait()}",
+            f"the process for {task.op} on {config.agent.node} ended with {await worker.wait()}",
             hint="journalctl -u luc-agent says why; luc image ls shows what is there",
         )
     finally:
@@ -134,6 +156,18 @@ def _carry(operations: ImageOperations, request: Request[Any], descriptor: int) 
         return None
 
 
+def _work(operations: ImageOperations, task: Task) -> object:
+    def progress(done_bytes: int, total_bytes: int) -> None:
+        _report(Report(progress_bytes=(done_bytes, total_bytes)))
+
+    if task.op == _COPY_JOB:
+        return run_job(operations.images, msgspec.json.decode(task.args, type=Job), task.connection, progress)
+    request = msgspec.json.decode(task.args, type=requests.REQUESTS[task.op])
+    if request.carries_bytes:
+        return _carry(operations, request, task.connection)
+    return operations.answer(request)
+
+
 def _report(report: Report) -> None:
     sys.stdout.buffer.write(encode_line(report))
     sys.stdout.buffer.flush()
@@ -142,7 +176,6 @@ def _report(report: Report) -> None:
 def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     task = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=Task)
-    request = msgspec.json.decode(task.args, type=requests.REQUESTS[task.op])
     try:
         if UNIT_VARIABLE in os.environ and (store := temporary_store(task.config)):
             raise Refused(
@@ -151,8 +184,7 @@ def main() -> None:
             )
         with closing(operations_of(task.config, task.user)) as operations:
             operations.emit = lambda event: _report(Report(event=event))
-            carries = request.carries_bytes
-            result = _carry(operations, request, task.connection) if carries else operations.answer(request)
+            result = _work(operations, task)
     except LucError as error:
         _report(Report(error=Failure.of(error)))
     else:

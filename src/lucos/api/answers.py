@@ -480,6 +480,23 @@ class ImageVersion(msgspec.Struct, frozen=True):
     modified_bytes: int = 0
 
 
+class ImageOffer(msgspec.Struct, frozen=True):
+    """The arguments for `pullimage`. `note` identifies the version."""
+
+    ticket: str
+    size_bytes: int
+    note: str
+
+
+class PulledImage(msgspec.Struct, frozen=True):
+    """`sent_bytes`: the compressed data of the last attempt. `changed`: false if the image was up to date."""
+
+    name: str
+    version: int
+    sent_bytes: int
+    changed: bool = True
+
+
 class ByteRange(msgspec.Struct, frozen=True):
     """A part of a disk."""
 

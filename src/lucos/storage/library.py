@@ -5,11 +5,14 @@ STATE/disks/NAME/     the disk of an image that is or was served; `commit` publi
 STATE/disks/NAME@7/   what was fetched of a version that is or was served to read
 STATE/mounts/         what is fetched of other versions while an image is mounted
 STATE/downloads/      files that imports were fetching when they failed
+STATE/sending/BLOB    locked by the process that sends this pinned blob to another site
 """
 
 from __future__ import annotations
 
+import fcntl
 import os
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -34,6 +37,10 @@ from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import TRASH_SUFFIX
 
 DOWNLOADS = "downloads"
+SENDING = "sending"
+PULL = "pull"
+"""Name prefix of the hidden image that receives a pull."""
+PULL_KEPT_S = 86_400.0
 _FETCHED_AT_ONCE_BYTES = 16 * 1024 * 1024
 
 
@@ -185,9 +192,14 @@ class Library:
             except UnknownObject:
                 self.catalogue.add(name, blob, about=found | about)
                 return version
-            if (was := _kind(named.about)) and (now := _kind(found)) and was != now:
-                raise Refused(f"{name} is {was}, and this is {now}", hint="import it under another --name")
-            return self.blobs.succeed(named.blob, version, note)
+            return self.add_version(named, version, found, note)
+
+    def add_version(self, image: Named, content: Version, about: dict[str, str], note: str) -> Version:
+        """Publish `content`, whose boot metadata is `about`, as an image's next version."""
+        self._check_no_vm_has(image.name)
+        if (was := _kind(image.about)) and (now := _kind(about)) and was != now:
+            raise Refused(f"{image.name} is {was}, and this is {now}", hint="import it under another --name")
+        return self.blobs.succeed(image.blob, content, note)
 
     def _check_not_served(self, disk: str) -> None:
         if other := self.serving(disk):
@@ -307,6 +319,8 @@ class Library:
 
         check_hold(self.state_dir)
         forget_fetched(self.downloads_dir)
+        self.release_dead_senders()
+        self._forget_abandoned_pulls()
         fetched = [self._disks_dir / disk for disk in self._disks() if "@" in disk]
         # A mount forgets these itself, unless it was killed.
         fetched += [state.parent for state in self.mounts_dir.glob(f"*/read-only/*/{MIRROR_STATE}")]
@@ -314,6 +328,20 @@ class Library:
             with suppress(Refused, UnknownObject):  # in use, or just forgotten
                 Mirror.delete(folder, self.blobs)
         return collect(self.blobs)
+
+    def release_dead_senders(self) -> None:
+        for marker in self.state_dir.glob(f"{SENDING}/*"):
+            with suppress(OSError), marker.open("rb") as file:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                self.blobs.unpin(SENDING, marker.name, 1)
+                marker.unlink()
+
+    def _forget_abandoned_pulls(self) -> None:
+        for image in self.catalogue.all():
+            is_pull = image.about.get("of") == "copy" and image.name.startswith(f"{PULL}-")
+            with suppress(UnknownObject):
+                if is_pull and time.time() > self.blobs.latest(image.blob).time_s + PULL_KEPT_S:
+                    self.catalogue.remove(image.name)
 
     def modified_bytes(self, name: str) -> int:
         """How much was modified on an image's disk since the last commit, in whole chunks."""

@@ -209,6 +209,10 @@ async def import_image(scope: Scope, request: requests.ImportImage) -> Any:
     )
 
 
+async def pull_image(scope: Scope, request: requests.PullImage) -> Any:
+    return await _make_images(scope, request, {request.image: request.size_bytes})
+
+
 async def clone_image(scope: Scope, request: requests.CloneImage) -> Any:
     await update_images(scope.context.agent, [request.reference])
     sizes = await sizes_of(scope.context.agent, [request.reference])

@@ -9,6 +9,7 @@ from lucos.access.service import UsageMeter
 from lucos.agent.components import AgentComponents
 from lucos.agent.controllers.controller import Controller
 from lucos.backups.control.runner import BackupRunner
+from lucos.cluster.sites.copies.controller import SiteCopies
 from lucos.cluster.sites.exchange import SiteExchange
 from lucos.cluster.sites.service import DirectoryWatcher
 from lucos.cluster.sites.shared.controller import SettingsSync
@@ -27,6 +28,7 @@ def cluster_controllers(
         agent.renewer,
         UpgradeTracker(agent),
         SiteGateway(agent),
+        SiteCopies(agent),
         DirectoryWatcher(agent, agent.sites),
         SiteExchange(agent, agent.sites),
         SettingsSync(agent),

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack, suppress
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
@@ -33,14 +34,20 @@ async def _in_worker(context: Context, request: requests.Request[T]) -> T:
     if request.carries_bytes:
         assert isinstance(context.stream, SocketStream)
         connection = context.stream.lend()
+    async with worker_slot(context, carries_bytes=request.carries_bytes):
+        return await run_worker(context.agent.config, context.caller.name, request, context.emit, connection)
+
+
+@asynccontextmanager
+async def worker_slot(context: Context, *, carries_bytes: bool) -> AsyncIterator[None]:
     limits = {"host": WORKERS_MAX}
     if owner := context.caller.confined_to:
         limits = {f"owner {owner}": OWNER_WORKERS_MAX, "owners": ALL_OWNERS_WORKERS_MAX, **limits}
     async with AsyncExitStack() as held:
         for group, limit in limits.items():
-            key = context.whole_agent, request.carries_bytes, group
+            key = context.whole_agent, carries_bytes, group
             await held.enter_async_context(_slots.setdefault(key, asyncio.Semaphore(limit)))
-        return await run_worker(context.agent.config, context.caller.name, request, context.emit, connection)
+        yield
 
 
 @operation(requests.Images, needs=Permission.LOOK, owners=rule("everything room tags names", readable_images))

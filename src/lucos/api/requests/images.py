@@ -88,6 +88,24 @@ class ExportImage(Request[answers.ImageVersion], frozen=True):
     offset: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
+class OfferImage(Request[answers.ImageOffer], frozen=True):
+    """Let another autonomous `site` fetch a version once, within 7 days. Default: the site that forwards."""
+
+    reference: str
+    site: str = ""
+
+
+class PullImage(Request[answers.PulledImage], frozen=True):
+    """Fetch an offer of the autonomous `site` as `image`, or with `as_version` as its next version."""
+
+    site: str
+    ticket: str
+    image: Annotated[str, msgspec.Meta(min_length=1, max_length=160)]
+    size_bytes: Annotated[int, msgspec.Meta(ge=0, le=DISK_BYTES_MAX)]
+    note: Annotated[str, msgspec.Meta(max_length=300)]
+    as_version: bool = False
+
+
 class CloneImage(Request[answers.ImageVersion], frozen=True):
     """Clone a version as the new `image`. Returns the source version."""
 

@@ -1,0 +1,1 @@
+"""Copies versions between two image stores that do not trust each other."""

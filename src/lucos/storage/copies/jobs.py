@@ -1,0 +1,110 @@
+"""The work that an agent gives to its image worker. These are no operations of the API."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from math import inf
+from typing import TypeVar
+
+import msgspec
+
+from lucos.common.errors import LucError, UnknownObject
+from lucos.common.jsonlines import Failure
+from lucos.disks.guest.nvram import Nvram
+from lucos.storage.copies.protocol import SLOT_SUFFIX, Channel, Copy, Progress, Slot, Source
+from lucos.storage.copies.receiver import receive
+from lucos.storage.copies.sender import send
+from lucos.storage.library import Library
+
+SILENCE_S = 900.0
+PROGRESS_S = 1.0
+
+T = TypeVar("T")
+
+
+class Send(msgspec.Struct, frozen=True, tag=True):
+    sources: Sequence[Source]
+
+
+class Receive(msgspec.Struct, frozen=True, tag=True):
+    slots: Sequence[Slot]
+
+
+class Discard(msgspec.Struct, frozen=True, tag=True):
+    slots: Sequence[str]
+
+
+class Publish(msgspec.Struct, frozen=True, tag=True):
+    """Make a copy an ordinary `image`, or with `as_version` that image's next version."""
+
+    reference: str
+    image: str
+    note: str
+    owner: str
+    as_version: bool = False
+
+
+Job = Send | Receive | Discard | Publish
+
+
+def run_job(images: Library, job: Job, descriptor: int, progress: Progress) -> list[Copy]:
+    match job:
+        case Send():
+            return _converse(images, send, job.sources, descriptor, progress)
+        case Receive():
+            return _converse(images, receive, job.slots, descriptor, progress)
+        case Discard():
+            for slot in job.slots:
+                assert slot.endswith(SLOT_SUFFIX)
+                with suppress(UnknownObject):
+                    images.catalogue.remove(slot)
+            return []
+        case Publish():
+            return [_publish(images, job)]
+
+
+def _converse(
+    images: Library,
+    end: Callable[[Library, Channel, T, Progress], Copy],
+    disks: Sequence[T],
+    descriptor: int,
+    progress: Progress,
+) -> list[Copy]:
+    reported_s = -inf
+
+    def report(done_bytes: int, total_bytes: int) -> None:
+        nonlocal reported_s
+        if time.monotonic() >= reported_s + PROGRESS_S:
+            reported_s = time.monotonic()
+            progress(done_bytes, total_bytes)
+
+    with socket.socket(fileno=descriptor) as connection:
+        connection.settimeout(SILENCE_S)
+        channel = Channel(connection)
+        try:
+            return [end(images, channel, disk, report) for disk in disks]
+        except LucError as error:
+            connection.settimeout(PROGRESS_S)
+            with suppress(LucError):
+                channel.write(Failure.of(error))
+            raise
+
+
+def _publish(images: Library, job: Publish) -> Copy:
+    blobs, nvram = images.blobs, Nvram(images.blobs)
+    with blobs.keeping():
+        slot, copy = images.catalogue.resolve(job.reference)
+        about = {key: value for key, value in slot.about.items() if key != "of"}
+        if job.as_version:
+            version = images.add_version(images.catalogue.get(job.image), copy, about, job.note)
+        else:
+            images.check_free(job.image)
+            version = blobs.branch(copy, job.note)
+        if files := nvram.of(job.reference, copy):
+            nvram.adopt(files, version)
+        if not job.as_version:
+            images.catalogue.add(job.image, version.blob, about=about, owner=job.owner)
+    return Copy(job.image, version.blob, version.number, version.size_bytes, 0)

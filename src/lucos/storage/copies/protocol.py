@@ -1,0 +1,164 @@
+"""The conversation that copies one version. Each message is MessagePack with a length prefix.
+
+1. The sender describes the version. The receiver names the `Origin` of its last complete copy.
+2. If the sender lacks that origin, the receiver sends a digest of each leaf of its tree.
+3. The sender offers the hashes of the differing chunks in batches, and sends the chunks that are wanted.
+4. After an empty batch, the receiver answers with its `Copy`.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+from collections.abc import Callable, Iterable, Iterator
+from hashlib import blake2b
+from itertools import groupby, islice
+from typing import Annotated, TypeVar
+
+import msgspec
+from msgspec import Meta
+
+from lucos.api.requests.images import DISK_BYTES_MAX
+from lucos.common.errors import LucError, Refused, Unreachable, from_wire
+from lucos.common.jsonlines import Failure
+from lucos.common.plain import plain
+from lucos.images.blobs import Snapshot
+from lucos.images.blobs.chunks import CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, digest
+from lucos.images.blobs.tree import FANOUT
+from lucos.model.ready import ready
+
+SLOT_SUFFIX = "+copy"
+OFFER_CHUNKS = 1024
+"""Chunks for each round trip: usually 256 MiB."""
+GROUP_BYTES = 4 * 2**20
+"""The unit of work of one thread."""
+GROUPS_MAX = 8
+ERROR_CHARS_MAX = 2000
+
+T = TypeVar("T")
+Progress = Callable[[int, int], None]
+"""Gets the bytes done and the total, of one version's differences."""
+Count = Annotated[int, Meta(ge=0)]
+Blob = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
+Hash = Annotated[bytes, Meta(min_length=32, max_length=32)]
+
+_HEADER = struct.Struct("!?I")
+ready(Failure)
+
+
+class Source(msgspec.Struct, frozen=True):
+    """A `reference` such as `NAME@7`, or else the version `number` of a `blob`. Both must agree."""
+
+    reference: str = ""
+    blob: str = ""
+    number: int = 0
+
+
+class Slot(msgspec.Struct, frozen=True):
+    """The hidden image that receives a disk. Version `keep` and the newest few versions stay."""
+
+    image: str
+    size_bytes_max: int = DISK_BYTES_MAX
+    keep: int = 0
+
+
+class Copy(msgspec.Struct, frozen=True):
+    """A complete version in the receiver's store. `sent_bytes` counts compressed chunks."""
+
+    image: str
+    blob: Blob
+    number: int
+    size_bytes: int
+    sent_bytes: int
+
+    @property
+    def reference(self) -> str:
+        return f"{self.image}@{self.number}"
+
+
+@ready
+class Origin(msgspec.Struct, frozen=True):
+    blob: Blob
+    number: Count
+    writer: Annotated[bytes, Meta(max_length=128)]
+
+
+class Description(msgspec.Struct, frozen=True):
+    origin: Origin
+    size_bytes: Count
+    chunk_bytes: Annotated[int, Meta(ge=CHUNK_BYTES_MIN, le=CHUNK_BYTES_MAX)]
+    codec: Annotated[str, Meta(max_length=16)]
+    about: dict[str, Annotated[str, Meta(max_length=256)]]
+    nvram: Annotated[dict[str, bytes], Meta(max_length=8)]
+
+
+class Hashes(msgspec.Struct, frozen=True):
+    """Hashes by the index of a chunk or leaf. None stands for zeros."""
+
+    by_index: Annotated[dict[Count, Hash | None], Meta(max_length=OFFER_CHUNKS)] = {}
+
+
+class Channel:
+    """A lost connection raises `Unreachable`. An error of the other end is raised by `read`."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._socket = connection
+
+    def write(self, message: object) -> None:
+        data = msgspec.msgpack.encode(message)
+        try:
+            self._socket.sendall(_HEADER.pack(isinstance(message, Failure), len(data)) + data)
+        except OSError:
+            raise _lost() from None
+
+    def read(self, kind: type[T]) -> T:
+        failed, size_bytes = _HEADER.unpack(self._exactly(_HEADER.size))
+        if size_bytes > CHUNK_BYTES_MAX + 1024:
+            raise malformed("a message is too long")
+        data = self._exactly(size_bytes)
+        try:
+            if not failed:
+                return msgspec.msgpack.decode(data, type=kind)
+            failure = msgspec.msgpack.decode(data, type=Failure)
+        except (ValueError, RecursionError, msgspec.MsgspecError) as error:
+            raise malformed(str(error)) from None
+        texts = (plain(text[:ERROR_CHARS_MAX]) for text in (failure.message, failure.hint))
+        raise from_wire(failure.kind, *texts)
+
+    def _exactly(self, size_bytes: int) -> bytearray:
+        rest = memoryview(data := bytearray(size_bytes))
+        while rest:
+            try:
+                read_bytes = self._socket.recv_into(rest)
+            except OSError:
+                read_bytes = 0
+            if not read_bytes:
+                raise _lost()
+            rest = rest[read_bytes:]
+        return data
+
+
+def slot_name(kind: str, *identity: str) -> str:
+    return f"{kind}-{blake2b(msgspec.json.encode(identity), digest_size=10).hexdigest()}{SLOT_SUFFIX}"
+
+
+def leaf_digests(snapshot: Snapshot) -> Iterator[tuple[int, bytes]]:
+    """The index and digest of each leaf with data. Digests do not depend on codecs or providers."""
+    for leaf, _ in groupby(first // FANOUT for first, _ in snapshot.tree.runs()):
+        refs = snapshot.refs(leaf * FANOUT, FANOUT)
+        yield leaf, digest(b"".join(ref.hash if ref else bytes(32) for ref in refs))
+
+
+def batches(items: Iterable[T], size: int) -> Iterator[list[T]]:
+    remaining = iter(items)
+    while batch := [*islice(remaining, max(size, 1))]:
+        yield batch
+
+
+def malformed(why: str) -> LucError:
+    text = plain(f"the other site sent a malformed copy: {why}"[:ERROR_CHARS_MAX])
+    return Refused(text, hint="run luc image verify and luc doctor in that site")
+
+
+def _lost() -> Unreachable:
+    return Unreachable("the connection to the other site was lost", hint="luc site ls shows its last state")
