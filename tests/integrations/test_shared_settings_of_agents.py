@@ -100,7 +100,7 @@ def story(folder):
     lyon.client.call(requests.SiteLogin(token))
     lyon.luc(f"rules apply {rules} --yes")
     lyon.luc("user add anna --role operator")
-    assert "separately" in lyon.luc("quota set anna --cpus 4")
+    assert "equal share" in lyon.luc("quota set anna --cpus 4")
     set_password(paris.client, "anna", OLD)
     lyon.luc("web enable")
     assert lyon.log_in(OLD, new_password=NEW) == 200

@@ -64,7 +64,7 @@ async def test_changes_work_from_any_site_and_wait_for_the_primary(tmp_path):
     async with logged_in(tmp_path) as (net, paris, lyon, nice):
         await asyncio.gather(*(agent.call(r.AddUser(site)) for site, agent in net.items()))
         await change_names(nice, "anna", add=["shop"])
-        assert "each autonomous site" in await warnings(lyon, r.SetQuota("anna", cpus=8))
+        await lyon.call(r.SetQuota("anna", cpus=8))
         token = await lyon.call(r.CreateToken("laptop", user="anna"))
         for agent in net.values():
             assert {*await roles(agent)} == {"anna", *net}

@@ -112,7 +112,9 @@ async def _check_admission(agent: AgentComponents, hold: Hold, earlier: Sequence
     had = merged(await amounts_of(agent, stock, account), *(each.amounts for each in pending))
     if hold.amounts.keys() - had.keys() and len(needed | account.names.keys() - unused.keys()) > NAMES_MAX:
         raise Refused(f"an owner has at most {NAMES_MAX} VEs, jobs and data disks", hint="delete some")
-    check_quota(account, had, hold.amounts)
+    if account.division and not agent.sites.federated:  # the agent may have just started
+        await agent.sites.refresh()
+    check_quota(account, had, hold.amounts, agent.sites.name)
     return unused
 
 

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from functools import partial
+from typing import Any
 
+from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
+from lucos.access.forwarding.origin import is_other_site
 from lucos.access.owners.ledger import (
     accounts_of,
     change_names,
@@ -16,20 +19,23 @@ from lucos.access.owners.ledger import (
 )
 from lucos.access.owners.rules import Owners
 from lucos.access.owners.stock import Stock, amounts_of, read_live, read_stock
-from lucos.access.quotas.accounts import ACCOUNTS_MAX, Account, Quota, ports_in, stem_of
-from lucos.access.quotas.amounts import GIB, check_quota, total
+from lucos.access.quotas.accounts import ACCOUNTS_MAX, Account, Division, Quota, ports_in, stem_of
+from lucos.access.quotas.amounts import GIB, Amount, check_quota, total
 from lucos.access.records import read_records
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import managed
 from lucos.api import requests
+from lucos.cluster.sites.service import Sites
 from lucos.cluster.sites.shared.changes import change_account, is_shared
+from lucos.cluster.sites.shared.quotas import AskUsage, Divider, usage_of
+from lucos.cluster.sites.summary import OUTAGES
 from lucos.common.errors import Refused
 from lucos.common.plain import listed
 from lucos.compat.older_hosts import check_upgraded
 from lucos.environments.messages import ChangeOwner
 from lucos.environments.name_lookup import unknown
-from lucos.model.ve.owners import NO_LIMIT, QuotaRow
+from lucos.model.ve.owners import NO_LIMIT, QuotaRow, ShareRow
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import may_be_volume
 
@@ -38,33 +44,71 @@ from lucos.model.vm.volume import may_be_volume
 async def quotas(context: Context, _: requests.Quotas) -> list[QuotaRow]:
     if not (accounts := await accounts_of(context.agent, context.caller.confined_to)):
         return []
-    stock, rows = await read_stock(context.agent), []
-    for owner, account in sorted(accounts.items()):
-        used = total(await amounts_of(context.agent, stock, account))
-        row = QuotaRow(owner, used_cpus=used.cpus, used_memory_mib=used.memory_mib, **asdict(account.quota))
-        rows.append(replace(row, used_disk_gib=round(used.disk_bytes / GIB, 3)))
-    return rows
+    agent = context.agent
+    cells = {cell for each in accounts.values() for cell in _cells_of(agent.sites, each)}
+    lost = {outage.cell for outage in await OUTAGES.values(agent)} if cells else set()
+    used = await usage_of(agent, cells - lost, AskUsage(context.caller.confined_to))
+    if silent := sorted(cells - used.keys()):
+        await context.warn("sites", f"the usage in {listed(silent, 10)} is unknown, and is not counted")
+    return [_row(account, _cells_of(agent.sites, account), used) for _, account in sorted(accounts.items())]
+
+
+def _cells_of(sites: Sites, account: Account) -> list[str]:
+    if not sites.federated or account.division is UNSET:
+        return []
+    return sorted({sites.name, *(account.division.shares if account.quota.is_limited else sites.cells)})
+
+
+def _row(account: Account, cells: list[str], used: Mapping[str, Mapping[str, Amount]]) -> QuotaRow:
+    def fields(amount: Amount) -> dict[str, Any]:
+        disk_gib = round(amount.disk_bytes / GIB, 3)
+        return {"used_cpus": amount.cpus, "used_memory_mib": amount.memory_mib, "used_disk_gib": disk_gib}
+
+    own = {cell: of.get(account.owner, Amount()) for cell, of in used.items()}
+    shares = tuple(
+        ShareRow(cell, *account.quota_in(cell).limits, **fields(own[cell]) if cell in own else {})
+        for cell in cells
+    )
+    return QuotaRow(account.owner, shares=shares or UNSET, **asdict(account.quota), **fields(total(own)))
 
 
 @operation(requests.SetQuota, needs=Permission.GOVERN, always_audited=True)
 async def set_quota(context: Context, request: requests.SetQuota) -> None:
-    owner, accounts = request.owner.lower(), await accounts_of(context.agent)
-    _check_ports(request.ports or (), [each for each in accounts.values() if each.owner != owner])
+    agent, owner = context.agent, request.owner.lower()
+    accounts, weights = await accounts_of(agent), await _weights(agent.sites, request)
     if owner not in accounts and len(accounts) >= ACCOUNTS_MAX:
         raise Refused(f"a cluster has at most {ACCOUNTS_MAX} quotas", hint="luc quota rm removes one")
     new = None if owner in accounts else await _new_account(context, owner, inherit=request.inherit)
     given = {field: getattr(request, field) for field in Quota.__struct_fields__}
     changes = {field: None if it == NO_LIMIT else it for field, it in given.items() if it is not None}
 
-    def changed(account: Account | None) -> Account:
+    def changed(account: Account | None, among: Mapping[str, Account] = accounts) -> Account:
+        _check_ports(request.ports or (), [each for each in among.values() if each.owner != owner])
         if (account := account or new) is None:
             raise Refused(f"the quota of {owner} was removed meanwhile", hint="repeat the command")
+        if weights is not None:
+            account = replace(account, division=replace(account.division or Division(), weights=weights))
         return replace(account, quota=replace(account.quota, **changes))
 
-    await change_account(context, f"quota set {owner}", owner, changed)
-    if await is_shared(context.agent):
-        await change_names(context.agent, owner, add=new.names if new else ())
-        await context.warn(owner, "these limits apply in each autonomous site separately, not to the sum")
+    if not await is_shared(agent):
+        await change_account(context, f"quota set {owner}", owner, changed)
+        return
+    divider = Divider(context, owner)
+    await divider.change(lambda shared: changed(shared.get(owner), shared))
+    await change_names(agent, owner, add=new.names if new else ())
+    await divider.settle()
+    if new and weights is None and changed(new).quota.is_limited:
+        await context.warn(
+            owner, "each autonomous site has an equal share of this quota; --share changes that"
+        )
+
+
+async def _weights(sites: Sites, request: requests.SetQuota) -> dict[str, int] | None:
+    if request.shares is None:
+        return None
+    for site in request.shares:
+        await is_other_site(sites, site)  # refuses an unknown site
+    return {site.lower(): weight for site, weight in request.shares.items()}
 
 
 def _check_ports(ports: Iterable[str], others: Collection[Account]) -> None:
@@ -119,7 +163,7 @@ async def give(context: Context, request: requests.Give) -> None:
     for account in (await accounts_of(agent, owner)).values():
         amounts = await amounts_of(agent, await read_stock(agent), account)
         try:
-            check_quota(account, {}, amounts)
+            check_quota(account, {}, amounts, agent.sites.name)
         except Refused:
             await context.warn(owner, f"{owner} now has more than its quota; luc quota ls shows it")
 

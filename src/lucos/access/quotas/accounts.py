@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from hashlib import sha256
+from typing import NamedTuple
 
 import msgspec
 
@@ -25,6 +26,35 @@ class Quota(msgspec.Struct, frozen=True, omit_defaults=True):
     ports: tuple[str, ...] = ()
     uplink: bool = False
 
+    @property
+    def limits(self) -> tuple[int | None, ...]:
+        return self.cpus, self.memory_mib, self.disk_gib
+
+    @property
+    def is_limited(self) -> bool:
+        return any(limit is not None for limit in self.limits)
+
+
+class Limits(NamedTuple):
+    cpus: int = 0
+    memory_mib: int = 0
+    disk_gib: int = 0
+
+
+class Share(NamedTuple):
+    """`reserved` exceeds `limits` while the site may still use more, or may not know the limits."""
+
+    limits: Limits = Limits()
+    reserved: Limits = Limits()
+
+
+class Division(msgspec.Struct, frozen=True):
+    """A quota's shares by autonomous site. Without `weights`, all sites weigh the same."""
+
+    weights: dict[str, int] = {}
+    shares: dict[str, Share] = {}
+    revision: int = 0
+
 
 class Account(msgspec.Struct, frozen=True):
     """An owner's account. Objects from before `since_s` belong to an earlier user of the same name.
@@ -37,6 +67,15 @@ class Account(msgspec.Struct, frozen=True):
     since_s: float
     quota: Quota = Quota()
     names: dict[str, float] = {}
+    division: Division | msgspec.UnsetType = msgspec.UNSET
+
+    def quota_in(self, site: str) -> Quota:
+        """The quota with a site's share as its limits. `site` is empty in a cluster that stands alone."""
+        if not site or self.division is msgspec.UNSET:
+            return self.quota
+        share = self.division.shares.get(site, Share()).limits._asdict()
+        limits = {field: limit for field, limit in share.items() if getattr(self.quota, field) is not None}
+        return msgspec.structs.replace(self.quota, **limits)
 
     @property
     def upload_mark(self) -> str:

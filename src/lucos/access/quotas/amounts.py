@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from lucos.access.quotas.accounts import Account
+from lucos.access.quotas.shares import UNITS
 from lucos.common.errors import Refused
 from lucos.model import DataDisk, VmSpec
 
@@ -49,26 +50,24 @@ def total(amounts: Amounts) -> Amount:
     return Amount(*map(sum, zip(*amounts.values(), strict=True)))
 
 
-def check_quota(account: Account, had: Amounts, wanted: Amounts) -> None:
-    """Raise `Refused` if a resource grows beyond its limit.
+def check_quota(account: Account, had: Amounts, wanted: Amounts, site: str = "") -> None:
+    """Raise `Refused` if a resource grows beyond its limit, or beyond the share of `site`.
 
     An owner over quota may still do anything else.
     """
-    quota = account.quota
-    limits = (
-        (quota.cpus, 1, "CPUs"),
-        (quota.memory_mib, 1, "MiB of memory"),
-        (quota.disk_gib, GIB, "GiB of disk"),
-    )
-    for before, after, (limit, unit, what) in zip(
+    limits = zip(account.quota_in(site).limits, account.quota.limits, (1, 1, GIB), UNITS, strict=True)
+    for before, after, (limit, whole, unit, what) in zip(
         total(had), total(merged(had, wanted)), limits, strict=True
     ):
         if limit is not None and after > max(before, limit * unit):
             has, more = (f"{round(each / unit, 2):.10g}" for each in (before, after - before))
             kept = "disks in the trash" if unit == GIB else "stopped VMs and waiting jobs"
+            where, option = (
+                (f" in {site}, of {whole} in all sites", " --share") if limit != whole else ("", "")
+            )
             raise Refused(
-                f"the quota of {account.owner} is {limit} {what}: "
+                f"the quota of {account.owner} is {limit} {what}{where}: "
                 f"{has} are taken or asked for, and this needs "
                 + ("more" if more == "0" else f"{more} more"),
-                hint=f"{kept} count too; delete some, or ask an admin for luc quota set",
+                hint=f"{kept} count too; delete some, or ask an admin for luc quota set{option}",
             )

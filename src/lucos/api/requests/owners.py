@@ -8,7 +8,7 @@ import msgspec
 
 from lucos.api.requests.base import Command, Request
 from lucos.model.safe_strings import LanOrNothing
-from lucos.model.ve.owners import Limit, Month, Ports, QuotaRow, UsageRow
+from lucos.model.ve.owners import Limit, Month, Ports, QuotaRow, UsageRow, Weight
 
 
 class Quotas(Request[list[QuotaRow]], frozen=True):
@@ -19,6 +19,7 @@ class SetQuota(Request[None], frozen=True):
     """`owner` is a user, or `token:NAME`. Omitted limits are unchanged; -1 removes a limit.
 
     `inherit`: with the first quota, take over the resources already recorded under this owner.
+    `shares`: the weights by which autonomous sites divide the limits; empty for equal shares.
     """
 
     owner: str
@@ -29,6 +30,7 @@ class SetQuota(Request[None], frozen=True):
     ports: Annotated[tuple[Ports, ...], msgspec.Meta(max_length=64)] | None = None
     uplink: bool | None = None
     inherit: bool = False
+    shares: dict[str, Weight] | None = None
 
     @property
     def subject(self) -> str:

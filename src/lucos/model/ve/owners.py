@@ -13,8 +13,21 @@ SHARED = "shared"
 NO_LIMIT = -1
 
 Limit = Annotated[int, msgspec.Meta(ge=NO_LIMIT, le=2**40)]
+Weight = Annotated[int, msgspec.Meta(ge=1, le=10**6)]
 Ports = Annotated[str, msgspec.Meta(pattern=r"^[0-9]{1,5}(-[0-9]{1,5})?\Z", examples=["8000-8099"])]
 Month = Annotated[str, msgspec.Meta(pattern=r"^([0-9]{4}-(0[1-9]|1[0-2]))?\Z", examples=["2026-01"])]
+
+
+class ShareRow(msgspec.Struct, frozen=True):
+    """An autonomous site's share of a quota. The usage is null if the site does not answer."""
+
+    site: str
+    cpus: int | None = None
+    memory_mib: int | None = None
+    disk_gib: int | None = None
+    used_cpus: int | None = None
+    used_memory_mib: int | None = None
+    used_disk_gib: float | None = None
 
 
 @ready
@@ -25,6 +38,7 @@ class QuotaRow(msgspec.Struct, frozen=True):
     `lans`: the LANs that the owner's VMs may join.
     `ports`: the ports that the owner's VEs may publish.
     `uplink`: whether the owner's VEs may have an uplink.
+    `shares`: left out in a cluster without autonomous sites.
     """
 
     owner: str
@@ -37,6 +51,7 @@ class QuotaRow(msgspec.Struct, frozen=True):
     used_cpus: int = 0
     used_memory_mib: int = 0
     used_disk_gib: float = 0.0
+    shares: tuple[ShareRow, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 @ready

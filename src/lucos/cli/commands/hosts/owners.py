@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from typing import Annotated, Literal
 
@@ -10,15 +11,18 @@ import typer
 from lucos.api import Client, requests
 from lucos.cli.commands.vms.lifecycle import act
 from lucos.cli.options import Format, Output, Socket, examples, group, memory_option
-from lucos.cli.output.render import Column, say, show_rows
+from lucos.cli.output.render import Column, rows_for_people, say, show, show_rows
+from lucos.common.errors import InputError
+from lucos.common.plain import one_line
+from lucos.model.ve.owners import QuotaRow
 
 app = typer.Typer()
 quota = group("Quotas of owners: CPUs, memory, disk, ports and LANs.", "luc quota ls")
 app.add_typer(quota, name="quota")
 
 
-def _share(used: float, limit: int | None) -> str:
-    return f"{used:.10g}" + ("" if limit is None else f" of {limit}")
+def _share(used: float | None, limit: int | None) -> str:
+    return ("?" if used is None else f"{used:.10g}") + ("" if limit is None else f" of {limit}")
 
 
 _QUOTAS = (
@@ -30,6 +34,7 @@ _QUOTAS = (
     Column("PORTS", lambda r: ", ".join(r.ports)),
     Column("LANS", lambda r: ", ".join(r.lans)),
 )
+_SHARES = (Column("SITE", lambda r: r.site), *_QUOTAS[1:4])
 _USAGE = (
     Column("MONTH", lambda r: r.month),
     Column("OWNER", lambda r: r.owner),
@@ -44,7 +49,22 @@ _USAGE = (
 def ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
     """List each owner's usage and limits."""
     rows = act(requests.Quotas(), "counting", False, socket)
-    show_rows(rows, _QUOTAS, output, empty="no quota; luc quota set OWNER gives one")
+    show(rows, output, lambda: _quota_lines(rows) if rows else ["no quota; luc quota set OWNER gives one"])
+
+
+def _quota_lines(rows: list[QuotaRow]) -> list[str]:
+    lines = rows_for_people(rows, _QUOTAS)
+    for row in rows:
+        if row.shares:
+            lines += ["", one_line(f"shares of {row.owner}:"), *rows_for_people(row.shares, _SHARES)]
+    return lines
+
+
+def _weight(text: str) -> tuple[str, int]:
+    if not (found := re.fullmatch(r"([^=]+)(?:=([1-9][0-9]{0,5}))?", text)):
+        hint = "a weight is a whole number from 1, as in --share paris=3 --share lyon=1"
+        raise InputError(f"--share {text!r} is not SITE=WEIGHT", hint=hint)
+    return found[1], int(found[2] or 1)
 
 
 @quota.command("set", epilog=examples("luc quota set anna --cpus 8 --memory 16384 --disk-gib 200 --uplink"))
@@ -65,11 +85,19 @@ def set_quota(
     inherit: Annotated[
         bool, typer.Option("--inherit", help="Take over the resources recorded under this owner.")
     ] = False,
+    share: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="SITE=WEIGHT",
+            help='An autonomous site that shares the limits; "" for all. May be repeated.',
+        ),
+    ] = None,
     socket: Socket = "",
 ) -> None:
     """Set or change an owner's quota. Omitted limits are unchanged."""
     lans, ports = (tuple(filter(None, given)) if given else None for given in (lan, port))
-    request = requests.SetQuota(owner, cpus, memory_mib, disk_gib, lans, ports, uplink, inherit)
+    shares = dict(map(_weight, filter(None, share))) if share else None
+    request = requests.SetQuota(owner, cpus, memory_mib, disk_gib, lans, ports, uplink, inherit, shares)
     act(request, "setting the quota", False, socket)
     say("the quota is set; luc quota ls shows it")
 
