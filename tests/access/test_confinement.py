@@ -117,6 +117,7 @@ def test_every_operation_with_the_objects_of_another_owner(queue: OwnedLuc) -> N
             r.Exec("own", "id", vms=(name,)),
             r.Connect(name, 22),
             r.Forget(name, 1),
+            r.GetPart(name),
         ]
         unknown += [r.Load(name, "idle"), r.Workload(name, "idle"), r.AttachDisk("mine", name)]
     for name in ("golden", "golden@1", "vault.db"):

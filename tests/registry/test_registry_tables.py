@@ -27,6 +27,7 @@ queue-history/ queue/head
 queue/vjob/ registry renewal shared/copy shared/lease
 sites/cell/
 sites/confirmed/ sites/directory sites/exchanger sites/outage/ sites/summary/
+span/
 undo-checkpoint/ undo/ upgrade upgraded/ usage-meter ve/ vm/ volume/
 web/sessions web/settings"""
 ADVICE = {
@@ -35,7 +36,9 @@ ADVICE = {
     "web/access": "OIDC client secret",
     "shared/copy": "OIDC client secret",
     "web/sessions": "passwords of users",
-    **dict.fromkeys(("ve/", "checkpoint/", "undo/", "undo-checkpoint/", "queue/vjob/"), "all user_data"),
+    **dict.fromkeys(
+        ("ve/", "checkpoint/", "span/", "undo/", "undo-checkpoint/", "queue/vjob/"), "all user_data"
+    ),
 }
 ROOT = Path(lucos.__file__).parent
 COUNTS = Table("count/", int)

@@ -13,6 +13,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
+import msgspec
+
 from lucos.access.forwarding.origin import ClientStream, forward, is_other_site
 from lucos.agent.catalog import TABLE, answer
 from lucos.agent.components import AgentComponents
@@ -22,8 +24,9 @@ from lucos.agent.operations.context import Caller, Context
 from lucos.agent.operations.journal import Run
 from lucos.agent.operations.records import repeated
 from lucos.agent.operations.table import check_permission
-from lucos.api.protocol import REQUEST_BYTES_MAX, Envelope, open_envelope
+from lucos.api.protocol import REQUEST_BYTES_MAX, Envelope, op_at, open_envelope
 from lucos.api.requests import Request
+from lucos.cluster.sites.spans.routing import site_of_vm
 from lucos.common.errors import Busy, InputError, LucError, Refused, UnknownObject
 from lucos.common.jsonlines import Failure, defect, encode_line
 from lucos.model import Event
@@ -136,6 +139,10 @@ class Api:
                 except (ValueError, TimeoutError) as error:
                     raise InputError(f"not a request: {error}") from None
                 asked = Context(self._agent, caller, emit, connection=SocketStream(reader, writer))
+                if envelope.site or caller.from_site:
+                    asked = replace(asked, one_site=True)
+                elif site := await site_of_vm(asked, request):
+                    envelope = msgspec.structs.replace(envelope, op=op_at(site, request.op))
                 if envelope.site and await is_other_site(self._agent.sites, envelope.site):
                     with self._carrying():
                         await forward(asked, envelope, request, ClientStream(reader, writer))

@@ -24,6 +24,7 @@ from lucos.environments.publishing.floating_ips import ADDRESSES
 from lucos.environments.publishing.ports import NUMBERS, PUBLISHED
 from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.disk_claims import DISKS
+from lucos.environments.records.spans import SPANS
 from lucos.environments.records.undo_log import PARKED, UNDO
 from lucos.environments.records.ves import VES
 from lucos.images.stores.registry import IMAGE_RECORDS
@@ -73,6 +74,7 @@ TABLES: tuple[Table[Any], ...] = (
     UNDO,
     PARKED,
     VES,
+    SPANS,
     IMAGE_RECORDS,
     HOST_NETWORKS,
     PLATFORMS,

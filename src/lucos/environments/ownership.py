@@ -50,6 +50,7 @@ def owned_as(now: VirtualEnvironment | None, earlier: VirtualEnvironment) -> Vir
         return earlier
     tags = earlier.tags if now.tags is None else now.tags
     source = with_schedule_of(now.source, earlier.source)
+    earlier = replace(earlier, span=now.span, network=now.network if now.span else earlier.network)
     return replace(earlier, owner=now.owner or earlier.owner, tags=tags, after=now.after, source=source)
 
 

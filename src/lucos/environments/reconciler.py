@@ -384,7 +384,7 @@ class Reconciler(Actor):
             self._request(ve, switch, at=at, ended=ended)
         elif resting:  # its guest switched it off
             self._request(ve, partial(ManageVms, verb="finish", target=resting[0]))
-        elif ve.state is VeState.RUNNING and ve.reliability.checkpoint_every_s:
+        elif ve.state is VeState.RUNNING and ve.vms and ve.reliability.checkpoint_every_s:
             self._checkpoint_if_due(ve, ve.reliability.checkpoint_every_s)
 
     def _checkpoint_if_due(self, ve: VirtualEnvironment, every_s: float) -> None:

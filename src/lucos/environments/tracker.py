@@ -78,6 +78,18 @@ from lucos.environments.workflows.disks.trash import manage_trash
 from lucos.environments.workflows.evacuate import empty_host, evacuate, forget_host, list_losses
 from lucos.environments.workflows.fleets.deploy import deploy
 from lucos.environments.workflows.host_return import wake
+from lucos.environments.workflows.parts import (
+    AddVm,
+    DropVm,
+    LaidOut,
+    LayOut,
+    LeaveSpan,
+    RecordSpan,
+    change_vms,
+    lay_out,
+    leave_span,
+    record_span,
+)
 from lucos.environments.workflows.power import manage, move, update_images
 from lucos.environments.workflows.restore import restore
 from lucos.environments.workflows.start import run
@@ -91,6 +103,7 @@ from lucos.volumes.settings import VolumeSettings
 Conversation = Callable[[TrackerContext, Any], Coroutine[Any, Any, Any]]
 # The handler of each request. Its result, or the `LucError` that it raises, becomes the answer.
 _CONVERSATIONS: dict[type[Message], Conversation] = {
+    AddVm: change_vms,
     AdoptVm: adopt,
     ApplyRules: apply_rules,
     ApplyVe: apply,
@@ -101,11 +114,14 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     CreateVe: create_ve,
     DiscardVe: discard_ve,
     DeployFleet: deploy,
+    DropVm: change_vms,
     EmptyHost: empty_host,
     Evacuate: evacuate,
     FollowRules: follow,
     ForgetHost: forget_host,
     ChangeOwner: change_owner,
+    LayOut: lay_out,
+    LeaveSpan: leave_span,
     ListLosses: list_losses,
     ManageAside: manage_trash,
     ManageDisk: manage_disk,
@@ -113,6 +129,7 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     MoveVm: move,
     PlanRules: plan_rules,
     PlanVe: plan,
+    RecordSpan: record_span,
     ReleaseVm: release,
     RemoveCheckpoint: remove_checkpoint,
     RestoreVe: restore,
@@ -124,7 +141,11 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     UndoVe: undo_command,
     WakeVms: wake,
 }
-_ANSWERS: dict[type[Message], Callable[..., Message]] = {PlanVe: Planned, PlanRules: RulesPlanned}
+_ANSWERS: dict[type[Message], Callable[..., Message]] = {
+    LayOut: LaidOut,
+    PlanVe: Planned,
+    PlanRules: RulesPlanned,
+}
 UNDER_WAY_S = 10.0
 
 

@@ -60,6 +60,7 @@ def checked_ve(ve: VirtualEnvironment) -> VirtualEnvironment:
         publish_udp=of_protocol(ve.published, UDP),
         tags=ve.tags and checked_tags(ve.tags),
         after=ve.after or msgspec.UNSET,
+        sites=ve.sites or msgspec.UNSET,
     )
 
 

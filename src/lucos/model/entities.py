@@ -15,6 +15,7 @@ from lucos.model.rules.terms import NO_TERMS, Terms
 from lucos.model.safe_strings import Address, MacAddress, Uuid, VmId
 from lucos.model.ve.allow_rules import Allow
 from lucos.model.ve.network import Interface, LanLink, Network, Publish
+from lucos.model.ve.span import SpanRef
 from lucos.model.vm.data_disk import DataDisk
 from lucos.model.vm.durability import HOST
 from lucos.model.vm.hardware import Hardware
@@ -309,6 +310,8 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
     `tags`: None if the VE file has no tags. Applying such a file leaves the VE's tags unchanged.
     `publish`, `publish_udp`: TCP and UDP ports. They are separate, as 0.2.0 would treat all ports as TCP.
     `after`: the VEs that start before this VE after a power cut.
+    `sites`: the autonomous sites that the VE file names, each with the VMs that first start there.
+    `span`: set if the record is, or was, one site's part of a VE that spans autonomous sites.
     """
 
     name: str
@@ -331,6 +334,13 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
     tags: tuple[str, ...] | None = None
     publish_udp: tuple[Publish, ...] = ()
     after: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    sites: dict[str, tuple[str, ...]] | msgspec.UnsetType = msgspec.UNSET
+    span: SpanRef | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def is_part(self) -> bool:
+        """A part stays on record without VMs."""
+        return bool(self.span and self.span.revision)
 
     @property
     def published(self) -> tuple[Publish, ...]:

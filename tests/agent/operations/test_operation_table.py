@@ -37,6 +37,10 @@ INTERNAL = {
         ("releases", "examinehost", "leadupgrade", "sendpackage", "installpackage", "reboothost"),
         ("upgrade", "cluster/upgrade/*.py"),
     ),
+    **dict.fromkeys(
+        ("getpart", "planpart", "recordpart", "applypart", "detachpart"),
+        ("apply", "cluster/sites/spans/*.py"),
+    ),
 }
 # Forms of earlier releases. `luc` sends them only to agents of those.
 EARLIER = {"disk"}

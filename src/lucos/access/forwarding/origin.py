@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
 from hashlib import sha256
 
 import msgspec
 
 from lucos.access.forwarding import protocol
 from lucos.access.site_login import signer_of
-from lucos.agent.guests.streams import SocketStream
+from lucos.agent.guests.streams import ByteStream, SocketStream
 from lucos.agent.operations.context import Context
 from lucos.agent.operations.table import TABLE
 from lucos.api.protocol import Envelope
@@ -52,8 +53,23 @@ async def forward(
         )
     if isinstance(request, RemoveToken):  # its argument may be a secret
         raise Forbidden("all sites share their tokens", hint="repeat the command without --site")
+    async with signed_stream(context, site, msgspec.structs.replace(envelope, op=request.op)) as target:
+        try:
+            await protocol.relay(client, target)
+        except LucError as error:
+            if client.last_byte and (request.carries_bytes or client.last_byte != b"\n"):
+                raise ConnectionResetError from None  # an error line would corrupt the client's data
+            if not entry.reads:
+                error.hint = f"the request may have taken effect: see luc --site {site} operation ls"
+            raise
+
+
+@asynccontextmanager
+async def signed_stream(context: Context, site: str, envelope: Envelope) -> AsyncIterator[ByteStream]:
+    """Send a request with the caller's signature. The stream has the answer."""
+    agent, caller = context.agent, context.caller
     signer = signer_of(context)
-    line = encode_line(msgspec.structs.replace(envelope, op=request.op))
+    line = encode_line(envelope)
     claims = (
         (caller.address or f"{caller.name}@{agent.node}")[: protocol.CLIENT_CHARS_MAX],
         sha256(line).digest(),
@@ -67,13 +83,6 @@ async def forward(
         except TimeoutError:
             raise unreachable(site, f"no answer within {protocol.HANDSHAKE_S:g} s") from None
         proof = signer.sign(protocol.PURPOSE, protocol.signed_bytes(agent.sites.name, site, nonce, *claims))
-        try:
-            await target.write(msgspec.json.encode(protocol.Hello(*claims, proof)))
-            await target.write(line)
-            await protocol.relay(client, target)
-        except LucError as error:
-            if client.last_byte and (request.carries_bytes or client.last_byte != b"\n"):
-                raise ConnectionResetError from None  # an error line would corrupt the client's data
-            if not entry.reads:
-                error.hint = f"the request may have taken effect: see luc --site {site} operation ls"
-            raise
+        await target.write(msgspec.json.encode(protocol.Hello(*claims, proof)))
+        await target.write(line)
+        yield target

@@ -14,6 +14,7 @@ from lucos.agent.operations.table import operation
 from lucos.api import requests
 from lucos.api.answers import SiteNodeRow, SiteVmRow
 from lucos.cluster.sites.exchange import CALLS_MAX, EXCHANGE, Report, query_of
+from lucos.cluster.sites.spans.coordinator import span_of
 from lucos.cluster.sites.summary import State, Summary, last_known, unpack
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, Unreachable
@@ -27,14 +28,20 @@ _SUBJECT = "sites"
 
 @operation(requests.SiteVms, needs=Permission.LOOK, owners=Owners.FILTERED)
 async def site_vms(context: Context, request: requests.SiteVms) -> list[SiteVmRow]:
-    owner = context.caller.confined_to
+    owner, span = context.caller.confined_to, None
+    if request.ve:
+        with suppress(TimeoutError, Unreachable):
+            span = await asyncio.wait_for(span_of(context, request.ve), REGISTRY_S)
+        if span is None:
+            return []
     account = await ACCOUNTS.get(context.agent, owner) if owner and context.agent.sites.others else None
     return [
         SiteVmRow(**asdict(replace(row, id=f"{site}/{row.id}", ve=f"{site}/{row.ve}")), age_s=age_s)
-        for site, summary, age_s in await _summaries(context)
+        for site, summary, age_s in await _summaries(context, span.members if span else ())
         for row in summary.vms
         if (not owner or (account and (row.owner, summary.accounts.get(row.ve)) == (owner, account.since_s)))
         and (request.stopped or row.state != "stopped")
+        and request.ve in ("", row.ve)
         and has_tags(row.tags, request.tags)
     ]
 
@@ -48,10 +55,10 @@ async def site_nodes(context: Context, _: requests.SiteNodes) -> list[SiteNodeRo
     ]
 
 
-async def _summaries(context: Context) -> list[tuple[str, Summary, float]]:
+async def _summaries(context: Context, only: tuple[str, ...] = ()) -> list[tuple[str, Summary, float]]:
     """Each site with its summary and the summary's age. Sites with a known outage are not waited for."""
     sites = context.agent.sites
-    if not (others := sites.others):
+    if not (others := [site for site in sites.others if not only or site in only]):
         return []
     states = dict.fromkeys(others, State())
     with suppress(TimeoutError, Unreachable):

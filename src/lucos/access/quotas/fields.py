@@ -17,6 +17,7 @@ from lucos.common.errors import Forbidden
 from lucos.model import Constraint, DataDisk, Hardware, VirtualEnvironment, Vjob, VmSpec
 from lucos.model.entities import CloudInit, Reliability
 from lucos.model.ve.network import LanLink, Network, Publish
+from lucos.model.ve.span import SpanRef
 from lucos.model.ve.vjob import KEEP_S, Command
 from lucos.model.vm.limits import USUAL_SHARES, Limits
 from lucos.model.vm.near import USERS, site_in
@@ -65,7 +66,7 @@ _shares = _only(lambda _, shares: shares <= USUAL_SHARES)
 RULES: dict[type[msgspec.Struct], dict[str, Rule]] = {
     VirtualEnvironment: {
         **_free("name vms constraints source reliability network publish publish_udp tags"),
-        **_closed("state settled leaving life restored sleep off stopping deleting owner"),
+        **_closed("state settled leaving life restored sleep off stopping deleting owner sites span"),
         "after": _own,
     },
     VmSpec: {
@@ -105,6 +106,7 @@ RULES: dict[type[msgspec.Struct], dict[str, Rule]] = {
         **_free("cpu_pct disk_iops disk_mibps network_mbps"),
         **dict.fromkeys(("cpu_shares", "disk_shares", "network_shares"), _shares),
     },
+    SpanRef: _closed("id revision"),
     Hardware: _free("firmware tpm machine disk_bus card_model clock os sockets threads network_boot"),
     CloudInit: {**_free("user_data ssh_keys user"), **_closed("host_seed")},
     Reliability: {

@@ -16,6 +16,7 @@ from lucos.agent.operations.trackers import ask_hosts, managed, placed
 from lucos.agent.queries.trackers import documents_of, lineages_of, survey_of
 from lucos.api import requests
 from lucos.api.answers import CheckpointRow, Outcome
+from lucos.cluster.sites.spans.routing import check_one_site
 from lucos.common.errors import Refused, UnknownObject
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, RestoreVe
 from lucos.environments.name_lookup import find_ve, locations, resolve_target, unknown, ve_of
@@ -36,6 +37,7 @@ async def checkpoint(context: Context, request: requests.Checkpoint) -> list[Out
 async def _checkpoint(context: Context, request: requests.Checkpoint, target: str) -> list[Outcome]:
     """Checkpoint the disk of one VM, or all VMs of a VE at one instant."""
     note, memory = request.note, request.memory
+    await check_one_site(context, target)
     survey = await survey_of(context.agent, ve_of(target))
     where = locations(survey)
     vms = resolve_target(survey, target, request.tags)
@@ -71,6 +73,7 @@ async def forget(context: Context, request: requests.Forget) -> None:
 async def restore(context: Context, request: requests.Restore) -> list[Outcome]:
     """Stop the VMs of a VE and start them from a checkpoint."""
     ve = request.ve
+    await check_one_site(context, ve)
     chosen = choose(await _found(context, ve), ve, request.checkpoint)
     await check_name(context, ve)
     lineages = await lineages_of(context.agent)

@@ -76,6 +76,8 @@ class Context:
     cancellation: Cancellation = field(default_factory=Cancellation)
     receipt: Receipt = field(default_factory=Receipt)
     unconfined: AgentComponents | None = None
+    one_site: bool = False
+    """Whether the request names this site, and so means only this site's part of a spanning VE."""
     uplink: bool = True
     """Whether the caller's VEs may have an uplink."""
     own_names: dict[str, float] = field(default_factory=dict)

@@ -20,6 +20,7 @@ from lucos.agent.queries.trackers import (
 from lucos.api import requests
 from lucos.api.answers import Info
 from lucos.cluster.join.roster import NAMES, forgotten
+from lucos.cluster.sites.spans.routing import span_facts
 from lucos.common.errors import UnknownObject
 from lucos.environments.name_lookup import (
     find_ve,
@@ -94,6 +95,8 @@ async def _describe(context: Context, name: str) -> Info:
         row = next(r for r in ve_rows(survey) if r.name == name)
         mine = tuple(r for r in rows if r.ve == name)
         facts = ways_to(ve, context.agent.config.agent.listen)
+        if ve.is_part:
+            facts |= await span_facts(context, name)
         if name in nodes:
             facts["also"] = f"a host is called {name}, too: luc info @{name} shows it"
         file = recorded_file(ve)

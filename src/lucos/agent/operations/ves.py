@@ -32,6 +32,8 @@ from lucos.agent.queries.trackers import (
 from lucos.agent.storage.image_checks import check_images, warn_of_firmware, with_hardware, with_memory
 from lucos.api import requests
 from lucos.api.answers import Outcome, VeRow
+from lucos.cluster.sites.spans import files as spanning
+from lucos.cluster.sites.spans.routing import on_all_parts
 from lucos.common.errors import InputError, LucError
 from lucos.common.plain import listed
 from lucos.compat.older_hosts import check_upgraded, lost_on_older_hosts, warn_of_older_hosts
@@ -92,6 +94,8 @@ async def launch(context: Context, request: requests.Launch) -> VeRow:
 
 async def _run(context: Context, described: VirtualEnvironment, timeout_s: float | None) -> VeRow:
     ve = await checked(context, with_host_seed(described))
+    if await spanning.spans_sites(context, ve):
+        return await spanning.run(context, ve, timeout_s)
     about = {ve.name, f"{ve.name}.*"}
     outcomes = await placed(context, lambda c: RunVe(c, ve), about, timeout_s)
     nodes = tuple(sorted({o.node for o in outcomes}))
@@ -112,6 +116,8 @@ async def _run(context: Context, described: VirtualEnvironment, timeout_s: float
 async def deploy(context: Context, request: requests.Deploy) -> list[Outcome]:
     fleet = await fleet_from(context, request.fleet, request.file, request.count)
     ve = await checked(context, with_host_seed(fleet.ve))
+    if ve.sites:
+        raise InputError("a fleet cannot span sites", hint="start the file with luc run, or take sites out")
     question = partial(DeployFleet, fleet=Fleet(ve, fleet.rollout))
     try:
         return await placed(context, question, {ve.name})
@@ -125,7 +131,14 @@ async def plan(context: Context, request: requests.Plan) -> Proposal:
     ve = (
         await ve_from(context, request.ve, request.file, dry_run=True) if request.ve or request.file else None
     )
-    question = partial(PlanVe, ve=ve and await checked(context, ve))
+    ve = ve and await checked(context, ve)
+    if ve and await spanning.spans_sites(context, ve):
+        return await spanning.plan(context, ve)
+    return await proposal_for(context, ve)
+
+
+async def proposal_for(context: Context, ve: VirtualEnvironment | None) -> Proposal:
+    question = partial(PlanVe, ve=ve)
     answer = await context.agent.runtime.ask(ENVIRONMENTS, question, SURVEY_TIMEOUT_S + SOLVE_TIMEOUT_S)
     assert isinstance(answer, Planned)
     if answer.proposal is None:
@@ -143,6 +156,8 @@ async def apply(context: Context, request: requests.Apply) -> list[Outcome]:
         raise InputError("apply needs a plan", hint="send the `plan` that the operation plan answers")
     described = await ve_from(context, request.ve, request.file, warn=False)
     ve = await checked(context, with_host_seed(described), warn=False)
+    if await spanning.spans_sites(context, ve):
+        return await spanning.apply(context, ve, plan, request.revision, request.timeout_s)
     about = {ve.name, f"{ve.name}.*", *(step.action.vm for step in plan.actions)}
     outcomes = await placed(
         context, lambda c: ApplyVe(c, ve, plan, request.revision), about, request.timeout_s
@@ -153,7 +168,8 @@ async def apply(context: Context, request: requests.Apply) -> list[Outcome]:
 
 @operation(requests.Suspend, needs=Permission.OPERATE, owners=rule("tags", growth.keep, ve=Scope.ve))
 async def suspend(context: Context, request: requests.Suspend) -> list[Outcome]:
-    return await for_each(context, request.ve, request.tags, partial(switch, context, "suspend"))
+    act = partial(switch, context, "suspend")
+    return await for_each(context, request.ve, request.tags, on_all_parts(context, request, act))
 
 
 @operation(requests.TagVe, needs=Permission.OPERATE, owners=rule("add remove", ve=Scope.ve))

@@ -27,6 +27,7 @@ from lucos.agent.storage.image_checks import check_cd
 from lucos.api import requests
 from lucos.api.answers import Outcome, VmRow
 from lucos.backups.control.health import troubles_of
+from lucos.cluster.sites.spans.routing import on_all_parts
 from lucos.common.errors import UnknownObject, Unreachable
 from lucos.environments.messages import (
     AdoptVm,
@@ -95,12 +96,13 @@ async def _manage(
 @operation(requests.Pause, needs=Permission.OPERATE, owners=rule("tags", target=Scope.target))
 async def pause(context: Context, request: requests.Pause) -> list[Outcome]:
     act = partial(_manage, context, "pause", request.tags)
-    return await for_each(context, request.target, request.tags, act)
+    return await for_each(context, request.target, request.tags, on_all_parts(context, request, act))
 
 
 @operation(requests.Resume, needs=Permission.OPERATE, owners=rule("tags", target=Scope.target))
 async def resume(context: Context, request: requests.Resume) -> list[Outcome]:
-    return await for_each(context, request.target, request.tags, partial(_resume, context, request.tags))
+    act = partial(_resume, context, request.tags)
+    return await for_each(context, request.target, request.tags, on_all_parts(context, request, act))
 
 
 async def _resume(context: Context, tags: tuple[str, ...], target: str) -> list[Outcome]:
@@ -116,13 +118,15 @@ async def stop(context: Context, request: requests.Stop) -> list[Outcome]:
     act = partial(
         _manage, context, "shutdown", request.tags, shutdown_s=request.timeout_s, store=request.store
     )
-    return await for_each(context, request.target, request.tags, act)
+    return await for_each(context, request.target, request.tags, on_all_parts(context, request, act))
 
 
 @operation(requests.Kill, needs=Permission.OPERATE, owners=rule("tags confirmed", target=Scope.target))
 async def kill(context: Context, request: requests.Kill) -> list[Outcome]:
     act = partial(_manage, context, "kill", request.tags)
-    return await for_each(context, request.target, request.tags, act, request.confirmed)
+    return await for_each(
+        context, request.target, request.tags, on_all_parts(context, request, act), request.confirmed
+    )
 
 
 @operation(
@@ -131,7 +135,8 @@ async def kill(context: Context, request: requests.Kill) -> list[Outcome]:
     owners=rule("tags from_store", growth.start, target=Scope.target),
 )
 async def start(context: Context, request: requests.Start) -> list[Outcome]:
-    return await for_each(context, request.target, request.tags, partial(_start, context, request))
+    act = partial(_start, context, request)
+    return await for_each(context, request.target, request.tags, on_all_parts(context, request, act))
 
 
 async def _start(context: Context, request: requests.Start, target: str) -> list[Outcome]:
@@ -143,6 +148,8 @@ async def _start(context: Context, request: requests.Start, target: str) -> list
         vms = resolve_target(recorded, target, request.tags)
     except UnknownObject:  # a VM's short name, or a mistake that needs a hint
         vms = resolve_target(await survey_of(context.agent, ve_of(target)), target, request.tags)
+    if not vms:  # an empty part
+        return []
     ve = ve_of(vms[0])
     question = partial(
         SwitchVe, ve=ve, event="start", restart=tuple(vms), lost=tuple(vms) if request.from_store else ()
@@ -157,7 +164,9 @@ async def _start(context: Context, request: requests.Start, target: str) -> list
 )
 async def delete(context: Context, request: requests.Delete) -> list[Outcome]:
     act = partial(_delete, context, request)
-    return await for_each(context, request.target, request.tags, act, request.confirmed)
+    return await for_each(
+        context, request.target, request.tags, on_all_parts(context, request, act), request.confirmed
+    )
 
 
 async def _delete(context: Context, request: requests.Delete, target: str) -> list[Outcome]:
@@ -171,7 +180,9 @@ async def _delete(context: Context, request: requests.Delete, target: str) -> li
 @operation(requests.Reboot, needs=Permission.OPERATE, owners=rule("tags confirmed hard", target=Scope.target))
 async def reboot(context: Context, request: requests.Reboot) -> list[Outcome]:
     act = partial(_reboot, context, request)
-    return await for_each(context, request.target, request.tags, act, request.confirmed)
+    return await for_each(
+        context, request.target, request.tags, on_all_parts(context, request, act), request.confirmed
+    )
 
 
 async def _reboot(context: Context, request: requests.Reboot, target: str) -> list[Outcome]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 import msgspec
 
@@ -11,12 +11,13 @@ from lucos.api.answers import (
     Outcome,
     VeRow,
 )
-from lucos.api.requests.base import Request
+from lucos.api.requests.base import Command, Request
 from lucos.model import Plan as PlanToApply
 from lucos.model import Restart, VirtualEnvironment
 from lucos.model.tags import Tags
 from lucos.model.ve.fleet import Fleet
 from lucos.model.ve.nearness import Nearness
+from lucos.model.ve.span import PartState, SpanChange
 from lucos.model.vefile import VeFile as VeFile
 
 
@@ -99,3 +100,68 @@ class TagVe(Request[Outcome], frozen=True):
     ve: str
     add: Tags = ()
     remove: Tags = ()
+
+
+class AddSite(Request[list[str]], frozen=True):
+    """Extend a VE to another autonomous site, and list its sites.
+
+    `ve`: the VE.
+    `member`: the site to add.
+    """
+
+    command: ClassVar = Command("ve add-site", example="shop lyon")
+    ve: str
+    member: str
+
+
+class DropSite(Request[list[str]], frozen=True):
+    """Remove autonomous sites from a VE, and list its remaining sites.
+
+    `ve`: the VE.
+    `members`: the sites to remove, separated by commas.
+    `lost`: confirm that these sites are off permanently, and give up their VMs.
+    """
+
+    command: ClassVar = Command("ve drop-site", example="shop lyon")
+    ve: str
+    members: str
+    lost: bool = False
+
+
+class GetPart(Request[PartState], frozen=True):
+    """What this site has of a VE."""
+
+    ve: str
+
+
+class PlanPart(Request[answers.Proposal], frozen=True):
+    """Plan this site's part of the whole `ve`, whose `sites` divide its VMs."""
+
+    ve: VirtualEnvironment
+
+
+class RecordPart(Request[None], frozen=True):
+    """Store the whole `ve`, if this site's part is still at `revision` and owns exactly `vms` (null: any)."""
+
+    ve: VirtualEnvironment
+    pending: SpanChange = SpanChange.NONE
+    revision: str = ""
+    vms: tuple[str, ...] | None = None
+    dry_run: bool = False
+
+
+class ApplyPart(Request[list[Outcome]], frozen=True):
+    """As `apply`, for this site's part of the whole `ve`."""
+
+    ve: VirtualEnvironment
+    plan: PlanToApply
+    timeout_s: float | None = None
+    revision: str = ""
+
+
+class DetachPart(Request[None], frozen=True):
+    """Turn this site's part into an ordinary VE, if it is still at `revision` and owns exactly `vms`."""
+
+    ve: str
+    revision: str
+    vms: tuple[str, ...] = ()

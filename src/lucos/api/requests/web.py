@@ -143,10 +143,14 @@ class SiteLogout(Request[None], frozen=True):
 
 
 class SiteVms(Request[list[SiteVmRow]], frozen=True):
-    """As `ps`, for all other autonomous sites. Warns of sites that do not answer."""
+    """As `ps`, for all other autonomous sites. Warns of sites that do not answer.
+
+    `ve`: only the other parts of this VE, if the VE spans sites.
+    """
 
     stopped: bool = False
     tags: Tags = ()
+    ve: str = ""
 
 
 class SiteNodes(Request[list[SiteNodeRow]], frozen=True):

@@ -10,6 +10,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.actors import Reminder
@@ -122,7 +123,7 @@ async def create_ve(ctx: TrackerContext, request: CreateVe) -> tuple[Outcome, ..
     ve = replace(ve, life=ctx.calls.number(), owner=ve.owner or ctx.user)
     has_addresses = any(vm.interface for vm in ve.vms)
     ve = await (keep_network if has_addresses else give_addresses)(ctx, survey, ve)
-    ve, on = with_boards(survey, ve, ve.life), tuple(vm.id for vm in ve.on)
+    ve, on = with_boards(survey, replace(ve, span=UNSET), ve.life), tuple(vm.id for vm in ve.on)
     stopped = replace(ve, state=VeState.STOPPED, off=tuple(vm.id for vm in ve.vms))
     await create(ctx.calls, replace(stopped, state=VeState.TERMINATED, settled=False))
     ctx.world.emit(EventKind.VE_SUBMITTED, ve.name, f"{counted(len(ve.vms), 'VM')} from a backup")

@@ -134,7 +134,7 @@ def duties(
 
 
 def _schedules_of(ve: VirtualEnvironment, tagged: Sequence[TagSchedule]) -> Iterator[tuple[str, Schedule]]:
-    if ve.state is VeState.TERMINATED:
+    if ve.state is VeState.TERMINATED or (ve.is_part and not ve.vms):
         return
     if own := schedule_in(ve.source):
         yield "", own

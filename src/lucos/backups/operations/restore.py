@@ -31,6 +31,7 @@ from lucos.backups.environments.schedules import with_schedule_of
 from lucos.backups.operations.relay import at_target, quiet, rows_at
 from lucos.backups.repository import Damaged
 from lucos.backups.rows import rows_of, target_of
+from lucos.cluster.sites.spans.routing import check_in_no_site
 from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, UnknownObject
 from lucos.common.plain import amount, listed
 from lucos.common.retries import Attempts
@@ -116,6 +117,8 @@ async def restore(
     """Restore a backup as the VE `name`. All possible checks run before any data is copied."""
     agent = context.agent
     volumes = {volume: volume for volume in contents.kept_volumes(ve) if volume in row.disks}
+    if ve.span and name == ve.name:
+        await check_in_no_site(context, ve)
     ve, images = await _images_for(context, target, row, ve)
     if name != ve.name:
         taken = [record.disk.name for record in await documents_of(agent, DISKS)]

@@ -56,7 +56,7 @@ class FramedStream:
         data = bytes(self._buffer[_HEADER.size : end])
         del self._buffer[:end]
         if failed:
-            raise _error_of(decode(data, Failure))
+            raise error_of(decode(data, Failure))
         self._ended = not data
         return data
 
@@ -70,7 +70,7 @@ class FramedStream:
             await self._send(b"")
 
     async def fail(self, error: LucError) -> None:
-        await self._send(msgspec.json.encode(Failure.of(_error_of(Failure.of(error)))), failed=True)
+        await self._send(msgspec.json.encode(Failure.of(error_of(Failure.of(error)))), failed=True)
 
     async def close(self) -> None:
         await self._raw.close()
@@ -115,7 +115,7 @@ async def read_message(stream: ByteStream, kind: type[T]) -> T:
     return decode(bytes(data), kind)
 
 
-def _error_of(failure: Failure) -> LucError:
+def error_of(failure: Failure) -> LucError:
     """The error, with bounded and printable text."""
     kind = (failure.cause and _BY_CAUSE.get(failure.cause)) or type(failure.error())
     return kind(plain(failure.message[:ERROR_CHARS_MAX]), hint=plain(failure.hint[:ERROR_CHARS_MAX]))

@@ -132,7 +132,7 @@ def keep_addresses(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironme
     Raises `Refused` when its network would change.
     """
     known, wanted, ve = find_ve(survey, ve.name), ve.network, with_lans(survey, ve)
-    if known is None:
+    if known is None or ve.is_part:  # a part has the addresses of the whole VE
         return ve
     ve = _with_seed_of(known, ve)
     had = known.network
@@ -187,7 +187,7 @@ async def keep_network(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnviron
     assert network is not None
     used = {other.network.number for other in survey.ves if other.network}
     cell = cell_of(await LAST_NUMBER.get(ctx.calls) or 0)
-    if (number := network.number) in {0, *used} or cell_of(number) != cell:
+    if (number := network.number) in {0, *used} or cell_of(number) != cell or ve.span:
         macs = {vm: interface.card_mac for vm, interface in held.items()} if number else network.macs
         network = replace(network, number=await _next_number(ctx.calls, used), macs=macs)
     else:

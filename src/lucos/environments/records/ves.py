@@ -7,7 +7,7 @@ from hashlib import sha256
 
 from lucos.actors import Calls
 from lucos.actors.ports import RegistryReply
-from lucos.common.errors import AlreadyExists, RegistryFailed, UnknownObject
+from lucos.common.errors import AlreadyExists, RegistryFailed, Stale, UnknownObject
 from lucos.model import VirtualEnvironment, to_json
 from lucos.registry import encoding
 from lucos.registry.secrets import Secret
@@ -36,7 +36,13 @@ async def read(calls: Calls, name: str) -> VirtualEnvironment | None:
 
 async def overwrite(calls: Calls, ve: VirtualEnvironment, hint: str = "") -> None:
     """Replace the VE's record. The caller holds its lock."""
-    await amend(calls, ve.name, lambda _: ve, f"{ve.name}: ", hint)
+
+    def replaced(before: VirtualEnvironment) -> VirtualEnvironment:
+        if (before.is_part or ve.is_part) and before.span != ve.span:
+            raise Stale(f"another command has changed {ve.name} in all its sites", hint="repeat the command")
+        return ve
+
+    await amend(calls, ve.name, replaced, f"{ve.name}: ", hint)
 
 
 async def create(calls: Calls, ve: VirtualEnvironment) -> None:

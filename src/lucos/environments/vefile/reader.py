@@ -50,6 +50,7 @@ from lucos.model.ve.allow_rules import Allow
 from lucos.model.ve.backup import Schedule
 from lucos.model.ve.fleet import Fleet, Rollout
 from lucos.model.ve.network import TCP, UDP, of_protocol
+from lucos.model.ve.span import MEMBERS_MAX
 from lucos.model.vefile import VeFile
 from lucos.model.vm.data_disk import DISKS_MAX, DiskGib, DiskName
 from lucos.model.vm.durability import HOST, OTHER_SITE, REPLICATED, Durability, Replica
@@ -107,6 +108,7 @@ class _Ve(Hardware, frozen=True, forbid_unknown_fields=True):
     replica: Replica | None = None
     tags: Tags | None = None
     after: After = []
+    sites: Annotated[list[str], msgspec.Meta(max_length=MEMBERS_MAX)] = []
 
 
 class _Limits(Limits, frozen=True, forbid_unknown_fields=True):
@@ -129,6 +131,7 @@ class _Group(VmTable, frozen=True, forbid_unknown_fields=True):
     uuid: Uuid = ""
     card: list[CardTable] = []
     limits: _Limits = _Limits()
+    site: str = ""
 
     def cards(self) -> list[CardTable]:
         return [CardTable(self.lan, self.address, self.gateway, self.mac), *self.card]
@@ -224,6 +227,8 @@ def parse_vjob(text: str, *, file: str = "", name: str = "", reading: ReadOption
         raise places.error("batch jobs have no backups", "backup", hint="take this table out")
     if content.ve.tags:
         raise places.error("batch jobs have no tags", "ve", 0, "tags", hint="take this line out")
+    if content.ve.sites:
+        raise places.error("batch jobs cannot span sites", "ve", 0, "sites", hint="take this line out")
     if content.ve.after:
         raise places.error("batch jobs have no after", "ve", 0, "after", hint="take this line out")
     ve = _described(content, places, text, file, reading or ReadOptions())
@@ -339,7 +344,21 @@ def _described(
         publish_udp=of_protocol(ports, UDP),
         tags=content.ve.tags and checked_tags(content.ve.tags),
         after=tuple(content.ve.after) or msgspec.UNSET,
+        sites=_sites(content, places) or msgspec.UNSET,
     )
+
+
+def _sites(content: _File, places: Places) -> dict[str, tuple[str, ...]]:
+    """Each site with the VMs that first start there. The default is the first site."""
+    sites: dict[str, tuple[str, ...]] = {site.lower(): () for site in content.ve.sites}
+    for number, group in enumerate(content.vm):
+        if (site := group.site.lower() or next(iter(sites), "")) in sites:
+            sites[site] += tuple(f"{content.ve.name}.{vm}" for vm in group.names())
+        elif site:
+            why = f"{group.site!r} is not among the sites of {content.ve.name}"
+            hint = 'list autonomous sites in [ve]: sites = ["paris", "lyon"]; for other sites, use near'
+            raise places.error(why, "vm", number, "site", hint=hint)
+    return sites
 
 
 def _near(content: _File, number: int, places: Places) -> str | None:

@@ -189,7 +189,7 @@ async def _record_goal(
     def goal(record: VirtualEnvironment) -> VirtualEnvironment:
         if record.state is VeState.TERMINATED:
             return record
-        if {*vms} >= {vm.id for vm in record.vms}:
+        if {*vms} >= {vm.id for vm in record.vms} and not (record.is_part and state is VeState.TERMINATED):
             return replace(record, state=state, settled=False)
         mine = (vm.id for vm in record.vms if vm.id in vms or vm.id in getattr(record, field))
         return replace(record, **{field: tuple(mine)})

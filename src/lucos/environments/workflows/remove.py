@@ -153,17 +153,17 @@ async def remove_from_record(ctx: TrackerContext, ve: VirtualEnvironment, vms: C
     with suppress(Gone):
         await amend(ctx.calls, ve.name, without, f"{ve.name}: done on its hosts, but ", AGAIN)
     left = [vm for vm in ve.vms if vm.id not in vms]
-    if ve.published and not left:
+    if ve.published and not (left or ve.is_part):
         await unpublish(ctx, ve.name)
     if has_disks(ve):
         await let_go(ctx, ve.name, left)
 
 
 def only(ve: VirtualEnvironment, kept: Collection[str]) -> VirtualEnvironment | None:
-    """The VE with only these VMs; None when none is left."""
+    """The VE with only these VMs; None when none is left, unless the VE is a part."""
     lists = {field: tuple(vm for vm in getattr(ve, field) if vm in kept) for field in _LISTS}
     left = tuple(vm for vm in ve.vms if vm.id in kept)
-    return replace(ve, vms=left, **lists) if left else None
+    return replace(ve, vms=left, **lists) if left or ve.is_part else None
 
 
 _LISTS = ("off", "stopping", "deleting", "leaving")

@@ -24,6 +24,7 @@ from lucos.environments.placement import solution_of
 from lucos.environments.publishing.ports import publish
 from lucos.environments.records.checkpoints import can_resume, choose, located, next_number, read, write
 from lucos.environments.records.disk_claims import DiskRecord, claim, has_disks, let_go, read_disks
+from lucos.environments.records.spans import check_rollback
 from lucos.environments.records.undo_log import Undo, note_undo, undo_key_of
 from lucos.environments.records.ves import amend, create, overwrite
 from lucos.environments.workflows.remove import retire
@@ -46,6 +47,7 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         before = find_ve(survey, name)
         ending = {vm: node for vm, node in locations(survey).items() if ve_of(vm) == name}
         check_still(survey, name)
+        await check_rollback(ctx.calls, before, checkpoint.ve)
         versions = await _versions(ctx, checkpoint)
         disks = await read_disks(ctx) if has_disks(checkpoint.ve) else {}
         ve = owned_as(before, _as_it_was(checkpoint, versions, disks, life=ctx.calls.number()))

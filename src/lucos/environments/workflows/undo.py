@@ -20,6 +20,7 @@ from lucos.environments.messages import Surveyed, SwitchVe, UndoVe
 from lucos.environments.name_lookup import check_still, find_ve, ve_of
 from lucos.environments.ownership import owned_as
 from lucos.environments.records.disk_claims import DiskRecord, let_go, read_disks
+from lucos.environments.records.spans import check_rollback
 from lucos.environments.records.undo_log import Undo, drop_undo, read_undos, unpark_checkpoints
 from lucos.environments.records.ves import amend, create, overwrite
 from lucos.environments.workflows.disks.trash import delete_volumes, fetch, recover_volume
@@ -140,11 +141,15 @@ async def _check(
             hosts = listed(volume.removed)
             why = f"the newest data of {said(volume_name)} is on {hosts}, which was removed"
             raise Refused(why, hint=f"let {hosts} join again; for older data, {_BY_HAND}")
+    if undo.command is Why.RM and (now.span != undo.ve.span if now else undo.ve.is_part):
+        raise Refused(f"{name} was changed since luc rm, and other sites may have its VMs", hint=_BY_HAND)
     if undo.command is Why.RM and now:
-        again = {vm.id for vm in now.vms} & {*undo.volumes} or len(undo.volumes) == len(undo.ve.vms)
+        ended = len(undo.volumes) == len(undo.ve.vms) and not now.is_part
+        again = {vm.id for vm in now.vms} & {*undo.volumes} or ended
         if again or now.source != undo.ve.source or now.state not in (VeState.RUNNING, VeState.STOPPED):
             raise Refused(f"{name} was changed or started again since luc rm", hint=_BY_HAND)
     if undo.command is Why.RESTORE:
+        await check_rollback(ctx.calls, now, undo.ve)
         for disk in (n.removesuffix(OF_DISK) for n in volumes if n.endswith(OF_DISK)):
             if disk not in disks or ve_of(disks[disk].vm) not in ("", name):
                 raise Refused(f"the disk {disk} was deleted, or another VE has it", hint=_BY_HAND)

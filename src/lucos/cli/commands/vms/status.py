@@ -78,8 +78,8 @@ def ps(
             rows = live_view.with_preview(ask, partial(rows_for_people, columns=VM_COLUMNS))
         else:
             rows = ask(False)
-        if not (ve or local):
-            rows += rows_of_other_sites(client, requests.SiteVms(everything, tags), warnings.append)
+        if not local:
+            rows += rows_of_other_sites(client, requests.SiteVms(everything, tags, ve or ""), warnings.append)
     finally:  # a silent host may be the reason for an error
         for warning in warnings:
             warn(warning)

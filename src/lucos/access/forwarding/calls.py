@@ -1,0 +1,52 @@
+"""Lets a handler send a request to another site, with the signature of its caller."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TypeVar
+
+import msgspec
+
+from lucos.access.forwarding.origin import signed_stream
+from lucos.agent.operations.context import Context
+from lucos.api.protocol import Envelope
+from lucos.api.requests import Request
+from lucos.cluster.sites.link import MESSAGE_BYTES_MAX, decode, error_of, unreachable
+from lucos.common.errors import Refused
+from lucos.common.jsonlines import Failure
+from lucos.model import Event
+
+SILENCE_S = 360.0
+"""A working agent sends an event each minute, and gives up on a silent host after five minutes."""
+
+T = TypeVar("T")
+
+
+class _Line(msgspec.Struct):
+    ok: bool = False
+    item: Event | None = None
+    result: msgspec.Raw = msgspec.Raw(b"null")
+    error: Failure | None = None
+
+
+async def call_site(context: Context, site: str, request: Request[T], silence_s: float = SILENCE_S) -> T:
+    """Passes the site's events on. After `Unreachable`, the request may still have taken effect."""
+    envelope, pending = Envelope(request.op, msgspec.Raw(msgspec.json.encode(request.args))), b""
+    async with signed_stream(context, site, envelope) as stream:
+        while len(pending) <= MESSAGE_BYTES_MAX:
+            try:
+                async with asyncio.timeout(silence_s):
+                    data = await stream.read()
+            except TimeoutError:
+                raise unreachable(site, f"no answer within {silence_s:g} s") from None
+            if not data:
+                raise unreachable(site, "the connection was lost")
+            *texts, pending = (pending + data).split(b"\n")
+            for line in (decode(text, _Line) for text in texts):
+                if line.error:
+                    raise error_of(line.error)
+                if line.ok:
+                    return decode(bytes(line.result), request.result_type())
+                if line.item:
+                    await context.emit(msgspec.structs.replace(line.item, node=f"{site}/{line.item.node}"))
+    raise Refused(f"the answer of {site} has more than {MESSAGE_BYTES_MAX} bytes")

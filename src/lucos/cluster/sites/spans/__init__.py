@@ -1,0 +1,1 @@
+"""VEs that span autonomous sites. The agent that gets a command coordinates it with the user's signature."""

@@ -1,0 +1,179 @@
+"""`luc run`, `luc plan` and `luc apply` for a VE that spans sites."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.queries.trackers import explained
+from lucos.api.answers import VeRow
+from lucos.api.requests import ApplyPart, PlanPart
+from lucos.cluster.sites.spans import plans
+from lucos.cluster.sites.spans.coordinator import (
+    Parts,
+    act_on_each,
+    ask_each,
+    changing,
+    finish,
+    next_revision,
+    owners_of,
+    read_parts,
+    revision_of,
+    site_named,
+    span_of,
+)
+from lucos.common.errors import AlreadyExists, OperationFailed, Refused, Stale
+from lucos.environments.context import ACTION_TIMEOUT_S
+from lucos.environments.messages import ENVIRONMENTS, ForUser
+from lucos.environments.records.spans import Span, check_divisible, unfinished
+from lucos.environments.records.ves import VES
+from lucos.environments.workflows.parts import LaidOut, LayOut
+from lucos.model import Interface, Outcome, Plan, VirtualEnvironment, VmSpec
+from lucos.model.ve.proposal import Proposal
+from lucos.model.ve.span import SpanChange
+
+
+class _Draft(NamedTuple):
+    """A change that all `parts` have checked. A `local` change leaves the span records as they are."""
+
+    whole: VirtualEnvironment
+    parts: Parts
+    proposals: Mapping[str, Proposal]
+    proposal: Proposal
+    local: bool
+
+
+async def spans_sites(context: Context, ve: VirtualEnvironment) -> bool:
+    return bool(ve.sites or await span_of(context, ve.name))
+
+
+async def plan(context: Context, ve: VirtualEnvironment) -> Proposal:
+    return (await _draft(context, ve, dry_run=True)).proposal
+
+
+async def apply(
+    context: Context, ve: VirtualEnvironment, plan: Plan, revision: str, timeout_s: float | None
+) -> list[Outcome]:
+    draft = await _draft(context, ve)
+    if revision not in ("", draft.proposal.revision):
+        raise Stale(f"{ve.name} has changed since the plan was made", hint="run luc plan again")
+    return await _carry_out(context, draft, plan, timeout_s)
+
+
+async def run(context: Context, ve: VirtualEnvironment, timeout_s: float | None) -> VeRow:
+    draft = await _draft(context, ve)
+    wanted = {vm.id for vm in ve.vms}
+    if not all(part.stopped and wanted.issuperset(part.vms) for part in draft.parts.values()):
+        hint = "luc apply makes it what the file says; or choose another name"
+        raise AlreadyExists(f"a VE called {ve.name} exists already", hint=hint)
+    outcomes = await _carry_out(context, draft, draft.proposal.plan, timeout_s)
+    for failed in (each for each in outcomes if not each.ok):
+        hint = f"luc apply continues from here, and luc rm {ve.name} removes the VE from all sites"
+        raise OperationFailed(f"{ve.name} has started only in part: {failed.vm}: {failed.error}", hint=hint)
+    started = [each for each in outcomes if each.vm in wanted]
+    row = VeRow(ve.name, "running", len(wanted), len(started), tuple(sorted({each.node for each in started})))
+    return replace(row, owner=draft.whole.owner, tags=draft.whole.tags or ())
+
+
+async def _carry_out(context: Context, draft: _Draft, plan: Plan, timeout_s: float | None) -> list[Outcome]:
+    whole = draft.whole
+    requests = {
+        site: ApplyPart(whole, own, timeout_s, draft.proposals[site].revision if draft.local else "")
+        for site, own in plans.divided(plan, draft.parts).items()
+    }
+    if draft.local:
+        return await act_on_each(context, whole.name, requests)
+    async with changing(context, whole, draft.parts, SpanChange.APPLY):
+        outcomes = await act_on_each(context, whole.name, requests)
+        if all(each.ok for each in outcomes):
+            await finish(context, whole)
+        else:
+            await context.warn(whole.name, unfinished(whole.name, SpanChange.APPLY).in_full)
+    return outcomes
+
+
+async def _draft(context: Context, ve: VirtualEnvironment, *, dry_run: bool = False) -> _Draft:
+    context.require(Permission.GOVERN, "a VE that spans sites")
+    named = {await site_named(context, site): vms for site, vms in (ve.sites or {}).items()}
+    here, span = context.agent.sites.name, await span_of(context, ve.name)
+    if not span and here not in named:
+        hint = f"run the command on a host of {min(named)}, or add {here} to sites"
+        raise Refused(f"this site, {here}, is not among the sites of {ve.name}", hint=hint)
+    local = span is not None and context.one_site
+    members = (here,) if local else (*(span.members if span else [here]), *named)
+    parts = await read_parts(context, ve.name, members)
+    owners = dict.fromkeys((vm.id for vm in ve.vms), "other sites" if local else here)
+    if span and local:
+        _check_local(span, ve, named)
+    else:
+        owners |= {vm: site for site, vms in named.items() for vm in vms}
+    owners |= owners_of(parts)
+    check_divisible(ve, owners)
+    known = _known(span, await VES.get(context.agent, ve.name), parts, local=local)
+    _check_disks(known, ve, owners)
+    layout = LayOut(0, ve, known, min(part.mtu for part in parts.values()), dry_run)
+    whole = next_revision(await _laid_out(context, layout), parts, owners)
+    whole = replace(whole, span=parts[here].span) if local else whole
+    proposals = await ask_each(context, dict.fromkeys(parts, PlanPart(whole)))
+    settings = () if local else tuple(_settings(span, ve, parts))
+    return _Draft(whole, parts, proposals, plans.merged(ve.name, proposals, settings), local)
+
+
+def _check_local(span: Span, ve: VirtualEnvironment, named: Mapping[str, object]) -> None:
+    if span.pending:
+        raise unfinished(ve.name, span.pending)
+    if {vm.id for vm in ve.vms} != {vm.id for vm in span.ve.vms} or named.keys() - span.members:
+        why = f"the file adds or removes VMs or sites, which concerns all sites of {ve.name}"
+        raise Refused(why, hint="repeat the command without --site")
+
+
+def _check_disks(known: VirtualEnvironment | None, ve: VirtualEnvironment, owners: Mapping[str, str]) -> None:
+    """The other site would create an empty disk of that name."""
+    sites = {disk.name: owners[vm.id] for vm in (known.vms if known else ()) for disk in vm.disks}
+    for vm in ve.vms:
+        for disk in vm.disks:
+            if (site := sites.get(disk.name, owners[vm.id])) != owners[vm.id]:
+                why = f"the disk {disk.name} is in {site}, and {vm.id} is in {owners[vm.id]}"
+                raise Refused(why, hint="migrate one of the two VMs first")
+
+
+def _known(
+    span: Span | None, record: VirtualEnvironment | None, parts: Parts, *, local: bool
+) -> VirtualEnvironment | None:
+    """The VE with its existing VMs, whose addresses, UUIDs and sizes must stay."""
+    if (known := record or (span and span.ve)) is None:
+        return None
+    specs = {vm.id: vm for vm in (*(span.ve.vms if span else ()), *known.vms)}
+    existing = (
+        replace(
+            specs.get(vm) or VmSpec(vm, known.name, ""),
+            interface=Interface(0, kept.mac, ()) if kept.mac else None,
+            uuid=kept.uuid,
+            memory_mib=kept.memory_mib,
+        )
+        for part in parts.values()
+        for vm, kept in part.vms.items()
+    )
+    return replace(known, vms=tuple(specs.values() if local else existing))
+
+
+async def _laid_out(context: Context, request: LayOut) -> VirtualEnvironment:
+    answer = await context.agent.runtime.ask(
+        ENVIRONMENTS, lambda c: ForUser(context.caller.name, replace(request, call_id=c)), ACTION_TIMEOUT_S
+    )
+    assert isinstance(answer, LaidOut)
+    if answer.ve is None:
+        raise await explained(context.agent, answer.kind, answer.error, answer.hint)
+    return answer.ve
+
+
+def _settings(span: Span | None, ve: VirtualEnvironment, parts: Parts) -> Iterator[str]:
+    if span is None or span.members != (*parts,):
+        yield f"sites: {', '.join(parts)}"
+    elif any(part.pending or revision_of(part) != span.revision for part in parts.values()):
+        yield "an interrupted change is finished"
+    elif span.ve.source != ve.source:
+        yield "all its sites record the new file"

@@ -1,0 +1,110 @@
+"""Operations on the sites of a VE, and on this site's part."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from lucos.access.owners.ledger import change_names, take_names
+from lucos.access.owners.rules import rule
+from lucos.access.owners.scope import Scope
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.jobs import check_name
+from lucos.agent.operations.table import operation
+from lucos.agent.operations.trackers import placed
+from lucos.agent.operations.ves import checked, proposal_for
+from lucos.api import requests
+from lucos.cluster.sites.spans.members import add_member, drop_members
+from lucos.cluster.sites.spans.parts import ask_tracker
+from lucos.common.errors import InputError, Refused, Stale
+from lucos.compat.host_records import refuse_older_hosts
+from lucos.environments.messages import ApplyVe
+from lucos.environments.records.spans import SPANS, Span, check_not_moving, part_of
+from lucos.environments.records.ves import VES
+from lucos.environments.validation import checked_ve
+from lucos.environments.workflows.parts import LeaveSpan, RecordSpan
+from lucos.model import Outcome, VirtualEnvironment
+from lucos.model.ve.proposal import Proposal
+from lucos.model.ve.span import MEMBERS_MAX, PartState, PartVm, SpanRef
+from lucos.networks.underlay import guest_mtu, spanning_mtu
+
+
+@operation(requests.AddSite, needs=Permission.GOVERN)
+async def add_site(context: Context, request: requests.AddSite) -> list[str]:
+    return [*(await add_member(context, request.ve, request.member)).members]
+
+
+@operation(requests.DropSite, needs=Permission.GOVERN, always_audited=True)
+async def drop_site(context: Context, request: requests.DropSite) -> list[str]:
+    return await drop_members(context, request.ve, request.members.lower().split(","), lost=request.lost)
+
+
+@operation(requests.GetPart, needs=Permission.LOOK, owners=rule(ve=Scope.ve))
+async def get_part(context: Context, request: requests.GetPart) -> PartState:
+    agent = context.agent
+    span, part = await SPANS.get(agent, request.ve), await VES.get(agent, request.ve)
+    state = PartState(mtu=guest_mtu(agent.members()))
+    with suppress(Refused):  # admission reports that
+        state = PartState(mtu=spanning_mtu(agent.members()))
+    if part:
+        vms = {v.id: PartVm(v.interface.mac if v.interface else "", v.uuid, v.memory_mib) for v in part.vms}
+        state = replace(state, span=SpanRef(part.span.id if part.span else ""), vms=vms, stopped=not part.on)
+    if span:
+        ref = SpanRef(span.id, span.revision)
+        state = replace(state, span=ref, members=span.members, pending=span.pending, moving=span.moving)
+    return state
+
+
+@operation(requests.PlanPart, needs=Permission.GOVERN, reads=True)
+async def plan_part(context: Context, request: requests.PlanPart) -> Proposal:
+    await record_part(context, requests.RecordPart(request.ve, dry_run=True))
+    return await proposal_for(context, await _own_part(context, request.ve))
+
+
+@operation(requests.RecordPart, needs=Permission.GOVERN, recorded=False)
+async def record_part(context: Context, request: requests.RecordPart) -> None:
+    agent, ve = context.agent, request.ve
+    span = replace(_span_in(context, ve), pending=request.pending)
+    if not await SPANS.record(agent, ve.name):
+        refuse_older_hosts(await agent.roster.hosts(), "VEs that span sites")
+        await check_name(context, ve.name)
+        if ve.network:
+            spanning_mtu(agent.members())
+    await ask_tracker(agent, lambda c: RecordSpan(c, span, request.revision, request.vms, request.dry_run))
+    if not request.dry_run and (part := await VES.get(agent, ve.name)):
+        await take_names(agent, {ve.name}, but_from=part.owner)
+        await change_names(agent, part.owner, add=[ve.name])
+
+
+@operation(requests.ApplyPart, needs=Permission.GOVERN)
+async def apply_part(context: Context, request: requests.ApplyPart) -> list[Outcome]:
+    name, wanted = request.ve.name, _span_in(context, request.ve)
+    if (span := await SPANS.get(context.agent, name)) is None or span.revision != wanted.revision:
+        raise Stale(f"another command has changed {name} meanwhile", hint="run luc plan again")
+    check_not_moving(span.moving)
+    part = await _own_part(context, request.ve)
+    question = partial(ApplyVe, ve=part, plan=request.plan, revision=request.revision)
+    return await placed(context, question, {name, f"{name}.*"}, request.timeout_s)
+
+
+@operation(requests.DetachPart, needs=Permission.GOVERN, recorded=False)
+async def detach_part(context: Context, request: requests.DetachPart) -> None:
+    await ask_tracker(context.agent, lambda c: LeaveSpan(c, request.ve, request.revision, request.vms))
+
+
+def _span_in(context: Context, ve: VirtualEnvironment) -> Span:
+    members = (*(ve.sites or ()),)
+    if not (ve.span and ve.is_part) or context.agent.sites.name not in members[:MEMBERS_MAX]:
+        raise InputError(f"{ve.name} does not span this site", hint="send a VE file with sites to apply")
+    # Rules and ports may still name VMs that `luc rm` has removed.
+    checked_ve(VirtualEnvironment(ve.name, tuple(replace(vm, constraints=(), near=UNSET) for vm in ve.vms)))
+    return Span(ve.span.id, members, ve, ve.span.revision)
+
+
+async def _own_part(context: Context, whole: VirtualEnvironment) -> VirtualEnvironment:
+    """`after` may name VEs that only other members have."""
+    part = part_of(whole, (whole.sites or {})[context.agent.sites.name])
+    return replace(await checked(context, replace(part, after=UNSET), warn=False), after=part.after)

@@ -1,0 +1,179 @@
+"""Span records: each member's description of a whole VE that spans autonomous sites.
+
+Only an admin's request changes the description. The record permits the other members to exchange the VE's
+frames with this site, and to hand over the VE's VMs. A site owns the VMs in its own VE record.
+
+A change of the whole (`pending`) and a hand-over (`moving`) exclude each other. Otherwise `luc apply` could
+find a migrating VM in no part, and create the VM again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from lucos.common.errors import Forbidden, Refused, UnknownObject
+from lucos.environments.machine_state import cold
+from lucos.environments.name_lookup import ve_of
+from lucos.environments.records.disk_claims import DISKS
+from lucos.environments.records.ves import VES
+from lucos.model import Constraint, Publish, VirtualEnvironment, VmSpec
+from lucos.model.rules.script import uses_names
+from lucos.model.ve.span import SpanChange
+from lucos.model.vm.durability import HOST
+from lucos.registry.client import Caller
+from lucos.registry.secrets import Secret
+from lucos.registry.table import Table
+
+DIVISIBLE_RULES = ("lonely", "preserve", "split", "spread")
+"""Sites share no host, so these rules hold for the whole VE if they hold in each site."""
+
+
+class Span(msgspec.Struct, frozen=True):
+    """`members` have the same order in all sites. `moving` has the other site of each migrating VM."""
+
+    id: str
+    members: tuple[str, ...]
+    ve: VirtualEnvironment
+    revision: str = ""
+    pending: SpanChange = SpanChange.NONE
+    moving: dict[str, str] = {}
+
+    def spec(self, vm: str) -> VmSpec:
+        for spec in self.ve.vms:
+            if spec.id == vm:
+                return spec
+        raise UnknownObject(f"{self.ve.name} has no VM {vm!r}", hint=f"luc ps {self.ve.name} lists its VMs")
+
+
+SPANS = Table("span/", Span, secrets=(Secret.GUESTS,))
+
+
+async def shared_with(caller: Caller, ve: str, span_id: str, peer: str) -> Span:
+    """Raises `Forbidden` unless the site `peer` is a member of that VE."""
+    return _shared(await SPANS.get(caller, ve), ve, span_id, peer)
+
+
+def _shared(span: Span | None, ve: str, span_id: str, peer: str) -> Span:
+    if span is None or span.id != span_id or peer not in span.members:
+        raise Forbidden(f"the VE {ve!r} is not shared with {peer}", hint="luc ve add-site shares a VE")
+    return span
+
+
+async def begin_move(caller: Caller, vm: str, span_id: str, revision: str, peer: str) -> Span:
+    """Block changes of the whole VE until `end_move`. Both sites call this before a hand-over."""
+    name = ve_of(vm)
+    span = await shared_with(caller, name, span_id, peer)
+    if span.moving.get(vm) == peer:
+        return span
+    spec, part = span.spec(vm), await VES.get(caller, name) or part_of(span.ve, ())
+    check_movable(span.ve, vm)
+    check_movable(part, vm)
+    for disk in () if any(each.id == vm for each in part.vms) else spec.disks:
+        if await DISKS.record(caller, disk.name):
+            why = f"{vm} has the disk {disk.name}, and the target site has another disk of that name"
+            raise Refused(why, hint="luc disk ls in that site shows the disk")
+
+    def begun(record: Span | None) -> Span:
+        now = _shared(record, name, span_id, peer)
+        if now.pending or now.revision != revision:
+            raise unfinished(name, now.pending or SpanChange.APPLY)
+        check_not_moving({vm: now.moving[vm]} if now.moving.get(vm, peer) != peer else {})
+        return replace(now, moving=now.moving | {vm: peer})
+
+    return await SPANS.update(caller, name, begun) or span
+
+
+async def end_move(caller: Caller, vm: str) -> None:
+    def ended(span: Span | None) -> Span | None:
+        return span and replace(span, moving={each: peer for each, peer in span.moving.items() if each != vm})
+
+    await SPANS.update(caller, ve_of(vm), ended)
+
+
+def unfinished(ve: str, change: SpanChange) -> Refused:
+    return Refused(f"a change of {ve} has not finished in all its sites", hint=f"repeat luc {change}")
+
+
+def check_not_moving(moving: Mapping[str, str]) -> None:
+    if moving:
+        raise Refused(f"{min(moving)} is migrating between sites", hint="try again when it has arrived")
+
+
+def described(vm: VmSpec) -> VmSpec:
+    """The spec without the values that each site chooses for itself."""
+    durability = HOST if vm.waits_for_host else vm.durability
+    return replace(cold(vm), machine="", leases=(), durability=durability)
+
+
+def part_of(whole: VirtualEnvironment, vms: Collection[str]) -> VirtualEnvironment:
+    """The part with these VMs. Its network lists the addresses of all VMs."""
+    own = {*vms}
+
+    def ports(entries: tuple[Publish, ...]) -> tuple[Publish, ...]:
+        return tuple(entry for entry in entries if not entry.address or own.intersection(entry.vms))
+
+    fixed = {vm.id: vm.interface.addresses[0].partition("/")[0] for vm in whole.vms if vm.interface}
+    return replace(
+        whole,
+        vms=tuple(vm for vm in whole.vms if vm.id in own),
+        constraints=tuple(r for r in whole.constraints if _is_divisible(r) or own.intersection(r.members)),
+        network=whole.network and replace(whole.network, fixed=fixed),
+        publish=ports(whole.publish),
+        publish_udp=ports(whole.publish_udp),
+        sites=msgspec.UNSET,
+    )
+
+
+def _is_divisible(rule: Constraint) -> bool:
+    return rule.kind in DIVISIBLE_RULES
+
+
+def _ties(ve: VirtualEnvironment) -> Iterator[tuple[str, Collection[str]]]:
+    """Each reason that keeps VMs in one site, with these VMs."""
+    yield from ((f"the rule {rule}", rule.members) for rule in ve.constraints if not _is_divisible(rule))
+    for address in sorted({entry.address for entry in ve.published} - {""}):
+        yield f"the address {address}", [vm for e in ve.published if e.address == address for vm in e.vms]
+
+
+def check_movable(ve: VirtualEnvironment, vm: str) -> None:
+    for what, vms in _ties(ve):
+        if vm in vms:
+            raise Refused(f"{what} keeps {vm} in its site", hint="change the VE file, then run luc apply")
+
+
+def check_divisible(whole: VirtualEnvironment, owners: Mapping[str, str]) -> None:
+    """Raise `Refused` unless each site can enforce its share of the rules. `owners` has each VM's site."""
+    for vm in whole.vms:
+        if vm.adopted:
+            raise Refused(f"{vm.id} was adopted from libvirt, and cannot span sites", hint="use luc import")
+    for rule in whole.constraints:
+        if uses_names(rule) or not rule.members:
+            why = f"{whole.name} cannot span sites with the rule {rule}, which differs from site to site"
+            raise Refused(why, hint="name its VMs and hosts, without variables of the cluster rules")
+    for what, vms in _ties(whole):
+        if len(sites := sorted({owners[vm] for vm in vms if vm in owners})) > 1:
+            raise Refused(
+                f"{what} works within one site, and its VMs are in {' and '.join(sites)}",
+                hint=f"put these VMs in one site; the rules {', '.join(DIVISIBLE_RULES)} hold across sites",
+            )
+
+
+async def check_rollback(caller: Caller, now: VirtualEnvironment | None, then: VirtualEnvironment) -> None:
+    """Refuse to roll a part back to other VMs or addresses than it has now."""
+    if not (now or then).span:
+        return
+    has, had = (
+        {(vm.id, vm.interface and vm.interface.mac) for vm in vms}
+        for vms in (now.vms if now else (), then.vms)
+    )
+    if has != had:
+        vm = min(vm for vm, _ in has ^ had)
+        raise Refused(
+            f"{then.name} spans sites, and {vm} has joined or left this site since then",
+            hint="migrate that VM back first; or luc image clone makes an image of a disk's earlier version",
+        )
+    if span := await SPANS.get(caller, then.name):
+        check_not_moving(span.moving)

@@ -1,0 +1,235 @@
+"""Records this site's part of a VE that spans autonomous sites. No function here touches a VM or a volume."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from lucos.actors import Reminder
+from lucos.common.errors import AlreadyExists, ErrorKind, Refused, Stale
+from lucos.environments.addresses.ve_networks import (
+    check_range,
+    give_addresses,
+    keep_addresses,
+    with_addresses,
+)
+from lucos.environments.context import TrackerContext
+from lucos.environments.durability import with_durability
+from lucos.environments.machine_state import keep_sizes, with_boards
+from lucos.environments.messages import Surveyed
+from lucos.environments.name_lookup import find_ve, ve_of
+from lucos.environments.ownership import with_owner
+from lucos.environments.placement import with_rules
+from lucos.environments.publishing.ports import publish, unpublish
+from lucos.environments.records import disk_claims
+from lucos.environments.records.disk_claims import DISKS, DiskRecord
+from lucos.environments.records.spans import SPANS, Span, check_not_moving, described, part_of
+from lucos.environments.records.undo_log import drop_undo, park_checkpoints, read_undos
+from lucos.environments.records.ves import Gone, amend, create, read
+from lucos.environments.workflows.remove import only
+from lucos.model import Outcome, VeState, VirtualEnvironment, VmSpec
+from lucos.model.ve.span import SpanChange, SpanRef
+
+
+class LayOut(Reminder, frozen=True):
+    """Assign addresses, UUIDs and sizes of a whole VE, keeping those of `known`; answered by `LaidOut`."""
+
+    call_id: int
+    ve: VirtualEnvironment
+    known: VirtualEnvironment | None
+    mtu: int
+    dry_run: bool
+
+
+class LaidOut(Reminder, frozen=True):
+    call_id: int
+    ve: VirtualEnvironment | None = None
+    error: str = ""
+    kind: ErrorKind = ErrorKind.NONE
+    hint: str = ""
+
+
+class RecordSpan(Reminder, frozen=True):
+    """Store a span record, if the part is still at `revision` and owns exactly `vms` (None: any).
+
+    Creates an empty part if there is none. Answered by `Managed`, as are the following requests.
+    """
+
+    call_id: int
+    span: Span
+    revision: str = ""
+    vms: tuple[str, ...] | None = None
+    dry_run: bool = False
+
+
+class LeaveSpan(Reminder, frozen=True):
+    """Turn a part that is at `revision` with exactly `vms` into an ordinary VE. An empty part is deleted."""
+
+    call_id: int
+    ve: str
+    revision: str
+    vms: tuple[str, ...]
+
+
+class AddVm(Reminder, frozen=True):
+    call_id: int
+    spec: VmSpec
+    running: bool
+
+
+class DropVm(Reminder, frozen=True):
+    call_id: int
+    vm: str
+
+
+async def lay_out(ctx: TrackerContext, request: LayOut) -> VirtualEnvironment:
+    survey, known = await ctx.survey(), request.known
+    others = tuple(ve for ve in survey.ves if ve.name != request.ve.name)
+    survey = replace(survey, ves=(*others, known) if known else others)
+    ve = with_owner(ctx, keep_sizes(survey, with_rules(request.ve)), known)
+    if request.dry_run:
+        return keep_addresses(survey, ve)
+    ve = await give_addresses(ctx, survey, with_boards(survey, ve, ctx.calls.number()))
+    if ve.network and not known:
+        return with_addresses(replace(ve, network=replace(ve.network, mtu=request.mtu)), {})
+    return ve
+
+
+async def record_span(ctx: TrackerContext, request: RecordSpan) -> tuple[Outcome, ...]:
+    span, name = request.span, request.span.ve.name
+    if request.dry_run:
+        await _check_free(ctx, await ctx.survey(), span.ve)
+        return ()
+    async with ctx.lock(name):
+        survey = await ctx.survey()
+        part, ref = find_ve(survey, name), SpanRef(span.id, span.revision)
+        _check_owned(name, part, request.vms)
+        if not (part and part.is_part):
+            await _check_free(ctx, survey, span.ve)
+        vms = tuple(map(described, span.ve.vms))
+        whole = with_durability(survey, replace(span.ve, vms=vms, span=ref, sites=UNSET))
+
+        def recorded(before: Span | None) -> Span:
+            if (before.revision if before else "") != request.revision:
+                raise _changed(name)
+            moving = before.moving if before else {}
+            # A hand-over with a lost site must not keep that site from being dropped.
+            if span.revision != request.revision and span.pending is not SpanChange.DROP_SITE:
+                check_not_moving(moving)
+            return replace(span, ve=whole, moving=moving)
+
+        await SPANS.update(ctx.calls, name, recorded)
+        empty = replace(part_of(whole, ()), state=VeState.RUNNING, life=ctx.calls.number())
+        if part:
+            await amend(ctx.calls, name, partial(_joined, empty))
+        else:
+            try:
+                await create(ctx.calls, empty)
+            except AlreadyExists:
+                await SPANS.delete(ctx.calls, name)
+                raise
+        if span.pending is SpanChange.ADD_SITE and not (part and part.vms):
+            await publish(ctx, empty)
+    return ()
+
+
+def _joined(empty: VirtualEnvironment, part: VirtualEnvironment) -> VirtualEnvironment:
+    network = part.network and empty.network and replace(part.network, fixed=empty.network.fixed)
+    return replace(part, span=empty.span, network=network)
+
+
+async def _check_free(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment) -> None:
+    for other in survey.ves:
+        if other.name == ve.name:
+            if other.state in (VeState.WAITING, VeState.RESTORING, VeState.TERMINATED):
+                raise Refused(f"{ve.name} is {other.state}", hint="try again when that command has ended")
+        elif other.name.lower() == ve.name.lower():
+            raise AlreadyExists(f"a VE called {other.name} exists already", hint="names ignore case")
+        elif ve.network and other.network and ve.network.number == other.network.number:
+            why = f"{other.name} has the network number of {ve.name}"
+            raise Refused(why, hint="remove one of the two VEs, and run its file again")
+    await check_range(ctx, survey, ve)
+
+
+def _check_owned(name: str, part: VirtualEnvironment | None, vms: tuple[str, ...] | None) -> None:
+    if vms is not None and {*vms} != {vm.id for vm in (part.vms if part else ())}:
+        raise _changed(name)
+
+
+def _changed(name: str) -> Stale:
+    return Stale(f"another command has changed {name} meanwhile", hint="repeat the command")
+
+
+async def leave_span(ctx: TrackerContext, request: LeaveSpan) -> tuple[Outcome, ...]:
+    name = request.ve
+
+    def leaving(span: Span | None) -> Span:
+        if span is None or span.revision != request.revision:
+            raise _changed(name)
+        check_not_moving(span.moving)
+        return replace(span, pending=span.pending or SpanChange.DROP_SITE)
+
+    def detached(part: VirtualEnvironment) -> VirtualEnvironment | None:
+        return replace(part, span=SpanRef(part.span.id) if part.span else UNSET) if part.vms else None
+
+    async with ctx.lock(name):
+        _check_owned(name, await read(ctx.calls, name), request.vms)
+        await SPANS.update(ctx.calls, name, leaving)
+        if not request.vms:  # the part's history describes VMs that other sites may own
+            await park_checkpoints(ctx.calls, name, "")
+            for key in await read_undos(ctx.calls, name):
+                await drop_undo(ctx.calls, key)
+            await unpublish(ctx, name)
+        with suppress(Gone):
+            await amend(ctx.calls, name, detached)
+        await SPANS.delete(ctx.calls, name)
+    return ()
+
+
+async def add_vm(ctx: TrackerContext, spec: VmSpec, *, running: bool) -> None:
+    """Record an arrived VM and its data disks. Idempotent. The caller holds the VE's lock."""
+
+    def added(part: VirtualEnvironment) -> VirtualEnvironment:
+        if any(vm.id == spec.id for vm in part.vms):
+            return part
+        if not part.vms:
+            part = replace(part, state=VeState.RUNNING if running else VeState.STOPPED, settled=True, sleep=0)
+        elif running and part.state is VeState.STOPPED:
+            stopping = tuple(vm.id for vm in part.vms if vm.id not in part.off)
+            part = replace(part, state=VeState.RUNNING, settled=True, stopping=stopping)
+        # A new life: no failover may use a checkpoint from an earlier stay of the VM.
+        off = part.off if running else (*part.off, spec.id)
+        return replace(part, vms=(*part.vms, spec), off=off, life=ctx.calls.number())
+
+    if spec.disks and (part := await read(ctx.calls, spec.ve)):
+        for disk in spec.disks:
+            await disk_claims.create(ctx, replace(disk, serial=""), tags=part.tags or (), owner=part.owner)
+            await disk_claims.claim_one(ctx, disk, spec.id)
+    await amend(ctx.calls, spec.ve, added)
+
+
+async def drop_vm(ctx: TrackerContext, vm: str) -> None:
+    """Forget a departed VM and its data disks. Idempotent. The caller holds the VE's lock."""
+
+    def dropped(part: VirtualEnvironment) -> VirtualEnvironment | None:
+        return only(part, {each.id for each in part.vms} - {vm})
+
+    def forgotten(record: DiskRecord | None) -> DiskRecord | None:
+        return None if record and record.vm == vm else record
+
+    if part := await read(ctx.calls, ve_of(vm)):
+        for disk in (disk for each in part.vms if each.id == vm for disk in each.disks):
+            await DISKS.update(ctx.calls, disk.name, forgotten)
+        await amend(ctx.calls, part.name, dropped)
+
+
+async def change_vms(ctx: TrackerContext, request: AddVm | DropVm) -> tuple[Outcome, ...]:
+    async with ctx.lock(request.spec.ve if isinstance(request, AddVm) else ve_of(request.vm)):
+        if isinstance(request, AddVm):
+            await add_vm(ctx, request.spec, running=request.running)
+        else:
+            await drop_vm(ctx, request.vm)
+    return ()

@@ -1,0 +1,60 @@
+"""A VE that spans autonomous sites has a part in each member site: a VE with the VMs that the site owns."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+import msgspec
+
+from lucos.model.safe_strings import MacOrNothing, Uuid, VmId
+
+MEMBERS_MAX = 16
+
+
+class SpanRef(msgspec.Struct, frozen=True):
+    """Ties a part to its spanning VE.
+
+    `id`: distinguishes the VE from unrelated VEs of the same name.
+    `revision`: identifies the last change of the whole VE; empty if the part was detached.
+    """
+
+    id: str
+    revision: str = ""
+
+
+class SpanChange(StrEnum):
+    """The command of an unfinished change."""
+
+    NONE = ""
+    APPLY = "apply"
+    REMOVE = "rm"
+    ADD_SITE = "ve add-site"
+    DROP_SITE = "ve drop-site"
+
+
+class PartVm(msgspec.Struct, frozen=True):
+    """The values that a VM keeps if its VE file does not set them."""
+
+    mac: MacOrNothing
+    uuid: Uuid
+    memory_mib: int
+
+
+class PartState(msgspec.Struct, frozen=True):
+    """What one site has under a VE's name.
+
+    `span`: null if the name is free. Its id is empty for an ordinary VE.
+    `members`: the member sites, as this site knows them.
+    `vms`: the VMs that this site owns.
+    `stopped`: whether all these VMs are stopped.
+    `moving`: the VMs that migrate from or to this site, each with the other site.
+    `mtu`: the largest MTU that this site allows for a new network.
+    """
+
+    span: SpanRef | None = None
+    members: tuple[str, ...] = ()
+    pending: SpanChange = SpanChange.NONE
+    vms: dict[VmId, PartVm] = {}
+    stopped: bool = True
+    moving: dict[VmId, str] = {}
+    mtu: int = 0

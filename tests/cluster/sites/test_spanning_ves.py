@@ -1,0 +1,228 @@
+"""VEs that span paris and lyon, operated with `luc` in paris."""
+
+import json
+
+import pytest
+
+from lucos.api import requests
+from lucos.cli.main import main
+from lucos.cluster.sites.spans import coordinator
+from lucos.cluster.sites.spans.parts import add_vm, drop_vm
+from lucos.common.errors import Forbidden, Refused
+from lucos.environments.records.spans import SPANS, begin_move, end_move, shared_with
+from lucos.environments.records.ves import VES
+from support.cells.served import served_cells
+
+BOTH = 'sites = ["paris", "lyon"]'
+
+
+class Story:
+    def __init__(self, cells, folder, capfd):
+        self.cells, self.net, self.run, self._folder, self._capfd = cells, cells.net, cells.run, folder, capfd
+
+    def luc(self, line, *, fails=False, at="paris"):
+        with pytest.raises(SystemExit) as end:
+            main([*line.split(), "--socket", str(self.net[at].socket)])
+        out, err = self._capfd.readouterr()
+        assert bool(end.value.code) == fails, out + err
+        assert "internal error" not in out + err
+        return json.loads(out) if "json" in line else " ".join((out + err).split())
+
+    def file(self, sites=BOTH, more="", **vms):
+        text = f'[ve]\nname = "shop"\nimage = "mini"\n{sites}\n[network]\n'
+        for name, site in (vms or {"web": "", "db": "lyon"}).items():
+            text += f'[[vm]]\nname = "{name}"\nmemory_mib = 64\n' + f'site = "{site}"\n' * bool(site)
+        (path := self._folder / "shop.luc").write_text(text + more)
+        return path
+
+    def vms(self, field="state"):
+        """By SITE/VM, as each site reports them."""
+        rows = {site: self.luc("ps -a --local --format json", at=site) for site in self.net}
+        return {f"{site}/{row['id'][5:]}": row[field] for site in rows for row in rows[site]}
+
+    def span(self, site="paris"):
+        return self.run(SPANS.get(self.net[site], "shop"))
+
+    def begin_move(self, vm):
+        span = self.span()
+        for site, peer in (span.members, span.members[::-1]):
+            self.run(begin_move(self.net[site], vm, span.id, span.revision, peer))
+
+    def hand_over(self, vm):
+        """Move the records of a VM from paris to lyon."""
+        self.luc(f"stop {vm}")
+        self.begin_move(vm)
+        self.run(drop_vm(self.net["paris"], vm))
+        self.run(add_vm(self.net["lyon"], self.span("lyon").spec(vm), running=False))
+        for agent in self.net.values():
+            self.run(end_move(agent, vm))
+
+
+@pytest.fixture
+def story(tmp_path_factory, capfd, monkeypatch):
+    monkeypatch.setattr("lucos.access.operations.other_sites.ANSWER_S", 60.0)
+    monkeypatch.setattr("lucos.cluster.sites.exchange.FRESH_AGE_S", 0.0)
+    monkeypatch.setattr("lucos.cluster.sites.spans.routing.LOOKUP_S", 60.0)
+    with served_cells(folder := tmp_path_factory.mktemp("span")) as cells:
+        cells.lyon.call(requests.SiteLogin(cells.token))
+        yield Story(cells, folder, capfd)
+
+
+def test_one_ve_runs_changes_stops_and_ends_in_two_sites(story):
+    assert "lyon/shop.db" in story.luc(f"run {story.file()}")
+    assert story.vms() == {"paris/web": "running", "lyon/db": "running"}
+    assert story.span() == story.span("lyon")
+    assert "exists already" in story.luc(f"run {story.file()}", fails=True)
+    assert "nothing to do" in story.luc(f"plan {story.file()}")
+    assert "lyon/shop.db" in story.luc("ps shop")
+    assert "lyon" in story.luc("info shop")
+
+    before = story.vms("address")
+    assert "paris/h1" in story.luc(f"apply {story.file(new='lyon', db='paris', api='')} --yes", at="lyon")
+    after = story.vms("address")
+    assert after.keys() == {"lyon/new", "lyon/db", "paris/api"}
+    assert after["lyon/db"] == before["lyon/db"]
+    assert len({*before.values(), *after.values()}) == 4
+
+    story.luc("stop shop")
+    assert {*story.vms().values()} == {"stopped"}
+    story.luc("start shop.db")
+    assert story.vms() == {"lyon/db": "running", "lyon/new": "stopped", "paris/api": "stopped"}
+    story.luc("start shop")
+    assert {*story.vms().values()} == {"running"}
+    story.luc("rm shop --yes")
+    assert (story.vms(), story.span(), story.span("lyon")) == ({}, None, None)
+
+
+@pytest.mark.slow
+def test_a_cut_blocks_the_whole_and_leaves_each_part_operable(story):
+    story.luc(f"run {story.file()}")
+    with story.cells.lyon_cut():
+        for line in ("stop shop", "rm shop --yes", f"apply {story.file(web='')} --yes"):
+            assert "nothing was changed" in story.luc(line, fails=True)
+        assert "unreachable" in story.luc("stop shop.db", fails=True)
+        assert "concerns all sites" in story.luc(f"--site paris apply {story.file(web='')} --yes", fails=True)
+        story.luc("stop lyon/shop", at="lyon")
+        assert story.vms() == {"paris/web": "running", "lyon/db": "stopped"}
+        larger = story.file(more="cpu = 2")
+        story.luc(f"--site lyon apply {larger} --yes", at="lyon")
+        assert story.vms("cpu") == {"paris/web": 1, "lyon/db": 2}
+    story.luc(f"apply {larger} --yes")
+    assert story.span().spec("shop.db").cpu == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("answered", [False, True], ids=["request lost", "answer lost"])
+@pytest.mark.parametrize("step", [1, 2, 3])
+def test_a_change_that_a_cut_interrupts_says_so_and_resumes(story, monkeypatch, step, answered):
+    call_site, changes = coordinator.call_site, []
+
+    async def lossy(context, site, request, silence_s):
+        if not isinstance(request, requests.GetPart | requests.PlanPart):
+            changes.append(request)
+            if len(changes) == step:
+                if answered:
+                    await call_site(context, site, request)
+                story.net.cut(site)
+        return await call_site(context, site, request, silence_s)
+
+    monkeypatch.setattr(coordinator, "call_site", lossy)
+    for line, left in ((f"apply {story.file()} --yes", ["paris/web", "lyon/db"]), ("rm shop --yes", [])):
+        changes.clear()
+        assert f"luc {line.split()[0]}" in story.luc(line, fails=True)
+        assert "unfinished" in story.luc("info shop")
+        with pytest.raises(Refused, match="has not finished"):
+            story.begin_move("shop.web")
+        story.net.heal("lyon")
+        story.luc(line)
+        assert story.vms() == dict.fromkeys(left, "running")
+        assert story.span() == story.span("lyon")
+    assert story.span() is None
+
+
+@pytest.mark.slow
+def test_nothing_recreates_a_vm_that_has_left_or_is_leaving(story):
+    file = story.file("", '[[disk]]\nname = "data"\nvm = "web"\nsize_gib = 1', web="")
+    story.luc(f"run {file}")
+    story.luc("checkpoint create shop")
+    story.luc("checkpoint restore shop --yes")
+    story.luc("ve add-site shop lyon")
+    story.luc("checkpoint restore paris/shop --yes")
+    with pytest.raises(Forbidden):
+        story.run(shared_with(story.net["lyon"], "shop", story.span().id, "nantes"))
+    story.begin_move("shop.web")
+    for line in (f"apply {file}", "rm shop", "checkpoint restore paris/shop"):
+        assert "is migrating" in story.luc(f"{line} --yes", fails=True)
+    story.hand_over("shop.web")
+    assert "has joined or left" in story.luc("checkpoint restore paris/shop --yes", fails=True)
+    assert "has joined or left" in story.luc("trash restore ve shop --yes", fails=True)
+    story.luc("start paris/shop")
+    story.luc(f"apply {file} --yes")
+    assert story.vms() == {"lyon/web": "running"}
+    story.luc("ve drop-site shop paris", at="lyon")
+    assert story.run(VES.get(story.net["paris"], "shop")) is None
+    story.luc("checkpoint restore shop --yes", fails=True)
+    story.luc("trash restore ve shop --yes", fails=True)
+    assert story.vms() == {"lyon/web": "running"}
+
+
+@pytest.mark.slow
+def test_the_trash_returns_a_vm_unless_apply_may_have_replaced_it(story):
+    story.luc(f"run {story.file()}")
+    story.luc("rm shop --yes")
+    for site in story.net:
+        story.luc(f"--site {site} trash restore ve shop --yes")
+    story.luc(f"apply {story.file()} --yes")
+    story.luc("rm shop.web --yes")
+    story.luc("trash restore ve shop --yes")
+    assert story.vms() == {"paris/web": "running", "lyon/db": "running"}
+    story.luc("rm shop.web --yes")
+    story.luc(f"apply {story.file(web='lyon', db='lyon')} --yes")
+    assert "may have its VMs" in story.luc("trash restore ve shop --yes", fails=True)
+    assert story.vms().keys() == {"lyon/web", "lyon/db"}
+
+
+@pytest.mark.slow
+def test_a_lost_site_is_dropped_and_returns_only_without_duplicates(story):
+    story.luc(f"run {story.file()}")
+    assert "still has shop.db" in story.luc("ve drop-site shop lyon --lost", fails=True)
+    with story.cells.lyon_cut():
+        assert "--lost" in story.luc("ve drop-site shop lyon", fails=True)
+        story.luc("ve drop-site shop lyon --lost")
+        story.luc(f"apply {story.file('', web='', db='')} --yes")
+    assert "paris has dropped lyon" in story.luc("stop shop", at="lyon", fails=True)
+    assert "one name or address" in story.luc("ve add-site shop lyon", fails=True)
+    story.luc("rm lyon/shop.db --yes")
+    story.luc("ve add-site shop lyon")
+    assert story.span() == story.span("lyon")
+
+
+@pytest.mark.slow
+def test_rules_across_sites_hold_or_are_refused(story):
+    def ruled(rule, **vms):
+        return story.file(more=f'[constraints]\nplasma = "{rule}({{web, db}});"', **vms)
+
+    assert "works within one site" in story.luc(f"run {ruled('gather')}", fails=True)
+    assert "lyon: " in story.luc(f"run {ruled('spread', web='lyon', db='lyon')}", fails=True)
+    assert (story.span(), story.span("lyon")) == (None, None)
+    story.luc(f"run {ruled('spread')}")
+    story.luc("rm shop.db --yes")
+    story.luc(f"apply {ruled('gather', web='', db='')} --yes")
+    with pytest.raises(Refused, match=r"keeps shop\.web in its site"):
+        story.begin_move("shop.web")
+
+
+@pytest.mark.slow
+def test_refusals_change_nothing_and_keep_unrelated_ves_of_one_name(story):
+    assert "not among the sites" in story.luc(f"run {story.file(web='nantes')}", fails=True)
+    assert "no site" in story.luc(f"run {story.file(BOTH.replace('lyon', 'nice'), web='')}", fails=True)
+    assert "cannot span" in story.luc(f"deploy {story.file()}", fails=True)
+    story.luc(f"run {story.file('', web='')}", at="lyon")
+    assert "both VEs are kept" in story.luc(f"run {story.file()}", fails=True)
+    story.luc(f"run {story.file('', web='')}")
+    assert "both VEs are kept" in story.luc("ve add-site shop lyon", fails=True)
+    assert "lyon" not in story.luc("ps shop")
+    story.luc("rm lyon/shop --yes")
+    story.luc("site logout")
+    assert "luc site login" in story.luc("ve add-site shop lyon", fails=True)
+    assert (story.vms(), story.span(), story.span("lyon")) == ({"paris/web": "running"}, None, None)
