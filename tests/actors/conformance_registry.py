@@ -9,7 +9,9 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from lucos.actors.ports import (
+    KEYS_AT_ONCE,
     Record,
+    RecordChange,
     RegistryDelete,
     RegistryGet,
     RegistryLease,
@@ -51,11 +53,13 @@ class Client:
         assert reply.error == ""
         return reply
 
-    async def get(self, prefix: str, *, keys_only: bool = False, exact: bool = False) -> RegistryReply:
-        return await self._call(lambda i: RegistryGet(i, prefix, keys_only, exact))
+    async def get(
+        self, prefix: str, *, keys_only: bool = False, exact: bool = False, also=()
+    ) -> RegistryReply:
+        return await self._call(lambda i: RegistryGet(i, prefix, keys_only, exact, also))
 
-    async def put(self, key: str, value: bytes, expected: int) -> RegistryReply:
-        return await self._call(lambda i: RegistryPut(i, key, value, expected))
+    async def put(self, key: str, value: bytes, expected: int, **more) -> RegistryReply:
+        return await self._call(lambda i: RegistryPut(i, key, value, expected, **more))
 
     async def delete(self, key: str, expected: int) -> RegistryReply:
         return await self._call(lambda i: RegistryDelete(i, key, expected))
@@ -70,6 +74,35 @@ async def large_records_are_kept(driver: RegistryDriver) -> None:
     value = b"spread({shop.web1, shop.web2}) " * 200_000
     assert (await one.put("ve/shop", value, 0)).ok
     assert (await two.get("ve/")).records[0].value == value
+
+
+async def a_transaction_changes_all_its_records_or_none(driver: RegistryDriver) -> None:
+    one, two = Client(driver, 0), Client(driver, 1)
+    await one.put("old", b"0", 0)
+    also = RecordChange("b", b"2"), RecordChange("absent", None)
+    for conflict in (RecordChange("old", None), RecordChange("old", b"1", 2)):
+        refused = await one.put("a", b"1", 0, also=(*also, conflict), holder="h1", ttl_s=30.0)
+        assert (refused.ok, refused.records) == (False, ())
+        assert (await two.get("")).records == (Record("old", b"0", 1),)
+    done = await one.put("a", b"1", 0, also=(*also, RecordChange("old", None, 1)), holder="h1", ttl_s=30.0)
+    assert done.records == (Record("a", b"1", 1, "h1", 1),)
+    others = ("a", "b", *(f"old{'x' * n}" for n in range(KEYS_AT_ONCE - 3)))
+    assert (await two.get("b", also=others)).records == (*done.records, Record("b", b"2", 1))
+    assert not (await two.lease("a", "h2", 30.0)).ok
+    assert (await one.lease("a", "h1", 30.0)).records == done.records
+    assert not (await two.put("b", b"3", 1, expected_value=b"other")).ok
+    assert (await two.put("b", b"3", 1, expected_value=b"2")).ok
+
+
+async def a_lease_that_came_with_its_record_expires(driver: RegistryDriver) -> None:
+    began_s = driver.now_s()
+    await Client(driver, 0).put("a", b"", 0, holder="h1", ttl_s=driver.lease_s)
+    for _ in range(40):
+        if (taken := await Client(driver, 1).lease("a", "h2", 30.0)).ok:
+            break
+        await driver.pass_time(driver.lease_s / 4)
+    assert taken.records == (Record("a", b"", 1, "h2", 2),)
+    assert driver.now_s() >= began_s + driver.lease_s
 
 
 async def put_compares_versions(driver: RegistryDriver) -> None:
@@ -195,6 +228,8 @@ Scenario = Callable[[RegistryDriver], Awaitable[None]]
 SCENARIOS: list[Scenario] = [
     large_records_are_kept,
     put_compares_versions,
+    a_transaction_changes_all_its_records_or_none,
+    a_lease_that_came_with_its_record_expires,
     get_lists_a_prefix_in_order,
     delete_compares_versions,
     lease_is_exclusive_until_it_ends,

@@ -389,21 +389,43 @@ class RegistryGet(Message, frozen=True):
     """The records whose key starts with `prefix` (a whole key is its own prefix), sorted by key.
 
     With `keys_only` they come without their values. With `exact`, only the record whose key is `prefix`.
+    `also` has fewer than `KEYS_AT_ONCE` more prefixes, which are read at the same instant.
     """
 
     call_id: int
     prefix: str
     keys_only: bool = False
     exact: bool = False
+    also: tuple[str, ...] = ()
+
+
+KEYS_AT_ONCE = 32
+
+
+class RecordChange(msgspec.Struct, frozen=True):
+    """Write `value` (None: delete) to a record that is at `expected_version` (0: absent)."""
+
+    key: str
+    value: bytes | None
+    expected_version: int = 0
 
 
 class RegistryPut(Message, frozen=True):
-    """Write `value` if the record's version is still `expected_version` (0: it must not exist)."""
+    """Write `value` if the record's version is still `expected_version` (0: it must not exist).
+
+    `expected_value` must match too, unless it is empty: versions start again after a deletion.
+    `also` changes fewer than `KEYS_AT_ONCE` other records. One conflict refuses the whole transaction.
+    If the write creates the record, `holder` gets its lease for `ttl_s`.
+    """
 
     call_id: int
     key: str
     value: bytes
     expected_version: int
+    expected_value: bytes = b""
+    also: tuple[RecordChange, ...] = ()
+    holder: str = ""
+    ttl_s: float = 0.0
 
 
 class RegistryDelete(Message, frozen=True):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import msgspec
 
 from lucos.actors.ports import Record, RegistryDelete, RegistryGet, RegistryLease, RegistryPut
@@ -11,12 +13,37 @@ Request = RegistryGet | Write
 
 
 def without_values(records: tuple[Record, ...], request: RegistryGet) -> tuple[Record, ...]:
-    """Apply the request's `exact` and `keys_only` to the sorted records with its prefix."""
+    """Apply the request's `exact` and `keys_only` to the sorted records with its prefixes."""
+    if request.also:
+        unique = {record.key: record for record in records}
+        records = tuple(unique[key] for key in sorted(unique))
     if request.exact:
-        records = tuple(record for record in records[:1] if record.key == request.prefix)
+        records = tuple(it for it in records if it.key == request.prefix or it.key in request.also)
     if not request.keys_only:
         return records
     return tuple(msgspec.structs.replace(record, value=b"") for record in records)
+
+
+def steps_of(request: Write, read: Callable[[str], Record | None]) -> list[Write]:
+    """The single writes that make up `request`, in order. Empty if one of its records conflicts."""
+    if not isinstance(request, RegistryPut) or not (request.also or request.holder):
+        return [request]
+    steps: list[Write] = [
+        RegistryDelete(0, it.key, it.expected_version)
+        if it.value is None
+        else RegistryPut(0, it.key, it.value, it.expected_version)
+        for it in request.also
+    ]
+    steps.append(request)
+    if not all(after_write(read(step.key), step)[0] for step in steps):
+        return []
+    lease = lease_of(request)
+    return [*steps, lease] if lease else steps
+
+
+def lease_of(put: RegistryPut) -> RegistryLease | None:
+    takes = put.holder and put.ttl_s > 0 and not put.expected_version
+    return RegistryLease(put.call_id, put.key, put.holder, put.ttl_s) if takes else None
 
 
 def after_write(record: Record | None, request: Write) -> tuple[bool, Record | None]:
@@ -36,4 +63,6 @@ def after_write(record: Record | None, request: Write) -> tuple[bool, Record | N
     if isinstance(request, RegistryDelete):
         return True, None
     old = record or Record(request.key, b"", 0)
+    if request.expected_value not in (b"", old.value):
+        return False, record
     return True, msgspec.structs.replace(old, value=request.value, version=old.version + 1)

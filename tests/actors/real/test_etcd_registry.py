@@ -53,6 +53,39 @@ def test_conformance(scenario: Scenario, etcd: EtcdMembers) -> None:
     run(etcd.endpoints, scenario)
 
 
+def test_a_large_table_crosses_the_network_once(etcd, monkeypatch):
+    answers, exchange = [], EtcdClient._exchange
+
+    def recorded(*arguments):
+        answers.append(answer := exchange(*arguments))
+        return answer
+
+    async def scenario(driver):
+        reader, writer = Client(driver, 0), Client(driver, 1)
+        for number in range(20):
+            await reader.put(f"ve/{number}", b"unchanged", 0)
+        await reader.get("ve/")
+        for changes in (
+            [],
+            [writer.put("ve/1", b"new", 1), writer.lease("ve/2", "h1", 30.0)],
+            [writer.delete("ve/3", 1), writer.put("ve/05", b"as many as before", 0)],
+            [writer.lease("ve/2", "h1", 0.0)],
+            [writer.delete("ve/2", 1), writer.put("ve/2", b"the same version", 0)],
+        ):
+            for change in changes:
+                assert (await change).ok
+            whole = (await writer.get("ve/", also=("none",))).records
+            answers.clear()
+            assert (await reader.get("ve/")).records == whole
+            assert b64encode(b"unchanged") not in b"".join(answers)
+        monkeypatch.setattr("lucos.actors.real.etcd.revisions.SILENCE_S", 0.0)  # as after a recovery
+        await reader.get("ve/")
+        assert b64encode(b"unchanged") in b"".join(answers)
+
+    monkeypatch.setattr(EtcdClient, "_exchange", recorded)
+    run(etcd.endpoints, scenario)
+
+
 def test_a_record_that_is_too_large_is_refused_with_the_limit(etcd: EtcdMembers) -> None:
     async def scenario(driver: RealDriver) -> None:
         reply = await driver.call(0, RegistryPut(1, "ve/shop", os.urandom(2_000_000), 0))

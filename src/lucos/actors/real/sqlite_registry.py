@@ -20,7 +20,7 @@ from lucos.actors.ports import Record, RegistryGet, RegistryLease, RegistryReply
 from lucos.actors.private import close_to_others
 from lucos.actors.real.sqlite_wal import Checkpoints
 from lucos.actors.real.threaded_registry import Deliver, ThreadedRegistry
-from lucos.actors.records import Request, Write, after_write, without_values
+from lucos.actors.records import Request, Write, after_write, steps_of, without_values
 from lucos.common.retries import Attempts, retry
 
 BUSY_TIMEOUT_S = 2.0
@@ -62,7 +62,7 @@ class SqliteRecords:
         try:
             if isinstance(request, RegistryGet):
                 return RegistryReply(
-                    request.call_id, True, without_values(self._list(request.prefix), request)
+                    request.call_id, True, without_values(self._list(request.prefix, *request.also), request)
                 )
             connection = self._open()
             assert self._checkpoints is not None
@@ -80,13 +80,14 @@ class SqliteRecords:
             self._connection.close()
             self._connection = None
 
-    def _list(self, prefix: str) -> tuple[Record, ...]:
+    def _list(self, *prefixes: str) -> tuple[Record, ...]:
         connection, now_s = self._open(), since_boot_s()
-        rows = connection.execute(_LIST, {"now_s": now_s, "prefix": prefix}).fetchall()
+        rows = connection.execute(_LIST, {"now_s": now_s, "prefix": prefixes[0]}).fetchall()
         # A renewal may have come in time and not be committed yet. The writers' lock waits for it.
-        if any(now_s - BUSY_TIMEOUT_S < until_s <= now_s for *_, until_s in rows if until_s):
+        if prefixes[1:] or any(now_s - BUSY_TIMEOUT_S < until_s <= now_s for *_, until_s in rows if until_s):
             with _transaction(connection):
-                rows = connection.execute(_LIST, {"now_s": since_boot_s(), "prefix": prefix}).fetchall()
+                questions = ({"now_s": since_boot_s(), "prefix": prefix} for prefix in prefixes)
+                rows = [row for question in questions for row in connection.execute(_LIST, question)]
         return tuple(Record(*row[:-1]) for row in rows)
 
     def _open(self) -> sqlite3.Connection:
@@ -144,14 +145,26 @@ def _end_leases_of_earlier_boots(connection: sqlite3.Connection) -> None:
 
 def _write(connection: sqlite3.Connection, request: Write) -> RegistryReply:
     """Carry out `request` on its record, or refuse it with the record as it is."""
-    now_s = since_boot_s()
-    found = connection.execute(f"{_SELECT} WHERE key = :key", {"now_s": now_s, "key": request.key}).fetchone()
-    allowed, after = after_write(Record(*found) if found else None, request)
+    if replies := [_step(connection, it) for it in steps_of(request, lambda key: _find(connection, key))]:
+        return replies[-1]
+    record = _find(connection, request.key)
+    return RegistryReply(request.call_id, False, (record,) if record else ())
+
+
+def _find(connection: sqlite3.Connection, key: str) -> Record | None:
+    found = connection.execute(
+        f"{_SELECT} WHERE key = :key", {"now_s": since_boot_s(), "key": key}
+    ).fetchone()
+    return Record(*found) if found else None
+
+
+def _step(connection: sqlite3.Connection, request: Write) -> RegistryReply:
+    allowed, after = after_write(_find(connection, request.key), request)
     if allowed and after is None:
         connection.execute("DELETE FROM records WHERE key = ?", (request.key,))
     elif allowed and after is not None:
         connection.execute(_WRITE, (after.key, after.value, after.version, after.holder, after.epoch))
         if isinstance(request, RegistryLease):
-            until = (now_s + request.ttl_s, request.key)
+            until = (since_boot_s() + request.ttl_s, request.key)
             connection.execute("UPDATE records SET lease_until_s = ? WHERE key = ?", until)
     return RegistryReply(request.call_id, allowed, (after,) if after else ())

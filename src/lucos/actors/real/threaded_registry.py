@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Protocol
 from zlib import crc32
 
 from lucos.actors.message import Message
-from lucos.actors.ports import RegistryGet, RegistryReply
+from lucos.actors.ports import RegistryGet, RegistryLease, RegistryReply
 from lucos.actors.records import Request, Write
 
 PENDING_MAX = 1_000
@@ -40,6 +41,7 @@ class ThreadedRegistry:
         self._workers = [(c, ThreadPoolExecutor(1, thread_name_prefix="registry")) for c in connections]
         self._deliver = deliver
         self._pending = 0
+        self._queued = [Counter[str]() for _ in connections]  # the keys of each worker's requests
 
     def receive(self, message: Message, sender: str) -> None:
         if not isinstance(message, RegistryGet | Write):
@@ -50,12 +52,24 @@ class ThreadedRegistry:
             return
         self._pending += 1
         key = message.prefix if isinstance(message, RegistryGet) else message.key
-        connection, thread = self._workers[crc32(key.encode()) % len(self._workers)]
+        number = self._worker_for(key, isinstance(message, RegistryLease))
+        self._queued[number][key] += 1
+        connection, thread = self._workers[number]
         until_s = time.monotonic() + PATIENCE_S
         work = asyncio.get_running_loop().run_in_executor(thread, _answer, connection, message, until_s)
-        work.add_done_callback(lambda done: self._answered(done, sender))
+        work.add_done_callback(lambda done: self._answered(done, sender, number, key))
 
-    def _answered(self, done: asyncio.Future[RegistryReply], sender: str) -> None:
+    def _worker_for(self, key: str, is_lease: bool) -> int:
+        """Prefers an idle worker to a queue. A lease is cheapest to renew on its usual connection."""
+        usual, workers = crc32(key.encode()) % len(self._workers), [*enumerate(self._queued)]
+        ordered = [number for number, keys in workers if key in keys]
+        idle = [number for number, keys in workers if not keys and self._queued[usual] and not is_lease]
+        return (*ordered, *idle, usual)[0]
+
+    def _answered(self, done: asyncio.Future[RegistryReply], sender: str, number: int, key: str) -> None:
+        self._queued[number][key] -= 1
+        if not self._queued[number][key]:
+            del self._queued[number][key]
         self._pending -= 1
         if not done.cancelled():
             self._deliver(sender, done.result())

@@ -18,7 +18,7 @@ from lucos.actors.ports import (
     RegistryReply,
     RegistryWatch,
 )
-from lucos.actors.records import Request, after_write, without_values
+from lucos.actors.records import Request, Write, after_write, steps_of, without_values
 from lucos.actors.simulated.quorum import Quorum
 from lucos.actors.world import Actor, World
 
@@ -78,9 +78,21 @@ class SimulatedRegistryStore:
             return _no_answer(node, request)
         self.requests += 1
         if isinstance(request, RegistryGet):
-            found = tuple(self._read(key, now_s) for key in self._begin_with(request.prefix))
+            prefixes = request.prefix, *request.also
+            found = tuple(self._read(key, now_s) for prefix in prefixes for key in self._begin_with(prefix))
             return RegistryReply(request.call_id, True, without_values(found, request))
-        record = self._read(request.key, now_s) if request.key in self.records else None
+        if replies := [
+            self._write(it, now_s) for it in steps_of(request, lambda key: self._find(key, now_s))
+        ]:
+            return replies[-1]
+        record = self._find(request.key, now_s)
+        return RegistryReply(request.call_id, False, (record,) if record else ())
+
+    def _find(self, key: str, now_s: float) -> Record | None:
+        return self._read(key, now_s) if key in self.records else None
+
+    def _write(self, request: Write, now_s: float) -> RegistryReply:
+        record = self._find(request.key, now_s)
         allowed, after = after_write(record, request)
         if allowed and after is None:
             if self.records.pop(request.key, None) is not None:

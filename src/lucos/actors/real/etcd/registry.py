@@ -36,6 +36,7 @@ import time
 import zlib
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from threading import Event, Thread
 from typing import Any
@@ -45,6 +46,7 @@ import msgspec
 from lucos.actors.message import Message
 from lucos.actors.ports import (
     Record,
+    RecordChange,
     RegistryChanged,
     RegistryDelete,
     RegistryGet,
@@ -54,10 +56,11 @@ from lucos.actors.ports import (
     RegistryWatch,
 )
 from lucos.actors.real.etcd.client import EtcdClient, EtcdFailed, LeaseUnknown
+from lucos.actors.real.etcd.listings import KeyValue, Listings, Reads, merged
 from lucos.actors.real.etcd.revisions import Revisions
 from lucos.actors.real.etcd.watch import watch
 from lucos.actors.real.threaded_registry import Deliver, ThreadedRegistry
-from lucos.actors.records import Request
+from lucos.actors.records import Request, lease_of
 from lucos.model.ready import ready
 
 CONNECTIONS = 4
@@ -103,8 +106,8 @@ class EtcdRegistry(ThreadedRegistry):
     """
 
     def __init__(self, endpoints: Sequence[str], tls: ssl.SSLContext | None, deliver: Deliver) -> None:
-        revisions = Revisions()
-        connections = [EtcdRecords(EtcdClient(endpoints, tls), revisions) for _ in range(CONNECTIONS)]
+        revisions, shared = Revisions(), _Shared(Listings())
+        connections = [EtcdRecords(EtcdClient(endpoints, tls), revisions, shared) for _ in range(CONNECTIONS)]
         super().__init__(connections, deliver)
         self._over = Event()
         listening = EtcdRecords(EtcdClient(endpoints, tls), revisions), revisions, self._over
@@ -134,21 +137,14 @@ class EtcdRegistry(ThreadedRegistry):
 # --- etcd's messages, as far as they matter here ---------------------------------------------------
 
 
-class _KeyValue(msgspec.Struct, frozen=True):
-    key: bytes
-    value: bytes = b""
-    version: int = 0
-    mod_revision: int = 0
-    lease: int = 0
-
-
 class _Header(msgspec.Struct, frozen=True):
     cluster_id: int = 0
     revision: int = 0
 
 
 class _Range(msgspec.Struct, frozen=True):
-    kvs: tuple[_KeyValue, ...] = ()
+    kvs: tuple[KeyValue, ...] = ()
+    count: int = 0
 
 
 @ready
@@ -181,9 +177,15 @@ class _Granted(msgspec.Struct, frozen=True, rename={"ttl_s": "grantedTTL"}):
     ttl_s: int = 0  # 0: the lease has expired
 
 
+@dataclass
+class _Shared:
+    """What an agent's connections share. `grant` is the newest etcd lease, with the end of its use."""
+
+    listings: Listings | None = None
+    grant: tuple[_Grant, float] | None = None
+
+
 Json = dict[str, Any]
-# The keys that a transaction read at its end, for each of `_SPACES`.
-_Reads = list[tuple[_KeyValue, ...]]
 
 
 def _compare(space: str, key: str, target: str, field: str, value: object, result: str = "EQUAL") -> Json:
@@ -207,6 +209,10 @@ def _range(space: str, prefix: str) -> Json:
     start = _key(space, prefix)
     # UTF-8 has no byte 255, so the last byte can be incremented.
     return {"key": start, "range_end": start[:-1] + bytes([start[-1] + 1])}
+
+
+def _ranges(prefix: str, **options: int) -> list[Json]:
+    return [{"request_range": _range(space, prefix) | options} for space in _SPACES]
 
 
 def _put(space: str, key: str, value: bytes = b"", lease: int = 0) -> Json:
@@ -237,14 +243,14 @@ def _with_receipt(txn: Json, name: str, grant: _Grant) -> Json:
     }
 
 
-def _outcome(done: _Txn) -> tuple[bool, _Reads]:
+def _outcome(done: _Txn) -> tuple[bool, Reads]:
     """Whether one of the conditions held, and what was read."""
     while not done.succeeded and done.responses and done.responses[0].response_txn is not None:
         done = done.responses[0].response_txn
     return done.succeeded, [response.response_range.kvs for response in done.responses[-len(_SPACES) :]]
 
 
-def _records(read: _Reads) -> tuple[Record, ...]:
+def _records(read: Reads) -> tuple[Record, ...]:
     records, holders, epochs = read
     holder = {held.key.removeprefix(HOLDER.encode()): held.value.decode() for held in holders}
     epoch = {taken.key.removeprefix(EPOCH.encode()): taken.version for taken in epochs}
@@ -258,7 +264,10 @@ def _records(read: _Reads) -> tuple[Record, ...]:
 class EtcdRecords:
     """The registry over one etcd connection, for one thread. Several can share their `revisions`."""
 
-    def __init__(self, client: EtcdClient, revisions: Revisions | None = None) -> None:
+    def __init__(
+        self, client: EtcdClient, revisions: Revisions | None = None, shared: _Shared | None = None
+    ) -> None:
+        self._shared = shared or _Shared()
         self._client = client
         self._revisions = revisions or Revisions()
         self._grant: _Grant | None = None
@@ -271,7 +280,7 @@ class EtcdRecords:
                 case RegistryGet():
                     ok, records = True, self._get(request, until_s)
                 case RegistryPut():
-                    ok, records = self._write(request.key, _putting(request), until_s)
+                    ok, records = self._write(request.key, _putting(request), until_s, lease_of(request))
                 case RegistryDelete():
                     ok, records = self._write(request.key, _deleting(request), until_s)
                 case RegistryLease():
@@ -290,23 +299,33 @@ class EtcdRecords:
     def close(self) -> None:
         self._client.close()
 
-    def _write(self, key: str, txn: Json, until_s: float) -> tuple[bool, tuple[Record, ...]]:
-        """Run `txn` once. Return whether one of its conditions held, and the record after it."""
+    def _write(
+        self, key: str, txn: Json, until_s: float, lease: RegistryLease | None = None
+    ) -> tuple[bool, tuple[Record, ...]]:
+        """Run `txn` once, and take `lease` with it. Return whether a condition held, and the record."""
+
+        def attempt() -> tuple[bool, Reads]:
+            ttl_s, newest = lease.ttl_s if lease else 0.0, self._shared.grant
+            usable = newest and time.monotonic() + ttl_s <= newest[1]
+            grant = newest[0] if newest and usable else self._granted(ttl_s, until_s)
+            taking = [*_lasting(lease, grant), _put(EPOCH, key)] if lease else []
+            return self._once(key, txn | {"success": [*taking, *txn["success"]]}, grant, until_s)
+
         try:
-            ok, read = self._once(key, txn, self._granted(0.0, until_s), until_s)
+            ok, read = attempt()
         except LeaseUnknown:  # this host was suspended, or the registry was recovered
-            self._grant = None
-            ok, read = self._once(key, txn, self._granted(0.0, until_s), until_s)
+            self._grant = self._shared.grant = None
+            ok, read = attempt()
         return ok, _records(read)
 
-    def _once(self, key: str, txn: Json, grant: _Grant, until_s: float) -> tuple[bool, _Reads]:
+    def _once(self, key: str, txn: Json, grant: _Grant, until_s: float) -> tuple[bool, Reads]:
         done = self._send(_with_receipt(txn, secrets.token_hex(12), grant), until_s)
         if ran := done.responses[-1].response_txn:
             return _outcome(ran)
         receipt, *refused = done.responses[-1].response_range.kvs
         return not refused, self._carry_out({"success": _read(key, receipt.mod_revision)}, until_s)[1]
 
-    def _carry_out(self, txn: Json, until_s: float) -> tuple[bool, _Reads]:
+    def _carry_out(self, txn: Json, until_s: float) -> tuple[bool, Reads]:
         return _outcome(self._send(txn, until_s))
 
     def _send(self, txn: Json, until_s: float) -> _Txn:
@@ -317,17 +336,53 @@ class EtcdRecords:
         return done
 
     def _get(self, request: RegistryGet, until_s: float) -> tuple[Record, ...]:
-        ranges = [{"request_range": _range(space, request.prefix)} for space in _SPACES]
-        if request.exact:
-            ranges = _read(request.prefix)
-        ranges[_SPACES.index(RECORD)]["request_range"]["keys_only"] = request.keys_only
-        txn = {"success": ranges}
-        read = self._carry_out(txn, until_s)[1]
+        read = self._list(request, until_s)
         if self._end(read, until_s):
-            read = self._carry_out(txn, until_s)[1]
+            read = self._list(request, until_s)
         return _records(read)
 
-    def _end(self, read: _Reads, until_s: float) -> bool:
+    def _list(self, request: RegistryGet, until_s: float) -> Reads:
+        listings, history = self._shared.listings, self._revisions.history
+        if listings is None or request.exact or request.keys_only or request.also:
+            return self._list_all(request, until_s)
+        known = listings.get(history, request.prefix)
+        read = known and self._list_changes(request.prefix, known, until_s)
+        if not read or history != self._revisions.history:
+            read = self._list_all(request, until_s)
+        listings.keep(history, request.prefix, read)
+        return read
+
+    def _list_all(self, request: RegistryGet, until_s: float) -> Reads:
+        ranges: list[Json] = []
+        for prefix in (request.prefix, *request.also):
+            ranges += _read(prefix) if request.exact else _ranges(prefix)
+            ranges[-len(_SPACES)]["request_range"]["keys_only"] = request.keys_only
+        found = [each.kvs for each in self._ask_ranges(ranges, until_s)]
+        if not request.also:
+            return found
+        spaces = ([kv for kvs in found[at :: len(_SPACES)] for kv in kvs] for at in range(len(_SPACES)))
+        return [tuple(merged((), kvs).values()) for kvs in spaces]
+
+    def _list_changes(self, prefix: str, known: Reads, until_s: float) -> Reads | None:
+        """Update an earlier read. Holders are few, or all renewed since, so they are read again."""
+        changes = _ranges(prefix, min_mod_revision=1 + max(kv.mod_revision for kvs in known for kv in kvs))
+        changes[_SPACES.index(HOLDER)] = {"request_range": _range(HOLDER, prefix)}
+        known = [() if space == HOLDER else kvs for space, kvs in zip(_SPACES, known, strict=True)]
+        for check in ("count_only", "keys_only"):
+            found = self._ask_ranges([*changes, *_ranges(prefix, **{check: True})], until_s)
+            read, present = [], found[len(_SPACES) :]
+            for before, changed, now in zip(known, found, present, strict=False):
+                kvs = merged(before, changed.kvs)
+                keys = [kv.key for kv in now.kvs] if check == "keys_only" else [*kvs]
+                read.append(tuple(kvs[key] for key in keys if key in kvs))
+            if [*map(len, read)] == [now.count for now in present]:
+                return read
+        return None
+
+    def _ask_ranges(self, ranges: list[Json], until_s: float) -> list[_Range]:
+        return [each.response_range for each in self._send({"success": ranges}, until_s).responses]
+
+    def _end(self, read: Reads, until_s: float) -> bool:
         """Delete the holder keys of expired leases. Return False if there are none."""
         holders = read[_SPACES.index(HOLDER)]
         lasts = {(kv.key, kv.mod_revision): float(kv.value) for kv in holders if kv.key.endswith(LASTS)}
@@ -400,6 +455,8 @@ class EtcdRecords:
             # A retry is harmless: an etcd lease without keys has no effect.
             self._grant = self._client.ask("/v3/lease/grant", ttl, _Grant, until_s, again=True)
             self._grant_until_s = now_s + ttl_s + REUSE_S
+            if ttl_s <= REUSE_S:  # a longer lease would keep accepting delayed writes
+                self._shared.grant = self._grant, self._grant_until_s
         return self._grant
 
 
@@ -412,12 +469,16 @@ def _listen(records: EtcdRecords, revisions: Revisions, over: Event) -> None:
 
 
 def _putting(request: RegistryPut) -> Json:
-    key = request.key
-    return {
-        "compare": [_compare(RECORD, key, "VERSION", "version", request.expected_version)],
-        "success": [_put(RECORD, key, packed(key, request.value)), *_read(key)],
-        "failure": _read(key),
-    }
+    key, conditions, writes = request.key, [], []
+    for change in (RecordChange(key, request.value, request.expected_version), *request.also):
+        conditions.append(_compare(RECORD, change.key, "VERSION", "version", change.expected_version))
+        if change.value is not None:
+            writes.append(_put(RECORD, change.key, packed(change.key, change.value)))
+        elif change.expected_version:
+            writes += (_delete(space, change.key) for space in _SPACES)
+    if request.expected_value:
+        conditions.append(_compare(RECORD, key, "VALUE", "value", packed(key, request.expected_value)))
+    return {"compare": conditions, "success": [*writes, *_read(key)], "failure": _read(key)}
 
 
 def _deleting(request: RegistryDelete) -> Json:

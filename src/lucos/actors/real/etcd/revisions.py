@@ -26,6 +26,8 @@ class Revisions:
         self._times_s: list[float] = []
         self.latest = 0
         self.heard_s = 0.0
+        self.history = 0
+        """Grows whenever earlier revisions may have lost their meaning."""
 
     def heard(self, cluster: int, revision: int, now_s: float, at_least: int = 0) -> None:
         """Record the revision of an answer that has just arrived.
@@ -36,6 +38,7 @@ class Revisions:
         with self._lock:
             if cluster != self._cluster or revision < at_least or now_s > self.heard_s + SILENCE_S:
                 self._cluster, self.latest = cluster, 0
+                self.history += 1
                 self._revisions.clear()
                 self._times_s.clear()
             self.heard_s = now_s
