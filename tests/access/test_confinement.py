@@ -127,6 +127,7 @@ def test_every_operation_with_the_objects_of_another_owner(queue: OwnedLuc) -> N
         unknown += [r.RevertImage(name), r.TagImage(name), r.DeleteImage(name), r.TagVersion(name, "x")]
         unknown += [r.DiffImages("mini", name), r.DiffImages(name, "mini"), r.CloneImage(name, "x")]
         unknown += [r.Launch(name, "x"), r.Cdrom("own", name), r.CreateDisk("x", image=name)]
+        unknown += [r.OfferImage(name, "lyon")]
     for name in ("data", "spare"):
         unknown += [kind(name) for kind in (r.DetachDisk, r.SnapshotDisk, r.DeleteDisk, r.TagDisk, r.Info)]
         unknown += [r.AttachDisk(name, "own"), r.ResizeDisk(name, 9), r.RevertDisk(name, 1)]
@@ -136,6 +137,7 @@ def test_every_operation_with_the_objects_of_another_owner(queue: OwnedLuc) -> N
     taken: list[r.Request[Any]] = [
         r.CreateDisk("Spare", 1),
         r.ImportImage("golden"),
+        r.PullImage("lyon", "ticket", "golden", 512, ""),
         r.CloneImage("mini", "golden"),
     ]
     for file in (

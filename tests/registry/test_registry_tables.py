@@ -26,7 +26,8 @@ member/ network/host/ network/hosts operation/ owner-holds platform/ platforms p
 queue-history/ queue/head
 queue/vjob/ registry renewal shared/copy shared/lease
 sites/cell/
-sites/confirmed/ sites/directory sites/exchanger sites/outage/ sites/summary/
+sites/confirmed/ sites/directory sites/exchanger sites/offer/ sites/outage/
+sites/pull/ sites/summary/
 span/
 undo-checkpoint/ undo/ upgrade upgraded/ usage-meter ve/ vm/ volume/
 web/sessions web/settings"""
