@@ -1,17 +1,29 @@
 """VEs that span paris and lyon, operated with `luc` in paris."""
 
+import asyncio
 import json
+import re
+from unittest.mock import Mock
 
 import pytest
 
+from lucos.access.gate import PERMISSIONS
+from lucos.access.signatures import token_signer
+from lucos.agent.catalog import answer
+from lucos.agent.operations.context import Caller, Context
 from lucos.api import requests
+from lucos.api.diskstream import import_image
+from lucos.api.web import Role
+from lucos.backups.operations.restore import restore
 from lucos.cli.main import main
-from lucos.cluster.sites.spans import coordinator
+from lucos.cluster.sites.spans import coordinator, files
 from lucos.cluster.sites.spans.parts import add_vm, drop_vm
 from lucos.common.errors import Forbidden, Refused
 from lucos.environments.records.spans import SPANS, begin_move, end_move, shared_with
 from lucos.environments.records.ves import VES
+from lucos.model.vefile import VeFile
 from support.cells.served import served_cells
+from support.web.owners import add_image
 
 BOTH = 'sites = ["paris", "lyon"]'
 
@@ -118,7 +130,7 @@ def test_a_change_that_a_cut_interrupts_says_so_and_resumes(story, monkeypatch, 
     call_site, changes = coordinator.call_site, []
 
     async def lossy(context, site, request, silence_s):
-        if not isinstance(request, requests.GetPart | requests.PlanPart):
+        if not isinstance(request, requests.GetPart | requests.PlanPart) and "dry_run" not in request.args:
             changes.append(request)
             if len(changes) == step:
                 if answered:
@@ -226,3 +238,81 @@ def test_refusals_change_nothing_and_keep_unrelated_ves_of_one_name(story):
     story.luc("site logout")
     assert "luc site login" in story.luc("ve add-site shop lyon", fails=True)
     assert (story.vms(), story.span(), story.span("lyon")) == ({"paris/web": "running"}, None, None)
+
+
+@pytest.mark.slow
+def test_a_member_gets_the_images_that_it_lacks(story, monkeypatch):
+    async def check_image(name):
+        await asyncio.to_thread(story.cells.lyon.call, requests.FindImage(name), answer_timeout_s=None)
+        return {}
+
+    monkeypatch.setattr(story.net["lyon"], "check_image", check_image)
+    import_image(story.cells.paris, requests.ImportImage("debian", (2**30,)), [[(0, b"x" * 4096)]])
+    file = story.file()
+    file.write_text(file.read_text().replace("mini", "debian"))
+    assert "debian is copied to lyon" in story.luc(f"plan {file}")
+    assert not story.cells.lyon.call(requests.Images(), answer_timeout_s=None).images
+    story.luc(f"run {file}")
+    assert "nothing to do" in story.luc(f"plan {file}")
+
+
+@pytest.mark.slow
+def test_a_backup_is_not_restored_while_another_site_may_have_its_vms(story):
+    story.luc(f"run {story.file()}")
+    backup = story.run(VES.get(story.net["paris"], "shop"))
+    story.hand_over("shop.web")
+    story.luc("ve drop-site shop paris", at="lyon")
+    root = Context(story.net["paris"], Caller.local(0), None)
+    with pytest.raises(Refused, match="exists in lyon"):
+        story.run(restore(root, None, Mock(disks=()), backup, "shop"))
+    with story.cells.lyon_cut(), pytest.raises(Refused, match="lyon may have"):
+        story.run(restore(root, None, Mock(disks=()), backup, "shop"))
+
+
+@pytest.mark.slow
+def test_an_owner_stops_and_starts_all_parts_but_cannot_redefine_the_ve(story):
+    secret = re.search(r"luc_\w+", story.luc("token create anna --role operator"))[0]
+    story.run(story.net.exchange())
+    story.luc("quota set token:anna")
+    story.run(story.net.exchange())
+    caller = Caller("token:anna", None, PERMISSIONS[Role.OPERATE], "anna", signer=token_signer(secret))
+
+    def anna(request):
+        return story.run(answer(Context(story.net["paris"], caller, lambda _: asyncio.sleep(0)), request))
+
+    for agent in story.net.values():
+        add_image(agent.config, "mini", tags=("shared",))
+    with pytest.raises(Forbidden, match="sites"):
+        anna(requests.Run(file=VeFile(story.file().read_text())))
+    file = VeFile(story.file("", web="", db="").read_text())
+    anna(requests.Run(file=file))
+    story.luc("ve add-site shop lyon")
+    story.hand_over("shop.web")
+    anna(requests.Start("shop"))
+    assert story.vms() == {"paris/db": "running", "lyon/web": "running"}
+    for request in (requests.Plan(file=file), requests.Delete("shop")):
+        with pytest.raises(Forbidden, match="admin"):
+            anna(request)
+
+
+@pytest.mark.slow
+def test_of_two_concurrent_changes_only_one_creates_a_vm(story, monkeypatch):
+    story.luc(f"run {story.file()}")
+    act_on_each = files.act_on_each
+
+    async def overtaken(*arguments):
+        monkeypatch.setattr(files, "act_on_each", act_on_each)
+        file, lyon = VeFile(story.file(web="", db="", new="lyon").read_text()), story.cells.lyon
+        await asyncio.to_thread(
+            lambda: lyon.call(
+                requests.Apply(
+                    None, lyon.call(requests.Plan(file=file), answer_timeout_s=None).plan, file=file
+                ),
+                answer_timeout_s=None,
+            )
+        )
+        return await act_on_each(*arguments)
+
+    monkeypatch.setattr(files, "act_on_each", overtaken)
+    assert "another command" in story.luc(f"apply {story.file(web='', db='', new='')} --yes", fails=True)
+    assert story.vms().keys() == {"paris/web", "lyon/db", "lyon/new"}

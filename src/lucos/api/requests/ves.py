@@ -140,8 +140,11 @@ class PlanPart(Request[answers.Proposal], frozen=True):
     ve: VirtualEnvironment
 
 
-class RecordPart(Request[None], frozen=True):
-    """Store the whole `ve`, if this site's part is still at `revision` and owns exactly `vms` (null: any)."""
+class RecordPart(Request[list[str]], frozen=True):
+    """Store the whole `ve`, if this site's part is still at `revision` and owns exactly `vms` (null: any).
+
+    A `dry_run` only checks the VE, and returns the images that this site lacks.
+    """
 
     ve: VirtualEnvironment
     pending: SpanChange = SpanChange.NONE

@@ -28,7 +28,6 @@ from lucos.cli.options import (
     tags_of,
 )
 from lucos.cli.output.columns import OUTCOME_COLUMNS, VE_COLUMNS, VM_COLUMNS
-from lucos.cli.output.other_sites import rows_of_other_sites
 from lucos.cli.output.render import say, show_rows, working
 from lucos.cli.ve_files import client_for, packed
 from lucos.common.errors import InputError, OperationFailed
@@ -72,7 +71,8 @@ def begin(request: Request[VeRow], name: str, watch: bool, output: Format, socke
     if output is Format.TABLE:
         vms = client.call(requests.Ps(row.name))
         if any("/" in node for node in row.nodes):
-            vms += rows_of_other_sites(client, requests.SiteVms(ve=row.name), lambda e: say(one_line(e.text)))
+            others = client.call(requests.SiteVms(ve=row.name))
+            vms += others
         show_rows(vms, VM_COLUMNS, output)
         if any(vm.address for vm in vms):
             for what, value in client.call(requests.Info(row.name)).facts.items():

@@ -25,12 +25,14 @@ from lucos.access.forwarding.origin import is_other_site
 from lucos.agent.operations.context import Context
 from lucos.agent.operations.table import answer
 from lucos.api.requests import GetPart, RecordPart, Request
-from lucos.cluster.sites.service import CALL_S
 from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused
 from lucos.common.plain import listed
 from lucos.environments.records.spans import SPANS, Span, check_not_moving
+from lucos.environments.records.ves import VES
 from lucos.model import Outcome, VirtualEnvironment
 from lucos.model.ve.span import MEMBERS_MAX, PartState, SpanChange, SpanRef
+
+STATE_S = 30.0
 
 T = TypeVar("T")
 Parts = Mapping[str, PartState]
@@ -39,7 +41,10 @@ Parts = Mapping[str, PartState]
 async def span_of(context: Context, name: str) -> Span | None:
     """The span record of a VE that the caller may see."""
     span = await SPANS.get(context.agent, name) if context.agent.sites.federated else None
-    return span if span and context.caller.confined_to in ("", span.ve.owner) else None
+    if span and (owner := context.caller.confined_to):
+        part = await VES.get(context.agent, name)
+        return span if part and part.owner == owner else None
+    return span
 
 
 async def site_named(context: Context, name: str) -> str:
@@ -52,7 +57,7 @@ async def ask(context: Context, site: str, request: Request[T]) -> T:
     if site == context.agent.sites.name:
         return await answer(dataclasses.replace(context, one_site=True), request)
     try:
-        return await call_site(context, site, request, CALL_S if isinstance(request, GetPart) else SILENCE_S)
+        return await call_site(context, site, request, STATE_S if isinstance(request, GetPart) else SILENCE_S)
     except LucError as error:
         if f"site {site}" not in error.message:
             error.message = f"{site}: {error.message}"
@@ -102,7 +107,8 @@ async def read_parts(context: Context, name: str, members: Iterable[str]) -> Par
     except LucError as error:
         error.message = f"{name} needs all its sites for this, and nothing was changed: {error.message}"
         error.args = (error.message,)
-        error.hint += f"; --site {here} acts on this site's VMs only; luc ve drop-site gives up a lost site"
+        if await span_of(context, name):
+            error.hint += f"; luc --site {here} acts on this site's VMs only"
         raise
     own = parts[here].span
     for site, part in parts.items():

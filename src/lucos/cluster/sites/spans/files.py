@@ -25,6 +25,7 @@ from lucos.cluster.sites.spans.coordinator import (
     site_named,
     span_of,
 )
+from lucos.cluster.sites.spans.images import Copies, check_members, copy_images
 from lucos.common.errors import AlreadyExists, OperationFailed, Refused, Stale
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, ForUser
@@ -43,6 +44,7 @@ class _Draft(NamedTuple):
     parts: Parts
     proposals: Mapping[str, Proposal]
     proposal: Proposal
+    copies: Copies
     local: bool
 
 
@@ -86,6 +88,7 @@ async def _carry_out(context: Context, draft: _Draft, plan: Plan, timeout_s: flo
     }
     if draft.local:
         return await act_on_each(context, whole.name, requests)
+    await copy_images(context, draft.copies)
     async with changing(context, whole, draft.parts, SpanChange.APPLY):
         outcomes = await act_on_each(context, whole.name, requests)
         if all(each.ok for each in outcomes):
@@ -105,6 +108,8 @@ async def _draft(context: Context, ve: VirtualEnvironment, *, dry_run: bool = Fa
     local = span is not None and context.one_site
     members = (here,) if local else (*(span.members if span else [here]), *named)
     parts = await read_parts(context, ve.name, members)
+    if not span and (unasked := {site for part in parts.values() for site in part.members} - parts.keys()):
+        raise Refused(f"{min(unasked)} may have VMs of {ve.name} too", hint="add that site to sites")
     owners = dict.fromkeys((vm.id for vm in ve.vms), "other sites" if local else here)
     if span and local:
         _check_local(span, ve, named)
@@ -117,9 +122,11 @@ async def _draft(context: Context, ve: VirtualEnvironment, *, dry_run: bool = Fa
     layout = LayOut(0, ve, known, min(part.mtu for part in parts.values()), dry_run)
     whole = next_revision(await _laid_out(context, layout), parts, owners)
     whole = replace(whole, span=parts[here].span) if local else whole
+    copies = await check_members(context, whole)
     proposals = await ask_each(context, dict.fromkeys(parts, PlanPart(whole)))
-    settings = () if local else tuple(_settings(span, ve, parts))
-    return _Draft(whole, parts, proposals, plans.merged(ve.name, proposals, settings), local)
+    settings = [] if local else [*_settings(span, ve, parts)]
+    settings += [f"the image {image} is copied to {site}" for site, image in copies]
+    return _Draft(whole, parts, proposals, plans.merged(ve.name, proposals, settings), copies, local)
 
 
 def _check_local(span: Span, ve: VirtualEnvironment, named: Mapping[str, object]) -> None:
@@ -144,7 +151,7 @@ def _known(
     span: Span | None, record: VirtualEnvironment | None, parts: Parts, *, local: bool
 ) -> VirtualEnvironment | None:
     """The VE with its existing VMs, whose addresses, UUIDs and sizes must stay."""
-    if (known := record or (span and span.ve)) is None:
+    if (known := record or (span.ve if span else None)) is None:
         return None
     specs = {vm.id: vm for vm in (*(span.ve.vms if span else ()), *known.vms)}
     existing = (

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from msgspec.structs import replace
 
 from lucos.agent.operations.context import Context, Permission
-from lucos.api.requests import DetachPart, GetPart, RecordPart
+from lucos.api.requests import DetachPart, GetPart
 from lucos.cluster.sites.spans.coordinator import (
     Parts,
     ask,
@@ -22,6 +22,7 @@ from lucos.cluster.sites.spans.coordinator import (
     span_of,
     try_each,
 )
+from lucos.cluster.sites.spans.images import check_members, copy_images
 from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.common.plain import listed
 from lucos.environments.records.spans import SPANS, Span, check_divisible, described, unfinished
@@ -54,7 +55,7 @@ async def add_member(context: Context, name: str, site: str) -> Span:
     whole = replace(whole, off=(), stopping=(), deleting=(), leaving=(), life=0, restored=0, sleep=0)
     check_divisible(whole, owners)
     whole = next_revision(whole, parts, owners)
-    await ask_each(context, dict.fromkeys(parts, RecordPart(whole, dry_run=True)))
+    await copy_images(context, await check_members(context, whole))
     async with changing(context, whole, parts, SpanChange.ADD_SITE):
         await finish(context, whole)
     return await _existing(context, name)

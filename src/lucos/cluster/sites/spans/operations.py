@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from lucos.access.owners.ledger import change_names, take_names
+from lucos.access.owners.admission import admitted
+from lucos.access.owners.ledger import accounts_of, take_names
 from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
 from lucos.agent.operations.context import Context, Permission
@@ -17,6 +18,8 @@ from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import placed
 from lucos.agent.operations.ves import checked, proposal_for
 from lucos.api import requests
+from lucos.cluster.sites.networks.hooks import spans_changed
+from lucos.cluster.sites.spans.images import missing_images
 from lucos.cluster.sites.spans.members import add_member, drop_members
 from lucos.cluster.sites.spans.parts import ask_tracker
 from lucos.common.errors import InputError, Refused, Stale
@@ -60,23 +63,30 @@ async def get_part(context: Context, request: requests.GetPart) -> PartState:
 
 @operation(requests.PlanPart, needs=Permission.GOVERN, reads=True)
 async def plan_part(context: Context, request: requests.PlanPart) -> Proposal:
-    await record_part(context, requests.RecordPart(request.ve, dry_run=True))
-    return await proposal_for(context, await _own_part(context, request.ve))
+    _span_in(context, request.ve)
+    return await proposal_for(context, _own_part(context, request.ve))
 
 
 @operation(requests.RecordPart, needs=Permission.GOVERN, recorded=False)
-async def record_part(context: Context, request: requests.RecordPart) -> None:
-    agent, ve = context.agent, request.ve
+async def record_part(context: Context, request: requests.RecordPart) -> list[str]:
+    agent, ve, dry_run = context.agent, request.ve, request.dry_run
     span = replace(_span_in(context, ve), pending=request.pending)
     if not await SPANS.record(agent, ve.name):
         refuse_older_hosts(await agent.roster.hosts(), "VEs that span sites")
         await check_name(context, ve.name)
         if ve.network:
             spanning_mtu(agent.members())
-    await ask_tracker(agent, lambda c: RecordSpan(c, span, request.revision, request.vms, request.dry_run))
-    if not request.dry_run and (part := await VES.get(agent, ve.name)):
-        await take_names(agent, {ve.name}, but_from=part.owner)
-        await change_names(agent, part.owner, add=[ve.name])
+    async with AsyncExitStack() as held:
+        if not await VES.record(agent, ve.name):
+            if ve.owner in await accounts_of(agent):
+                await held.enter_async_context(admitted(agent, ve.owner, [ve.name], {}, dry_run=dry_run))
+            elif not dry_run:
+                await take_names(agent, {ve.name})
+        await ask_tracker(agent, lambda c: RecordSpan(c, span, request.revision, request.vms, dry_run))
+    if dry_run:
+        return await missing_images(context, ve)
+    spans_changed(agent)
+    return []
 
 
 @operation(requests.ApplyPart, needs=Permission.GOVERN)
@@ -85,7 +95,9 @@ async def apply_part(context: Context, request: requests.ApplyPart) -> list[Outc
     if (span := await SPANS.get(context.agent, name)) is None or span.revision != wanted.revision:
         raise Stale(f"another command has changed {name} meanwhile", hint="run luc plan again")
     check_not_moving(span.moving)
-    part = await _own_part(context, request.ve)
+    part = _own_part(context, request.ve)
+    # `after` may name VEs that only other members have.
+    part = replace(await checked(context, replace(part, after=UNSET), warn=False), after=part.after)
     question = partial(ApplyVe, ve=part, plan=request.plan, revision=request.revision)
     return await placed(context, question, {name, f"{name}.*"}, request.timeout_s)
 
@@ -93,6 +105,7 @@ async def apply_part(context: Context, request: requests.ApplyPart) -> list[Outc
 @operation(requests.DetachPart, needs=Permission.GOVERN, recorded=False)
 async def detach_part(context: Context, request: requests.DetachPart) -> None:
     await ask_tracker(context.agent, lambda c: LeaveSpan(c, request.ve, request.revision, request.vms))
+    spans_changed(context.agent)
 
 
 def _span_in(context: Context, ve: VirtualEnvironment) -> Span:
@@ -104,7 +117,5 @@ def _span_in(context: Context, ve: VirtualEnvironment) -> Span:
     return Span(ve.span.id, members, ve, ve.span.revision)
 
 
-async def _own_part(context: Context, whole: VirtualEnvironment) -> VirtualEnvironment:
-    """`after` may name VEs that only other members have."""
-    part = part_of(whole, (whole.sites or {})[context.agent.sites.name])
-    return replace(await checked(context, replace(part, after=UNSET), warn=False), after=part.after)
+def _own_part(context: Context, whole: VirtualEnvironment) -> VirtualEnvironment:
+    return part_of(whole, (whole.sites or {})[context.agent.sites.name])
