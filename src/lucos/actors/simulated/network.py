@@ -7,9 +7,10 @@ partition heals within `hold_s`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from random import Random
+from typing import NamedTuple
 
 import msgspec
 
@@ -19,6 +20,12 @@ class Link(msgspec.Struct, frozen=True):
 
     rtt_ms: float
     jitter: float = 0.1
+
+
+class _Cut(NamedTuple):
+    sources: frozenset[str]
+    destinations: frozenset[str]
+    oneway: bool
 
 
 class Network:
@@ -41,19 +48,19 @@ class Network:
         self.hold_s = hold_s
         self._sites: dict[str, str] = {}
         self.listeners: list[Callable[[], None]] = []
-        self._cuts: dict[str, list[frozenset[str]]] = {}  # by source, the destinations of each cut
+        self._cuts: dict[str, list[_Cut]] = {}  # by source
         self._changing = False
         self._last_arrival_s: dict[tuple[str, str], float] = {}
+        self._forgot_s = 0.0
 
     def place(self, node: str, site: str) -> None:
         self._sites[node] = site
 
     def cut(self, sources: list[str], destinations: list[str], *, oneway: bool = False) -> None:
         """Nothing passes from any source to any destination, nor back unless `oneway`."""
-        for senders, receivers in ((sources, destinations), ([] if oneway else destinations, sources)):
-            unreachable = frozenset(receivers)
-            for sender in senders:
-                self._cuts.setdefault(sender, []).append(unreachable)
+        cut = _Cut(frozenset(sources), frozenset(destinations), oneway)
+        for source in sources:
+            self._cuts.setdefault(source, []).append(cut)
         self._tell()
 
     def heal(self) -> None:
@@ -70,12 +77,28 @@ class Network:
             self._changing = False
         self._tell()
 
+    def scoped(self, hosts: Callable[[], Iterable[str]], listener: Callable[[], None]) -> Callable[[], None]:
+        """A listener that skips the cuts of other hosts, which cannot separate two of `hosts`."""
+        known: set[_Cut] | None = None
+
+        def changed() -> None:
+            nonlocal known
+            before, known = known, {cut for host in hosts() for cut in self._cuts.get(host, ())}
+            if known != before:
+                listener()
+
+        return changed
+
     def _tell(self) -> None:
         for listener in () if self._changing else self.listeners:
             listener()
 
     def is_cut(self, a: str, b: str) -> bool:
-        return a in self._cuts and a != b and any(b in cut for cut in self._cuts[a])
+        cuts = self._cuts
+        return a != b and (
+            (a in cuts and any(b in cut.destinations for cut in cuts[a]))
+            or (b in cuts and any(a in cut.destinations and not cut.oneway for cut in cuts[b]))
+        )
 
     def connects(self, a: str, b: str) -> bool:
         return not (self.is_cut(a, b) or self.is_cut(b, a))
@@ -97,8 +120,10 @@ class Network:
         return link.rtt_ms / 2000.0 * (1.0 + link.jitter * random.random())
 
     def forget(self, now_s: float) -> None:
-        """Drop the streams on which no message is under way."""
-        self._last_arrival_s = {ends: at_s for ends, at_s in self._last_arrival_s.items() if at_s > now_s}
+        """Drop the streams on which no message is under way, once in a simulated second."""
+        if now_s >= self._forgot_s + 1.0:
+            self._forgot_s = now_s
+            self._last_arrival_s = {ends: at_s for ends, at_s in self._last_arrival_s.items() if at_s > now_s}
 
     def stream_arrival_s(self, a: str, b: str, now_s: float, random: Random) -> float:
         """When a message sent now on the stream a -> b arrives: never before its predecessor."""

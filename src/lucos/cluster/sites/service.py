@@ -7,13 +7,13 @@ import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
-from lucos.actors.ports import RegistryGet
+from lucos.actors.ports import Record, RegistryGet
 from lucos.agent.context import AgentContext
 from lucos.agent.controllers.controller import Controller
 from lucos.agent.guests.streams import ByteStream
@@ -25,6 +25,7 @@ from lucos.cluster.sites.tls_link import TlsLink
 from lucos.common.errors import Busy, LucError, Refused, UnknownObject, Unreachable
 from lucos.common.jsonlines import defect
 from lucos.common.plain import listed
+from lucos.networks.allotments import CELLS_MAX
 from lucos.registry.client import ask
 
 RETRY_S = 2.0
@@ -36,6 +37,13 @@ STREAMS_PER_CELL_MAX = 128
 T = TypeVar("T")
 
 log = logging.getLogger("lucos.sites")
+
+
+@lru_cache(maxsize=2 * CELLS_MAX)
+def _decoded(key: str, value: bytes) -> tuple[Cell, Entry]:
+    """A change of the directory leaves most entries as they were."""
+    entry = ENTRIES.value(Record(key, value, 0))
+    return entry.cell, entry
 
 
 class Sites:
@@ -94,10 +102,10 @@ class Sites:
         changed = reply.records and reply.records[0].version != self._version
         self._reads = read = self._reads + 1
         if changed and (record := await DIRECTORY.record(self._agent)):
-            copy, entries = DIRECTORY.value(record), await ENTRIES.values(self._agent)
+            copy, entries = DIRECTORY.value(record), await ENTRIES.records(self._agent)
             if read > self._applied:  # else a later read has overtaken this one
                 self._applied = read
-                pairs = [(entry.cell, entry) for entry in entries]
+                pairs = [_decoded(entry.key, entry.value) for entry in entries]
                 pairs = [(cell, entry) for cell, entry in pairs if copy.numbers.get(cell.name) == cell.number]
                 self.cells = {cell.name: cell for cell, _ in pairs}
                 self.entries = {cell.name: entry for cell, entry in pairs}

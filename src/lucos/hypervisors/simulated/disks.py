@@ -127,7 +127,8 @@ class Disks:
         self._timed: set[HostDisk] = set()
         self._numbers, self._writes = count(1), count(1)
         store.promoted = self._promote
-        self._simulation.network.listeners.append(self.poll)
+        network = self._simulation.network
+        network.listeners.append(network.scoped(lambda: (host.name for host in self.hosts), self.poll))
 
     def of(self, domain: Domain) -> Sequence[HostDisk]:
         disks = self.on.get(domain.host)
