@@ -23,6 +23,9 @@ from lucos.api.web import Role
 from lucos.cli.commands.hosts.logins import set_password
 from lucos.cli.guest_files import file_name
 from lucos.cli.main import main
+from lucos.cli.options import Format
+from lucos.cli.output.render import show
+from lucos.cli.site_choice import with_site
 from lucos.common.errors import OperationFailed, Refused, Unreachable
 from lucos.lab.processes import PATIENCE_S
 from support.cells.served import served_cells
@@ -98,6 +101,21 @@ def test_advice_after_success_names_the_site(luc, monkeypatch):
     assert "luc --site lyon checkpoint restore old" in luc("checkpoint create lyon/old")
     monkeypatch.setattr("sys.stderr.isatty", lambda: True)
     assert "luc --site lyon trash restore ve old" in luc("rm lyon/old --yes")
+
+
+def test_the_text_of_users_gets_no_site(monkeypatch, capfd):
+    monkeypatch.setattr("lucos.api.client.Client.default_site", "lyon")
+    for text in ("luc has no quota", "/home/luc run", "jean-luc stop", "no file 'my luc backup'"):
+        assert with_site(f"{text}; the VM's host: luc ps") == f"{text}; the VM's host: luc --site lyon ps"
+    show(None, Format.TABLE, lambda: ["// before luc run shop"])
+    out, err = capfd.readouterr()
+    assert out == "// before luc run shop\n"
+    assert "luc --site lyon" in err
+
+
+def test_listings_start_no_loss_analysis(luc, monkeypatch):
+    monkeypatch.delattr("lucos.cluster.sites.exchange.site_rows")
+    assert [row["age_s"] for row in luc("ps --format json") if row["ve"] == "lyon/shop"] == [0]
 
 
 def test_an_agent_without_forwarding_sees_an_unknown_operation():

@@ -22,17 +22,35 @@ _LOCAL = (
 )
 _NAMED = ("info", "launch", "give", "ve ", "host ")
 """In these commands, the argument `name` may have a site."""
-_COMMAND_IN_HINT = re.compile(
-    r"\bluc (?=[a-z]+(?![a-z:]))(?!site |login|token |user |quota |cluster |agent |lab |as |and )"
+_SENT = (
+    "adopt|alert|apply|audit|backup|cdrom|checkpoint|console|cp|deploy|disk|doctor|events|exec|forward|give|"
+    "host|image|import|info|job|keys|kill|launch|load|metrics|migrate|near|network|operation|pause|plan|ps|"
+    "reboot|release|reset|resume|rm|rules show|run|screen|ssh|start|stop|suspend|top|trash|usage|ve|web"
+)
+_QUOTE_OR_COMMAND = re.compile(
+    r"""(?<!\w)(?:'(?:\\.|[^'\\\n])*'|"(?:\\.|[^"\\\n])*")"""
+    rf"|(?<![^\s(`])(luc )(?=(?:{_SENT})(?![\w-]))"
 )
 
 
 def with_site(text: str, site: str = "") -> str:
-    """Add the site to suggested commands, which would otherwise act on local objects of the same name."""
+    """Add the site to suggested commands, which would otherwise act on local objects of the same name.
+
+    Only for messages and hints. Quoted text is the user's, and stays unchanged.
+    """
     from lucos.api.client import Client
 
     site = site or Client.default_site
-    return _COMMAND_IN_HINT.sub(lambda _: f"luc --site {site} ", text) if site else text
+    return _QUOTE_OR_COMMAND.sub(lambda it: f"luc --site {site} " if site and it[1] else it[0], text)
+
+
+def site_note(result: str) -> str:
+    """A result may contain the user's own text, so a note names the site for the commands in it."""
+    from lucos.api.client import Client
+
+    if not Client.default_site or with_site(result) == result:
+        return ""
+    return f"note: for these commands, type luc --site {Client.default_site} in place of luc"
 
 
 def add_site_choice(command: Any, path: str) -> None:
@@ -77,6 +95,8 @@ def _qualifiable(path: str, arguments: list[str], values: dict[str, Any]) -> lis
     if path == "cp":  # beside VM:PATH, a/b:c is a local file
         with_colon = [name for name in arguments if ":" in values[name]]
         return with_colon if len(with_colon) == 1 else []
+    if path in ("image show", "image rm", "image export", "image tag"):
+        return ["reference"]
     if path.startswith("network "):  # 192.0.2.0/24
         return []
     names = ("name",) if path.startswith(_NAMED) else ("ve", "vm", "target", "there", "node")

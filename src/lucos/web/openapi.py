@@ -42,6 +42,12 @@ _WARNINGS = {
     "description": "For example, that a list omits an unreachable host.",
 }
 _OPERATION = _TEXT | {"description": "The id of the operation."}
+_LOCAL = {"url": "/", "description": "The site of this host."}
+_FORWARDED = {
+    "url": "/sites/{site}",
+    "description": "An autonomous site. This host forwards the request with the caller's signature.",
+    "variables": {"site": {"default": "main", "description": "A `registry` in the result of `sitels`."}},
+}
 
 
 def document(endpoints: Sequence[Endpoint], logins: Sequence[LoginRoute] = ()) -> Json:
@@ -71,6 +77,7 @@ def document(endpoints: Sequence[Endpoint], logins: Sequence[LoginRoute] = ()) -
         "openapi": "3.1.0",
         "info": {"title": "LUC OS", "version": lucos.__version__},
         "security": [{"token": []}],
+        "servers": [_LOCAL, _FORWARDED],
         "paths": paths,
         "components": {
             "schemas": components,
@@ -118,6 +125,7 @@ def _login(login: LoginRoute, form: Json, result: Json) -> Json:
     described: Json = {
         "operationId": login.handler.__name__.replace("_", ""),
         "tags": ["logins"],
+        "servers": [_LOCAL],
         "description": inspect.getdoc(login.handler),
         "responses": {"200": _answer("Success.", {"result": result, "warnings": _WARNINGS})} | _REFUSALS,
     }

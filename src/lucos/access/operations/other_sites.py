@@ -13,7 +13,7 @@ from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.api import requests
 from lucos.api.answers import SiteNodeRow, SiteVmRow
-from lucos.cluster.sites.exchange import CALLS_MAX, EXCHANGE, Report, query_of
+from lucos.cluster.sites.exchange import CALLS_MAX, EXCHANGE, Query, Report
 from lucos.cluster.sites.spans.coordinator import span_of
 from lucos.cluster.sites.summary import State, Summary, last_known, unpack
 from lucos.common.clock import unix_s
@@ -68,7 +68,9 @@ async def _summaries(context: Context, only: tuple[str, ...] = ()) -> list[tuple
 
     async def ask(site: str) -> None:
         with suppress(LucError):
-            report = await sites.call(site, EXCHANGE, query_of(sites, fresh=True), Report, ANSWER_S)
+            report = await sites.call(
+                site, EXCHANGE, Query(b"", fresh=True, rows_only=True), Report, ANSWER_S
+            )
             current[site] = unpack(report.summary)
 
     await asyncio.gather(*map(ask, reachable[:CALLS_MAX]))

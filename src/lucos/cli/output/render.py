@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TextIO
 import msgspec
 
 from lucos.cli.options import Format
-from lucos.cli.site_choice import with_site
+from lucos.cli.site_choice import site_note, with_site
 from lucos.common.plain import one_line
 from lucos.model import Event
 from lucos.model.events import EventKind
@@ -91,14 +91,17 @@ def show(value: Any, output: Format, lines: Callable[[], Sequence[str]], *, verb
         print(yaml.safe_dump(msgspec.to_builtins(value), sort_keys=False, allow_unicode=True), end="")
     else:
         text = "\n".join(lines())
-        print(text if verbatim else with_site(text))
+        print(text)
+        if not verbatim and (note := site_note(text)):
+            sys.stdout.flush()
+            say(note)
 
 
 def show_rows(
     rows: Sequence[Any], columns: Sequence[Column], output: Format, *, empty: str = "nothing"
 ) -> None:
     """Print a listing; `empty` is what a table without rows says."""
-    show(rows, output, lambda: rows_for_people(rows, columns) if rows else [empty])
+    show(rows, output, lambda: rows_for_people(rows, columns) if rows else [with_site(empty)])
 
 
 def rows_for_people(rows: Sequence[Any], columns: Sequence[Column]) -> list[str]:

@@ -62,12 +62,16 @@ log = logging.getLogger("lucos.sites")
 
 
 class Query(msgspec.Struct, frozen=True):
-    """`known` is a bitmap of cell numbers. `lost` has the entry versions of some unreachable cells."""
+    """`known` is a bitmap of cell numbers. `lost` has the entry versions of some unreachable cells.
+
+    `rows_only` asks for current hosts and VMs, without the costly verdicts in `Summary.sites`.
+    """
 
     known: Annotated[bytes, msgspec.Meta(max_length=32)]
     lost: dict[str, int] = {}
     fresh: bool = False
     digest: bytes = b""
+    rows_only: bool = False
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -78,12 +82,14 @@ class Report(msgspec.Struct, frozen=True):
     entries: Annotated[tuple[Entry, ...], msgspec.Meta(max_length=ENTRIES_MAX)] = ()
 
 
-async def summarise(agent: AgentContext, previous: Summary | None = None) -> Summary:
+async def summarise(
+    agent: AgentContext, previous: Summary | None = None, *, rows_only: bool = False
+) -> Summary:
     """Returns `previous` if only loads have changed. Raises `Unreachable` without a quorum."""
     from lucos.environments.exposure import exposure_of
 
     survey, voters, voting = await survey_of(agent), known_voters(agent.config), set[str]()
-    if voters:
+    if voters and not rows_only:
         members = (await asyncio.to_thread(health, agent.config, HEALTH_S)).members
         voters = tuple(member.host for member in members if not member.learning)
         voting = {member.host for member in members if not (member.error or member.learning)}
@@ -93,6 +99,8 @@ async def summarise(agent: AgentContext, previous: Summary | None = None) -> Sum
     if any(vm.owner for vm in vms):
         held = {name: account.since_s for account in await ACCOUNTS.values(agent) for name in account.names}
         summary = replace(summary, accounts={vm.ve: held[vm.ve] for vm in vms if vm.ve in held})
+    if rows_only:
+        return summary
     if previous and previous.without_loads() == summary.without_loads():
         return previous
     exposure = Exposure("", keepers=voters, absent=tuple(survey.silent))
@@ -169,6 +177,7 @@ class SiteExchange(Controller):
         self._summary, self._packed = Summary(), b""
         self._summarised_s = self._changed_s = -inf
         self._summarising = asyncio.Lock()
+        self._rows, self._listed_s, self._listing = b"", -inf, asyncio.Lock()
         self._visits: dict[str, asyncio.Task[None]] = {}
         sites.answer(EXCHANGE, Query, self._report)
         sites.answer(INTRODUCE, Entry, self._introduced)
@@ -210,7 +219,15 @@ class SiteExchange(Controller):
         if entry.cell.name not in self._sites.cells:
             await learn(self._sites, peer, entry)
 
+    async def _current_rows(self) -> Report:
+        async with self._listing:
+            if now_s() >= self._listed_s + FRESH_AGE_S:
+                self._rows, self._listed_s = pack(await summarise(self._agent, rows_only=True)), now_s()
+        return Report(self._rows)
+
     async def _report(self, _peer: str, query: Query) -> Report:
+        if query.rows_only:
+            return await self._current_rows()
         sites, known = self._sites, int.from_bytes(query.known)
         async with self._summarising:
             if now_s() >= self._summarised_s + (FRESH_AGE_S if query.fresh else SUMMARY_AGE_S):

@@ -11,7 +11,8 @@ import logging
 import os
 import socket
 import ssl
-from collections import Counter
+import struct
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
 
 from lucos.agent.context import AgentContext
@@ -26,7 +27,12 @@ NEXT_ADDRESS_S = 0.7
 """The head start of each address of a cell over the next address."""
 HANDSHAKES_MAX = 256
 HANDSHAKES_PER_ADDRESS_MAX = 32
-# A connection through a cut ends after a minute.
+DIALS_PER_CELL_MAX = HANDSHAKES_PER_ADDRESS_MAX // 2
+YIELD_S = 3 * NEXT_ADDRESS_S
+"""A host without its registry answers this late, so that the peer chooses another host if it can."""
+SILENT_MAX_S = 60.0
+"""A connection through a cut ends after this time. Keepalive covers only connections without pending data."""
+_TCP_INFO = struct.Struct("=2xBB52xI")  # tcpi_retransmits, tcpi_probes, tcpi_last_ack_recv
 _KEEPALIVE = {socket.TCP_KEEPIDLE: 20, socket.TCP_KEEPINTVL: 10, socket.TCP_KEEPCNT: 4}
 
 log = logging.getLogger("lucos.sites")
@@ -36,8 +42,14 @@ class TlsLink:
     """`own()` is this cell's entry. `identify(entry)` returns a known cell, or raises `Refused`."""
 
     def __init__(
-        self, agent: AgentContext, own: Callable[[], Entry], identify: Callable[[Entry], Awaitable[Cell]]
+        self,
+        agent: AgentContext,
+        own: Callable[[], Entry],
+        identify: Callable[[Entry], Awaitable[Cell]],
+        has_registry: Callable[[], bool] = lambda: True,
     ) -> None:
+        self._has_registry = has_registry
+        self._dialling = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(DIALS_PER_CELL_MAX))
         self._agent, self._own, self._identify = agent, own, identify
         self._server: asyncio.Server | None = None
         self._serving: set[asyncio.Task[None]] = set()
@@ -67,6 +79,14 @@ class TlsLink:
         await asyncio.gather(*self._serving, return_exceptions=True)
 
     async def connect(self, cell: Cell) -> ByteStream:
+        try:
+            # The peer would drop a larger burst of handshakes.
+            async with asyncio.timeout(3 * CONNECT_S), self._dialling[cell.name]:
+                return await self._connect(cell)
+        except TimeoutError:
+            raise unreachable(cell.name, "no answer") from None
+
+    async def _connect(self, cell: Cell) -> ByteStream:
         waiting = sorted(cell.addresses, key=lambda address: address != self._preferred.get(cell.name))
         attempts: dict[asyncio.Task[ByteStream], str] = {}
         why = ""
@@ -118,6 +138,8 @@ class TlsLink:
             try:
                 async with asyncio.timeout(CONNECT_S):
                     peer = await self._identify(decode(await reader.readline(), Entry))
+                    if not self._has_registry():
+                        await asyncio.sleep(YIELD_S)
                     writer.write(encode_line(self._own()))
                     stream = await self._encrypt(writer, peer, server=True)
             except Refused:
@@ -161,6 +183,20 @@ class _TlsStream(SocketStream):
     ) -> None:
         super().__init__(reader, writer)
         self._plain = plain  # a writer that is garbage collected closes its socket
+        self._abort_if_silent()
+
+    def _abort_if_silent(self) -> None:
+        """TCP retransmits for 15 minutes. TCP_USER_TIMEOUT would also end the connection of a slow reader."""
+        try:
+            connection = self._plain.get_extra_info("socket")
+            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        except OSError:  # closed
+            return
+        retransmits, probes, silent_ms = _TCP_INFO.unpack(info)
+        if retransmits + probes >= 3 and silent_ms >= SILENT_MAX_S * 1000:
+            self._plain.transport.abort()
+        else:
+            asyncio.get_running_loop().call_later(SILENT_MAX_S / 12, self._abort_if_silent)
 
     async def close(self) -> None:
         if not self._writer.is_closing():
