@@ -7,9 +7,10 @@ import pytest
 from ve_stories import Story, environment
 
 from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, DeployFleet, RestoreVe
-from lucos.model import Constraint, Hardware, Platform, Resources, Restart, VirtualEnvironment, VmSpec
+from lucos.model import Constraint, Hardware, Node, Platform, Resources, Restart, VirtualEnvironment, VmSpec
 from lucos.model.ve.fleet import Fleet, Rollout
 from lucos.model.vm.limits import Limits
+from lucos.resources.cpu_models import PLATFORMS, Platforms
 from lucos.resources.messages import HOST, Reserve, SetDraining
 
 NEW = Platform(("EPYC", "EPYC-Rome", "Westmere"), "EPYC-Rome a1", "pc-i440fx-10.0", "kvm")
@@ -68,6 +69,26 @@ def test_new_vms_follow_a_change_of_the_oldest_host(mixed: Story) -> None:
         mixed.pass_time(5.0)
         mixed.started(name, "web")
         assert shown(mixed, f"{name}.web").cpu_model == model
+
+
+@pytest.mark.parametrize("later_s", [0.0, 200.0])
+def test_new_vms_follow_a_host_of_an_earlier_release(story, monkeypatch, later_s):
+    async def report_as_0_3_0(self):
+        await PLATFORMS.update(self._calls, "h3", lambda _: Node("h3", Resources(), platform=OLD))
+
+    story.luc.simulation.nodes["h3"].crash()
+    for node in ("h1", "h2"):
+        show(story, node, NEW)
+    story.pass_time(30.0)
+    story.started("early", "web")
+    assert shown(story, "early.web").cpu_model == "EPYC-Rome"
+    monkeypatch.setattr(Platforms, "_report", report_as_0_3_0)
+    show(story, "h3", OLD)
+    story.pass_time(5.0)
+    story.luc.simulation.nodes["h3"].crash()
+    story.pass_time(later_s)
+    story.started("late", "web")
+    assert shown(story, "late.web").cpu_model == "EPYC"
 
 
 def test_a_vm_runs_and_moves_only_where_its_model_is(mixed: Story) -> None:

@@ -69,11 +69,16 @@ def start(story, _node):
     assert not story.switch("start", "shop").error
 
 
+def run(story, _node):
+    story.started("sho", "web", restart=Restart.ON_FAILURE)
+    assert "shop exists already" in story.run(environment("sHop", "web")).error
+
+
 def fail_over(story, node):
     story.luc.crash_host(node)
 
 
-@pytest.mark.parametrize("event", [restart_agent, stop_and_start_agent, lose_lease, start, fail_over])
+@pytest.mark.parametrize("event", [restart_agent, stop_and_start_agent, lose_lease, start, run, fail_over])
 def test_no_record_of_another_ve_or_host_is_read(story, event):
     story.luc._host = replace(story.luc._host, platform=PLATFORM)
     for node in story.luc.names:
@@ -94,6 +99,14 @@ def test_no_record_of_another_ve_or_host_is_read(story, event):
     assert story.where("shop.web")
     assert read.keys() & {VMS.key("shop.web"), VES.key("shop")}
     assert [key for key in read if "other" in key] == []
+
+
+@pytest.mark.parametrize("name", ["Shop", "s-1oP", "a" * 62 + "Z"])
+def test_a_name_is_taken_in_any_letter_case(name):
+    story = Story(nodes=1)
+    story.started(name, "web")
+    for other in (name.lower(), name.upper()):
+        assert f"{name} exists already" in story.run(environment(other, "web")).error
 
 
 def alone_with_a_vm():

@@ -17,7 +17,7 @@ from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import left_behind, locations, once_each
 from lucos.environments.placement import Placer, hosts_named
 from lucos.environments.records.locks import Lock, Locks
-from lucos.environments.records.ves import VES, decode
+from lucos.environments.records.ves import VES, decode, read_namesakes
 from lucos.environments.surveyor import Surveyor
 from lucos.model import AnyAction, Outcome, Plan, VirtualEnvironment, VmSpec
 from lucos.model.vm.near import site_in
@@ -115,9 +115,9 @@ class TrackerContext:
             return {*self.gone, *survey.silent, *survey.lost} - survey.snapshots.keys()
         return _Others(survey.snapshots)
 
-    def lock(self, ve: str) -> Lock:
+    def lock(self, ve: str, *, new: VirtualEnvironment | None = None) -> Lock:
         """The VE's lock, for `async with`. Entering raises `Refused` if it stays taken for too long."""
-        return Lock(self.locks, self.calls, ve)
+        return Lock(self.locks, self.calls, ve, new)
 
     async def poll(
         self,
@@ -129,28 +129,36 @@ class TrackerContext:
         quick: bool = False,
         records: bool = True,
         other_ves: bool = True,
+        namesakes: bool = False,
     ) -> Surveyed:
         """Survey the hosts and the records. The result's `error` says why records could not be read.
 
         With `ve`, in a cluster larger than the membership view, only that VE's hosts and `nodes` are asked.
         `room` adds the hosts in the view. This needs a recorded VE, or a `new` one whose VMs are all leased.
-        Without `other_ves`, their records are read only if `ve` is not on record.
+        Without `other_ves`, their records are read only if `ve` is not on record. With `namesakes`, only
+        the records that may have the name `ve`, and those that the placer needs, are read.
         """
-        if ve and not self.surveyor.whole and (part := await self._look_at(ve, nodes, room=room, new=new)):
+        if (
+            ve
+            and not self.surveyor.whole
+            and (part := await self._look_at(ve, nodes, room=room, new=new, namesakes=namesakes))
+        ):
             return part
         # Read records first: a returning host deletes its note, and then reports its VMs itself.
         stopped = any(m.status is Status.LEFT for m in self.surveyor.members.values())
         own = () if other_ves or not ve else (VES.key(ve),)
         key = own[0] if own else VES.prefix
         wanted = (key, HOSTS.prefix) if stopped or not self.surveyor.whole else (key,)
-        replies = await read_each(self.calls, wanted, exact=own) if records else {}
+        named = await read_namesakes(self.calls, ve, self.placer.recent_ves()) if namesakes else None
+        prefixes = wanted[1:] if named else wanted
+        replies = await read_each(self.calls, prefixes, exact=own) if records and prefixes else {}
         if own and decode(replies.get(key)) == ((), ""):
             return await self.poll(quick=quick)
         found = await self.surveyor.all_hosts(quick=quick)
         silent = (*sorted(found.silent), *(f"the hosts after {host}" for host in sorted(found.gaps)))
         departed = [found.members[host] for host in found.departed if host not in found.snapshots]
         left = {member.node for member in departed if member.status is Status.LEFT}
-        ves, error = decode(replies[key]) if records else ((), "registry: no quorum")
+        ves, error = (named or decode(replies[key])) if records else ((), "registry: no quorum")
         survey = Surveyed(
             0,
             found.snapshots,
@@ -171,30 +179,35 @@ class TrackerContext:
         room: bool = False,
         new: bool = False,
         other_ves: bool = True,
+        namesakes: bool = False,
     ) -> Surveyed:
         """As `poll`. Raises `RegistryFailed` when the records cannot be read."""
-        survey = await self.poll(ve, nodes, room=room, new=new, other_ves=other_ves)
+        survey = await self.poll(ve, nodes, room=room, new=new, other_ves=other_ves, namesakes=namesakes)
         if survey.error:
             raise RegistryFailed(survey.error)
         return survey
 
     async def survey_for(
-        self, ve: VirtualEnvironment, nodes: Iterable[str] = (), *, room: bool = True
+        self, ve: VirtualEnvironment, nodes: Iterable[str] = (), *, room: bool = True, namesakes: bool = False
     ) -> Surveyed:
         """The survey that is needed to place `ve` on `nodes`, and with `room` also elsewhere."""
         if {site_in(vm.near_to) for vm in ve.vms} - {"", *(member.site.lower() for member in self.members)}:
             return await self.survey()
         new = all(vm.leased for vm in ve.vms)
-        return await self.survey(ve.name, {*hosts_named(ve), *nodes}, room=room, new=new)
+        return await self.survey(ve.name, {*hosts_named(ve), *nodes}, room=room, new=new, namesakes=namesakes)
 
-    async def _look_at(self, name: str, nodes: Iterable[str], *, room: bool, new: bool) -> Surveyed | None:
+    async def _look_at(
+        self, name: str, nodes: Iterable[str], *, room: bool, new: bool, namesakes: bool
+    ) -> Surveyed | None:
         """Ask the hosts in the VE's ownership records. None if other hosts may have VMs of it."""
         keys = (VES.key(name), VMS.key(f"{name}."))
         replies = await read_each(self.calls, keys, exact=keys[:1])
         ves, error = decode(replies[keys[0]])
         claims, wrong = records_of(replies[keys[1]], Claim)
         ve = next((ve for ve in ves if ve.name == name), None)
-        if ve is None and new:
+        if ve is None and new and namesakes:
+            ves, error = await read_namesakes(self.calls, name, self.placer.recent_ves())
+        elif ve is None and new:
             # A new VE's name and network must be unique, so read all VEs.
             ves, error = decode((await read_each(self.calls, [VES.prefix]))[VES.prefix])
         if error or wrong or not (ve or new):

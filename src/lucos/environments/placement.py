@@ -158,6 +158,11 @@ class Placer:
         # Recently placed VMs: VM -> host, time of placement, VE.
         self._begun: dict[str, tuple[str, float, VirtualEnvironment]] = {}
 
+    def recent_ves(self) -> list[str]:
+        """The VEs whose records the next placement needs, as their VMs may be about to start."""
+        since_s = self._world.now_s() - COMING_S
+        return sorted({ve.name for _, at_s, ve in self._begun.values() if at_s > since_s})
+
     async def start(self, survey: Surveyed, ve: VirtualEnvironment) -> Posed:
         """Place the VMs of `ve` that run nowhere."""
         pose = partial(start_problem, ve=ve)

@@ -5,13 +5,13 @@ A failure raises `Unreachable`. A failed write may still take effect, even later
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Container, Iterable
+from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from enum import Enum
 from functools import partial
 from typing import Final, Protocol, TypeVar
 
 from lucos.actors import Calls, Message, Reply
-from lucos.actors.ports import REGISTRY, Record, RegistryGet, RegistryReply
+from lucos.actors.ports import KEYS_AT_ONCE, REGISTRY, Record, RegistryGet, RegistryReply
 from lucos.common.errors import LucError, Refused, RegistryFailed, Unreachable
 from lucos.registry.encoding import failure, record_of, value_of, write
 
@@ -94,11 +94,14 @@ async def compare_and_swap(
     Raises `contended`, or a general error, after `tries` conflicts. With `likely_new`, the first try skips
     the read. `change` must then accept None even if the record exists.
     """
-    if likely_new and (first := change(None)) is not NO_WRITE and await put(caller, key, first):
-        return
+    refusals = []
+    if likely_new and (first := change(None)) is not NO_WRITE:
+        if (reply := await ask(caller, write(key, first, 0))).ok:
+            return
+        refusals.append(reply)
 
     async def attempt() -> bool:
-        record = await find_record(caller, key)
+        record = record_of(refusals.pop(), key) if refusals else await find_record(caller, key)
         after = change(value_of(record, kind) if record else None)
         return after is NO_WRITE or await put(caller, key, after, record.version if record else 0)
 
@@ -173,6 +176,14 @@ async def read_each(
         prefix: (REGISTRY, partial(RegistryGet, prefix=prefix, exact=prefix in exact)) for prefix in prefixes
     }
     return await calls.replies(questions, TIMEOUT_S)
+
+
+def in_batches(prefixes: Sequence[str], *, exact: bool = False) -> list[Callable[[int], RegistryGet]]:
+    """The fewest requests that read all these prefixes."""
+    return [
+        partial(RegistryGet, prefix=prefixes[at], exact=exact, also=(*prefixes[at + 1 : at + KEYS_AT_ONCE],))
+        for at in range(0, len(prefixes), KEYS_AT_ONCE)
+    ]
 
 
 def read_keys(calls: Calls, prefix: str) -> Reply[RegistryReply | None]:

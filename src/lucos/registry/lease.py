@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from lucos.actors import Calls, Reminder, World
-from lucos.actors.ports import REGISTRY, RegistryLease, RegistryReply
+from lucos.actors.ports import REGISTRY, RegistryLease, RegistryPut, RegistryReply
 from lucos.registry.client import TIMEOUT_S, Caller, ask, put
 
 Then = Callable[[RegistryReply | None], None]
@@ -26,6 +27,10 @@ class Lease:
     def request(self, call_id: int) -> RegistryLease:
         """The request to take or renew the lease, for fencing, which has its own timing."""
         return RegistryLease(call_id, self.key, self.holder, self.ttl_s)
+
+    def create_request(self, value: bytes, call_id: int) -> RegistryPut:
+        """The request to create the record and take its lease. It is refused if the record exists."""
+        return RegistryPut(call_id, self.key, value, 0, holder=self.holder, ttl_s=self.ttl_s)
 
     def release_request(self, call_id: int) -> RegistryLease:
         return RegistryLease(call_id, self.key, self.holder, 0.0)
@@ -63,10 +68,11 @@ class HeldLeases:
     def __len__(self) -> int:
         return len(self._due_s)
 
-    def acquire(self, lease: Lease, then: Then) -> None:
+    def acquire(self, lease: Lease, then: Then, *, create: bytes | None = None) -> None:
         """Request the lease. Renewals continue until `forget` or `release`, whatever the reply."""
         self._due_s[lease] = self._world.now_s() + lease.renewal_s
-        self._calls.ask(REGISTRY, lease.request, TIMEOUT_S, then)
+        request = lease.request if create is None else partial(lease.create_request, create)
+        self._calls.ask(REGISTRY, request, TIMEOUT_S, then)
 
     def renew_due(self) -> None:
         now_s = self._world.now_s()

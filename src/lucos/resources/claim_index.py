@@ -50,12 +50,15 @@ class ClaimIndex:
         self._dropped: set[str] = set()
         self._host_version = 0  # to store with the next write, unless 0
         self._waiting: list[Callable[[LucError | None], None]] = []
+        self._batch: list[Callable[[LucError | None], None]] = []  # these wait for the write under way
+        self._sent: set[str] = set()  # the VMs that it adds
         self._writing = False
         self._prune_above = SPARE_ENTRIES
 
     def host_created(self) -> None:
         """The host has just created its record, so no ownership record names the host yet."""
         self._host_version = 1
+        self._last = self._last or (Claimed(), 0)  # a guess, which the write checks
 
     async def host_rewritten(self) -> None:
         """Count a write of the host's record. After a failure, the index is rebuilt."""
@@ -71,6 +74,8 @@ class ClaimIndex:
         if len(self._used_s) > self._prune_above:
             self._prune_above = 2 * len(self._used_s)
             perform(self._prune())
+        if vm in self._sent:
+            await success(self._batch.append)
         if vm not in self._stored:
             await success(self._store)
 
@@ -110,12 +115,14 @@ class ClaimIndex:
         """One write serves all VMs that were added during the previous write."""
         self._writing = True
         while self._waiting:
-            batch, self._waiting, failure = self._waiting, [], None
+            self._batch, self._waiting, failure = self._waiting, [], None
+            self._sent = self._used_s.keys() - self._stored
             try:
                 await self._write()
             except LucError as error:
                 failure = error
-            for then in batch:
+            self._sent = set()
+            for then in self._batch:
                 then(failure)
         self._writing = False
 

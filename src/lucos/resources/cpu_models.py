@@ -9,16 +9,21 @@ from collections.abc import Callable
 
 import msgspec
 
-from lucos.actors import Calls, Reply, perform
+from lucos.actors import Calls, Reply, World, perform
 from lucos.actors.ports import REGISTRY, RegistryReply
 from lucos.common.errors import LucError
 from lucos.model import Node, Platform, Resources, VmSpec, shared
-from lucos.registry.client import NO_WRITE, NoWrite, compare_and_swap, read
+from lucos.overlay.members import Status
+from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
+from lucos.registry.client import NO_WRITE, NoWrite, compare_and_swap, in_batches, read
 from lucos.registry.encoding import decode, failure, record_of, write
 from lucos.registry.table import Table
 
 PLATFORMS = Table("platform/", Node)
 TIMEOUT_S = 2.0
+ARRIVAL_S, CHECK_S = 120.0, 15.0
+"""Hosts of 0.3.0 and earlier write only their own record. So the hosts that see a host arrive copy its
+platform to the set: for `ARRIVAL_S`, at each start and every `CHECK_S`."""
 
 
 class PlatformSet(msgspec.Struct, frozen=True):
@@ -37,19 +42,30 @@ PLATFORM_SET = Table("platforms", PlatformSet)
 class Platforms:
     """The platforms as seen from `node`. A host without a machine type leaves VMs unchanged."""
 
-    def __init__(self, calls: Calls, node: Node) -> None:
-        self._calls = calls
+    def __init__(self, world: World, calls: Calls, node: Node) -> None:
+        self._world, self._calls = world, calls
         self._here = node.platform
         self._mine = Node(node.name, Resources(), platform=node.platform)
         self._reported = not node.platform.machine
         self._changed = False
         self._others: tuple[Platform, ...] = ()
+        self._arrived_s: dict[str, float] = {}
+        self._check_s = 0.0
+        if node.platform.machine:
+            world.send(MEMBERSHIP, Watch())
+
+    def members_changed(self, message: MembersChanged) -> None:
+        arrived = (change.node for change in message.changed if change.after == Status.ALIVE)
+        self._arrived_s |= dict.fromkeys(arrived, self._world.now_s())
 
     def tell(self) -> None:
         """Write this host's platform to the registry, once per agent start."""
         if not self._reported:
             self._reported = True
             perform(self._report())
+        elif self._arrived_s and self._world.now_s() >= self._check_s:
+            self._check_s = self._world.now_s() + CHECK_S
+            perform(self._read_others())
 
     async def _report(self) -> None:
         def replaced(before: Node | None) -> Node:
@@ -65,6 +81,7 @@ class Platforms:
         try:
             await PLATFORMS.update(self._calls, self._mine.name, replaced)
             await compare_and_swap(self._calls, PLATFORM_SET.prefix, PlatformSet, added)
+            await self._read_others()
         except LucError:
             self._reported = False
 
@@ -99,18 +116,25 @@ class Platforms:
 
     async def _read_others(self) -> None:
         """A failure keeps the platforms of the last read."""
-        key = PLATFORM_SET.prefix
-        if failure(reply := await self._read(key)):
+        key, now_s = PLATFORM_SET.prefix, self._world.now_s()
+        requests = in_batches([*map(PLATFORMS.key, self._arrived_s)], exact=True)
+        asked = enumerate((*in_batches([key], exact=True), *requests))
+        replies = await self._calls.replies({str(at): (REGISTRY, each) for at, each in asked}, TIMEOUT_S)
+        if failure(reply := replies.pop("0")):
             return
         known = next(iter(decode(reply, PlatformSet)[0]), PlatformSet())
-        if known.complete:
-            self._others = known.platforms
-        elif not failure(hosts := await self._read(PLATFORMS.prefix)):
-            listed = (host.platform for host in decode(hosts, Node)[0])
-            self._others = tuple(dict.fromkeys((*known.platforms, *listed)))
+        hosts = [*replies.values()] if known.complete else [await self._read(PLATFORMS.prefix)]
+        if (failed := any(map(failure, hosts))) and not known.complete:
+            return
+        listed = (host.platform for each in hosts for host in decode(each, Node)[0])
+        self._others = tuple(dict.fromkeys((*known.platforms, *listed)))
+        if (completed := PlatformSet(self._others, complete=True)) != known:
             version = record.version if (record := record_of(reply, key)) else 0
-            completed = write(key, PlatformSet(self._others, complete=True), version)
-            self._calls.ask(REGISTRY, completed, TIMEOUT_S, lambda _reply: None)
+            self._calls.ask(REGISTRY, write(key, completed, version), TIMEOUT_S, lambda _reply: None)
+        elif not failed:
+            self._arrived_s = {
+                host: at_s for host, at_s in self._arrived_s.items() if now_s < at_s + ARRIVAL_S
+            }
 
     def _read(self, prefix: str) -> Reply[RegistryReply | None]:
         return Reply(lambda then: read(self._calls, prefix, then, TIMEOUT_S))

@@ -28,7 +28,7 @@ from lucos.actors.ports import (
 from lucos.common.errors import ErrorKind, LucError, Refused, RegistryFailed
 from lucos.model import Kill
 from lucos.model.events import EventKind
-from lucos.registry.client import TIMEOUT_S, read
+from lucos.registry.client import TIMEOUT_S, compare_and_swap
 from lucos.registry.encoding import failure, record_of, write
 from lucos.resources.claim_index import ClaimIndex
 from lucos.resources.host.inventory import Inventory
@@ -98,6 +98,7 @@ class Leases:
         self._curbed = False  # whether a previous agent's longer deadline has been cut to ours
         self._until_s = -inf
         self._beating = False
+        self._awaiting_lease: list[_Done] = []
         self._lost = False
         self._seen = False  # whether the inventory has been read
         # After an agent restart or a lost lease, records may name this host for VMs that are gone.
@@ -128,14 +129,13 @@ class Leases:
     # --- calls from the host actor ------------------------------------------------------------------------
 
     def prepare(self, vm: str) -> None:
-        """Index a VM beside the other steps that precede `begin`, which retries after a failure."""
+        """Take the lease and index a VM, beside the steps that precede `begin`, which retries both."""
 
         async def add() -> None:
             with suppress(LucError):
                 await self._index.add(vm)
 
-        if self.lasts:
-            perform(add())
+        self._have_lease(lambda error: None if error else perform(add()))
 
     def begin(self, vm: str, then: Claimed) -> None:
         """Take ownership of a VM before it starts here. `then` gets an error and its kind, or ""."""
@@ -147,7 +147,7 @@ class Leases:
             joined = (before or Claim()).joined(here)
             return msgspec.structs.replace(joined, epoch=joined.epoch + 1)
 
-        self._own(vm, claim, then)
+        self._own(vm, claim, then, likely_new=True)
 
     def expect(self, vm: str, source: str, then: Claimed) -> None:
         """Add this host to the record of a VM that will migrate from `source`; `then` as in `begin`."""
@@ -237,8 +237,15 @@ class Leases:
             self._world.after(self._settings.ttl_s / 4, Beat())
         if renewed:
             then(None)
-        else:
-            self._renew(then)
+            return
+        self._awaiting_lease.append(then)
+        if len(self._awaiting_lease) == 1:
+            self._renew(self._got_lease)
+
+    def _got_lease(self, error: LucError | None) -> None:
+        waiting, self._awaiting_lease = self._awaiting_lease, []
+        for then in waiting:
+            then(error)
 
     def _renew(self, then: _Done) -> None:
         if not self._curbed:
@@ -270,18 +277,20 @@ class Leases:
         """Before the first renewal, which shortens any long lease that the previous agent left.
 
         The hypervisor's deadline is shortened first, so that no VM outlives the lease. While the registry
-        does not answer, lease and deadline stay as they are.
+        does not answer, lease and deadline stay as they are. A host without a record has no earlier lease.
         """
-        here = self._world.node
+        here, asked_s, ttl_s = self._world.node, self._world.now_s(), self._ttl_s
 
         def found(reply: RegistryReply | None) -> None:
             record = record_of(reply, HOSTS.key(here))
             if why := failure(reply):
                 then(RegistryFailed(why))
-            elif record is None:
+            elif reply is not None and reply.ok:
                 self._curbed = True
-                self._renew(then)
-            elif record.holder != here:
+                self._renewed(asked_s + self._settings.safe_part_s(ttl_s))
+                self._index.host_created()
+                then(None)
+            elif record is None or record.holder != here:
                 curbed(None)
             else:
                 curb = partial(Curb, until_s=self._world.now_s() + self._settings.safe_s)
@@ -302,7 +311,9 @@ class Leases:
                 await self._index.host_rewritten()
             self._renew(then)
 
-        read(self._calls, HOSTS.key(here), found, exact=True)
+        self._calls.ask(
+            REGISTRY, partial(HOSTS.lease(here, ttl_s, here).create_request, b""), TIMEOUT_S, found
+        )
 
     def _renewed(self, until_s: float) -> None:
         if not self.lasts:
@@ -336,13 +347,15 @@ class Leases:
 
     # --- the ownership records --------------------------------------------------------------------------
 
-    def _own(self, vm: str, change: Callable[[Claim | None], Claim], then: Claimed) -> None:
+    def _own(
+        self, vm: str, change: Callable[[Claim | None], Claim], then: Claimed, *, likely_new: bool = False
+    ) -> None:
         def done(error: LucError | None) -> None:
             then(error.message, error.kind) if error else then("", ErrorKind.NONE)
 
-        self._have_lease(lambda error: done(error) if error else self._write(vm, change, done))
+        self._have_lease(lambda error: done(error) if error else self._write(vm, change, done, likely_new))
 
-    def _write(self, vm: str, change: Callable[[Claim | None], Claim], then: _Done) -> None:
+    def _write(self, vm: str, change: Callable[[Claim | None], Claim], then: _Done, likely_new: bool) -> None:
         """Write the ownership record, and let the VM run."""
 
         def written(error: LucError | None) -> None:
@@ -354,13 +367,15 @@ class Leases:
             then(error)
 
         self._leaving.pop(vm, None)
-        perform(self._update(vm, change, written))
+        perform(self._update(vm, change, written, likely_new=likely_new))
 
-    async def _update(self, vm: str, change: Callable[[Claim | None], Claim], then: _Done) -> None:
+    async def _update(
+        self, vm: str, change: Callable[[Claim | None], Claim], then: _Done, *, likely_new: bool = False
+    ) -> None:
         """Make a change that may add this host to a record."""
         try:
             await self._index.add(vm)
-            await VMS.update(self._calls, vm, change)
+            await compare_and_swap(self._calls, VMS.key(vm), Claim, change, likely_new=likely_new)
         except LucError as error:
             then(error)
         else:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
 from lucos.actors import Calls, World
+from lucos.actors.conversation import together
 from lucos.actors.keeping import BEHIND, Attachment, DisksListed, ImageTask, ListDisks, LocalDisk, Verb
 from lucos.actors.ports import HYPERVISOR, LAST, LEFT
 from lucos.common.errors import LucError, Refused, Unreachable
@@ -152,21 +153,29 @@ class Acquisition:
 
     async def _plan_open(self, name: str, source: str) -> _OpenPlan:
         for _ in range(TRIES_MAX):
-            lineage = await change(self._calls, name, lambda unchanged: unchanged)
+            reads: list[Callable[[], Any]] = [
+                partial(change, self._calls, name, lambda unchanged: unchanged),
+                partial(self._has_image, name, source),
+            ]
+            lineage, found = await together(reads, len(reads))
             if lineage.busy:
                 lineage = await finish_tasks(self._calls, lineage)
-            if way := await self._way(lineage, source):
+                found = await self._has_image(name, source)
+            if way := await self._way(lineage, source, found=found):
                 return way
         raise Refused(f"other hosts keep changing {said(name)}", hint="try again")
 
-    async def _way(self, lineage: Lineage, source: str) -> _OpenPlan | None:
+    async def _has_image(self, name: str, source: str) -> bool:
+        """Whether a start from `source` would replace an image in the store."""
+        if not (self._is_fresh(name) or source in (LEFT, LAST)):
+            with suppress(Unreachable):  # then its versions stay in its image
+                return bool((await look_up(self._calls, [name])).images[name].version)
+        return False
+
+    async def _way(self, lineage: Lineage, source: str, *, found: bool) -> _OpenPlan | None:
         """Decide how to open the volume. Returns None if the record has changed meanwhile."""
         volume, name, here = lineage.current, lineage.name, self._world.node
         if volume is None:
-            found = False
-            if not (self._is_fresh(name) or source in (LEFT, LAST)):
-                with suppress(Unreachable):  # then its versions stay in its image
-                    found = bool((await look_up(self._calls, [name])).images[name].version)
             return (
                 await self._without_hosts(lineage, source) if source == LAST else _OpenPlan(None, found=found)
             )

@@ -253,7 +253,7 @@ def test_a_vm_left_over_from_an_earlier_ve_is_not_taken_for_a_new_one(story: Sto
 
 def test_a_record_of_another_version_is_named(story: Story) -> None:
     story.luc.registry.records["ve/blog"] = Record("ve/blog", b'{"lucos": 7}', 1)
-    answer = story.run(environment("shop", "web"))
+    answer = story.run(environment("blog", "web"))
     assert answer.kind == "RegistryFailed"
     assert answer.error == "registry: ve/blog: document version 7 is not supported"
 

@@ -19,6 +19,7 @@ from lucos.agent.components import AgentComponents
 from lucos.agent.queries.trackers import documents_of
 from lucos.common.errors import LucError
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.registry.client import ask, in_batches
 
 
 def with_reservations(records: Mapping[str, bytes], names: Iterable[str]) -> dict[str, bytes]:
@@ -36,11 +37,21 @@ async def reserved_for_others(agent: AgentComponents, account: Account) -> set[s
     return {it.name for it in await documents_of(agent, RESERVATIONS) if not it.is_for(account)}
 
 
+async def reservations_of(agent: AgentComponents, names: Collection[str]) -> list[Reservation]:
+    requests = in_batches([*map(RESERVATIONS.key, sorted(names))], exact=True)
+    return [RESERVATIONS.value(record) for each in requests for record in (await ask(agent, each)).records]
+
+
+async def maybe_reserved(agent: AgentComponents, names: Collection[str]) -> Collection[str]:
+    with suppress(LucError):
+        return [each.name for each in await reservations_of(agent, names)]
+    return names
+
+
 async def end_reservations(agent: AgentComponents, names: Collection[str]) -> None:
     """Release the reservations of `names` that exist again. If the registry fails, `luc give` is needed."""
     with suppress(LucError):
-        found = await documents_of(agent, RESERVATIONS) if names else ()
-        if not (reserved := [each for each in found if each.name in names]):
+        if not (reserved := await reservations_of(agent, names)):
             return
         owners, accounts = (await read_live(agent)).owners, await accounts_of(agent)
         for each in (each for each in reserved if each.name in owners):

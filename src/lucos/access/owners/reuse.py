@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -9,7 +10,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from lucos.access.owners.ledger import accounts_of, change_names, names_in, take_names
-from lucos.access.owners.reservations import end_reservations
+from lucos.access.owners.reservations import end_reservations, maybe_reserved
 from lucos.access.owners.stock import read_live
 from lucos.access.quotas.accounts import ACCOUNTS, Account, stem_of
 from lucos.actors import Message
@@ -36,14 +37,18 @@ from lucos.volumes.lineage import Lineage
 @asynccontextmanager
 async def reusing_names(context: Context, order: Message) -> AsyncIterator[None]:
     """Updates the accounts for an order that creates VEs, jobs or data disks."""
-    names = _names_of(order)
+    agent, names = context.whole_agent, _names_of(order)
+    reserved = asyncio.create_task(maybe_reserved(agent, names))
     try:
         async with _taking_names(context, order):
             yield
     except OperationFailed:  # a restored VE that fails to start exists all the same
-        await end_reservations(context.whole_agent, names)
+        await end_reservations(agent, await reserved)
         raise
-    await end_reservations(context.whole_agent, names)
+    else:
+        await end_reservations(agent, await reserved)
+    finally:
+        reserved.cancel()
 
 
 @asynccontextmanager

@@ -13,7 +13,8 @@ from typing import Self, TypeVar
 
 from lucos.actors import Calls, Reminder, Reply, World, perform
 from lucos.common.errors import Refused, RegistryFailed
-from lucos.environments.records.ves import VES
+from lucos.environments.records.ves import VES, create, name_taken
+from lucos.model import VirtualEnvironment, to_json
 from lucos.registry.encoding import failure
 from lucos.registry.lease import HeldLeases, Lease
 
@@ -38,6 +39,7 @@ class Locks:
 
     def __init__(self, world: World, calls: Calls) -> None:
         self._world = world
+        self._calls = calls
         self._held = HeldLeases(world, calls)
         self._waiting: list[Callable[[None], None]] = []
         self._beating = False
@@ -53,6 +55,18 @@ class Locks:
                 hint = "try again when that has ended; luc kill ends VMs that take long to shut down"
                 raise Refused(f"{ve} is being changed by {holder}", hint=hint)
             await Reply(self._wait)
+
+    async def create(self, ve: VirtualEnvironment) -> None:
+        """Create a VE's record, and take its lock. Raises `AlreadyExists` if its name is taken."""
+        if (lease := self._lease(ve.name)) in self._held:
+            await create(self._calls, ve)
+            await self.take(ve.name)
+            return
+        self._schedule_beat()
+        reply = await Reply(partial(self._held.acquire, lease, create=to_json(ve)))
+        if not (reply and reply.ok):
+            self._held.forget(lease)
+            raise RegistryFailed(why) if (why := failure(reply)) else name_taken(ve.name)
 
     def release(self, ve: str) -> None:
         self._held.release(self._lease(ve))
@@ -95,14 +109,16 @@ class Locks:
 class Lock:
     """Holds a VE's lock for the duration of an `async with` block."""
 
-    def __init__(self, locks: Locks, calls: Calls, ve: str) -> None:
+    def __init__(self, locks: Locks, calls: Calls, ve: str, new: VirtualEnvironment | None = None) -> None:
+        """Entering creates the record `new`, if one is given."""
+        self._new = new
         self._locks = locks
         self._calls = calls
         self._ve = ve
         self._held = False
 
     async def __aenter__(self) -> Self:
-        await self._locks.take(self._ve)
+        await (self._locks.create(self._new) if self._new else self._locks.take(self._ve))
         self._held = True
         return self
 

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
 from hashlib import sha256
 
 from lucos.actors import Calls
-from lucos.actors.ports import RegistryReply
+from lucos.actors.ports import REGISTRY, RegistryPut, RegistryReply
 from lucos.common.errors import AlreadyExists, RegistryFailed, Stale, UnknownObject
 from lucos.model import VirtualEnvironment, to_json
 from lucos.registry import encoding
+from lucos.registry.client import TIMEOUT_S, ask, in_batches
 from lucos.registry.secrets import Secret
 from lucos.registry.table import Table
 
 VES = Table("ve/", VirtualEnvironment, secrets=(Secret.GUESTS,))
+COMPARED_BYTES_MAX = 64 * 1024
 
 
 class Gone(UnknownObject):
@@ -48,7 +51,26 @@ async def overwrite(calls: Calls, ve: VirtualEnvironment, hint: str = "") -> Non
 async def create(calls: Calls, ve: VirtualEnvironment) -> None:
     """Create the VE's record. Raises `AlreadyExists` if its name is taken."""
     if not await VES.put(calls, ve.name, ve):
-        raise AlreadyExists(f"a VE called {ve.name} exists already")
+        raise name_taken(ve.name)
+
+
+def name_taken(name: str) -> AlreadyExists:
+    return AlreadyExists(f"a VE called {name} exists already")
+
+
+async def read_namesakes(
+    calls: Calls, name: str, others: Iterable[str]
+) -> tuple[tuple[VirtualEnvironment, ...], str]:
+    """The VEs of this name in any letter case, the `others` and few more, as `decode` returns them.
+
+    Each other spelling begins like the lower-case name, up to its first capital.
+    """
+    lower = name.lower()
+    capitals = [VES.key(lower[:at] + letter.upper()) for at, letter in enumerate(lower) if letter.isalpha()]
+    requests = *in_batches([*map(VES.key, (lower, *others))], exact=True), *in_batches(capitals)
+    replies = await calls.replies({str(at): (REGISTRY, each) for at, each in enumerate(requests)}, TIMEOUT_S)
+    parts = [*map(decode, replies.values())]
+    return tuple({ve.name: ve for ves, _ in parts for ve in ves}.values()), max(error for _, error in parts)
 
 
 async def amend(
@@ -57,10 +79,13 @@ async def amend(
     change: Callable[[VirtualEnvironment], VirtualEnvironment | None],
     failing: str = "",
     hint: str = "",
+    *,
+    created: VirtualEnvironment | None = None,
 ) -> None:
     """Replace the VE's record with the result of `change`, or delete it if that is None.
 
-    Raises `Gone` or `RegistryFailed`. Their messages start with `failing`.
+    Raises `Gone` or `RegistryFailed`. Their messages start with `failing`. If the record is still as the
+    caller has `created` it, no read is needed.
     """
 
     def changed(ve: VirtualEnvironment | None) -> VirtualEnvironment | None:
@@ -69,6 +94,10 @@ async def amend(
         return change(ve)
 
     try:
+        if created and len(before := to_json(created)) <= COMPARED_BYTES_MAX and (after := change(created)):
+            put = partial(RegistryPut, key=VES.key(name), value=to_json(after), expected_value=before)
+            if (await ask(calls, partial(put, expected_version=1))).ok:
+                return
         await VES.update(calls, name, changed)
     except RegistryFailed as error:
         raise RegistryFailed(f"{failing}{error.message}", hint=hint) from None

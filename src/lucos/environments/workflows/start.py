@@ -28,7 +28,7 @@ from lucos.environments.ownership import with_owner
 from lucos.environments.placement import solution_of, with_rules
 from lucos.environments.publishing.ports import publish, unpublish
 from lucos.environments.records.disk_claims import claim, has_disks, let_go
-from lucos.environments.records.ves import amend, create, overwrite
+from lucos.environments.records.ves import amend, overwrite
 from lucos.environments.vefile.diff import check_disks
 from lucos.environments.workflows.disks.origins import origins_of, store_origins
 from lucos.environments.workflows.remove import only, retire
@@ -59,15 +59,14 @@ async def run(ctx: TrackerContext, request: RunVe) -> tuple[Outcome, ...]:
         raise AlreadyExists(f"a VE called {ve.name} exists already", hint=hint)
     check_placeable(survey, ve)
     ve = await give_addresses(ctx, survey, ve)
-    await create(ctx.calls, ve)
-    ctx.world.emit(EventKind.VE_SUBMITTED, ve.name, counted(len(ve.vms), "VM"))
-    async with ctx.lock(ve.name):
+    async with ctx.lock(ve.name, new=ve):
+        ctx.world.emit(EventKind.VE_SUBMITTED, ve.name, counted(len(ve.vms), "VM"))
         where: dict[str, str] = {}
         new: list[str] = []
         try:
             new = await _reserve_new(ctx, ve)
             await _place_and_boot(ctx, ve, survey, where)
-            await amend(ctx.calls, ve.name, running, f"{ve.name} was started, but ")
+            await amend(ctx.calls, ve.name, running, f"{ve.name} was started, but ", created=ve)
         except LucError as error:
             error.hint = await undo(ctx, ve.name, where, error.message, new) or error.hint
             raise
@@ -86,27 +85,39 @@ def check_not_ending(ve: VirtualEnvironment) -> None:
 
 async def new_volumes(ctx: TrackerContext, ve: VirtualEnvironment) -> list[str]:
     """The VMs of a new VE that have no leftover volume under their names, such as from an earlier cluster."""
-    lineages = await read_named(ctx.calls, [vm.id for vm in ve.vms])
-    names = [vm.id for vm in ve.vms if not (vm.id in lineages and lineages[vm.id].current)]
-    with suppress(Unreachable):
-        return [name for name, image in (await look_up(ctx.calls, names)).images.items() if not image.version]
-    return []
+    names, taken = [vm.id for vm in ve.vms], set[str]()
+
+    async def recorded() -> None:
+        taken.update(name for name, each in (await read_named(ctx.calls, names)).items() if each.current)
+
+    async def stored() -> None:
+        try:
+            taken.update(
+                name for name, each in (await look_up(ctx.calls, names)).images.items() if each.version
+            )
+        except Unreachable:
+            taken.update(names)
+
+    await together([recorded, stored], 2)
+    return [name for name in names if name not in taken]
 
 
 async def _reserve_new(ctx: TrackerContext, ve: VirtualEnvironment) -> list[str]:
-    """`reserve` and `new_volumes` at once."""
+    """The steps of `reserve` and `new_volumes` at once. After a failure, `undo` releases all."""
     new: list[str] = []
 
     async def find() -> None:
         new.extend(await new_volumes(ctx, ve))
 
-    await together([lambda: reserve(ctx, ve), find], 2)
+    await together([lambda: _free_names(ctx, ve, None), lambda: publish(ctx, ve), find], 3)
+    await claim(ctx, ve)
     return new
 
 
 async def _look_for(ctx: TrackerContext, ve: VirtualEnvironment) -> Surveyed:
     """Survey the nearby hosts, or all hosts if the VE cannot be placed on the nearby ones."""
-    survey = await ctx.survey_for(ve)
+    has_addresses = ve.network is not None or any(vm.links for vm in ve.vms)
+    survey = await ctx.survey_for(ve, namesakes=not has_addresses)
     if survey.partial:
         try:
             check_placeable(survey, ve)

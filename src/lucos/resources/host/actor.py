@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import ChainMap
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 import msgspec
 
@@ -51,6 +52,7 @@ from lucos.model.events import EventKind
 from lucos.model.migration_cost import migration_limit_s, move_cost
 from lucos.model.rules.terms import EARLIER_RELEASE
 from lucos.networks.vm_setup import connect
+from lucos.overlay.messages import MembersChanged
 from lucos.resources.cpu_models import Platforms
 from lucos.resources.host.actions_in_flight import Flight, Flights
 from lucos.resources.host.admission import Admission
@@ -140,7 +142,7 @@ class Host(Actor):
         if settings.witness:
             node = Node(world.node, Resources(), settings.site, witness=True)
         self._inventory = Inventory(node, settings.room)
-        self._platforms = Platforms(self._calls, node)
+        self._platforms = Platforms(world, self._calls, node)
         self._monitor = Monitor(world, self._inventory, settings.monitor)
         self._leases = Leases(world, self._calls, self._inventory, self._flights, settings.lease)
         self._volumes = Volumes(world, self._calls, kept=settings.volumes)
@@ -208,6 +210,8 @@ class Host(Actor):
                 self._inventory.drive.probed(message.redundancy)
             case GuestLoads():
                 self._inventory.demands.reported(message, self.world.now_s())
+            case MembersChanged():
+                self._platforms.members_changed(message)
             case NewTerms() | GraceOver():
                 self._terms.take(message)
                 if self._settings.notices:
@@ -370,18 +374,24 @@ class Host(Actor):
             waking = isinstance(order.action, BootNode)
             timeout_s = self._settings.wake_timeout_s if waking else self._settings.action_timeout_s
 
-            def claim(spec: VmSpec | None) -> None:
-                settled = msgspec.structs.replace(order, spec=spec)
-                self._claimed(settled, sender, partial(self._perform, settled, sender, timeout_s, None))
+            specs: list[VmSpec | None] = []
+            volumes: list[dict[str, Attachment]] = []
+
+            def gather(results: list[Any], result: object) -> None:
+                results.append(result)
+                if specs and volumes:
+                    settled = msgspec.structs.replace(order, spec=specs[0])
+                    self._perform(settled, sender, timeout_s, None, volumes[0])
 
             if isinstance(order.action, Boot) and order.spec is not None:
                 if not order.spec.adopted:
                     self._inventory.loading[vm] = order.spec
                 if order.spec.leased:
                     self._leases.prepare(vm)
-                self._platforms.settle(order.spec, claim)
+                self._platforms.settle(order.spec, partial(gather, specs))
             else:
-                claim(order.spec)
+                specs.append(order.spec)
+            self._claimed(order, sender, partial(gather, volumes))
 
     def _interrupts(self, order: Execute) -> bool:
         """Whether the order aborts a transfer, as it cancels the migration or cannot wait for hours."""
