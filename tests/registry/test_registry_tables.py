@@ -27,7 +27,8 @@ queue-history/ queue/head
 queue/vjob/ registry renewal shared/copy shared/lease
 sites/cell/
 sites/confirmed/ sites/directory sites/exchanger sites/offer/ sites/outage/
-sites/pull/ sites/summary/
+sites/protected/ sites/pull/ sites/recovery/
+sites/standby-sender sites/standby/ sites/summary/
 span/
 undo-checkpoint/ undo/ upgrade upgraded/ usage-meter ve/ vm/ volume/
 web/sessions web/settings"""
@@ -36,6 +37,7 @@ ADVICE = {
     "alert/receivers": "SMTP passwords and webhook URLs",
     "web/access": "OIDC client secret",
     "shared/copy": "OIDC client secret",
+    "sites/standby/": "all user_data",
     "web/sessions": "passwords of users",
     **dict.fromkeys(
         ("ve/", "checkpoint/", "span/", "undo/", "undo-checkpoint/", "queue/vjob/"), "all user_data"

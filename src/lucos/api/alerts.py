@@ -28,6 +28,7 @@ class AlertKind(StrEnum):
     VM_AT_RISK = "vm-at-risk"
     DEGRADED = "degraded"
     BACKUP = "backup"
+    STANDBY = "standby"
     RECEIVER = "receiver"
     MORE = "more"
 

@@ -148,6 +148,7 @@ class SiteRow(msgspec.Struct, frozen=True):
     `primary`: its registry orders the changes of shared settings.
     `age_s`: the age of these facts; null if the site has never answered, and the counts are unknown.
     `error`: why the site is unreachable.
+    `lag_s`: the age of the oldest standby copy of its VEs; null without such copies.
     """
 
     name: str
@@ -161,6 +162,21 @@ class SiteRow(msgspec.Struct, frozen=True):
     registry: str = ""
     primary: bool = False
     age_s: float | None = None
+    error: str = ""
+    lag_s: float | None = None
+
+
+class RecoveryRow(msgspec.Struct, frozen=True):
+    """A VE of a lost site.
+
+    `data_s`: the Unix time of its standby copy; 0 if none has arrived. All later writes are missing.
+    `missing_s`: how long after that time the site last answered.
+    `error`: why the VE does not run in this site.
+    """
+
+    ve: str
+    data_s: float = 0.0
+    missing_s: float = 0.0
     error: str = ""
 
 

@@ -13,7 +13,7 @@ from lucos.backups.environments.records import LUC_ID, SCHEDULES, STATES, TARGET
 from lucos.cluster.etcd.identity import IDENTITY
 from lucos.cluster.join.roster import INVITATIONS, NAMES, REMOVED
 from lucos.cluster.renewal.record import RENEWAL
-from lucos.cluster.sites.copies.records import OFFERS, PULLS
+from lucos.cluster.sites.copies.records import OFFERS, PROTECTED, PULLS, RECOVERIES, SENDER, STANDBYS
 from lucos.cluster.sites.directory import DIRECTORY, ENTRIES
 from lucos.cluster.sites.shared.store import SHARED_COPY, SHARED_LEASE
 from lucos.cluster.sites.summary import CONFIRMED, EXCHANGER, OUTAGES, SUMMARIES
@@ -89,6 +89,10 @@ TABLES: tuple[Table[Any], ...] = (
     UPGRADE_LEADER,
     OFFERS,
     PULLS,
+    PROTECTED,
+    SENDER,
+    STANDBYS,
+    RECOVERIES,
     SHARED_COPY,
     SHARED_LEASE,
     DIRECTORY,

@@ -17,7 +17,7 @@ from lucos.model.ve.allow_rules import Allow
 from lucos.model.ve.network import Interface, LanLink, Network, Publish
 from lucos.model.ve.span import SpanRef
 from lucos.model.vm.data_disk import DataDisk
-from lucos.model.vm.durability import HOST
+from lucos.model.vm.durability import HOST, Standby
 from lucos.model.vm.hardware import Hardware
 from lucos.model.vm.limits import NO_LIMITS, Limits
 
@@ -286,7 +286,7 @@ class Reliability(msgspec.Struct, frozen=True):
     """[reliability] of a VE file. A period of 0 turns its feature off.
 
     The VE gets a checkpoint every `checkpoint_every_s`, and the newest `checkpoints_kept` remain. Each guest
-    is probed every `heartbeat_s`.
+    is probed every `heartbeat_s`. `standby`: how often the disks are copied to which autonomous site.
     """
 
     restart: Restart = Restart.NEVER
@@ -295,6 +295,7 @@ class Reliability(msgspec.Struct, frozen=True):
     checkpoints_kept: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 3
     checkpoint_memory: bool = False
     heartbeat_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+    standby: Standby | msgspec.UnsetType = msgspec.UNSET
 
 
 class VirtualEnvironment(msgspec.Struct, frozen=True):

@@ -112,7 +112,7 @@ RULES: dict[type[msgspec.Struct], dict[str, Rule]] = {
     Reliability: {
         **_free("restart restart_from heartbeat_s"),
         # Hosts take these checkpoints without asking the quota.
-        **_closed("checkpoint_every_s checkpoints_kept checkpoint_memory"),
+        **_closed("checkpoint_every_s checkpoints_kept checkpoint_memory standby"),
     },
     Vjob: {
         **_free("name vms cpu_pct priority duration_s deadline_s duration_hard command user array index"),

@@ -20,6 +20,7 @@ from lucos.agent.queries.trackers import (
 from lucos.api import requests
 from lucos.api.answers import Info
 from lucos.cluster.join.roster import NAMES, forgotten
+from lucos.cluster.sites.copies.lag import standby_facts
 from lucos.cluster.sites.spans.routing import span_facts
 from lucos.common.errors import UnknownObject
 from lucos.environments.name_lookup import (
@@ -95,6 +96,7 @@ async def _describe(context: Context, name: str) -> Info:
         row = next(r for r in ve_rows(survey) if r.name == name)
         mine = tuple(r for r in rows if r.ve == name)
         facts = ways_to(ve, context.agent.config.agent.listen)
+        facts |= await standby_facts(context.whole_agent, ve)
         if ve.is_part:
             facts |= await span_facts(context, name)
         if name in nodes:
@@ -135,6 +137,7 @@ async def _describe(context: Context, name: str) -> Info:
     spec = running.spec if running else next(v for e in survey.ves for v in e.vms if v.id == vm)
     ve = find_ve(survey, spec.ve)
     facts = ways_to(ve, context.agent.config.agent.listen, vm) if ve else {}
+    facts |= await standby_facts(context.whole_agent, ve) if ve else {}
     if vm_row is None:
         facts["node"] = f"none that answers; luc info {spec.ve} shows the state of its VE"
     elif vm_row.node and not spec.adopted:

@@ -32,6 +32,7 @@ from lucos.agent.queries.trackers import (
 from lucos.agent.storage.image_checks import check_images, warn_of_firmware, with_hardware, with_memory
 from lucos.api import requests
 from lucos.api.answers import Outcome, VeRow
+from lucos.cluster.sites.copies.approval import approve_standby, check_standby
 from lucos.cluster.sites.spans import files as spanning
 from lucos.cluster.sites.spans.routing import on_all_parts
 from lucos.common.errors import InputError, LucError
@@ -98,6 +99,7 @@ async def _run(context: Context, described: VirtualEnvironment, timeout_s: float
         return await spanning.run(context, ve, timeout_s)
     about = {ve.name, f"{ve.name}.*"}
     outcomes = await placed(context, lambda c: RunVe(c, ve), about, timeout_s)
+    await approve_standby(context, ve)
     nodes = tuple(sorted({o.node for o in outcomes}))
     row = VeRow(ve.name, "running", len(ve.vms), len(outcomes), nodes)
     with suppress(LucError):  # the operation itself has succeeded
@@ -120,10 +122,12 @@ async def deploy(context: Context, request: requests.Deploy) -> list[Outcome]:
         raise InputError("a fleet cannot span sites", hint="start the file with luc run, or take sites out")
     question = partial(DeployFleet, fleet=Fleet(ve, fleet.rollout))
     try:
-        return await placed(context, question, {ve.name})
+        outcomes = await placed(context, question, {ve.name})
     except (asyncio.CancelledError, ConnectionError):
         context.agent.runtime.deliver(ENVIRONMENTS, InterruptFleet(ve.name), "api")
         raise
+    await approve_standby(context, ve)
+    return outcomes
 
 
 @operation(requests.Plan, needs=Permission.OPERATE, reads=True, owners=rule("file", growth.plan, ve=None))
@@ -163,6 +167,7 @@ async def apply(context: Context, request: requests.Apply) -> list[Outcome]:
         context, lambda c: ApplyVe(c, ve, plan, request.revision), about, request.timeout_s
     )
     await _warn_of_waiting(context, ve)
+    await approve_standby(context, ve)
     return outcomes
 
 
@@ -216,6 +221,7 @@ async def checked(context: Context, ve: VirtualEnvironment, *, warn: bool = True
     """
     if lost := lost_on_older_hosts(ve):
         await check_upgraded(context.agent, lost)
+    await check_standby(context, ve)
     if ve.after:
         ve = replace(ve, after=checked_after(ve, await documents_of(context.agent, VES)))
     checking = check_images(context.agent, ve.vms)

@@ -7,7 +7,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from lucos.api.answers import Outcome
+from lucos.api.answers import Outcome, RecoveryRow
 from lucos.api.backups import (
     BackupRow,
     BackupsPruned,
@@ -17,6 +17,7 @@ from lucos.api.backups import (
     TargetRow,
 )
 from lucos.api.requests.base import Request
+from lucos.model.names import VeName
 from lucos.model.tags import Tag, Tags
 from lucos.model.ve.backup import Keep, Schedule, TargetName
 
@@ -149,3 +150,25 @@ class RestoreLuc(Request[list[str]], frozen=True):
 
     access: TargetAccess
     backup: str
+
+
+class ProtectVe(Request[None], frozen=True):
+    """Approve a standby copy of a VE of the autonomous `site`, as the VE is now. `undo`: delete the copy."""
+
+    ve: VeName
+    site: str
+    undo: bool = False
+
+
+class RecoverSite(Request[list[RecoveryRow]], frozen=True):
+    """Start a lost site's VEs, or one `ve`, from their standby copies. Without `site_is_off`, only check.
+
+    `name`, `network` and `rules` are as in `restorebackup`.
+    """
+
+    site: str
+    ve: str = ""
+    name: str = ""
+    network: bool = True
+    rules: bool = True
+    site_is_off: bool = False

@@ -135,6 +135,7 @@ def copy_of(
         tags=None,
         owner="",
         after=UNSET,
+        reliability=replace(ve.reliability, standby=UNSET),
         off=tuple(ids[vm] for vm in ve.off if vm in ids),
         network=ve.network and _copied_network(ve.network, ve.name, name, ids),
     )

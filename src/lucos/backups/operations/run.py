@@ -97,7 +97,7 @@ async def _of_ve(
         hint = "luc import makes a VM of it whose disks the cluster manages"
         raise Refused(f"{vm.id} was adopted from libvirt, which looks after its disks", hint=hint)
     checkpoint = await _checkpoint(context, ve, checkpoints.FOR_BACKUP + target.name)
-    disks = await _volumes(context, checkpoint)
+    disks = await volume_versions(context, checkpoint)
     for image in needed_images(checkpoint.ve, disks):
         try:
             await context.agent.check_image(image)
@@ -145,7 +145,7 @@ async def _checkpoint(context: Context, ve: VirtualEnvironment, mark: str) -> Ve
     return mine[-1]
 
 
-async def _volumes(context: Context, checkpoint: VeCheckpoint) -> dict[str, str]:
+async def volume_versions(context: Context, checkpoint: VeCheckpoint) -> dict[str, str]:
     """The version of each volume that has data. Raises `Refused` rather than leave one out."""
     lineages = await lineages_of(context.agent)
     versions, wanted = checkpoints.locate(checkpoint, lineages), kept_volumes(checkpoint.ve)

@@ -1,15 +1,17 @@
-"""Unreachable sites, for `luc doctor` and alerts."""
+"""Unreachable sites and standby copies, for `luc doctor` and alerts."""
 
 from __future__ import annotations
 
 from lucos.agent.context import AgentContext
 from lucos.api.answers import Finding, Status
+from lucos.cluster.sites.copies.lag import lags_of
 from lucos.cluster.sites.directory import DIRECTORY, record_name
 from lucos.cluster.sites.link import LINK_OFFSET
 from lucos.cluster.sites.summary import OUTAGES, Outage
 from lucos.common.clock import unix_s
 from lucos.common.errors import Unreachable
 from lucos.common.plain import counted, lasted, listed
+from lucos.environments.records.ves import VES
 
 SHOWN_MAX = 10
 CHOICE = "luc cluster join --site NAME --autonomous makes a site that works alone; its VMs stay in that site"
@@ -35,9 +37,11 @@ async def examine_sites(agent: AgentContext) -> list[Finding]:
     try:
         if (copy := await DIRECTORY.get(agent)) is None:
             return found
-        outages = await outages_of(agent)
+        outages, lags = await outages_of(agent), await lags_of(agent, await VES.values(agent))
     except Unreachable:  # the check of the registry reports this
         return found
+    for lag in sorted(lags, key=lambda lag: (not lag.fix, -(lag.lag_s or 0.0)))[:SHOWN_MAX]:
+        found.append(finding(Status.WARNING if lag.fix else Status.OK, f"{lag.ve}: {lag.text}", lag.fix))
     port = agent.config.agent.transport_port + LINK_OFFSET
     for cell, since_s, error in ((one.cell, one.failed_s, one.error) for one in outages[:SHOWN_MAX]):
         text = f"the site {cell} has been unreachable for {lasted(unix_s() - since_s)}: {error}"

@@ -146,6 +146,9 @@ def check_movable(ve: VirtualEnvironment, vm: str) -> None:
 
 def check_divisible(whole: VirtualEnvironment, owners: Mapping[str, str]) -> None:
     """Raise `Refused` unless each site can enforce its share of the rules. `owners` has each VM's site."""
+    if whole.reliability.standby:
+        why = f"{whole.name} has a standby copy in another site, so its VMs must stay in one site"
+        raise Refused(why, hint="take the site out of its durability, and apply the file")
     for vm in whole.vms:
         if vm.adopted:
             raise Refused(f"{vm.id} was adopted from libvirt, and cannot span sites", hint="use luc import")

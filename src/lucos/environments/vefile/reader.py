@@ -53,7 +53,7 @@ from lucos.model.ve.network import TCP, UDP, of_protocol
 from lucos.model.ve.span import MEMBERS_MAX
 from lucos.model.vefile import VeFile
 from lucos.model.vm.data_disk import DISKS_MAX, DiskGib, DiskName
-from lucos.model.vm.durability import HOST, OTHER_SITE, REPLICATED, Durability, Replica
+from lucos.model.vm.durability import HOST, OTHER_SITE, REPLICATED, TO_SITE, Replica, VeDurability
 from lucos.model.vm.fields import SMALL_MIB, VmTable
 from lucos.model.vm.hardware import CD_DRIVES
 from lucos.model.vm.limits import Limits
@@ -104,7 +104,7 @@ class _Ve(Hardware, frozen=True, forbid_unknown_fields=True):
     image: Image | None = None
     cpu_model: CpuModel | None = None
     disk: DiskLife = DiskLife.KEPT
-    durability: Durability | None = None
+    durability: VeDurability | None = None
     replica: Replica | None = None
     tags: Tags | None = None
     after: After = []
@@ -121,7 +121,7 @@ class _Group(VmTable, frozen=True, forbid_unknown_fields=True):
     cpu_model: CpuModel | None = None
     disk: DiskLife | None = None
     address: str = ""
-    durability: Durability | None = None
+    durability: VeDurability | None = None
     replica: Replica | None = None
     lan: LanName | None = None
     gateway: str = ""
@@ -232,6 +232,8 @@ def parse_vjob(text: str, *, file: str = "", name: str = "", reading: ReadOption
     if content.ve.after:
         raise places.error("batch jobs have no after", "ve", 0, "after", hint="take this line out")
     ve = _described(content, places, text, file, reading or ReadOptions())
+    if ve.reliability.standby:
+        raise places.error("batch jobs have no copy in another site", "ve", hint="take the site out")
     for number, group in enumerate(content.vm):
         if group.lan or group.card:
             raise places.error("VMs of batch jobs have no LAN", "vm", number, "lan")
@@ -330,6 +332,11 @@ def _described(
     reliability = Reliability(
         **{k: v for k, v in msgspec.structs.asdict(content.reliability).items() if v is not None}
     )
+    if TO_SITE in (standby := content.ve.durability or ""):
+        if reliability.standby:
+            why = "durability and standby both name a site"
+            raise places.error(why, "reliability", 0, "standby", hint="leave one of the two out")
+        reliability = replace(reliability, standby=standby)
     network = with_rules(read_network(table, ids, addresses, places), table, ids, allow, places)
     ruled = tuple(with_lan_rules(vm, network, ids[vm.id], allow, places) for vm in specs)
     ports = read_publish(content.publish, ids, [group.name for group in content.vm], network, places)
@@ -392,7 +399,10 @@ def _durability(content: _File, number: int, places: Places) -> tuple[str, bool]
     if group.replica and fresh and not any(disk.vm in group.names() for disk in content.disk):
         why = f"{group.name} has a fresh disk, which has no replica"
         raise places.error(why, "vm", number, "replica", hint='leave replica out, or write disk = "kept"')
-    return durability, durability == REPLICATED and replica == OTHER_SITE
+    if TO_SITE in (group.durability or ""):
+        why = "another site gets all disks of a VE, not those of one VM"
+        raise places.error(why, "vm", number, "durability", hint="move this line to [ve]")
+    return durability.partition(TO_SITE)[0], durability == REPLICATED and replica == OTHER_SITE
 
 
 def _machine(content: _File, number: int, places: Places) -> tuple[Hardware, tuple[str, ...]]:

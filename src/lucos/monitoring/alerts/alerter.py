@@ -23,6 +23,7 @@ from lucos.agent.controllers.controller import Controller
 from lucos.api.alerts import AlertRow
 from lucos.backups.control.health import overview
 from lucos.cluster.join.roster import NAMES
+from lucos.cluster.sites.copies.lag import lags_of
 from lucos.cluster.sites.health import outages_of
 from lucos.common.clock import unix_s
 from lucos.common.errors import Unreachable
@@ -221,14 +222,15 @@ class Alerter(Controller):
         roster = {NAMES.name(it.key) for it in reply.records} if reply and not reply.error else None
         if survey is None:
             return None
-        backups = outages = None
+        backups = outages = lags = None
         if roster is not None and not survey.error:
             self._read()
             with suppress(Unreachable):
                 backups = await overview(self._agent, survey.ves)
             with suppress(Unreachable):
                 outages = await outages_of(self._agent)
-        return Sight(self._node, unix_s(), survey, roster, backups, self._failing, outages)
+                lags = await lags_of(self._agent, survey.ves)
+        return Sight(self._node, unix_s(), survey, roster, backups, self._failing, outages, lags)
 
     async def _round(self, sight: Sight) -> None:
         await self._share()

@@ -60,6 +60,8 @@ class Slot(msgspec.Struct, frozen=True):
     image: str
     size_bytes_max: int = DISK_BYTES_MAX
     keep: int = 0
+    hint: str = "repeat the command"
+    """What to do about a disk that is too large."""
 
 
 class Copy(msgspec.Struct, frozen=True):

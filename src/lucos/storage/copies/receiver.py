@@ -58,7 +58,7 @@ def receive(images: Library, channel: Channel, slot: Slot, progress: protocol.Pr
 def _check(wanted: Description, slot: Slot) -> None:
     if wanted.size_bytes > slot.size_bytes_max:
         why = f"a disk of {amount(wanted.size_bytes)} exceeds the permitted {amount(slot.size_bytes_max)}"
-        raise Refused(why, hint="repeat the command that set up the copy")
+        raise Refused(why, hint=slot.hint)
     check_codec(wanted.codec)
     try:
         Hardware().settled(wanted.about)

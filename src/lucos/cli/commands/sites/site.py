@@ -10,7 +10,7 @@ import typer
 from lucos.api import requests
 from lucos.api.answers import SiteRow, Verdict
 from lucos.api.client import Client
-from lucos.cli.commands.sites import settings
+from lucos.cli.commands.sites import settings, standby
 from lucos.cli.commands.sites.login import login, logout
 from lucos.cli.options import Format, Output, Socket, examples, group
 from lucos.cli.output.render import Column, rows_for_people, show
@@ -21,7 +21,7 @@ site = group("Sites, and the faults that each survives.", "luc site ls")
 app.add_typer(site, name="site")
 site.command(epilog=examples("luc site login < token.txt", "luc site login --user anna"))(login)
 site.command(epilog=examples("luc site logout"))(logout)
-site.registered_commands += settings.app.registered_commands
+site.registered_commands += settings.app.registered_commands + standby.app.registered_commands
 
 ANSWER_S = 60.0
 CURRENT_S = 15.0
@@ -39,7 +39,8 @@ def list_sites(
 ) -> None:
     """List the sites, and whether each survives the loss of a host, its uplink or itself."""
     rows = Client(socket).call(requests.SiteLs(cached), answer_timeout_s=ANSWER_S)
-    show(rows, output, lambda: [*rows_for_people(rows, COLUMNS), "", *_reasons(rows)])
+    columns = COLUMNS + [LAG] * any(row.lag_s is not None for row in rows)
+    show(rows, output, lambda: [*rows_for_people(rows, columns), "", *_reasons(rows)])
 
 
 def _state(row: SiteRow) -> str:
@@ -69,6 +70,7 @@ def _reasons(rows: Sequence[SiteRow]) -> Iterator[str]:
     return (one_line(f"{listed(names, 5)}: {why}") for why, names in sites.items())
 
 
+LAG = Column("LAG", lambda row: "" if row.lag_s is None else lasted(row.lag_s), right=True, keep=True)
 COLUMNS = [
     Column("SITE", lambda row: row.name or NO_SITE, keep=True),
     Column("REGISTRY", lambda row: row.registry + " (primary)" * row.primary),

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
+from lucos.api.auth.signing import Proof
+from lucos.model import VirtualEnvironment
+from lucos.registry.secrets import Secret
 from lucos.registry.table import Table
 
 
@@ -21,3 +24,72 @@ OFFERS = Table("sites/offer/", Offer)
 """By ticket."""
 PULLS = Table("sites/pull/", str)
 """By the local name of the image. The pull in progress holds the record's lease."""
+
+
+class Protected(msgspec.Struct, frozen=True):
+    """A VE of this cell has a standby copy in `site`. Times are Unix times.
+
+    `id` is random, so a recovery's signature works once. `checkpoint` is the last one that has arrived, and
+    has the data of `copied_s`. `superseded`: the VE was stopped here, because `site` has recovered it.
+    """
+
+    ve: str
+    site: str
+    id: str
+    since_s: float
+    checkpoint: int = 0
+    copied_s: float = 0.0
+    error: str = ""
+    superseded: bool = False
+
+    @property
+    def name(self) -> str:
+        return f"{self.ve}/{self.site}"
+
+
+PROTECTED = Table("sites/protected/", Protected)
+SENDER = Table("sites/standby-sender", bytes)
+
+
+class Arrived(msgspec.Struct, frozen=True):
+    """All disks of a VE as of `time_s`, by this cell's clock. `disks` has their slots and versions."""
+
+    ve: VirtualEnvironment
+    disks: dict[str, tuple[str, int]]
+    time_s: float
+
+
+class Standby(msgspec.Struct, frozen=True):
+    """An admin has permitted the cell `site` to send the disks of `ve`.
+
+    `slots` are all that may exist. Only the transfer `attempt` may replace `arrived`.
+    """
+
+    site: str
+    cell_number: int
+    id: str
+    ve: VirtualEnvironment
+    disk_bytes_max: int
+    slots: frozenset[str] = frozenset()
+    attempt: str = ""
+    arrived: Arrived | None = None
+
+    @property
+    def name(self) -> str:
+        return f"{self.cell_number}/{self.ve.name}"
+
+
+STANDBYS = Table("sites/standby/", Standby, secrets=(Secret.GUESTS,))
+
+
+class Recovery(msgspec.Struct, frozen=True):
+    """An admin's signed statement that a standby copy runs as the VE `name`."""
+
+    id: str
+    name: str
+    time_s: float
+    proof: Proof
+
+
+RECOVERIES = Table("sites/recovery/", Recovery)
+"""Named like `STANDBYS`. A recovery has finished once its standby record is gone."""

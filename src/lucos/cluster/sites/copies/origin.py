@@ -1,0 +1,140 @@
+"""Sends checkpoints of a VE to the cell with its standby copy, and stops the VE after a recovery there."""
+
+from __future__ import annotations
+
+import secrets
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from lucos.access.records import ACCESS, Access
+from lucos.access.signatures import verify
+from lucos.agent.components import AgentComponents
+from lucos.agent.operations.context import Context
+from lucos.agent.operations.trackers import managed
+from lucos.api.web import Role
+from lucos.backups.environments.contents import IMAGE, as_new, needed_images
+from lucos.backups.operations.run import volume_versions
+from lucos.cluster.sites.copies import messages, transfer
+from lucos.cluster.sites.copies.messages import Described, Release, Update, layout_of
+from lucos.cluster.sites.copies.records import PROTECTED, Protected, Recovery
+from lucos.cluster.sites.service import REQUEST_S
+from lucos.common.clock import unix_s
+from lucos.common.errors import Forbidden, LucError, OperationFailed, Refused, UnknownObject
+from lucos.environments.messages import CheckpointVe, ManageVms, RemoveCheckpoint
+from lucos.environments.records import checkpoints
+from lucos.environments.records.ves import VES
+from lucos.model import VeCheckpoint, VeState, VirtualEnvironment
+from lucos.model.vm.durability import standby_of
+from lucos.storage.copies.protocol import Source
+
+CLOCK_SKEW_S = 3600.0
+
+
+async def describe(agent: AgentComponents, peer: str, name: str) -> Described:
+    """The VE's own record is the permission for the peer to read it."""
+    ve = await VES.get(agent, name)
+    if not ve or standby_of(ve.reliability.standby).site != peer:
+        hint = f'write durability = "every 5 min to {peer}" in [ve], and apply the file'
+        raise Refused(f"{agent.sites.name} has no VE {name} that names {peer}", hint=hint)
+    sizes_bytes = [*(await agent.image_sizes([it.removeprefix(IMAGE) for it in layout_of(ve)])).values()]
+    sizes_bytes += [gib << 30 for vm in ve.vms for gib in (vm.disk_gib, *(it.size_gib for it in vm.disks))]
+    new = Protected(name, peer, secrets.token_hex(16), unix_s())
+    record = await PROTECTED.update(agent, new.name, lambda old: old if old and not old.superseded else new)
+    return Described((record or new).id, as_new(ve), max(sizes_bytes, default=0))
+
+
+async def amend(agent: AgentComponents, record: Protected, **fields: Any) -> None:
+    await PROTECTED.update(
+        agent, record.name, lambda now: replace(now, **fields) if now and now.id == record.id else now
+    )
+
+
+async def update(context: Context, record: Protected, ve: VirtualEnvironment) -> None:
+    """The last delivered checkpoint stays, as the base of the next delta."""
+    agent = context.agent
+    checkpoint, time_s = await _checkpoint(context, record, ve)
+    await _remove_checkpoints(context, record, {record.checkpoint, checkpoint.number})
+    ve, disks = checkpoint.ve, await volume_versions(context, checkpoint)
+    for image in needed_images(ve, disks):
+        with suppress(UnknownObject):  # the holder refuses the update, unless this is a CD
+            await agent.check_image(image)
+            disks[IMAGE + image] = image
+    age_s = max(unix_s() - time_s, 0.0)
+    request = Update(ve.name, record.id, ve.owner, layout_of(ve), (*disks,), frozenset(ve.off), age_s)
+    async with transfer.connected(agent.sites, record.site, messages.UPDATE, request) as stream:
+        await transfer.send(agent, stream, [*map(Source, disks.values())])
+    await amend(agent, record, checkpoint=checkpoint.number, copied_s=time_s, error="")
+    await _remove_checkpoints(context, record, {checkpoint.number})
+
+
+async def release(context: Context, record: Protected) -> None:
+    """End the protection of a VE that was removed, or no longer names the site."""
+    agent = context.agent
+    await _remove_checkpoints(context, record, set())
+    if record.site in agent.sites.cells:
+        await agent.sites.call(record.site, messages.RELEASE, Release(record.ve, record.id), bool, REQUEST_S)
+    await PROTECTED.update(agent, record.name, lambda now: None if now and now.id == record.id else now)
+
+
+async def supersede(context: Context, record: Protected, ve: VirtualEnvironment, recovery: Recovery) -> None:
+    """Stop the VE once, and keep its disks. The holder's certificate alone stops no VM."""
+    agent, manual = context.agent, f"if {ve.name} runs there: luc stop {ve.name}"
+    signed = messages.signed_bytes(agent.sites.name, record.site, ve.name, record.id, recovery.time_s)
+    # The session may have expired since the recovery, but not before the last copy.
+    time_s = max(recovery.time_s, max(record.since_s, record.copied_s) - CLOCK_SKEW_S)
+    try:
+        access = await ACCESS.get(agent) or Access()
+        user, role, _ = verify(access, recovery.proof, messages.PURPOSE, signed, time_s)
+        if role != Role.GOVERN:
+            raise Forbidden(f"{user} is no admin")
+    except Refused as error:
+        why = f"{record.site} reports a recovery without a valid signature: {error.message}"
+        raise Refused(why, hint=manual) from None
+    if ve.state is not VeState.STOPPED:
+        for outcome in await managed(context, partial(ManageVms, verb="shutdown", target=ve.name), {ve.name}):
+            if not outcome.ok:
+                why = (
+                    f"{record.site} has recovered {ve.name}, and {outcome.vm} does not stop: {outcome.error}"
+                )
+                raise OperationFailed(why, hint=manual)
+    await amend(agent, record, superseded=True, error="")
+
+
+async def _checkpoint(
+    context: Context, record: Protected, ve: VirtualEnvironment
+) -> tuple[VeCheckpoint, float]:
+    """A current checkpoint, and the time of its data. A retry within the period pauses no guest."""
+    for last in (await _own_checkpoints(context, record))[-1:]:
+        if ve.state is VeState.SLEEPING and checkpoints.of_sleep(last, ve):
+            return last, unix_s()
+        recent = 0 <= unix_s() - last.time_s < standby_of(ve.reliability.standby).every_s
+        same = (last.ve.life, last.ve.owner, layout_of(last.ve)) == (ve.life, ve.owner, layout_of(ve))
+        if recent and same and last.number != record.checkpoint:
+            return last, last.time_s
+    asked_s = unix_s()
+    await managed(context, partial(CheckpointVe, ve=ve.name, note=_note(record), time_s=asked_s), {ve.name})
+    if not (own := await _own_checkpoints(context, record)):
+        raise Refused(f"the checkpoint of {ve.name} was removed meanwhile")
+    return own[-1], max(own[-1].time_s, asked_s)  # the VM's host may have another clock
+
+
+async def _own_checkpoints(context: Context, record: Protected) -> list[VeCheckpoint]:
+    found = await checkpoints.CHECKPOINTS.values(context.agent, f"{record.ve}/")
+    return [each for each in found if each.note == _note(record) and not each.void]
+
+
+async def _remove_checkpoints(context: Context, record: Protected, keep: set[int]) -> None:
+    ve = await VES.get(context.agent, record.ve)
+    for each in await _own_checkpoints(context, record):
+        if each.number not in keep and not (ve and ve.restored == each.number):
+            with suppress(LucError):  # the next update tries again
+                await managed(
+                    context, partial(RemoveCheckpoint, ve=record.ve, number=each.number), {record.ve}
+                )
+
+
+def _note(record: Protected) -> str:
+    return f"{checkpoints.FOR_BACKUP}the site {record.site}"

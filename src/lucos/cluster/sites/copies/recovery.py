@@ -1,0 +1,161 @@
+"""`luc site recover`: starts the VEs of a lost cell from their standby copies."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from contextlib import suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.access.owners.ledger import accounts_of
+from lucos.access.owners.quotas import give
+from lucos.access.site_login import signer_of
+from lucos.agent.image_worker import run_copy_job
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.jobs import check_name
+from lucos.agent.operations.table import operation
+from lucos.agent.operations.trackers import managed
+from lucos.api import requests
+from lucos.api.answers import RecoveryRow
+from lucos.backups.environments import contents
+from lucos.backups.environments.contents import IMAGE
+from lucos.backups.environments.restore import CheckNewVe, CreateVe
+from lucos.cluster.sites.copies import holder, messages
+from lucos.cluster.sites.copies.records import RECOVERIES, Arrived, Recovery, Standby
+from lucos.cluster.sites.service import Sites
+from lucos.cluster.sites.summary import State, last_known
+from lucos.common.clock import rng, unix_s
+from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, Unreachable
+from lucos.common.plain import listed
+from lucos.environments.records.disk_claims import DISKS
+from lucos.environments.records.ves import VES
+from lucos.model import VeState, VirtualEnvironment
+from lucos.model.names import VE_NAME_RULE, is_ve_name
+from lucos.storage.copies.jobs import Publish
+
+PROBERS_MAX = 8
+PROBE_S = 30.0
+
+
+@operation(requests.RecoverSite, needs=Permission.GOVERN, always_audited=True)
+async def recover_site(context: Context, request: requests.RecoverSite) -> list[RecoveryRow]:
+    agent, site = context.agent, request.site.lower()
+    if request.name and not (request.ve and is_ve_name(request.name)):
+        raise InputError("--as needs --ve, and a valid name", hint=f"use {VE_NAME_RULE}")
+    await agent.sites.refresh()
+    standbys = await holder.standbys_of(agent, site, request.ve)
+    signer_of(context)
+    cell = agent.sites.cells.get(site)
+    for standby in standbys:
+        # A site stops a VE whose recovery has started, so that recovery must be able to finish.
+        if cell and cell.number == standby.cell_number and not await RECOVERIES.get(agent, standby.name):
+            await _check_silent(agent.sites, site)
+            break
+    state, rows = (await last_known(agent, [site])).get(site, State()), []
+    others = {row.name for row in state.summary.ves} if state.summary and not request.ve else set()
+    if not request.site_is_off and (others := others - {each.ve.name for each in standbys}):
+        await context.warn(site, f"this site has no standby copy of {listed(sorted(others))}")
+    for standby in _in_boot_order(standbys):
+        row = RecoveryRow(standby.ve.name)
+        if arrived := standby.arrived:
+            row = replace(row, data_s=arrived.time_s, missing_s=max(state.heard_s - arrived.time_s, 0.0))
+        try:
+            await _recover(context, request, standby)
+        except LucError as error:
+            row = replace(row, error=error.in_full)
+        rows.append(row)
+    return rows
+
+
+async def answers(sites: Sites, cell: str) -> bool:
+    """Whether any host of the cell accepts a connection. That needs no quorum."""
+    try:
+        await (await sites.open(cell, messages.PROBE)).close()
+    except Unreachable:
+        return False
+    return True
+
+
+async def _check_silent(sites: Sites, site: str) -> None:
+    async def reaches(prober: str) -> bool:
+        if prober == sites.name:
+            return await answers(sites, site)
+        with suppress(LucError):
+            return await sites.call(prober, messages.PROBE, site, bool, PROBE_S)
+        return False
+
+    others = [name for name in sites.others if name != site]
+    probers = [sites.name, *rng().sample(others, min(len(others), PROBERS_MAX))]
+    for prober, reached in zip(probers, await asyncio.gather(*map(reaches, probers)), strict=True):
+        if reached:
+            why = f"{site} answers {prober}, so its VMs would run twice"
+            raise Refused(why, hint=f"switch all hosts of {site} off; if they are stolen: luc site rm {site}")
+
+
+def _in_boot_order(standbys: list[Standby]) -> list[Standby]:
+    ordered: list[Standby] = []
+    while standbys:
+        waiting = {each.ve.name for each in standbys}
+        ready = [each for each in standbys if waiting.isdisjoint(each.ve.after or ())] or standbys
+        ordered, standbys = ordered + ready, [each for each in standbys if each not in ready]
+    return ordered
+
+
+async def _recover(context: Context, request: requests.RecoverSite, standby: Standby) -> None:
+    agent = context.agent
+    if (earlier := await RECOVERIES.get(agent, standby.name)) and await _exists(context, earlier.name):
+        # The name may be another VE's by now, so the copy stays.
+        delete = f"luc site protect {standby.ve.name} --from {standby.site} --undo"
+        why = f"an interrupted recovery seems to have created {earlier.name}"
+        if request.name in ("", earlier.name):
+            raise AlreadyExists(why, hint=f"luc start {earlier.name}; then {delete} deletes the copy")
+    if not standby.arrived:
+        raise Refused("no complete copy has arrived", hint="luc backup restore may have one")
+    ve, sources, images = await _prepared(context, request, standby, standby.arrived)
+    await check_name(context, ve.name)
+    await managed(context, partial(CheckNewVe, ve=ve), {ve.name})
+    if not request.site_is_off:
+        return
+    for image, reference in images.items():
+        with suppress(AlreadyExists):  # by an earlier attempt
+            await run_copy_job(agent.config, Publish(reference, image, f"from {standby.site}", ve.owner))
+    time_s = unix_s()
+    signed = messages.signed_bytes(standby.site, agent.sites.name, standby.ve.name, standby.id, time_s)
+    recovery = Recovery(standby.id, ve.name, time_s, signer_of(context).sign(messages.PURPOSE, signed))
+    await RECOVERIES.update(agent, standby.name, lambda _: recovery)
+    await managed(context, partial(CreateVe, ve=ve, sources=sources), {ve.name, f"{ve.name}.*"})
+    try:
+        await holder.delete(agent, standby)
+        if ve.owner and await accounts_of(agent, ve.owner):
+            await give(context, requests.Give(name=ve.name, owner=ve.owner))
+    except LucError as error:
+        await context.warn(ve.name, f"{ve.name} is recovered, but {error.in_full}")
+
+
+async def _exists(context: Context, name: str) -> bool:
+    ve = await VES.get(context.agent, name)
+    return bool(ve and ve.state is not VeState.TERMINATED)
+
+
+async def _prepared(
+    context: Context, request: requests.RecoverSite, standby: Standby, arrived: Arrived
+) -> tuple[VirtualEnvironment, dict[str, str], dict[str, str]]:
+    """The VE to create, and the versions for its volumes and for its new images."""
+    ve, disks = arrived.ve, {disk: f"{slot}@{number}" for disk, (slot, number) in arrived.disks.items()}
+    sources = {volume: disks[volume] for volume in contents.kept_volumes(ve) if volume in disks}
+    # An image of the same name in this site may have other data.
+    suffix = re.sub("[^0-9a-f]", "", standby.id)[:6]
+    names = {
+        image: f"{re.sub('[@.+]', '-', image)[:100]}-{suffix}{number}" if IMAGE + image in disks else ""
+        for number, image in enumerate(contents.needed_images(ve, sources))
+    }
+    ve = contents.with_images(ve, names)
+    ve = ve if request.network else contents.without_network(ve)
+    ve = ve if request.rules else contents.without_rules(ve)
+    if request.name not in ("", ve.name):
+        taken = [record.disk.name for record in await DISKS.values(context.agent)]
+        ve, renamed = contents.copy_of(ve, request.name, taken)
+        sources = {renamed[volume]: version for volume, version in sources.items()}
+    return ve, sources, {name: disks[IMAGE + image] for image, name in names.items() if name}

@@ -1,0 +1,164 @@
+"""lyon has a standby copy of a VE of paris. Disks are simulated; the lab test has real ones."""
+
+import json
+
+import pytest
+from msgspec.structs import replace
+
+from lucos.api import requests
+from lucos.cli.main import main
+from lucos.cluster.sites.copies import controller, recovery, transfer
+from lucos.cluster.sites.copies.records import PROTECTED, RECOVERIES, STANDBYS
+from lucos.cluster.sites.health import examine_sites
+from lucos.common.errors import OperationFailed
+from lucos.monitoring.alerts.alerter import Alerter
+from lucos.monitoring.alerts.messages import AskAlerts
+from lucos.storage.copies.protocol import Copy
+from support.cells.served import served_cells
+
+pytestmark = pytest.mark.slow
+
+TO_LYON = 'durability = "every 5 min to lyon"'
+DISK = '[[disk]]\nname = "data"\nvm = "db"\nsize_gib = 1\n'
+
+
+class Story:
+    def __init__(self, cells, folder, capfd):
+        self.cells, self.net, self.run, self._folder, self._capfd = cells, cells.net, cells.run, folder, capfd
+        self.slots, self.disks_max = set(), 9
+
+    def luc(self, line, *, fails=False, at="paris"):
+        with pytest.raises(SystemExit) as end:
+            main([*line.split(), "--socket", str(self.net[at].socket)])
+        out, err = self._capfd.readouterr()
+        assert bool(end.value.code) == fails, out + err
+        assert "internal error" not in out + err
+        return json.loads(out) if "json" in line else " ".join((out + err).split())
+
+    def file(self, ve=TO_LYON, more=DISK):
+        path = self._folder / "shop.luc"
+        path.write_text(f'[ve]\nname = "shop"\nimage = "mini"\n{ve}\n[network]\n[[vm]]\nname = "db"\n{more}')
+        return path
+
+    def states(self, site):
+        return {row["id"]: row["state"] for row in self.luc("ps -a --local --format json", at=site)}
+
+    def period(self):
+        """Returns the copy in lyon."""
+        copies = self.net["paris"].site_controllers["site-copies"]
+        self.run(copies.step())
+        self.run(copies.settle())
+        return next((each.arrived for each in self.run(STANDBYS.values(self.net["lyon"]))), None)
+
+    async def send(self, _agent, stream, sources):
+        await stream.write(" ".join(source.reference for source in sources).encode())
+        await stream.read()
+
+    async def receive(self, agent, stream, slots):
+        copies = []
+        for slot, reference in zip(slots, (await stream.read()).decode().split(), strict=True):
+            if len(copies) == self.disks_max:
+                raise OperationFailed("the store is full")
+            self.slots.add(slot.image)
+            data = self.net["paris"].cell.storage.store.get(reference).data
+            copies.append(Copy(slot.image, "", agent.cell.storage.store.add(slot.image, data).number, 0, 0))
+        return copies
+
+    async def discard(self, _agent, slots):
+        self.slots -= slots
+
+
+@pytest.fixture
+def story(tmp_path_factory, capfd, monkeypatch):
+    monkeypatch.setattr(controller.SiteCopies, "_is_due", lambda *_: True)
+    monkeypatch.setattr("lucos.cluster.sites.exchange.FRESH_AGE_S", 0.0)
+    with served_cells(folder := tmp_path_factory.mktemp("dr")) as cells:
+        cells.lyon.call(requests.SiteLogin(cells.token))
+        story = Story(cells, folder, capfd)
+        for name in ("send", "receive", "discard"):
+            monkeypatch.setattr(transfer, name, getattr(story, name))
+        yield story
+
+
+def test_a_lost_site_is_recovered_and_stops_its_ve_only_for_an_admins_signature(story):
+    paris, lyon = story.net.values()
+    assert "warning" not in story.luc(f"run {story.file()}")
+    assert "first copy has not reached lyon" in story.luc("info shop")
+    first = story.period()
+    assert first.disks.keys() == {"shop.db", "data+disk"}
+    story.disks_max = 1
+    assert story.period() == first
+    assert "the store is full" in story.luc("info shop.db")
+    assert "the store is full" in str(story.run(examine_sites(paris)))
+    assert "kind='standby'" in str(story.run(Alerter(paris).status(AskAlerts(1, look=True))))
+    story.disks_max = 2
+    assert story.period() != first
+    assert len(story.luc("checkpoint ls shop --format json")) == 1
+
+    assert "paris answers lyon" in story.luc("site recover paris --yes", at="lyon", fails=True)
+    with story.cells.lyon_cut():
+        assert "Are all its hosts off?" in story.luc("site recover paris", at="lyon", fails=True)
+        assert not story.states("lyon")
+        assert "missing writes: at least" in story.luc("site recover paris --yes", at="lyon")
+    assert (story.states("lyon"), story.slots) == ({"shop.db": "running"}, set())
+
+    signed = story.run(RECOVERIES.get(lyon, "0/shop"))
+    story.run(RECOVERIES.update(lyon, "0/shop", lambda _: replace(signed, time_s=signed.time_s + 1)))
+    story.period()
+    assert story.states("paris") == {"shop.db": "running"}
+    assert "without a valid signature" in story.luc("info shop")
+    story.run(RECOVERIES.update(lyon, "0/shop", lambda _: signed))
+    story.period()
+    assert story.states("paris") == {"shop.db": "stopped"}
+    assert "recovered in lyon, and stopped here" in story.luc("info shop")
+    story.luc("rm shop --yes")
+    story.period()
+    assert story.run(PROTECTED.values(paris)) == story.run(RECOVERIES.values(lyon)) == []
+
+
+def test_changes_during_a_cut_wait_for_approval_and_keep_the_old_copy(story):
+    with story.cells.lyon_cut():
+        assert "site protect shop --from paris" in story.luc(f"run {story.file(more='')}")
+    assert story.period() is None
+    story.luc("site protect shop --from paris", at="lyon")
+    first = story.period()
+    with story.cells.lyon_cut():
+        story.luc(f"apply {story.file()} --yes")
+    assert story.period() == first
+    assert "have changed since an admin approved" in story.luc("info shop")
+    story.luc("site protect shop --from paris", at="lyon")
+    for command in ("suspend shop", "resume shop", "stop shop"):
+        story.luc(command)
+        assert story.period().disks.keys() == {"shop.db", "data+disk"}
+    assert story.period().ve.off == ("shop.db",)
+    story.luc(f"apply {story.file('')} --yes")
+    assert (story.period(), story.slots) == (None, set())
+    assert not any(each["note"] for each in story.luc("checkpoint ls shop --format json"))
+
+
+def test_a_third_site_vetoes_and_a_taken_name_needs_another(story, monkeypatch):
+    async def only_nantes(sites, cell, answers=recovery.answers):
+        return sites.name == "nantes" and await answers(sites, cell)
+
+    story.run(story.net.join("nantes"))
+    story.run(story.net.exchange())
+    story.luc(f"run {story.file('')}", at="lyon")
+    assert "lyon could not start shop now" in story.luc(f"run {story.file()}")
+    story.period()
+    monkeypatch.setattr(recovery, "answers", only_nantes)
+    assert "paris answers nantes" in story.luc("site recover paris --yes", at="lyon", fails=True)
+    with story.cells.lyon_cut():
+        assert "exists already" in story.luc("site recover paris --yes", at="lyon", fails=True)
+        story.luc("site recover paris --ve shop --as shop2 --yes", at="lyon")
+    assert story.states("lyon") == {"shop.db": "running", "shop2.db": "running"}
+
+
+def test_settings_that_cannot_work_are_refused(story):
+    for ve, more, why in (
+        ('durability = "every 5 min to paris"', "", "name one of: lyon"),
+        ("", TO_LYON, "move this line to [ve]"),
+        (TO_LYON, '[reliability]\nstandby = "every 1 h to lyon"', "both name a site"),
+        (f'{TO_LYON}\nsites = ["paris", "lyon"]', "", "must stay in one site"),
+    ):
+        assert why in story.luc(f"run {story.file(ve, more)}", fails=True)
+    assert not story.states("paris")
