@@ -38,8 +38,8 @@ from lucos.model.vm.volume import TRASH_SUFFIX
 
 DOWNLOADS = "downloads"
 SENDING = "sending"
-PULL = "pull"
-"""Name prefix of the hidden image that receives a pull."""
+PULL, STANDBY = "pull", "standby"
+"""Name prefixes of the hidden images that receive data from other sites."""
 PULL_KEPT_S = 86_400.0
 _FETCHED_AT_ONCE_BYTES = 16 * 1024 * 1024
 
@@ -374,6 +374,9 @@ class Library:
         if image.about.get("of") == "memory":
             name = name.rpartition("+memory")[0]
         _check_not_in_trash(name)
+        if image.about.get("of") == "copy" and name.startswith(f"{STANDBY}-"):
+            hint = "luc site protect VE --from SITE --undo deletes the copy"
+            raise Refused(f"{name} is a disk of another site's VE", hint=hint)
         if name.endswith(OF_DISK):
             disk = name.removesuffix(OF_DISK)
             raise Refused(f"{name} holds the data of the disk {disk}", hint=f"luc disk rm {disk}")

@@ -86,6 +86,7 @@ def test_a_lost_site_is_recovered_and_stops_its_ve_only_for_an_admins_signature(
     assert "first copy has not reached lyon" in story.luc("info shop")
     first = story.period()
     assert first.disks.keys() == {"shop.db", "data+disk"}
+    assert "needs luc site recover in lyon" in story.luc("site ls", at="lyon")
     story.disks_max = 1
     assert story.period() == first
     assert "the store is full" in story.luc("info shop.db")

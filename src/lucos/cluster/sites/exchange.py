@@ -24,6 +24,7 @@ from lucos.agent.queries.trackers import HEALTH_S, lineages_of, survey_of
 from lucos.cluster.etcd import health
 from lucos.cluster.etcd.member import authority_key
 from lucos.cluster.etcd.state_file import known_voters
+from lucos.cluster.sites.copies.lag import lags_of, with_lags
 from lucos.cluster.sites.directory import Entry, record_name
 from lucos.cluster.sites.own_entry import publish
 from lucos.cluster.sites.service import CALL_S, Sites
@@ -108,6 +109,7 @@ async def summarise(
         exposure = await asyncio.to_thread(exposure_of, survey, await lineages_of(agent), voters)
     external = any(not store.startswith("luc:") for store in agent.config.images.stores)
     sites = await asyncio.to_thread(site_rows, hosts, exposure, voting, external_store=external)
+    sites = with_lags(sites, survey.ves, await lags_of(agent, survey.ves))
     return replace(summary, sites=(*sites,))
 
 

@@ -26,6 +26,7 @@ from lucos.environments.own_rules import own_rules
 from lucos.environments.validation import checked_ve
 from lucos.model import VirtualEnvironment
 from lucos.storage.copies.protocol import Slot, slot_name
+from lucos.storage.library import STANDBY
 
 GROWTH_FACTOR = 2
 """A disk may reach this multiple of the VE's largest disk without a new approval."""
@@ -101,7 +102,7 @@ async def receive(agent: AgentComponents, peer: str, request: Update, stream: By
     name, attempt, time_s = _name(agent, peer, request.ve), secrets.token_hex(8), unix_s() - request.age_s
     approve = messages.protect_command(peer, agent.sites.name, request.ve)
     origins = {disk: origin for disk, origin in request.layout.items() if not disk.startswith(IMAGE)}
-    slots = {disk: slot_name("standby", name, disk, origins.get(disk, "")) for disk in request.disks}
+    slots = {disk: slot_name(STANDBY, name, disk, origins.get(disk, "")) for disk in request.disks}
     if await RECOVERIES.get(agent, name):
         raise Refused(f"{agent.sites.name} has recovered {request.ve}", hint=f"luc stop {request.ve}")
 
@@ -123,7 +124,11 @@ async def receive(agent: AgentComponents, peer: str, request: Update, stream: By
     assert standby is not None
     kept = dict(standby.arrived.disks.values()) if standby.arrived else {}
     wanted = [Slot(slot, standby.disk_bytes_max, kept.get(slot, 0), approve) for slot in slots.values()]
-    copies = await transfer.receive(agent, stream, wanted)
+    try:
+        copies = await transfer.receive(agent, stream, wanted)
+    finally:
+        if not await STANDBYS.get(agent, name):  # deleted meanwhile, possibly before a slot was created
+            await transfer.discard(agent, standby.slots)
     ve = replace(standby.ve, off=tuple(vm.id for vm in standby.ve.vms if vm.id in request.off))
     arrived = Arrived(
         ve, {disk: (it.image, it.number) for disk, it in zip(slots, copies, strict=True)}, time_s
@@ -144,7 +149,8 @@ async def release(agent: AgentComponents, peer: str, request: Release) -> bool:
     name = _name(agent, peer, request.ve)
     standby, recovery = await STANDBYS.get(agent, name), await RECOVERIES.get(agent, name)
     if standby and recovery:
-        raise Busy(f"the recovery of {request.ve} has not finished", hint=f"luc site recover {peer}")
+        hint = f"{messages.protect_command(peer, agent.sites.name, request.ve)} --undo deletes the copy"
+        raise Busy(f"the recovery of {request.ve} has not finished", hint=hint)
     if standby and standby.id == request.id:
         await delete(agent, standby)
     if recovery and recovery.id == request.id:

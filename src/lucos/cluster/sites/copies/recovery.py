@@ -48,11 +48,8 @@ async def recover_site(context: Context, request: requests.RecoverSite) -> list[
     standbys = await holder.standbys_of(agent, site, request.ve)
     signer_of(context)
     cell = agent.sites.cells.get(site)
-    for standby in standbys:
-        # A site stops a VE whose recovery has started, so that recovery must be able to finish.
-        if cell and cell.number == standby.cell_number and not await RECOVERIES.get(agent, standby.name):
-            await _check_silent(agent.sites, site)
-            break
+    if cell and any(cell.number == standby.cell_number for standby in standbys):
+        await _check_silent(agent.sites, site)
     state, rows = (await last_known(agent, [site])).get(site, State()), []
     others = {row.name for row in state.summary.ves} if state.summary and not request.ve else set()
     if not request.site_is_off and (others := others - {each.ve.name for each in standbys}):
