@@ -55,6 +55,7 @@ PERIODIC = re.compile(
     r"|\w+ (removed/|member/|web/|network/(settings|host/)|sites/|shared/|alert|backup|renewal|upgrade|usage)"
     r"|\w+ images/(hosts|copies|mended|names/$)"
 )
+INTENT_ENDS = re.compile(r"(delete|put images/blobs/.*) images/intents/")
 # These polls read the same keys as a start, so the proxy could not tell them apart.
 AGENT_WITHOUT_POLLS = """
 import runpy
@@ -191,7 +192,7 @@ def report(title: str, sent: list[Request], end_s: float, *, trace: bool) -> Non
     recorded_s = max((each.end_s for each in sent if each.text.startswith("put images/wit")), default=None)
     if recorded_s is None:
         raise SystemExit(f"{title} got no replica")
-    attached_s = min(each.end_s for each in sent if each.text.startswith("delete images/intents/"))
+    attached_s = min(each.end_s for each in sent if INTENT_ENDS.match(each.text))
     later = [each for each in sent if " images/" in each.text and each.end_s > attached_s]
     start = in_sequence(each for each in sent if each.end_s <= end_s and each not in later)
     replica = in_sequence(each for each in later if each.end_s <= recorded_s)

@@ -94,7 +94,12 @@ async def launch(context: Context, request: requests.Launch) -> VeRow:
 
 
 async def _run(context: Context, described: VirtualEnvironment, timeout_s: float | None) -> VeRow:
-    ve = await checked(context, with_host_seed(described))
+    async def is_new() -> bool:
+        with suppress(LucError):
+            return await VES.record(context.agent, described.name) is None
+        return False
+
+    ve, new = await asyncio.gather(checked(context, with_host_seed(described)), is_new())
     if await spanning.spans_sites(context, ve):
         return await spanning.run(context, ve, timeout_s)
     about = {ve.name, f"{ve.name}.*"}
@@ -102,6 +107,9 @@ async def _run(context: Context, described: VirtualEnvironment, timeout_s: float
     await approve_standby(context, ve)
     nodes = tuple(sorted({o.node for o in outcomes}))
     row = VeRow(ve.name, "running", len(ve.vms), len(outcomes), nodes)
+    if new:
+        await _warn_of_waiting(context, ve)
+        return replace(row, owner=context.caller.name, tags=ve.tags or ())
     with suppress(LucError):  # the operation itself has succeeded
         if record := await VES.get(context.agent, ve.name):  # a previously stopped VE keeps its owner
             await _warn_of_waiting(context, ve, record)

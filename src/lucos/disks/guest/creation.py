@@ -6,6 +6,7 @@ generation is recorded in the store later, before the first commit.
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -210,28 +211,36 @@ class DiskCreator:
                     f"{vm} is to have a disk of {wanted}, and its image {image} has {least}",
                     hint="raise disk_gib, or leave it out",
                 )
-            self._generations.begin(vm, folder.name, fresh=label.fresh)
+            note = f"from {found.image.name}@{found.version.number}"
+            holder = "" if size_bytes > found.version.size_bytes else uuid.uuid4().hex[:16]
+            begin = Generations.first(vm, folder.name, fresh=label.fresh)
+            first = None if grown else self._blobs.branch_with(found.version, note, begin, holder)
+            if first is None:
+                self._generations.begin(vm, folder.name, fresh=label.fresh)
             try:
-                return found.image.about, self._branch(folder, vm, found, size_bytes)
+                if named := first is None and self._catalogue.has(vm):
+                    version = self._blobs.succeed(self._catalogue.get(vm).blob, found.version, note)
+                else:
+                    version = first or self._blobs.branch(found.version, note)
+                if size_bytes > version.size_bytes:
+                    version = self._blobs.enlarge(version, size_bytes)
+                return found.image.about, Mirror.create(
+                    folder.path,
+                    self._blobs,
+                    self._blobs.snapshot(version),
+                    epoch=version.epoch,
+                    peers=self._peers,
+                    unnamed=not named,
+                    pinned_as=holder if first else "",
+                )
             except StoreAway:
                 raise
             except (LucError, OSError):
                 with suppress(LucError):  # no host has newer writes
                     self._generations.end(vm, folder.name)
+                    if first and holder and not folder.exists:
+                        self._blobs.unpin(holder, first.blob, first.number)
                 raise
-
-    def _branch(self, folder: DiskFolder, vm: str, found: Reference, size_bytes: int) -> Mirror:
-        note = f"from {found.image.name}@{found.version.number}"
-        if named := self._catalogue.has(vm):
-            version = self._blobs.succeed(self._catalogue.get(vm).blob, found.version, note)
-        else:
-            version = self._blobs.branch(found.version, note)
-        if size_bytes > version.size_bytes:
-            version = self._blobs.enlarge(version, size_bytes)
-        snapshot = self._blobs.snapshot(version)
-        return Mirror.create(
-            folder.path, self._blobs, snapshot, epoch=version.epoch, peers=self._peers, unnamed=not named
-        )
 
     def _make_alone(
         self, folder: DiskFolder, label: Label, found: Reference, size_bytes: int, away: StoreAway

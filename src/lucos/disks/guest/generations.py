@@ -15,7 +15,7 @@ from lucos.actors.keeping import BEHIND
 from lucos.common.errors import Refused
 from lucos.disks.guest.folders import FRESH, Label
 from lucos.images.blobs import Blobs
-from lucos.images.stores.base import NoObject, objects_in
+from lucos.images.stores.base import NoObject, Transaction, objects_in, objects_of
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import is_later, may_commit
 
@@ -69,6 +69,11 @@ class Generations:
         """The most recently started disk of a volume; "" for none."""
         return self._record(vm).removesuffix(FRESH)
 
+    def writer_if_known(self, vm: str) -> str | None:
+        """Like `writer`, but None if the volume has neither a writer nor an image."""
+        found = objects_of(self._records.home, [_LIVES + vm, f"names/{vm}"])
+        return found.get(_LIVES + vm, b"").decode().removesuffix(FRESH) if found else None
+
     def writers(self) -> dict[str, Label]:
         """The label of each volume's current writer, by disk name."""
         vms = [entry.key.removeprefix(_LIVES) for entry in self._records.home.list(_LIVES)]
@@ -89,6 +94,11 @@ class Generations:
             self._records.delete([_ENDED + before])
         if before and not same:
             self.drop_journals(vm, disk)
+
+    @staticmethod
+    def first(vm: str, disk: str, *, fresh: bool) -> Transaction:
+        """The same as `begin`, for a volume that has neither a writer nor an image."""
+        return Transaction({_LIVES + vm: f"{disk}{FRESH if fresh else ''}".encode()}, [f"names/{vm}"])
 
     def fence(self, vm: str, name: str) -> None:
         """Fence earlier writers by making the placeholder `name` the writer. Journals stay."""

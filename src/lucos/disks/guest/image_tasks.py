@@ -48,7 +48,9 @@ class ImageTasks:
                 self._blobs.records.home.has(["names"])
             for name in names:
                 # In this order: once a disk is not open, the image has all of it.
-                writer = self._generations.writer(name)
+                if (writer := self._generations.writer_if_known(name)) is None:
+                    found[name] = StoredImage(0, 0.0, "", False, "")
+                    continue
                 is_open = bool(writer) and self._generations.has_newer(name)
                 latest = self._latest(name)
                 age_s = max(time.time() - self._changed_s(latest), 0.0) if latest else 0.0

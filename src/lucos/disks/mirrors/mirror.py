@@ -126,12 +126,14 @@ class Mirror(LazyDisk):
         peers: Peers | None = None,
         own: bool = True,
         unnamed: bool = False,
+        pinned_as: str = "",
     ) -> Self:
         """Create a mirror of a version, which is pinned against garbage collection until `delete`.
 
         Without `own`, the store is not contacted, and the mirror has no blob of its own: see `settle`. With
         `handover`, it continues another host's frozen mirror. `snapshot` then has the content of that
         mirror's base, and modified chunks come from `source`. For `unnamed`, see `Blobs.pin_unnamed`.
+        `pinned_as` is the mirror's id, if the caller has made the pin.
         """
         if not snapshot.size_bytes:
             raise InputError(f"blob {snapshot.blob} is empty: no disk can be made of it")
@@ -148,7 +150,7 @@ class Mirror(LazyDisk):
             if path.name != DISK:
                 path.unlink()
         state = MirrorState(
-            id=uuid.uuid4().hex[:16],
+            id=pinned_as or uuid.uuid4().hex[:16],
             blob=snapshot.blob,
             number=snapshot.number,
             size_bytes=snapshot.size_bytes,
@@ -159,9 +161,9 @@ class Mirror(LazyDisk):
             version=snapshot.version,
             own=own,
         )
-        if unnamed:
+        if unnamed and not pinned_as:
             blobs.pin_unnamed(state.id, snapshot.version)
-        elif own:
+        elif own and not pinned_as:
             blobs.pin(state.id, state.blob, state.number)
         write_state(folder, state)
         mirror = cls(folder, blobs, settings, source, peers)

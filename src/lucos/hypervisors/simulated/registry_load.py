@@ -7,7 +7,7 @@ numbers with the real service.
 RECHECK_S = 300.0
 """The period of `CHECK_REPLICA`."""
 
-CREATE = 12
+CREATE = 6
 """Create a disk from an image."""
 REUSE = 11
 """Attach a disk that a host still has."""

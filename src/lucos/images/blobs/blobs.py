@@ -24,15 +24,15 @@ from lucos.images.blobs.chunks import (
     zeros_digest,
 )
 from lucos.images.blobs.fetched import Fetched
-from lucos.images.blobs.headers import Version
+from lucos.images.blobs.headers import Version, version_key
 from lucos.images.blobs.intents import Intents
 from lucos.images.blobs.providers import BlobSettings, Providers
 from lucos.images.blobs.records import Records
 from lucos.images.blobs.snapshot import Snapshot, byte_ranges
 from lucos.images.blobs.tree import FANOUT, NOTHING
-from lucos.images.blobs.version_formats import SmallVersions, WholeVersions
+from lucos.images.blobs.version_formats import SmallVersions, WholeVersions, pack_small
 from lucos.images.blobs.versions import Versions
-from lucos.images.stores.base import ChunkStore, Data, StoreFull
+from lucos.images.stores.base import ChunkStore, Data, StoreFull, Transaction
 
 BATCH_BYTES = 8 * 1024 * 1024
 BATCHES = 4
@@ -109,6 +109,27 @@ class Blobs:
     def branch(self, source: Version, note: str = "") -> Version:
         """Like `clone`, for a version that was read within the same `keeping`. Returns the new version."""
         return self._first(uuid.uuid4().hex[:16], source, note)
+
+    def branch_with(self, source: Version, note: str, change: Transaction, holder: str) -> Version | None:
+        """`branch` and `change` in one transaction. Returns None, having done nothing, if that is refused.
+
+        With a `holder`, the transaction also pins the version, and ends the caller's `keeping`.
+        """
+
+        def publish(version: Version) -> bool:
+            new = {version_key(version.blob, 1): pack_small(version), **change.new}
+            if not holder:
+                return self.records.transact(Transaction(new, change.absent))
+            new[pin_key(holder, version.blob, 1)] = self.node.encode()
+            return self.intents.end_with(
+                lambda own: self.records.transact(Transaction(new, change.absent, own))
+            )
+
+        with self.intents.held() as intent:
+            fields = msgspec.structs.replace(
+                source, blob=uuid.uuid4().hex[:16], epoch=0, note=note, intent=intent
+            )
+            return self.versions.create(fields, source, {}, publish=publish) if self.records.apart else None
 
     def keeping(self) -> AbstractContextManager[str]:
         """Within this context, protect this thread's new, unnamed blobs from garbage collection."""

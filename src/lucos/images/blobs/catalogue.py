@@ -118,7 +118,8 @@ class Catalogue:
         name, at, which = reference.partition("@")
         image = self.get(name)
         if not at:
-            return Reference(image, self._blobs.latest(image.blob))
+            last = self._blobs.versions.shelf.latest_header(image.blob)
+            return Reference(image, last if last and not last.dropped else self._blobs.latest(image.blob))
         number = int(which) if which.isdecimal() else self.tags(image).get(which)
         if number is None:
             known = ", ".join(self.tags(image)) or "none"

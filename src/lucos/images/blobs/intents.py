@@ -12,7 +12,7 @@ import socket
 import threading
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
@@ -97,8 +97,24 @@ class Intents:
         try:
             yield name
         finally:
-            self._thread.intent = ""
-            self._end(name)
+            if self._thread.intent:
+                self._thread.intent = ""
+                self._end(name)
+
+    def end_with(self, last_write: Callable[[list[str]], bool]) -> bool:
+        """Let a transaction delete this thread's intent, whose key it gets unless other threads share it.
+
+        If it succeeds, the rest of the enclosing `held` is unprotected.
+        """
+        with self._lock:
+            name = self._thread.intent
+            if (alone := self._users[name] == 1) and self._newest[0] == name:
+                self._newest = ("", 0.0)
+        if (done := last_write([f"intents/{name}"] if alone else [])) and alone:
+            with self._lock:
+                self._thread.intent = ""
+                del self._users[name]
+        return done
 
     def check(self) -> None:
         """Raise `Refused` if this thread's intent has expired or was deleted."""

@@ -19,8 +19,10 @@ from lucos.images.stores.base import (
     NoObject,
     StoreAway,
     StoreFailed,
+    Transaction,
     keys_in,
     objects_in,
+    transact,
 )
 
 log = logging.getLogger("lucos.images")
@@ -124,6 +126,12 @@ class Records:
             return False
         self._copy(key, data)
         return True
+
+    def transact(self, change: Transaction) -> bool:
+        """See `stores.base.transact`. The records that end must have no copies."""
+        if done := transact(self.home, change):
+            self._tell(lambda store: store.put(change.new.items()))
+        return done
 
     def put(self, key: str, data: Data) -> None:
         """Write a record that may be replaced."""

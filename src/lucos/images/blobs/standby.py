@@ -13,7 +13,15 @@ from lucos.images.blobs.chunks import ChunkRef, check_packed
 from lucos.images.blobs.integrity import intact
 from lucos.images.blobs.tree import NOTHING
 from lucos.images.stores import ChunkStore, Entry, FileStore, NoObject, StoreAway, StoreFailed
-from lucos.images.stores.base import Data, RecordLister, keys_in, objects_in
+from lucos.images.stores.base import (
+    Data,
+    RecordLister,
+    Transaction,
+    keys_in,
+    objects_in,
+    objects_of,
+    transact,
+)
 from lucos.images.stores.remote import ChunkVerifier
 
 PROBE_S = 1.0
@@ -110,6 +118,13 @@ class Standby(RecordLister, ChunkVerifier):
 
     def intact(self, keys: Sequence[str]) -> set[str]:
         return self._ask(lambda: intact(self._store, keys))
+
+    def get_objects(self, keys: Sequence[str]) -> dict[str, bytes]:
+        """Never reads copies."""
+        return self._ask(lambda: objects_of(self._store, keys))
+
+    def transact(self, change: Transaction) -> bool:
+        return self._ask(lambda: transact(self._store, change))
 
     def list_keys(self, prefix: str) -> list[str]:
         return self._listed(prefix, keys_in)

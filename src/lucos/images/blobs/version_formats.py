@@ -21,7 +21,7 @@ from lucos.images.blobs.headers import (
 from lucos.images.blobs.providers import PREFIXES, Providers
 from lucos.images.blobs.records import Records
 from lucos.images.blobs.tree import SEAL_BYTES, place, unseal
-from lucos.images.stores.base import Data, NoObject, StoreFailed, keys_in
+from lucos.images.stores.base import Data, NoObject, StoreFailed, keys_in, objects_in
 
 HINT_EVERY = 16
 _LADDER = (0, 1, 2, 4, 8, 16, 32, 64)
@@ -57,6 +57,9 @@ class Shelf(Protocol):
 
     def latest(self, blob: str) -> int:
         """The highest version number of a blob; 0 if there is none."""
+
+    def latest_header(self, blob: str) -> Version | None:
+        """The header of the highest version, if one request can fetch it."""
 
     def chunk(self, blob: str, number: int) -> str:
         """The key of the chunk that has a version's nodes; "" when there is none."""
@@ -143,6 +146,9 @@ class WholeVersions:
             known[0] = low
         return low
 
+    def latest_header(self, _blob: str) -> Version | None:
+        return None
+
     def chunk(self, _blob: str, _number: int) -> str:
         return ""
 
@@ -170,7 +176,7 @@ class SmallVersions:
     def create(self, version: Version, nodes: Data) -> bool:
         if nodes:
             self._providers.store([(ChunkRef(version.nodes, 0), nodes)], small=True)
-        return self._records.create(version_key(version.blob, version.number), _small(version))
+        return self._records.create(version_key(version.blob, version.number), pack_small(version))
 
     def header(self, blob: str, number: int) -> Version:
         return self._read(version_key(blob, number))
@@ -190,7 +196,7 @@ class SmallVersions:
         return versions_in(keys_in(self._records.home, _prefix(blob)))
 
     def replace(self, version: Version) -> None:
-        self._records.put(version_key(version.blob, version.number), _small(version))
+        self._records.put(version_key(version.blob, version.number), pack_small(version))
 
     def strip(self, version: Version) -> None:
         self._records.delete([version_key(version.blob, version.number)])
@@ -206,6 +212,11 @@ class SmallVersions:
         keys = reversed(self._records.keys(f"blobs/{blob}/"))
         # A store's copies may have the hint of `WholeVersions` among them.
         return next((int(key[-8:]) for key in keys if key[-8:].isdecimal()), 0)
+
+    def latest_header(self, blob: str) -> Version | None:
+        with suppress(ValueError, StoreFailed):  # `latest` and `header` also read copies
+            return _unpack(*max(objects_in(self._records.home, f"blobs/{blob}/").items()))
+        return None
 
     def chunk(self, blob: str, number: int) -> str:
         nodes = self._nodes(blob, number)
@@ -224,7 +235,7 @@ class SmallVersions:
         if nodes := copy[HEADER_BYTES:]:
             check_record(key, copy)
             self._providers.store([(ChunkRef(version.nodes, 0), nodes)], small=True)
-        return self._records.home.create(key, _small(version))
+        return self._records.home.create(key, pack_small(version))
 
     def _find_nodes(self, blob: str, number: int) -> bytes:
         """The hash of a version's nodes."""
@@ -242,7 +253,7 @@ def _prefix(blob: str) -> str:
     return f"blobs/{blob}/" if blob else "blobs/"
 
 
-def _small(version: Version) -> bytes:
+def pack_small(version: Version) -> bytes:
     return pack_header(version).rstrip(b"\0")
 
 

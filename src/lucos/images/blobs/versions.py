@@ -126,10 +126,12 @@ class Versions:
         *,
         interim: bool = False,
         draft: Version | None = None,
+        publish: Callable[[Version], bool] | None = None,
     ) -> Version | None:
         """Create the version after `base` (or the first of another blob); None when its number is taken.
 
-        A `draft` is `base` with more changes, which become this version's, too.
+        A `draft` is `base` with more changes, which become this version's, too. `publish` writes the record
+        of a version that changes nothing, in place of the shelf.
         """
         number = base.number + 1 if fields.blob == base.blob else 1
 
@@ -156,7 +158,10 @@ class Versions:
             writer=writer + uuid.uuid4().bytes,
             interim=interim,
         )
-        return version if self._create(version, nodes) else None
+        if publish:
+            assert not nodes
+            self._intents.check()
+        return version if (publish(version) if publish else self._create(version, nodes)) else None
 
     def succeed(self, blob: str, source: Version, note: str, after: int = 0) -> Version:
         """Publish the content of `source` as the next version of `blob`, under a new epoch."""

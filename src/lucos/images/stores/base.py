@@ -6,7 +6,7 @@ Calls block and are thread-safe. Keys are ASCII, with parts joined by `/`. Objec
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple, Protocol
 
@@ -92,13 +92,46 @@ class ChunkStore(Protocol):
 
 
 class RecordLister(ABC):
-    """A store of small objects that answers `keys_in` and `objects_in` with one request each."""
+    """A store of small objects that answers the functions below with one request each."""
 
     @abstractmethod
     def list_keys(self, prefix: str) -> list[str]: ...
 
     @abstractmethod
     def list_objects(self, prefix: str) -> dict[str, bytes]: ...
+
+    @abstractmethod
+    def get_objects(self, keys: Sequence[str]) -> dict[str, bytes]: ...
+
+    @abstractmethod
+    def transact(self, change: Transaction) -> bool: ...
+
+
+class Transaction(NamedTuple):
+    """Creates the objects `new`, if they and the keys `absent` do not exist. The first value must be unique.
+
+    It also deletes the objects `ended`, which must have been written exactly once.
+    """
+
+    new: Mapping[str, bytes]
+    absent: Sequence[str] = ()
+    ended: Sequence[str] = ()
+
+
+def transact(store: ChunkStore, change: Transaction) -> bool:
+    """Apply all of `change` or nothing. Returns False on a conflict, or if the store has no transactions."""
+    return isinstance(store, RecordLister) and store.transact(change)
+
+
+def objects_of(store: ChunkStore, keys: Sequence[str]) -> dict[str, bytes]:
+    """The few small objects among `keys` that exist, read in this order or at one instant."""
+    if isinstance(store, RecordLister):
+        return store.get_objects(keys)
+    found = {}
+    for key in keys:
+        with suppress(NoObject):
+            found[key] = store.get(key)
+    return found
 
 
 def keys_in(store: ChunkStore, prefix: str) -> list[str]:
@@ -112,8 +145,4 @@ def objects_in(store: ChunkStore, prefix: str) -> dict[str, bytes]:
     """The small objects under a prefix, in the order of their keys."""
     if isinstance(store, RecordLister):
         return store.list_objects(prefix)
-    found = {}
-    for key in keys_in(store, prefix):
-        with suppress(NoObject):  # deleted meanwhile
-            found[key] = store.get(key)
-    return found
+    return objects_of(store, keys_in(store, prefix))

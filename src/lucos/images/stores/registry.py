@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from queue import LifoQueue
 from typing import TYPE_CHECKING
 
-from lucos.actors.ports import Record, RegistryDelete, RegistryGet, RegistryPut, RegistryReply
+from lucos.actors.ports import Record, RecordChange, RegistryDelete, RegistryGet, RegistryPut, RegistryReply
 from lucos.common.retries import Attempts
-from lucos.images.stores.base import Data, Entry, NoObject, RecordLister, StoreAway
+from lucos.images.stores.base import Data, Entry, NoObject, RecordLister, StoreAway, Transaction
 from lucos.registry.client import overwrite_blocking
 from lucos.registry.table import Table
 
@@ -51,8 +51,16 @@ class RegistryStore(RecordLister):
             self._write(partial(RegistryPut, 0, _named(key), bytes(data)), 0)
 
     def create(self, key: str, data: Data) -> bool:
-        value = bytes(data)
-        reply, doubt = self._try(RegistryPut(0, _named(key), value, 0))
+        return self.transact(Transaction({key: bytes(data)}))
+
+    def transact(self, change: Transaction) -> bool:
+        (key, value), *others = change.new.items()
+        also = (
+            *(RecordChange(_named(other), data) for other, data in others),
+            *(RecordChange(_named(other), None) for other in change.absent),
+            *(RecordChange(_named(other), None, 1) for other in change.ended),
+        )
+        reply, doubt = self._try(RegistryPut(0, _named(key), value, 0, also=also))
         # Each creator's value is unique, so it identifies an earlier attempt of ours.
         return reply.ok or (doubt and any(record.value == value for record in reply.records))
 
@@ -73,6 +81,11 @@ class RegistryStore(RecordLister):
 
     def has(self, keys: Iterable[str]) -> set[str]:
         return {key for key in keys if self._find(key, keys_only=True)}
+
+    def get_objects(self, keys: Sequence[str]) -> dict[str, bytes]:
+        first, *others = named = {_named(key): key for key in keys}
+        found = self._try(RegistryGet(0, first, exact=True, also=tuple(others)))[0].records
+        return {named[record.key]: record.value for record in found}
 
     def list_keys(self, prefix: str) -> list[str]:
         return [*self._under(prefix, keys_only=True)]
