@@ -17,8 +17,14 @@ CLONE_NEWNET = 0x40000000
 
 
 @pytest.fixture(scope="module")
+def stores(store: Path) -> list[Path]:
+    """The image store of each host."""
+    return [store, store]
+
+
+@pytest.fixture(scope="module")
 def hosts(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, store: Path
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, stores: list[Path]
 ) -> Iterator[list[HostUnderTest]]:
     """h1 and h2, joined by a cable; the test's main thread is in the network of h1."""
     assert request.config.cache is not None
@@ -31,7 +37,7 @@ def hosts(
             host.start(capabilities)
         pair[0].link(pair[1])
         create_authority(folder / "pki")
-        for host in pair:
+        for host, store in zip(pair, stores, strict=True):
             host.start_disks(store, folder / "pki")
             host.start_libvirtd()
         there = os.open(f"/proc/{pair[0].pid}/ns/net", os.O_RDONLY)

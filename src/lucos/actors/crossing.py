@@ -5,7 +5,8 @@ after an agent restart or a power cut: the port refuses every action except `Kil
 target's guest run, or the source's guest resume after a complete transfer.
 
 A held VM is sampled as `migrating`, and at the target also as `incoming`. A `Kill` is reported as
-`migration-failed` at the target, and as `left` at the source of a complete transfer.
+`migration-failed` at the target, and as `left` at the source of a complete transfer. After a broken transfer
+the target's VM may also end by itself.
 """
 
 from __future__ import annotations

@@ -15,6 +15,7 @@ from lucos.actors.keeping import Attachment, ImageTask, LocalDisk, StoredImage
 from lucos.actors.ports import LAST, LEFT
 from lucos.common.errors import LucError, Unreachable
 from lucos.disks.guest.folders import Label
+from lucos.disks.migration.crossing import Backlog
 from lucos.disks.migration.tunnel import Way
 from lucos.disks.service import control
 from lucos.hypervisors.timeouts import Step
@@ -296,6 +297,16 @@ class Disks:
         for name in names_of(disk, spec):
             with suppress(LucError):  # the target also reports this when it takes over the disk
                 self._ask(protocol.Gone(name))
+
+    def send_disks(self, disks: dict[str, str], path: str) -> None:
+        """This and the next two calls are those of `DiskCrossings`."""
+        self._ask(protocol.SendDisks(disks, path))
+
+    def receive_disks(self, disks: dict[str, str], path: str) -> None:
+        self._ask(protocol.ReceiveDisks(disks, path))
+
+    def backlog(self, path: str, *, finish: bool = False) -> Backlog:
+        return self._ask(protocol.DiskBacklog(path, finish))
 
     def take(self, disk: str) -> None:
         """Take over a disk whose VM has arrived on this host."""

@@ -21,6 +21,7 @@ from lucos.disks.guest.image_tasks import ImageTasks
 from lucos.disks.guest.inventory import Inventory
 from lucos.disks.guest.memory_images import Memories
 from lucos.disks.guest.uploads import Uploads
+from lucos.disks.migration.crossing import DiskCrossings
 from lucos.disks.migration.disk_transfer import disk_handlers
 from lucos.disks.migration.tunnel import Tunnel
 from lucos.disks.mirrors.pins import renew_pins
@@ -145,7 +146,7 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
         elif offered:
             handlers |= store_handlers(offered)
         durability, tasks = Durability(disks, blobs), ImageTasks(blobs, disks.replication)
-        uploads = Uploads(disks, blobs)
+        uploads, crossings = Uploads(disks, blobs), DiskCrossings(disks.mirror)
         inventory = Inventory(settings.folder, disks, blobs, counter, fetch.status if fetch else None)
         memories = stack.enter_context(closing(Memories(settings.folder.with_name("memories"), blobs, peers)))
         backups = stack.enter_context(
@@ -225,6 +226,9 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
             operation(protocol.RestoreNvram)(disks.images.nvram.restore),
             operation(protocol.Precopy)(disks.precopy),
             operation(protocol.Send)(disks.send),
+            operation(protocol.SendDisks)(crossings.send),
+            operation(protocol.ReceiveDisks)(crossings.receive),
+            operation(protocol.DiskBacklog)(crossings.backlog),
             operation(protocol.Keep)(disks.keep),
             operation(protocol.Gone)(disks.gone),
             operation(protocol.Take)(disks.take),

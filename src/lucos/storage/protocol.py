@@ -13,6 +13,7 @@ from lucos.actors.keeping import ImageTask, LocalDisk, StoredImage
 from lucos.backups.repository import Backup, Pruned, Target, Verified
 from lucos.backups.store.restores import Following
 from lucos.disks.guest.folders import Label
+from lucos.disks.migration.crossing import Backlog
 from lucos.disks.migration.tunnel import Way
 from lucos.disks.nbd.faults import ExportHealth
 from lucos.disks.service.control import Request, request
@@ -256,6 +257,30 @@ class Precopy(Request[int | None]):
     disk: str
     address: str
     rate_bytes_s: float = 0.0
+
+
+@request("send_disks")
+class SendDisks(Request[None]):
+    """Copy a running VM's disks to another cell; see `DiskCrossings`."""
+
+    disks: dict[str, str]
+    path: str
+
+
+@request("receive_disks")
+class ReceiveDisks(Request[None]):
+    """The other end of `SendDisks`."""
+
+    disks: dict[str, str]
+    path: str
+
+
+@request("disk_backlog")
+class DiskBacklog(Request[Backlog]):
+    """The progress of `SendDisks`. With `finish`, its last round starts."""
+
+    path: str
+    finish: bool = False
 
 
 @request("send")

@@ -7,7 +7,7 @@ import logging
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Iterator
-from contextlib import suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from itertools import groupby
 from threading import Event
@@ -48,6 +48,29 @@ class Tap(Protocol):
         """Run a guest's flush; `local` flushes this host. Returns whether all replicas are in sync."""
 
 
+class _Watcher:
+    """Reports the offset and size of each change, and passes the change on to `next_tap`."""
+
+    def __init__(self, note: Callable[[int, int], None], next_tap: Tap | None) -> None:
+        self._note, self._next = note, next_tap
+
+    def write(self, offset: int, data: memoryview) -> None:
+        self._note(offset, len(data))
+        if self._next:
+            self._next.write(offset, data)
+
+    def zero(self, offset: int, size_bytes: int, punch: bool) -> None:
+        self._note(offset, size_bytes)
+        if self._next:
+            self._next.zero(offset, size_bytes, punch)
+
+    def flush(self, local: Callable[[], None]) -> bool:
+        if self._next:
+            return self._next.flush(local)
+        local()
+        return True
+
+
 class LazyDisk(ABC):
     """A read fetches whole chunks. A write fetches a chunk only if it partly covers a missing block."""
 
@@ -62,6 +85,8 @@ class LazyDisk(ABC):
         self._activity = local.activity
         self._used, self._region_shift = local.activity.used, local.activity.shift
         self._tap: Tap | None = None
+        self._last_tap: Tap | None = None
+        self._watchers: list[Callable[[int, int], None]] = []
         self._shift = local.chunk_bytes.bit_length() - 1
         self._run_max = 2 * max(1, AHEAD_BYTES // local.chunk_bytes)
         self._gate = Gate()
@@ -211,9 +236,9 @@ class LazyDisk(ABC):
 
     def flush(self) -> None:
         rested = self._rested() if monotonic() >= self._activity.due_s else []
-        if self._tap is None:
+        if (tap := self._tap) is None:
             self._unflushed.flush()
-        elif not self._tap.flush(self._unflushed.flush):
+        elif not tap.flush(self._unflushed.flush):
             return
         if rested and self._masks.sync():
             with suppress(OSError):  # then they stay hot
@@ -221,8 +246,30 @@ class LazyDisk(ABC):
 
     def tap(self, tap: Tap | None) -> None:
         """Tell `tap` of all changes from now on."""
+        self._last_tap = tap
+        self._chain_taps()
+
+    @contextmanager
+    def watched(self, note: Callable[[int, int], None]) -> Iterator[None]:
+        """Call `note(offset, size_bytes)` after each change, whichever tap is set."""
+        self._watchers.append(note)
+        try:
+            self._chain_taps()
+            yield
+        finally:
+            self._watchers.remove(note)
+            self._chain_taps()
+
+    def _chain_taps(self) -> None:
         with self._gate.closed():
+            tap = self._last_tap
+            for note in [*self._watchers]:
+                tap = _Watcher(note, tap)
             self._tap = tap
+
+    def kept_open(self) -> AbstractContextManager[None]:
+        """For writes on behalf of another host. Raises `OSError` if the disk is closed. Not reentrant."""
+        return self._visitors.writing()
 
     def _rested(self) -> list[int]:
         with self._gate.closed():

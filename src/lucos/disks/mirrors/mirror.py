@@ -30,7 +30,7 @@ from lucos.disks.mirrors.local.masks import CLEAN, DIRTY, ELSEWHERE, FROZEN, LOS
 from lucos.disks.mirrors.pins import note_holder, pins_held
 from lucos.disks.mirrors.transfer import PAUSE_S, Transfer
 from lucos.images.blobs import Blobs, Snapshot, Version
-from lucos.images.blobs.chunks import check_codec, digest
+from lucos.images.blobs.chunks import check_codec, digest, zeros_digest
 from lucos.images.blobs.chunks import pack as pack_chunk
 from lucos.images.blobs.fetched import Changes
 from lucos.images.peers import Peers
@@ -388,6 +388,17 @@ class Mirror(LazyDisk):
         recent = self._masks.recent(4 * LISTED_MAX) if recent is None else recent
         found = (chunk for chunk in recent if self._states[chunk] == CLEAN and self._blocks[chunk] == WHOLE)
         return [*islice(found, LISTED_MAX)]
+
+    def known_hashes(self, first: int, count_max: int) -> list[bytes | None]:
+        """The hashes of the chunks from `first` on, without reading them; None for a modified chunk."""
+        with self.kept_open():
+            # The states first: a commit moves the base before it marks chunks as clean.
+            states = self._states[first : first + count_max]
+        refs = self._readable_base().refs(first, len(states))
+        return [
+            None if state != CLEAN else ref.hash if ref else zeros_digest(self._local.size(chunk))
+            for chunk, (state, ref) in enumerate(zip(states, refs, strict=True), first)
+        ]
 
     def thaw(self) -> None:
         """Take writes again: the other host did not take the disk over."""

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from lucos.actors import Message, UnderWay
+from lucos.actors.crossing import Arrival, ContinueVm, DescribeVm, Machine, SendVm, VmDescribed, held_error
 from lucos.actors.keeping import (
     ChangeImage,
     CloseDisk,
@@ -197,6 +198,31 @@ class Adapter(ABC, Generic[M]):
         hint = 'take start = "clone" out of its VE file'
         raise Refused(f"{spec.id}: the hypervisor of {self._config.node} cannot clone VMs", hint=hint)
 
+    async def _machine_of(self, vm: str) -> Machine:
+        raise self._no_crossing(vm)
+
+    async def _expect(self, request: Perform, _arrival: Arrival) -> None:
+        raise self._no_crossing(request.action.vm)
+
+    async def _send(self, request: SendVm) -> float:
+        raise self._no_crossing(request.vm)
+
+    async def _continue(self, request: ContinueVm) -> None:
+        await self._call(request.vm, lambda d: d.spec_of(request.vm))
+
+    def _is_crossing(self, _vm: str) -> bool:
+        return False
+
+    def _no_crossing(self, vm: str) -> Refused:
+        return Refused(f"{vm}: the hypervisor of {self._config.node} cannot migrate live between sites")
+
+    async def _stop(self, action: Shutdown | Kill, timeout_s: float) -> str:
+        return await self._power.run(action, timeout_s)
+
+    async def _reported(self, _vm: str, change: str) -> str:
+        """What subscribers hear of a change; "" for nothing."""
+        return change
+
     def _trouble(self, _vm: str) -> str:
         """Why the guest fails to boot, or "" if there is no symptom."""
         return ""
@@ -285,6 +311,14 @@ class Adapter(ABC, Generic[M]):
                     message.spec.memory_mib if message.spec else 0,
                 )
                 self._answer(message.call_id, sender, vm, what, work, memory_mib=memory_mib)
+            case DescribeVm():
+                self._spawn(self._describe_vm(message, sender))
+            case SendVm(call_id=call_id, vm=vm):
+                self._answer(call_id, sender, vm, "migrate", lambda: self._cross(message))
+            case ContinueVm(call_id=call_id, vm=vm):
+                self._answer(
+                    call_id, sender, f"call {call_id} for {vm}", "continue", lambda: self._continue(message)
+                )
             case CutPower(call_id=call_id, vm=vm):
                 self._answer(call_id, sender, vm, "kill", lambda: self._cut_power(vm))
             case SetSpec(call_id=call_id, spec=spec):
@@ -385,6 +419,8 @@ class Adapter(ABC, Generic[M]):
             reply(Refused("too many calls are under way on this hypervisor", hint="try again later"))
         elif interrupts:
             self._spawn(run())
+        elif self._is_crossing(vm):
+            reply(held_error(vm))
         elif vm in self._busy or uploading or self._checkpoints.holder(vm) not in (0, hold):
             reply(Refused(f"{vm} is busy: {self._busy.get(vm, 'checkpoint')}", hint="wait for it to end"))
         else:
@@ -409,10 +445,12 @@ class Adapter(ABC, Generic[M]):
             await self._call(vm, lambda d: d.next_state(action))
         await self._check(request)
         match action:
+            case Boot() if request.arrival:
+                await self._expect(request, request.arrival)
             case Boot():
                 await self._boot(request)
             case Shutdown() | Kill():
-                return _Done(note=await self._power.run(action, request.timeout_s))
+                return _Done(note=await self._stop(action, request.timeout_s))
             case Pause():
                 await self._call(vm, lambda d: d.pause(vm))
             case Unpause():
@@ -431,6 +469,18 @@ class Adapter(ABC, Generic[M]):
             case _:
                 pass
         return _Done()
+
+    async def _describe_vm(self, request: DescribeVm, sender: str) -> None:
+        try:
+            if self._is_crossing(request.vm):
+                raise held_error(request.vm)
+            answer = VmDescribed(request.call_id, True, machine=await self._machine_of(request.vm))
+        except LucError as error:
+            answer = VmDescribed(request.call_id, False, error.in_full, error.kind)
+        self._deliver(sender, answer)
+
+    async def _cross(self, request: SendVm) -> _Done:
+        return _Done(downtime_ms=await self._send(request))
 
     async def _abort(self, vm: str) -> None:
         what = self._busy.get(vm)
@@ -487,7 +537,8 @@ class Adapter(ABC, Generic[M]):
 
     async def _ping(self, request: Ping, sender: str) -> None:
         def excused() -> bool:
-            return request.vm in self._busy or bool(self._checkpoints.holder(request.vm))
+            vm = request.vm
+            return vm in self._busy or bool(self._checkpoints.holder(vm)) or self._is_crossing(vm)
 
         answer = Pinged(request.call_id, True)
         with suppress(LucError):
@@ -533,6 +584,7 @@ class Adapter(ABC, Generic[M]):
                 "crashed",
                 "it was stopped here, because its migration destination has taken over its disks",
             )
+        reported = await self._reported(spec.id, change)
         if not spec.adopted and change in ("stopped", "crashed", "arrived"):
             await self._power.in_thread(partial(self.disks.follow, uuid, change, spec))
         if change in ("stopped", "crashed"):  # or its hold would delay the restart
@@ -544,7 +596,8 @@ class Adapter(ABC, Generic[M]):
             await self._in(self._event_thread, partial(machines.account, uuid, change, spec))
         except OSError as error:  # the drive is full or read-only
             log.warning("the ledger does not record that %s has %s: %s", spec.id, change, error)
-        self._publish(DomainChanged(spec.id, change, why, spec))
+        if reported:
+            self._publish(DomainChanged(spec.id, reported, why, spec))
 
     def _publish(self, change: DomainChanged) -> None:
         if change.change in ("arrived", "resumed"):

@@ -145,6 +145,10 @@ class Machines(ABC):
     def abort(self, vm: str) -> None:
         """Abort the VM's memory transfer. The call that started the transfer fails."""
 
+    def awaits(self, _vm: str) -> bool:
+        """Whether the VM is an arrival from another cell that may not run yet."""
+        return False
+
     def start_post_copy(self, vm: str) -> None:
         raise Refused(f"{vm}: this hypervisor has no post-copy")
 

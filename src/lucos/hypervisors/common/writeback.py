@@ -24,6 +24,11 @@ _AT_ONCE = 2
 log = logging.getLogger(__name__)
 
 
+def _owned(machines: Machines) -> list[tuple[str, VmSpec]]:
+    """The disks of an arrival from another cell are inconsistent, and must not become a version."""
+    return [(uuid, spec) for uuid, spec in machines.machines(asleep=False) if not machines.awaits(spec.id)]
+
+
 class Writeback:
     def __init__(self, call: Call, disks: Disks) -> None:
         self._call = call
@@ -58,7 +63,7 @@ class Writeback:
         while True:
             await asyncio.sleep(POLL_S)
             with suppress(LucError):  # libvirtd is restarting
-                here = await self._call("saving", lambda d: d.machines(asleep=False))
+                here = await self._call("saving", _owned)
                 wanted = {uuid: spec for uuid, spec in here if every_s(spec.durability)}
                 # A VM that has just arrived is due at once, as the time of its last upload is unknown.
                 self._due_s = {uuid: self._due_s.get(uuid, 0.0) for uuid in wanted}
@@ -85,7 +90,7 @@ class Writeback:
         """Update shares and NVRAM in a loop of its own, since disk uploads may take long."""
 
         def save(machines: Machines) -> None:
-            here = machines.machines(asleep=False)
+            here = _owned(machines)
             self._share(here)
             self._site(here)
             for uuid, spec in here:

@@ -6,8 +6,10 @@ import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
+from lucos.actors.crossing import Arrival, ContinueVm, Machine, SendVm
 from lucos.actors.ports import (
     Checkpoint,
     DomainChanged,
@@ -27,6 +29,8 @@ from lucos.hypervisors.common.guest.channels import open_console
 from lucos.hypervisors.common.machines import ENDS, Reading
 from lucos.hypervisors.libvirt.clones import clone
 from lucos.hypervisors.libvirt.connection import Connection, dotted, explain, libvirt
+from lucos.hypervisors.libvirt.crossing import qemu
+from lucos.hypervisors.libvirt.crossing.crossings import Crossings
 from lucos.hypervisors.libvirt.domains import Domains
 from lucos.hypervisors.libvirt.events import Changes, reason
 from lucos.hypervisors.libvirt.guest.agent import GuestAgents
@@ -35,7 +39,7 @@ from lucos.hypervisors.libvirt.hotplug import Hotplug
 from lucos.hypervisors.libvirt.vnc import open_screen
 from lucos.hypervisors.libvirt.xml.domain import serial_pty
 from lucos.hypervisors.settings import HypervisorSettings
-from lucos.model import Migrate, VmSpec
+from lucos.model import Kill, Migrate, Shutdown, VmSpec
 
 _RECONNECT = Backoff(0.2, 5.0)
 
@@ -51,6 +55,7 @@ class LibvirtHypervisor(Adapter[Domains]):
         parts = self.disks, self._checkpoints, config.disks_socket, self._commands
         self._spec_changes = Hotplug(self._call, self._ask, *parts)
         self._changes = Changes()
+        self.crossings = Crossings(config, self._call, self.disks, self._publish, self._migrations.waiting)
         self._connection: Connection | None = None
 
     # --- The connection -----------------------------------------------------------------------------
@@ -62,8 +67,10 @@ class LibvirtHypervisor(Adapter[Domains]):
         self._verdict = await kvm_probe.decide(self._config.accel, known, user)
         self.platform = await self._call("platform", lambda d: d.platform(self._verdict.accel))
         self._boots.found(spec.id for _, spec in await self._call("boots", lambda d: d.machines()))
+        await self.crossings.prune()
 
     async def _release(self) -> None:
+        await self.crossings.close()
         if self._connection is not None:
             await self._in(self._event_thread, self._connection.close)
         self._boots.close()
@@ -95,7 +102,7 @@ class LibvirtHypervisor(Adapter[Domains]):
         try:
             socket = self._config.seen_from_here(str(self._config.disks_socket))
             admit(self._config.disks_dir, socket, connection.qemu_user)
-            self._machines = Domains(self._config, connection)
+            self._machines = Domains(self._config, connection, self.crossings.holds)
         except libvirt().libvirtError as error:
             connection.close()
             raise explain(error, "libvirtd") from None
@@ -120,6 +127,7 @@ class LibvirtHypervisor(Adapter[Domains]):
         self._publish(DomainChanged("", "connection-restored"))
         with suppress(LucError):  # the connection was lost again
             await self._take_arrived_disks()
+            await self.crossings.prune()
 
     async def _call(self, vm: str, call: Callable[[Domains], T], pool: ThreadPoolExecutor | None = None) -> T:
         """Run `call` on the domains in a worker thread, and translate libvirt's errors."""
@@ -169,7 +177,37 @@ class LibvirtHypervisor(Adapter[Domains]):
         return self._boots.lacks_agent(vm)
 
     def _marked(self, reading: Reading) -> Reading:
-        return self._boots.marked(reading)
+        return self._boots.marked(reading._replace(vms=tuple(map(self.crossings.marked, reading.vms))))
+
+    # --- Live migration between cells ---------------------------------------------------------------
+
+    async def _machine_of(self, vm: str) -> Machine:
+        await self._call(vm, lambda _: self.disks.backlog(""))  # an older disk service refuses
+        return await self._call(vm, lambda d: qemu.describe(d, vm, self.platform))
+
+    async def _expect(self, request: Perform, arrival: Arrival) -> None:
+        await self.crossings.expect(request.action.vm, arrival, self.platform, partial(self._boot, request))
+
+    async def _send(self, request: SendVm) -> float:
+        return await self.crossings.send(request, self.platform)
+
+    async def _continue(self, request: ContinueVm) -> None:
+        await self.crossings.release(request)
+
+    def _is_crossing(self, vm: str) -> bool:
+        return vm in self.crossings.holds.by_vm
+
+    async def _abort(self, vm: str) -> None:
+        await self.crossings.abort(vm)
+        await super()._abort(vm)
+
+    async def _stop(self, action: Shutdown | Kill, timeout_s: float) -> str:
+        note = await super()._stop(action, timeout_s)
+        await self.crossings.killed(action.vm)
+        return note
+
+    async def _reported(self, vm: str, change: str) -> str:
+        return await self.crossings.reported(vm, change)
 
     # --- Events -------------------------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from lucos.actors.crossing import held_error
 from lucos.actors.ports import Perform, VmSample
 from lucos.common.errors import AlreadyExists, ErrorKind, InputError, Refused, UnknownObject
 from lucos.disks.migration.tunnel import Way
@@ -25,10 +26,12 @@ from lucos.hypervisors.common.ledger import Left
 from lucos.hypervisors.common.machines import FETCHED, SAVING, Caller, Machine, Machines, Reading
 from lucos.hypervisors.libvirt.capabilities import offers_cores, platform
 from lucos.hypervisors.libvirt.connection import Connection, explain, libvirt
+from lucos.hypervisors.libvirt.crossing.holds import Holds
 from lucos.hypervisors.libvirt.metadata import Specs
 from lucos.hypervisors.libvirt.qemu_processes import Processes
 from lucos.hypervisors.libvirt.statistics import memory_used_mib, state_of
 from lucos.hypervisors.libvirt.unmanaged_vms import OtherVms
+from lucos.hypervisors.libvirt.xml.arrival import arrival_xml
 from lucos.hypervisors.libvirt.xml.board import board_of
 from lucos.hypervisors.libvirt.xml.domain import BALLOON_PERIOD_S, domain_xml, spec_of_domain, uuid_of_domain
 from lucos.hypervisors.libvirt.xml.saved_memory import renew, snapshot_xml
@@ -49,8 +52,9 @@ _PAUSED_BY_DISK = (0, 5)
 class Domains(Machines):
     """The domains of one connection, and the suspended VMs on disk."""
 
-    def __init__(self, settings: HypervisorSettings, connection: Connection) -> None:
+    def __init__(self, settings: HypervisorSettings, connection: Connection, holds: Holds) -> None:
         super().__init__(settings)
+        self._holds = holds
         self._lv = libvirt()
         self._raw = connection.raw
         self.specs = Specs(self._raw)
@@ -67,7 +71,7 @@ class Domains(Machines):
         self.outgoing.update(domain.name() for domain in ours if self._is_leaving(domain))
         # libvirt shows the same state for a VM that is about to leave, or whose memory comes from a file.
         receiving = {domain.name() for domain in ours if state_of(*domain.state())[1]}
-        self.incoming = receiving - {*self.outgoing, *self.sleeping, *self._saving}
+        self.incoming = receiving - {*self.outgoing, *self.sleeping, *self._saving, *holds.by_vm}
         for domain in ours:
             if domain.name() not in self.outgoing and not self._processes.is_frozen(domain):
                 self.specs.hide(domain.UUIDString())
@@ -144,8 +148,16 @@ class Domains(Machines):
     def _create(self, spec: VmSpec, uuid: str, accel: str) -> None:
         log = self._settings.console_dir / f"{spec.id}.log"
         cores = accel != "kvm" or self._offers_cores
+        if machine := self._holds.machines.get(spec.id):
+            spec, cores = msgspec.structs.replace(spec, cpu_model=machine.cpu_model, vendor=""), True
+        elif self.awaits(spec.id):  # the agent is stopping
+            raise held_error(spec.id)
+        xml = domain_xml(spec, uuid, accel, log, self._settings.disks_socket, cores=cores)
         try:
-            self._raw.createXML(domain_xml(spec, uuid, accel, log, self._settings.disks_socket, cores=cores))
+            if machine:
+                self._raw.createXML(arrival_xml(xml, machine), self._lv.VIR_DOMAIN_START_PAUSED)
+            else:
+                self._raw.createXML(xml)
         except self._lv.libvirtError:
             self.check_new(spec.id)  # another caller may have created it first
             raise
@@ -280,6 +292,9 @@ class Domains(Machines):
             leaving = apart.lookupByUUIDString(domain.UUIDString())
             leaving.migrateToURI3(f"qemu+unix:///system?socket={quote(way.libvirt)}", parameters, flags)
 
+    def awaits(self, vm: str) -> bool:
+        return self._holds.awaits(vm)
+
     def abort(self, vm: str) -> None:
         self.find(vm).abortJob()
 
@@ -341,7 +356,7 @@ class Domains(Machines):
             if spec is None or state is None or (incoming and spec.id in asleep):
                 continue  # not described yet, or still being restored from disk
             by_disk = statistics.get("state.reason") in _PAUSED_BY_DISK and not spec.adopted
-            if failed := state is VmState.PAUSED and by_disk:
+            if failed := state is VmState.PAUSED and by_disk and not self._holds.forbids_resume(spec.id):
                 # The disk was full or unreachable. Retry: QEMU pauses the guest again if it still is.
                 with suppress(self._lv.libvirtError):
                     _retry(domain)

@@ -1,0 +1,265 @@
+"""The two streams of a crossing, between the site link and the local sockets of QEMU and the disk service.
+
+The disk stream is relayed unchanged. On the memory stream the source sends frames, and the target answers
+with heartbeats until it confirms that it has everything.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import socket
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Protocol, TypeVar
+
+from lucos.common.errors import LucError, OperationFailed, Unreachable
+from lucos.disks.migration.frames import HEADER, body_bytes, content, frame
+from lucos.disks.migration.tunnel import MEETING
+from lucos.disks.mirrors.transfer import Throttle
+from lucos.disks.service.qemu_user import known_user, reserve
+from lucos.hypervisors.disk_client import Disks, names_of
+from lucos.hypervisors.libvirt.crossing import qemu
+from lucos.hypervisors.libvirt.domains import Call
+from lucos.hypervisors.settings import HypervisorSettings
+from lucos.hypervisors.timeouts import Pace, Step
+from lucos.model import VmSpec
+
+HEARTBEAT_S, SILENT_S = 1.0, 15.0
+_POLL_S = 0.25
+_READ_BYTES = 1 << 20
+_ALIVE, _COMPLETE = b".", b"!"
+
+T = TypeVar("T")
+
+
+class Stream(Protocol):
+    """A connection to the other cell. `read` raises the error of the other end."""
+
+    async def read(self) -> bytes: ...
+    async def write(self, data: bytes) -> None: ...
+    async def finish(self) -> None: ...
+    async def close(self) -> None: ...
+
+
+async def together(
+    *works: Coroutine[Any, Any, object], beside: Coroutine[Any, Any, object] | None = None
+) -> None:
+    """Wait for all `works`, while `beside` runs. The first error cancels the others, and is raised."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            helper = group.create_task(beside) if beside else None
+            await asyncio.wait([group.create_task(work) for work in works])
+            if helper:
+                helper.cancel()
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+
+
+async def heartbeat(memory: Stream) -> bytes:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(SILENT_S):
+            if data := await memory.read():
+                return data
+    raise Unreachable("the other site stopped answering", hint="luc site ls shows its state")
+
+
+class Transfer:
+    """One end of a crossing. `uuid` names the domain."""
+
+    def __init__(
+        self, settings: HypervisorSettings, call: Call, disks: Disks, uuid: str, spec: VmSpec
+    ) -> None:
+        self._settings, self._disks, self._vm = settings, disks, spec.id
+        self._call = call
+        self._volumes = {volume: disk for disk, (volume, _) in names_of(uuid, spec).items()}
+        self._disks_path = str(settings.disks_socket.with_name("leaving") / secrets.token_hex(8))
+        self._memory_path = str(MEETING / f"{secrets.token_hex(2)}.libvirt-{uuid}")
+        self._loop = asyncio.get_running_loop()
+        self._threads = ThreadPoolExecutor(4, "crossing")
+        self._throttle = Throttle(settings.bandwidth_mibps * 2**20)
+        self._in_sync = asyncio.Event()
+        self._pace: Pace | None = None
+        self._paused_s = 0.0
+
+    def close(self) -> None:
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+    # --- The source -------------------------------------------------------------------------------------
+
+    async def send(
+        self,
+        memory: Stream,
+        disks: Stream,
+        begin: Callable[[], Awaitable[None]],
+        tell: Callable[[Step], None],
+    ) -> float:
+        """Returns for how many ms the guest has been paused. `begin` runs before QEMU may pause it."""
+        await together(
+            self._await_confirmation(memory),
+            self._relay_disks(disks, self._disks.send_disks),
+            self._send_memory(memory, begin),
+            beside=self._watch(tell),
+        )
+        return 1000 * (time.monotonic() - self._paused_s)
+
+    async def _await_confirmation(self, link: Stream) -> None:
+        while not ((await heartbeat(link)).endswith(_COMPLETE) and self._paused_s):
+            pass
+
+    async def _watch(self, tell: Callable[[Step], None]) -> None:
+        while not self._paused_s:
+            backlog = await self._in_thread(self._disks.backlog, self._disks_path)
+            self._in_sync.set() if backlog.in_sync else self._in_sync.clear()
+            if self._pace and backlog.in_sync:
+                # QEMU does not answer while its last write blocks, so it is not asked while memory waits.
+                progress = await self._ask(qemu.progress)
+                self._pace.poll(time.monotonic(), progress)
+                if progress:
+                    tell(Step(str(progress), progress.sent_mib))
+            else:
+                tell(Step("copying its disks", backlog.done_bytes / 2**20, backlog.total_bytes / 2**20))
+            await asyncio.sleep(_POLL_S)
+        await asyncio.sleep(2 * SILENT_S)
+        raise OperationFailed("the other site takes too long to confirm the last writes")
+
+    async def _send_memory(self, link: Stream, begin: Callable[[], Awaitable[None]]) -> None:
+        await self._in_sync.wait()
+        await begin()
+        with _listening(path := self._meeting()) as listener:
+            if user := known_user(self._settings.disks_dir):
+                reserve(path, user)
+            await self._ask(partial(qemu.start_sending, socket=self._memory_path))
+            self._pace = Pace(time.monotonic(), self._settings.migration_timeout_s)
+            connection, _ = await self._loop.sock_accept(listener)
+        async with _reading(connection) as reader:
+            while data := await reader.read(_READ_BYTES):
+                await self._in_sync.wait()  # a backlog of the disks would prolong the guest's pause
+                packed = await self._in_thread(frame, data)
+                try:
+                    async with asyncio.timeout(2 * SILENT_S):  # the guest may be paused already
+                        await link.write(packed)
+                except TimeoutError:
+                    raise OperationFailed("the other site accepts no more memory") from None
+                await self._limit_rate(len(packed))
+        self._paused_s = time.monotonic() - await self._ask(qemu.confirm_sent) / 1000
+        await link.finish()
+        await self._in_thread(partial(self._disks.backlog, self._disks_path, finish=True))
+
+    # --- The target -------------------------------------------------------------------------------------
+
+    async def receive(
+        self, memory: Stream, disks: Awaitable[Stream], complete: Callable[[], Awaitable[None]]
+    ) -> None:
+        """`complete` runs when everything has arrived, before the source hears of it."""
+
+        async def beat() -> None:
+            while True:
+                await memory.write(_ALIVE)
+                await asyncio.sleep(HEARTBEAT_S)
+
+        async def receive_disks() -> None:
+            await self._relay_disks(await disks, self._disks.receive_disks)
+
+        await together(self._receive_memory(memory), receive_disks(), beside=beat())
+        await complete()
+        await memory.write(_COMPLETE)
+
+    async def _receive_memory(self, link: Stream) -> None:
+        path, buffer = self._meeting(), bytearray()
+        await self._ask(partial(qemu.start_receiving, socket=self._memory_path))
+        try:
+            buffer += await link.read()  # QEMU may block from the connection until the first bytes
+            with socket.socket(socket.AF_UNIX) as connection:
+                connection.setblocking(False)
+                await self._loop.sock_connect(connection, str(path))
+                while header := await _take(link, buffer, HEADER.size):
+                    body = await _take(link, buffer, body_bytes(header))
+                    await self._loop.sock_sendall(connection, await self._in_thread(content, header, body))
+        except OSError as error:
+            raise self._not_loaded(str(error.strerror)) from None
+        finally:
+            path.unlink(missing_ok=True)
+        try:
+            await self._ask(qemu.confirm_received)
+        except LucError as error:
+            raise self._not_loaded(error.message) from None
+
+    def _not_loaded(self, why: str) -> OperationFailed:
+        hint = f"/var/log/libvirt/qemu/{self._vm}.log there says why"
+        return OperationFailed(f"{self._settings.node} cannot load the guest's memory: {why}", hint=hint)
+
+    # --- Both -------------------------------------------------------------------------------------------
+
+    async def _relay_disks(self, link: Stream, copy: Callable[[dict[str, str], str], None]) -> None:
+        """If the disk service hangs up, `copy` says why."""
+
+        async def outwards(connection: socket.socket) -> None:
+            with suppress(ConnectionError):
+                while data := await self._loop.sock_recv(connection, _READ_BYTES):
+                    await link.write(data)
+                    await self._limit_rate(len(data))
+
+        async def inwards(connection: socket.socket) -> None:
+            with suppress(ConnectionError):
+                while data := await link.read():
+                    await self._loop.sock_sendall(connection, data)
+                connection.shutdown(socket.SHUT_WR)
+
+        async def relay() -> None:
+            with (await self._loop.sock_accept(listener))[0] as connection:
+                await together(outwards(connection), beside=inwards(connection))
+
+        path = self._settings.seen_from_here(self._disks_path)
+        path.parent.mkdir(mode=0o700, exist_ok=True)
+        with _listening(path) as listener:
+            await together(self._in_thread(copy, self._volumes, self._disks_path), relay())
+
+    async def _limit_rate(self, size_bytes: int) -> None:
+        await asyncio.sleep(self._throttle.due_s(size_bytes) - time.monotonic())
+
+    def _meeting(self) -> Path:
+        path = self._settings.seen_from_here(self._memory_path)
+        path.parent.mkdir(mode=0o700, exist_ok=True)
+        if user := known_user(self._settings.disks_dir):
+            os.chown(path.parent, user.uid, user.gid)
+        return path
+
+    async def _ask(self, step: Callable[..., T]) -> T:
+        return await self._call(self._vm, lambda domains: step(domains, self._vm), self._threads)
+
+    async def _in_thread(self, call: Callable[..., T], *arguments: object) -> T:
+        return await self._loop.run_in_executor(self._threads, call, *arguments)
+
+
+@contextmanager
+def _listening(path: Path) -> Iterator[socket.socket]:
+    with socket.create_server(str(path), family=socket.AF_UNIX) as listener:
+        listener.setblocking(False)
+        try:
+            yield listener
+        finally:
+            path.unlink(missing_ok=True)
+
+
+@asynccontextmanager
+async def _reading(connection: socket.socket) -> AsyncIterator[asyncio.StreamReader]:
+    reader, writer = await asyncio.open_unix_connection(sock=connection, limit=_READ_BYTES // 4)
+    with closing(writer):
+        yield reader
+
+
+async def _take(link: Stream, buffer: bytearray, size_bytes: int) -> bytes:
+    """The next bytes of the stream; b"" if it ends before them."""
+    while len(buffer) < size_bytes:
+        if not (data := await link.read()):
+            return b""
+        buffer += data
+    data = bytes(buffer[:size_bytes])
+    del buffer[:size_bytes]
+    return data

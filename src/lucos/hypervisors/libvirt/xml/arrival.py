@@ -1,0 +1,58 @@
+"""The XML of a domain that waits for the memory of a guest in another cell.
+
+Hot-plugging leaves devices at other bus addresses than a boot gives them, so the source names the addresses.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+from xml.etree import ElementTree
+from xml.etree.ElementTree import Element, SubElement
+
+from lucos.actors.crossing import Machine
+
+_QEMU = "{http://libvirt.org/schemas/domain/qemu/1.0}"
+_ROOT_PORT = "pcie-root-port"
+_BUSES = ("pci", "drive")
+
+
+def addresses_of(xml: str) -> dict[str, dict[Any, str]]:
+    """The PCI and drive addresses in a running domain's XML."""
+    found = {name: device.find("address") for name, device in _devices(ElementTree.fromstring(xml)).items()}
+    return {name: it.attrib for name, it in found.items() if it is not None and it.get("type") in _BUSES}
+
+
+def arrival_xml(xml: str, machine: Machine) -> str:
+    """The argument `-incoming defer` stays in the XML. Each later use of that XML loads memory, too."""
+    domain = ElementTree.fromstring(xml)
+    (devices,) = domain.findall("devices")
+    devices[:] = [device for device in devices if device.get("model") != _ROOT_PORT]
+    for name in machine.addresses:
+        if name.startswith(_ROOT_PORT):
+            SubElement(devices, "controller", type="pci", model=_ROOT_PORT)
+    for name, device in _devices(domain).items():
+        if name in machine.addresses:
+            SubElement(
+                device, "address", {str(part): value for part, value in machine.addresses[name].items()}
+            )
+    (arguments,) = domain.findall(f"{_QEMU}commandline") or [SubElement(domain, f"{_QEMU}commandline")]
+    for value in ("-incoming", "defer"):
+        SubElement(arguments, f"{_QEMU}arg", value=value)
+    return ElementTree.tostring(domain, "unicode")
+
+
+def _devices(domain: Element) -> dict[str, Element]:
+    """The devices, by names that are the same before and after libvirt has completed the XML."""
+    kinds: dict[str, list[Element]] = {}
+    for device in domain.iterfind("devices/*"):
+        kinds.setdefault(_kind(device), []).append(device)
+    return {f"{kind}:{index}": it for kind, alike in kinds.items() for index, it in enumerate(alike)}
+
+
+def _kind(device: Element) -> str:
+    if device.tag == "controller":
+        return device.get("model" if device.get("type") == "pci" else "type", "")
+    if device.tag == "disk":
+        serial = device.findtext("serial")
+        return f"disk:{serial}" if serial else device.findall("target")[0].get("dev", "")
+    return device.tag
