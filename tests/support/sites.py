@@ -24,7 +24,7 @@ from lucos.cluster.key_exchange import KeyExchange
 from lucos.hostnet.links import LinuxLinks
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.model import mac_of
-from lucos.networks.encryption import ENCRYPT_TAG
+from lucos.networks.encryption import ENCRYPT_TAG, ForeignPeer
 from lucos.overlay import Member
 
 NETWORK = 7
@@ -38,6 +38,7 @@ class Order(msgspec.Struct):
     guests: dict[str, int]
     mtu: int
     renew: bool = False
+    foreign: dict[str, ForeignPeer] = {}
 
 
 class Host:
@@ -105,6 +106,12 @@ class Host:
         self._orders.send(
             Order([h.member for h in hosts], {h.address: h.number + 1 for h in hosts}, mtu, renew)
         )
+        self.public_key = self._orders.recv()
+
+    def share(self, other: Host, networks: list[int], mtu: int) -> None:
+        """Make a host of another cell the only peer."""
+        foreign = {other.address: ForeignPeer(other.public_key, b"k" * 32, 7410, tuple(networks))}
+        self._orders.send(Order([self.member], {other.address: other.number + 1}, mtu, foreign=foreign))
         self._orders.recv()
 
     def keys(self) -> list[str]:
@@ -150,11 +157,13 @@ async def _agent(folder: Path, me: Member, orders: Connection) -> None:
             for host, number in order.guests.items()
             if host != me.address
         )
-        links.receive(
-            Arrange(1, me.address, (Segment(NETWORK, order.mtu, "", others),), (*order.guests,)), "me"
-        )
+        keys.keys.set_foreign(order.foreign)
+        segment, local = Segment(NETWORK, order.mtu, "", others), (member.address for member in members)
+        links.receive(Arrange(1, me.address, (segment,), (*local,), foreign=(*order.foreign,)), "me")
         answer = await answers.get()
         assert answer == Arranged(1), answer
         if order.renew:
             keys.keys.renewed_s = -1e9
-        orders.send(None)
+        if order.foreign:
+            await keys.step()
+        orders.send(keys.keys.public_key)

@@ -72,6 +72,7 @@ from lucos.cluster.pki import read_keyring
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.renewer import Renewer
 from lucos.cluster.sites.admission import Admissions
+from lucos.cluster.sites.networks.controller import SiteNetworks
 from lucos.cluster.sites.service import Sites
 from lucos.cluster.upgrade.installer import Installer
 from lucos.cluster.upgrade.messages import INSTALLER
@@ -236,7 +237,8 @@ class Agent:
             lambda to, message: self.runtime.deliver(to, message, JOBS),
         )
         self._controllers = ControllerSupervisor(self, self._note)
-        self.doctor = Doctor(self, self._encryption, self._controllers.findings)
+        self._site_networks = SiteNetworks(self, self.sites, self._encryption)
+        self.doctor = Doctor(self, self._encryption, self._controllers.findings, self._site_networks)
         self.journal = Journal(self)
         self._installer = Installer(self)
         self._backups = BackupRunner(self)
@@ -303,6 +305,8 @@ class Agent:
     def _host_controllers(self) -> Iterator[Controller]:
         config = self.config
         yield MemberSync(self, self._links)
+        if self._encryption.enabled:
+            yield self._site_networks
         yield self._recorder
         yield HealthProbes(config, lambda: self._datagrams.heard.ahead_s(now_s()), self.members, self._probed)
         if config.ganglia.address:

@@ -130,7 +130,7 @@ class KeyExchange(Controller):
         """Behind NAT: assign the tunnel address, and try one key exchange with the relay if none was made."""
         if self.keys.relay:
             hold_address(self.keys.me.address)
-            await self.arrange()
+            await self._arrange()
             if not self.keys.agreements:
                 await self._exchange_with(Endpoint(self.keys.me.relay, *self.keys.relay))
 
@@ -158,14 +158,14 @@ class KeyExchange(Controller):
         if theirs.host.node != node or not is_address(theirs.host.address) or not self.keys.me.encrypt:
             raise Refused(f"{self.keys.me.node} does not take the keys that {node} offers")
         self.keys.agree(ours, theirs, (self._removals() or {}).get(node, 0.0))
-        await self.arrange()
+        await self._arrange()
 
     async def step(self) -> None:
         if now_s() > self.keys.renewed_s + RENEW_S:
             self.keys.renew(os.urandom(KEY_BYTES), now_s())
         if now_s() > self._repaired_s + REPAIR_S and self._guarded != Plan():
             self._guarded, self._connected, self._repaired_s = None, None, now_s()
-        await self.arrange()
+        await self._arrange()
         relay = [Endpoint(self.keys.me.relay, *self.keys.relay)] if self.keys.relay else []
         for host in (*relay, *self.keys.due(self._members())):
             if host.node not in self._asking:
@@ -176,8 +176,7 @@ class KeyExchange(Controller):
     async def handshakes(self) -> dict[bytes, float]:
         return await handshakes()
 
-    async def arrange(self) -> None:
-        """Apply `keys` to the device. A failure sets `trouble`."""
+    async def _arrange(self) -> None:
         async with self._turn:
             try:
                 plan = await self._guard()

@@ -30,6 +30,7 @@ from lucos.environments.records.ves import VES
 from lucos.images.stores.registry import IMAGE_RECORDS
 from lucos.monitoring.alerts.receivers import RECEIVERS
 from lucos.networks.settings import HOST_NETWORKS, NETWORK_SETTINGS
+from lucos.networks.spanning import PRESENCE
 from lucos.registry.secrets import Secret
 from lucos.registry.table import Scope, Table
 from lucos.resources.claim_index import CLAIMED
@@ -77,6 +78,7 @@ TABLES: tuple[Table[Any], ...] = (
     SPANS,
     IMAGE_RECORDS,
     HOST_NETWORKS,
+    PRESENCE,
     PLATFORMS,
     PLATFORM_SET,
     CLAIMED,

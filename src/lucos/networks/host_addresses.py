@@ -45,7 +45,7 @@ class HostAddresses:
         self._changed = changed
         kept = msgspec.msgpack.decode(saved, type=_Kept) if (saved := world.load()) else _Kept()
         self._ports, self.links, self._slots = kept.ports, kept.links, kept.slots
-        self._visitors: dict[int, list[Interface]] = {}
+        self._visitors: dict[int, list[Enter]] = {}
         self._entering: list[tuple[Enter, str]] = []
         self._checks = Checks(world, calls, changed)
         self._targets = Targets(world.node, locations)
@@ -62,7 +62,7 @@ class HostAddresses:
                 self._ports = message
                 self.poll(self._here, save=True)
             case Enter(interface=interface) if mine:
-                self._visitors.setdefault(interface.network, []).append(interface)
+                self._visitors.setdefault(interface.network, []).append(message)
                 self._entering.append((message, sender))
                 self.poll(self._here)
             case Exit(network=network) if mine and network in self._visitors:
@@ -114,15 +114,15 @@ class HostAddresses:
     def _ranges(self) -> dict[int, tuple[IPv4Network, int]]:
         """The networks that this host needs: IPv4 range and MTU."""
         found = {e.network: (IPv4Network(e.subnet), e.mtu) for _, _, e in self._ports.entrances}
-        visited = (interfaces[0] for interfaces in self._visitors.values())
+        visited = (visits[0].interface for visits in self._visitors.values())
         return {i.network: (IPv4Interface(i.addresses[0]).network, i.mtu) for i in visited} | found
 
     def _addresses(self, network: int, subnet: IPv4Network) -> tuple[str, ...]:
         """The addresses of this host's numbers. The first two and the last of a range are reserved."""
         last = subnet.num_addresses - 2
-        offsets = (
-            self._slots.get(network, Slot()).offset(n, subnet.num_addresses) for n in self._ports.numbers
-        )
+        visited = (visit.slot for visit in self._visitors.get(network, ()) if visit.slot)
+        slot = self._slots.get(network) or next(visited, Slot())
+        offsets = (slot.offset(n, subnet.num_addresses) for n in self._ports.numbers)
         return tuple(f"{subnet[last - n]}/{subnet.prefixlen}" for n in offsets if last - n > 1)
 
     def _is_full(self, network: int, subnet: IPv4Network) -> bool:
@@ -150,6 +150,12 @@ class HostAddresses:
     def ves(self) -> dict[int, str]:
         """The VEs that publish ports, by network."""
         return {entrance.network: entrance.ve for _, _, entrance in self._ports.entrances}
+
+    def visited(self) -> dict[int, str]:
+        """The spanning VEs to which users connect, by network."""
+        return {
+            network: visit.ve for network, visits in self._visitors.items() for visit in visits if visit.ve
+        }
 
     def silent(self, network: int) -> tuple[str, ...]:
         """The local VMs that fail their checks, in the format of `Attached.silent`."""

@@ -10,6 +10,7 @@ from lucos.actors import Message
 from lucos.actors.links import LanGuest
 from lucos.model import Interface, VmSpec
 from lucos.model.ve.network import TCP, Protocol
+from lucos.networks.spanning import Slot
 from lucos.overlay.members import Member
 
 NETWORKS = "networks"
@@ -158,10 +159,15 @@ class NeedNumber(Message, frozen=True):
 
 
 class Enter(Message, frozen=True):
-    """This host needs an address in the network of `interface` until `Exit`; answered by `Entered`."""
+    """This host needs an address in the network of `interface` until `Exit`; answered by `Entered`.
+
+    If the network spans cells, `ve` is its VE, and `slot` this cell's share of the addresses.
+    """
 
     call_id: int
     interface: Interface
+    ve: str = ""
+    slot: Slot | None = None
 
 
 class Entered(Message, frozen=True):

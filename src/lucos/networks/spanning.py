@@ -1,4 +1,4 @@
-"""The messages between a host's networks tracker and its controller for networks that span cells.
+"""Networks that span cells: their hosts' records, and the messages between tracker and controller.
 
 A *foreign* host or NIC is in another cell. The controller has checked all that it passes to the tracker.
 """
@@ -11,6 +11,7 @@ import msgspec
 
 from lucos.actors import Message
 from lucos.model import Interface
+from lucos.registry.table import Table
 
 SITE_NETWORKS = "site-networks"
 _BLOCKS = 16
@@ -35,6 +36,25 @@ class Slot(NamedTuple):
         return offset >= 0 and offset // max(subnet_size // _BLOCKS, 1) % self.cells == self.position
 
 
+class ListedHost(msgspec.Struct, frozen=True):
+    """A host as its cell lists it to another cell. `networks` says whether it has or expects VMs of each."""
+
+    address: Annotated[str, msgspec.Meta(max_length=45)]
+    port: Annotated[int, msgspec.Meta(ge=1, le=65529)]
+    public_key: Annotated[bytes, msgspec.Meta(max_length=32)]
+    networks: dict[int, bool]
+    present: bool = True
+
+
+class Presence(msgspec.Struct, frozen=True):
+    """A host's entry for each cell with which it shares a network."""
+
+    cells: dict[str, ListedHost]
+
+
+PRESENCE = Table("network/spanning/", Presence)
+
+
 class HostReport(msgspec.Struct, frozen=True, omit_defaults=True):
     """One host's NICs in a network, by `Interface.mac`. `silent` is as in `Attached`."""
 
@@ -49,12 +69,12 @@ class HostReport(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class LocalNetworks(Message, frozen=True):
-    """The networks that this host has `joined`, with a report for each that spans cells.
+    """The VE of each network of this host ("" if unknown), and a report for each spanning network.
 
     In a `contested` network, a foreign host reports a VM that was last seen on an unreachable local host.
     """
 
-    joined: frozenset[int]
+    ves: dict[int, str]
     reports: dict[int, HostReport]
     contested: frozenset[int] = frozenset()
 

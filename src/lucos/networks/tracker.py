@@ -249,6 +249,8 @@ class Networks(Actor):
         elif change == "incoming":
             self._incoming[vm] = interface
             self._local = None
+            if self._federated:
+                self._follow()
         elif change == "migration-failed":
             self._incoming.pop(vm, None)
             self._follow()
@@ -433,9 +435,10 @@ class Networks(Actor):
             expected = present.get(network, {}).keys() - running
             own = tuple(link.mac for link in here.interfaces if link.of_host)
             reports[network] = HostReport(tuple(sorted(running)), tuple(sorted(expected)), own, here.silent)
-        local = LocalNetworks(
-            frozenset(self._joined), reports, frozenset(filter(self._is_contested, reports))
-        )
+        ves = dict.fromkeys(sorted(self._joined), "")
+        ves |= self._host_addresses.ves() | self._host_addresses.visited()
+        ves |= {link.network: vm.partition(".")[0] for vm, link in (self._incoming | self._here).items()}
+        local = LocalNetworks(ves, reports, frozenset(filter(self._is_contested, reports)))
         if local != self._reported:
             self._reported = local
             self.world.send(SITE_NETWORKS, local)

@@ -9,13 +9,16 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+from contextlib import suppress
 from functools import partial
 
 import msgspec
 
 from lucos.agent.components import AgentComponents
 from lucos.agent.guests.streams import ByteStream, SocketStream, pump
+from lucos.cluster.sites.networks.peers import grant_of
 from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
+from lucos.environments.records.spans import SPANS
 from lucos.hostnet.links import host_device
 from lucos.hostnet.vm_connections import connect
 from lucos.model import Interface
@@ -23,7 +26,7 @@ from lucos.model.ve.network import TcpPort
 from lucos.networks.messages import NETWORKS, Enter, Entered, Exit
 
 CALL = "call"
-ENTER_S, CONNECT_S = 15.0, 5.0
+SPAN_S, ENTER_S, CONNECT_S = 2.0, 15.0, 5.0
 # After the caller has closed its side, the connection ends if the VM is silent for this long.
 SILENCE_S = 600.0
 
@@ -79,8 +82,14 @@ async def call(agent: AgentComponents, called: Called) -> ByteStream:
     """Connect to the VM from this host. Raises `Refused` if the VM does not accept."""
     link, port = called.interface, called.port
     address = link.addresses[0].partition("/")[0]
+    enter = partial(Enter, interface=link)
+    if agent.sites.federated:
+        with suppress(Unreachable, TimeoutError):  # local VMs stay reachable without a quorum
+            span = await asyncio.wait_for(SPANS.get(agent, called.vm.partition(".")[0]), SPAN_S)
+            if span and (grant := grant_of(span, agent.sites.name, link.network)):
+                enter = partial(enter, ve=grant.ve, slot=grant.slot)
     try:
-        entered = await agent.runtime.ask(NETWORKS, partial(Enter, interface=link), ENTER_S)
+        entered = await agent.runtime.ask(NETWORKS, enter, ENTER_S)
         assert isinstance(entered, Entered)
         if entered.error:
             raise OperationFailed(f"{agent.node} cannot talk to {called.vm}: {entered.error}")

@@ -16,6 +16,7 @@ from lucos.common.errors import AlreadyExists, Refused
 from lucos.environments.publishing.ports import NUMBERS, Numbers
 from lucos.model.ready import ready
 from lucos.networks.settings import HOST_NETWORKS
+from lucos.networks.spanning import PRESENCE
 from lucos.overlay.members import Member, Status
 from lucos.registry.client import NO_WRITE, Ask, NoWrite, compare_and_swap, find_record, overwrite, put
 from lucos.registry.table import Table
@@ -149,7 +150,7 @@ class Roster:
         its VMs stop waiting for it. Each step is idempotent. The revocation comes late, because it cuts off a
         host that is removing itself.
         """
-        for table in (PLATFORMS, HOST_NETWORKS):
+        for table in (PLATFORMS, HOST_NETWORKS, PRESENCE):
             if report := await table.record(self._ask, node):
                 await self.put(report.key, None, report)
         if platforms := await PLATFORM_SET.record(self._ask):

@@ -204,11 +204,12 @@ class Sites:
 
         self.serve(service, handle)
 
-    async def open(self, cell: str, service: str) -> ByteStream:
-        """Connect to a service on any host of another cell. Raises `Unreachable`."""
+    async def open(self, cell: str, service: str, address: str = "") -> ByteStream:
+        """Connect to a service on any host of another cell, or at `IP:PORT`. Raises `Unreachable`."""
         if cell not in self.cells:
             raise UnknownObject(f"there is no site {cell!r}", hint="luc site ls lists the sites")
-        stream = FramedStream(cell, await self.link.connect(self.cells[cell]))
+        target = replace(self.cells[cell], addresses=(address,)) if address else self.cells[cell]
+        stream = FramedStream(cell, await self.link.connect(target))
         try:
             await stream.write(service.encode())
         except BaseException:
@@ -217,12 +218,18 @@ class Sites:
         return stream
 
     async def call(
-        self, cell: str, service: str, request: object, kind: type[T], timeout_s: float = CALL_S
+        self,
+        cell: str,
+        service: str,
+        request: object,
+        kind: type[T],
+        timeout_s: float = CALL_S,
+        address: str = "",
     ) -> T:
         """After `Unreachable`, the request may still have taken effect."""
         try:
             async with asyncio.timeout(timeout_s):
-                stream = await self.open(cell, service)
+                stream = await self.open(cell, service, address)
                 try:
                     await stream.write(msgspec.json.encode(request))
                     await stream.finish()

@@ -25,6 +25,7 @@ from lucos.cluster.key_exchange import KeyExchange
 from lucos.cluster.member_plan import seats_wanted
 from lucos.cluster.renewal.status import examine_keys
 from lucos.cluster.sites.health import examine_sites
+from lucos.cluster.sites.networks.controller import SiteNetworks
 from lucos.cluster.sites.shared.health import examine_shared_settings
 from lucos.common.errors import LucError
 from lucos.model.conditions import ConditionKind
@@ -66,11 +67,16 @@ class Doctor:
     """Runs the checks. `examine` serves `luc doctor`, and `receive` answers other hosts' tests."""
 
     def __init__(
-        self, agent: AgentContext, encryption: KeyExchange | None = None, controllers: Check = list
+        self,
+        agent: AgentContext,
+        encryption: KeyExchange | None = None,
+        controllers: Check = list,
+        site_networks: SiteNetworks | None = None,
     ) -> None:
         self._agent = agent
         self._check_controllers = controllers
         self._encryption = encryption
+        self._site_networks = site_networks
         self._knocked: dict[str, float] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -148,6 +154,8 @@ class Doctor:
         if encryption := self._encryption:
             members, configured = self._agent.members(), config.network.encrypt is not None
             here += judge_encryption(encryption.keys, members, encryption.trouble, configured=configured)
+        if self._site_networks:
+            here += await self._site_networks.findings()
         here = [finding for finding in here if all(finding.check != each.check for each in vms)]
         here += self._check_controllers()
         me = CheckedHost(config.agent.node, config.agent.listen)
