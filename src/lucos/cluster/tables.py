@@ -29,7 +29,7 @@ from lucos.environments.records.undo_log import PARKED, UNDO
 from lucos.environments.records.ves import VES
 from lucos.images.stores.registry import IMAGE_RECORDS
 from lucos.monitoring.alerts.receivers import RECEIVERS
-from lucos.networks.settings import HOST_NETWORKS, NETWORK_SETTINGS
+from lucos.networks.settings import HOST_NETWORKS, NETWORK_SETTINGS, OTHER_SITES
 from lucos.networks.spanning import PRESENCE
 from lucos.registry.secrets import Secret
 from lucos.registry.table import Scope, Table
@@ -79,6 +79,7 @@ TABLES: tuple[Table[Any], ...] = (
     IMAGE_RECORDS,
     HOST_NETWORKS,
     PRESENCE,
+    OTHER_SITES,
     PLATFORMS,
     PLATFORM_SET,
     CLAIMED,

@@ -248,7 +248,7 @@ def start_agent(record: LabRecord, host: Host) -> None:
     if agent_pid(host) is not None:
         return
     start_disks(host)
-    if any(other.site != host.site for other in record.cell_of(host)):
+    if any(other.site != host.site for other in record.hosts):
         _make_wireguard_device(host)
     if not cgroups.pids(watchdog_group(host)):
         settings = hypervisor_settings(load_config(host.root_dir / "etc/luc/agent.toml"))

@@ -12,7 +12,7 @@ SUBNET_PREFIX_MIN = 20
 """The largest automatic subnet in the pool of a later cell."""
 _FIRST_CELL = range(1, 2**23)
 _NUMBERS = 2**23 // CELLS_MAX
-_POOLS = IPv4Network("10.128.0.0/9")
+LATER_POOLS = IPv4Network("10.128.0.0/9")
 _POOL_PREFIX = 17
 
 
@@ -33,4 +33,4 @@ def next_number(network: int) -> int:
 
 def pool_of(cell: int) -> str:
     """The pool of a cell other than the first."""
-    return f"{_POOLS[cell << 32 - _POOL_PREFIX]}/{_POOL_PREFIX}"
+    return f"{LATER_POOLS[cell << 32 - _POOL_PREFIX]}/{_POOL_PREFIX}"

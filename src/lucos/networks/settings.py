@@ -81,6 +81,17 @@ class HostNetworks(msgspec.Struct, frozen=True):
 HOST_NETWORKS = Table("network/host/", HostNetworks)
 
 
+class OtherSites(msgspec.Struct, frozen=True):
+    """From the directory of cells: the cell of each known IPv4 host address, and each cell's pools."""
+
+    own_cell: int = 0
+    hosts: dict[str, str] = {}
+    pools: dict[str, tuple[str, ...]] = {}
+
+
+OTHER_SITES = Table("network/sites", OtherSites)
+
+
 def _without(networks: Iterable[IPv4Network], hole: IPv4Network) -> list[IPv4Network]:
     kept = (network for network in networks if not network.subnet_of(hole))
     return [

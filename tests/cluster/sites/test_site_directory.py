@@ -116,6 +116,7 @@ async def cost_of_three_periods(folder, count):
             await summary.SUMMARIES.put(paris, record_name(number), summary.Received(bytes(400), 0.0))
         await change_directory(paris, lambda copy: replace(copy, numbers=copy.numbers | numbers))
         await paris.sites.refresh()
+        await paris.site_controllers["site-exchange"].record_ranges()
 
         async def counted_connect(_cell):
             cost["connections"] += 1

@@ -18,6 +18,7 @@ from lucos.agent.queries.trackers import documents_of, explained, survey_of
 from lucos.api import requests
 from lucos.api.answers import Outcome
 from lucos.api.networks import NetworkStatus
+from lucos.cluster.sites.networks.ranges import check_pool
 from lucos.cluster.sites.shared.changes import is_shared, publish
 from lucos.cluster.sites.shared.entries import RULES, Script, of_script, script_in
 from lucos.cluster.sites.shared.store import read_copy
@@ -149,6 +150,7 @@ async def allow_network(context: Context, request: requests.AllowNetwork) -> Net
 
 @operation(requests.SetSubnetPool, needs=Permission.GOVERN)
 async def set_subnet_pool(context: Context, request: requests.SetSubnetPool) -> NetworkStatus:
+    check_pool(context.agent.sites, request.pool)
     return await _change_network(context, lambda settings: settings.with_pool(request.pool))
 
 

@@ -39,7 +39,7 @@ _Short = Annotated[bytes, Meta(max_length=80)]
 class Cell(msgspec.Struct, frozen=True):
     """`name` is the cell's first site, in lower case. `ca` has CA certificates, as PEM.
 
-    `number` selects the cell's allotments, and is never reused.
+    `number` selects the cell's allotments, and is never reused. `pool` is `NetworkSettings.pool`.
     """
 
     name: Annotated[str, Meta(pattern=NAME)]
@@ -48,6 +48,7 @@ class Cell(msgspec.Struct, frozen=True):
     ca: str
     addresses: Annotated[tuple[str, ...], Meta(max_length=ADDRESSES_MAX)]
     version: int = 0
+    pool: Annotated[str, Meta(max_length=18)] = ""
 
 
 class CellKey(msgspec.Struct, frozen=True):

@@ -26,6 +26,7 @@ from lucos.cluster.etcd.member import authority_key
 from lucos.cluster.etcd.state_file import known_voters
 from lucos.cluster.sites.copies.lag import lags_of, with_lags
 from lucos.cluster.sites.directory import Entry, record_name
+from lucos.cluster.sites.networks.ranges import ranges_of
 from lucos.cluster.sites.own_entry import publish
 from lucos.cluster.sites.service import CALL_S, Sites
 from lucos.cluster.sites.summary import (
@@ -47,6 +48,7 @@ from lucos.common.clock import now_s, rng, unix_s
 from lucos.common.errors import LucError, Unreachable
 from lucos.common.plain import one_line
 from lucos.model.vm.exposure import Exposure
+from lucos.networks.settings import OTHER_SITES
 
 PERIOD_S = 10.0
 CELLS_PER_PERIOD = 3
@@ -175,6 +177,7 @@ class SiteExchange(Controller):
         super().__init__()
         self._agent, self._sites = agent, sites
         self._last = ""
+        self._ranges_revision = -1
         self._lost: set[str] = set()
         self._summary, self._packed = Summary(), b""
         self._summarised_s = self._changed_s = -inf
@@ -196,11 +199,18 @@ class SiteExchange(Controller):
         try:
             await publish(self._agent, sites.cells[sites.name])
             await sites.refresh()
+            await self.record_ranges()
         finally:
             for cell in sorted(sites.others, key=lambda name: name <= last)[:CELLS_PER_PERIOD]:
                 self._last = cell
                 if cell not in self._visits:
                     self._visits[cell] = self.spawn(self._visit(cell))
+
+    async def record_ranges(self) -> None:
+        """Once for each change of the directory."""
+        if self._ranges_revision != (revision := self._sites.directory.revision):
+            await OTHER_SITES.update(self._agent, "", lambda _: ranges_of(self._sites))
+            self._ranges_revision = revision
 
     async def settle(self) -> None:
         """Wait for the exchanges under way. A step does not wait, so that a cut does not cost the lease."""

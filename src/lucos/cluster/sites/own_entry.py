@@ -20,6 +20,7 @@ from lucos.cluster.sites.link import LINK_OFFSET
 from lucos.common.clock import unix_s
 from lucos.common.errors import Refused
 from lucos.model.host_port import at_port
+from lucos.networks.settings import NETWORK_SETTINGS
 
 SITES = "sites"
 
@@ -48,7 +49,8 @@ async def describe(agent: AgentContext, name: str, number: int, old: Entry | Non
     if old and not agent.whole:
         sites.update(old.cell.sites)
     named = tuple(sorted(sites - {""})[: directory.SITES_MAX])
-    return _signed(agent, Cell(name, number, named, "", tuple(addresses)), old)
+    pool = settings.pool if old and (settings := await NETWORK_SETTINGS.get(agent)) else ""
+    return _signed(agent, Cell(name, number, named, "", tuple(addresses), pool=pool), old)
 
 
 def _signed(agent: AgentContext, cell: Cell, old: Entry | None) -> Entry:

@@ -103,7 +103,8 @@ class TlsLink:
                     except (OSError, ValueError, LucError) as error:
                         why = why or f"{address}: {_reason(error)}"
                     else:
-                        self._preferred[cell.name] = address
+                        if len(cell.addresses) > 1:
+                            self._preferred[cell.name] = address
                         return stream
         finally:
             for task in attempts:

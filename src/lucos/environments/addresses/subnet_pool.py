@@ -14,7 +14,14 @@ from lucos.common.errors import Refused
 from lucos.environments.context import TrackerContext
 from lucos.model import VirtualEnvironment
 from lucos.networks.allotments import SUBNET_PREFIX_MIN, cell_of
-from lucos.networks.settings import HOST_NETWORKS, NETWORK_SETTINGS, HostNetworks, NetworkSettings
+from lucos.networks.settings import (
+    HOST_NETWORKS,
+    NETWORK_SETTINGS,
+    OTHER_SITES,
+    HostNetworks,
+    NetworkSettings,
+    OtherSites,
+)
 from lucos.resources.schedulers.queue import records as queue
 
 # A company's networks tend to be neighbours, so subnets avoid this much around each host if they can.
@@ -30,7 +37,11 @@ class SubnetPool:
     """Allocates subnets in blocks of 256 addresses, the smallest automatic subnet."""
 
     def __init__(
-        self, settings: NetworkSettings, hosts: Sequence[HostNetworks], ves: Sequence[VirtualEnvironment]
+        self,
+        settings: NetworkSettings,
+        hosts: Sequence[HostNetworks],
+        ves: Sequence[VirtualEnvironment],
+        sites: OtherSites | None = None,
     ) -> None:
         self._settings = settings
         addresses = {address for host in hosts for address in host.addresses}
@@ -40,6 +51,13 @@ class SubnetPool:
             routes = {route for route in routes if not _blocks([route]) > pool}
         self._real = _blocks(addresses | routes)
         self._nearby = self._real | _blocks(f"{address}/{LAN_PREFIX}" for address in addresses)
+        # Only preferences, so that no other site can use up this site's pool.
+        self._foreign: list[set[int]] = []
+        if sites:
+            far = _blocks(pool for pools in sites.pools.values() for pool in pools)
+            far |= _blocks(f"{address}/{LAN_PREFIX}" for address in sites.hosts)
+            known = _blocks(sites.hosts)
+            self._foreign = [far | self._nearby, known | self._nearby, known | self._real]
         self._used = _blocks(ve.network.subnet for ve in ves if ve.network)
         self._routed = _blocks(ve.network.subnet for ve in ves if ve.network and is_routed(ve))
 
@@ -49,6 +67,7 @@ class SubnetPool:
         if cell and not self._settings.pool:
             prefix = max(prefix, SUBNET_PREFIX_MIN)
         tries = [(self._nearby, self._used), (self._real, self._used), (self._real, self._routed)]
+        tries = [*((avoided, self._used) for avoided in self._foreign), *tries]
         for real, used in tries if is_routed(ve) else [*tries, (set(), set())]:
             for pool in pools:
                 if subnet := _free(_span(pool), number, prefix, real, used):
@@ -69,6 +88,7 @@ async def read_pool(ctx: TrackerContext, ves: Iterable[VirtualEnvironment]) -> S
         NETWORK_SETTINGS.value(record) if record else NetworkSettings(),
         [*hosts, HostNetworks(tuple(member.address for member in ctx.members))],
         [*ves, *(VirtualEnvironment(job.name, job.vms, network=job.network) for job in jobs)],
+        await OTHER_SITES.get(ctx.calls),
     )
 
 

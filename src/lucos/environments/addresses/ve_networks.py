@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from lucos.actors import Calls
 from lucos.common.errors import InputError, Refused
 from lucos.environments.addresses.lans import with_lans
-from lucos.environments.addresses.subnet_pool import SubnetPool, is_routed, read_pool
+from lucos.environments.addresses.subnet_pool import LAN_PREFIX, SubnetPool, is_routed, read_pool
 from lucos.environments.context import TrackerContext
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve
@@ -25,6 +25,7 @@ from lucos.model import Interface, Network, Row, VirtualEnvironment, mac_of
 from lucos.model.names import host_name
 from lucos.model.ve.allow_rules import within
 from lucos.networks.allotments import cell_of, next_number, numbers_of
+from lucos.networks.settings import HOST_NETWORKS, OTHER_SITES
 from lucos.networks.underlay import MTU_IPV6_MIN, guest_mtu
 from lucos.registry.table import Table
 
@@ -204,6 +205,25 @@ async def check_range(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironm
             ves = tuple(VES.value(record) for record in await VES.records(ctx.calls))
         others = [other for other in ves if other.name != ve.name and is_routed(other)]
         check_apart([IPv4Network(ve.network.subnet)], _ranges_in_use(ctx, others))
+        if not find_ve(survey, ve.name):
+            await _check_sites(ctx, ve.network)
+
+
+async def _check_sites(ctx: TrackerContext, network: Network) -> None:
+    """A new route must not hide a host of another cell.
+
+    A subnet that another cell has chosen must not hide a real network of this cell either.
+    """
+    sites, subnet = await OTHER_SITES.get(ctx.calls), IPv4Network(network.subnet)
+    if sites is None or (network.number and cell_of(network.number) == sites.own_cell):
+        return
+    for address, site in sites.hosts.items():
+        check_apart([subnet], {f"a host of {site}": IPv4Network(address)})
+    for record in await HOST_NETWORKS.records(ctx.calls) if network.number else ():
+        host = HOST_NETWORKS.value(record)
+        for real in map(IPv4Network, (*host.routes, *host.addresses)):
+            if real.prefixlen >= LAN_PREFIX:  # not a summary route
+                check_apart([subnet], {HOST_NETWORKS.name(record.key): real})
 
 
 def _takes_ipv6(ve: VirtualEnvironment) -> bool:

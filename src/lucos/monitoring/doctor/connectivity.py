@@ -26,6 +26,7 @@ from lucos.cluster.member_plan import seats_wanted
 from lucos.cluster.renewal.status import examine_keys
 from lucos.cluster.sites.health import examine_sites
 from lucos.cluster.sites.networks.controller import SiteNetworks
+from lucos.cluster.sites.networks.ranges import examine_pools
 from lucos.cluster.sites.shared.health import examine_shared_settings
 from lucos.common.errors import LucError
 from lucos.model.conditions import ConditionKind
@@ -102,6 +103,7 @@ class Doctor:
         general += await examine_keys(self._agent)
         general += await examine_shared_settings(self._agent)
         general += await examine_sites(self._agent)
+        general += await examine_pools(self._agent)
         if not everyone:
             return [*await self._examine([name for name in sorted(members) if name != me]), *general]
         hosts, unknown = await all_hosts(self._agent)

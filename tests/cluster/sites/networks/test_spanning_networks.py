@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
-from lucos.environments.records.spans import SPANS, Span, part_of
 from msgspec.structs import replace
 
 from lucos.actors.links import Arrange
@@ -18,6 +17,7 @@ from lucos.cluster.sites.networks.peers import Update
 from lucos.common.clock import now_s
 from lucos.common.errors import Refused
 from lucos.environments.addresses.ve_networks import with_addresses
+from lucos.environments.records.spans import SPANS, Span, part_of
 from lucos.environments.records.ves import VES
 from lucos.model import Boot, Kill, Migrate, Network, Resources, VirtualEnvironment, VmSpec, mac_of
 from lucos.networks.encryption import Endpoint, Keys
