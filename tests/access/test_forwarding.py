@@ -84,7 +84,6 @@ def test_root_logs_in_and_pauses_only_the_ve_of_lyon(cluster, luc):
         ("pause nice/shop", 2, "no site 'nice'"),
         ("--site= pause shop", 2, "not the name of a site"),
         ("--site paris pause lyon/shop", 2, "two sites"),
-        ("migrate shop lyon/h1", 2, "cannot migrate"),
         ("--site lyon site logout", 2, "cannot be sent"),
         ("--site lyon host stop-agent --yes", 5, "only on a host"),
         ("--site lyon user add bob", 5, "without --site"),

@@ -42,6 +42,8 @@ def described(name, hosts):
 
 
 class SiteHistory:
+    test_file = "test_site_histories.py"
+
     def __init__(self, seed, *, autonomous=True):
         self.seed, self.random = seed, Random(f"{seed}/sites")
         platform = Platform(
@@ -58,7 +60,7 @@ class SiteHistory:
         self.invariants = SiteInvariants(luc, SITES, self.fail)
         self.calm_s = dict.fromkeys(SITES, -inf)
         self.states = dict.fromkeys(SITES, "absent")  # of the changing VEs
-        self.cuts = []
+        self.cuts, self.is_stormy = [], True
         self.simulation.listeners.append(self.hear)
 
     def live(self):
@@ -83,19 +85,22 @@ class SiteHistory:
     async def wait(self, duration_s):
         await asyncio.sleep(duration_s)
         if found := [*self.broken, *map(repr, self.simulation.failures)]:
-            replay = f"pytest tests/invariants/test_site_histories.py --history-seed {self.seed} -s"
+            replay = f"pytest tests/invariants/{self.test_file} --history-seed {self.seed} -s"
             raise InvariantViolated("\n".join((found[0], *self.lines, f"replay: {replay}")))
 
     async def story(self):
         for site, hosts in SITES.items():
             await self.type(site, requests.Run(described(site, tuple(hosts))))
-        steady = self.invariants.steady = set(self.luc.fleet.running())
+        steady = self.invariants.steady = {
+            vm for vm in self.luc.fleet.running() if not self.crosses_sites(vm)
+        }
         self.write()
         for _ in range(STEPS):
             site = self.random.choice([*SITES])
             self.simulation.schedule(self.random.random() * 2, self.fault)
             await self.command(site)
             await self.wait(self.random.choice((0.5, 3.0, 15.0)))
+        self.is_stormy = False
         await self.wait(2.0)  # for the last fault
         for site, hosts in SITES.items():
             self.note(f"! {site} stays cut off")
@@ -109,12 +114,18 @@ class SiteHistory:
     async def heal_all(self):
         self.note("! all cuts heal")
         self.luc.fleet.on_run.append(
-            lambda domain: self.fail(12, f"healing started or stopped {domain.spec.id}")
+            lambda domain: (
+                self.crosses_sites(domain.spec.id)
+                or self.fail(12, f"healing started or stopped {domain.spec.id}")
+            )
         )
         self.cuts.clear()
         self.luc.heal()
         await self.wait(30.0)
         await self.check_summaries(reachable=True)
+
+    def crosses_sites(self, _vm):
+        return False
 
     async def check_summaries(self, *, reachable):
         for site, hosts in SITES.items():
@@ -169,10 +180,11 @@ class SiteHistory:
         self.counts["done in a cut"] += not error and any(hosts is SITES[site] for hosts, _ in self.cuts)
         return not error
 
-    def fault(self):
+    def fault(self, host=""):
         site, lasts_s = self.random.choice([*SITES]), self.random.choice((2.0, 12.0, 40.0))
-        kind = self.random.choice((*["uplink"] * 6, "crash", "crash", "cable", "blackout"))
-        hosts = SITES[site] if kind in ("uplink", "blackout") else [self.random.choice(SITES[site])]
+        site = self.luc.fleet.host(host).site if host else site
+        kind = self.random.choice((*["uplink"] * (2 if host else 6), "crash", "crash", "cable", "blackout"))
+        hosts = SITES[site] if kind in ("uplink", "blackout") else [host or self.random.choice(SITES[site])]
         self.note(f"! {kind}: {', '.join(hosts)} for {lasts_s:g} s")
         if kind != "uplink":
             self.calm_s[site] = max(self.calm_s[site], self.simulation.now_s + lasts_s + SETTLE_S)
@@ -180,10 +192,10 @@ class SiteHistory:
             self.cut(hosts, oneway=self.random.random() < 0.2)
             self.simulation.schedule(lasts_s, partial(self.heal, self.cuts[-1]))
             return
-        for host in hosts:
-            if self.luc.fleet.host(host).up:
-                self.luc.crash_host(host)
-                self.simulation.schedule(lasts_s + self.random.random(), partial(self.luc.repair_host, host))
+        for name in hosts:
+            if self.luc.fleet.host(name).up:
+                self.luc.crash_host(name)
+                self.simulation.schedule(lasts_s + self.random.random(), partial(self.luc.repair_host, name))
 
     def cut(self, hosts, *, oneway=False):
         self.cuts.append((hosts, oneway))

@@ -22,7 +22,7 @@ RESTORED = """rules/luc removed/ network/last network/settings reserved-name/ we
 alert/receivers backup/schedule/ backup/target/"""
 NOT_RESTORED = """address/ backup/luc backup/state/ backup/test/ checkpoint/ claimed/
 disk/ host/ images/ invitation/
-member/ network/host/ network/hosts network/sites network/spanning/
+member/ move/ network/host/ network/hosts network/sites network/spanning/
 operation/ owner-holds platform/ platforms published
 queue-history/ queue/head
 queue/vjob/ registry renewal shared/copy shared/lease

@@ -99,7 +99,7 @@ def _qualifiable(path: str, arguments: list[str], values: dict[str, Any]) -> lis
         return ["reference"]
     if path.startswith("network "):  # 192.0.2.0/24
         return []
-    names = ("name",) if path.startswith(_NAMED) else ("ve", "vm", "target", "there", "node")
+    names = ("name",) if path.startswith(_NAMED) else ("ve", "vm", "target", "there")
     return [name for name in arguments if name in names]
 
 
@@ -108,9 +108,6 @@ def _take_site(site: str | None, values: dict[str, Any], names: list[str]) -> st
     for name in names:
         if found := _QUALIFIED.fullmatch(values[name] or ""):
             user, named, rest = found.groups("")
-            if name == "node" and named != site:
-                hint = f"within one site: luc --site {named} migrate VM {rest}"
-                raise InputError("VMs cannot migrate between autonomous sites", hint=hint)
             if site not in (None, named):
                 raise InputError(f"the command names two sites, {site} and {named}", hint="name only one")
             site, values[name] = named, user + rest

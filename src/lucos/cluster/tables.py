@@ -24,6 +24,7 @@ from lucos.environments.publishing.floating_ips import ADDRESSES
 from lucos.environments.publishing.ports import NUMBERS, PUBLISHED
 from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.disk_claims import DISKS
+from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import SPANS
 from lucos.environments.records.undo_log import PARKED, UNDO
 from lucos.environments.records.ves import VES
@@ -76,6 +77,7 @@ TABLES: tuple[Table[Any], ...] = (
     PARKED,
     VES,
     SPANS,
+    MOVES,
     IMAGE_RECORDS,
     HOST_NETWORKS,
     PRESENCE,

@@ -233,7 +233,7 @@ def check_placeable(survey: Surveyed, ve: VirtualEnvironment) -> None:
         for node in () if uses_names(rule) else rule.nodes:
             if node not in nodes and node not in survey.silent:
                 raise unknown(f"host (in {rule})", node, nodes)
-    check_sites(survey, ve.vms)
+    check_sites(survey, () if ve.is_part else ve.vms)
     _check_platforms(ve, [node.platform for node in nodes.values()])
     largest_mib = max((n.capacity.memory_mib for n in nodes.values()), default=inf)
     for vm in ve.vms:

@@ -258,7 +258,7 @@ class Reconciler(Actor):
 
     def _follow(self, ves: list[VirtualEnvironment]) -> None:
         """Send the VEs with a `near` rule to the near tracker, which migrates VMs of settled VEs only."""
-        ruled = tuple(ve for ve in ves if any(vm.near_to for vm in ve.vms))
+        ruled = tuple(ve for ve in ves if ve.is_part or any(vm.near_to for vm in ve.vms))
         if ruled or self._following:
             self.world.send(NEAR, FollowVes(ruled))
         self._following = bool(ruled)

@@ -33,6 +33,7 @@ from lucos.environments.cluster_rules.messages import (
 )
 from lucos.environments.context import TrackerContext
 from lucos.environments.drive_relief import DriveRelief
+from lucos.environments.handover import ApplyMove, BootArrival, apply_move, boot_arrival
 from lucos.environments.messages import (
     AdoptVm,
     ApplyVe,
@@ -105,8 +106,10 @@ Conversation = Callable[[TrackerContext, Any], Coroutine[Any, Any, Any]]
 _CONVERSATIONS: dict[type[Message], Conversation] = {
     AddVm: change_vms,
     AdoptVm: adopt,
+    ApplyMove: apply_move,
     ApplyRules: apply_rules,
     ApplyVe: apply,
+    BootArrival: boot_arrival,
     ChangeCd: change_cd,
     CheckNewVe: check_new_ve,
     CheckpointVe: make_checkpoint,

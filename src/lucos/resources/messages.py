@@ -23,6 +23,7 @@ SCHEDULER = "scheduler"
 KEEPER = "volumes"
 ENVIRONMENTS = "environments"
 RULES = "rules"
+HANDOVER = "handover"
 
 
 # --- the host actor: everything that touches this host's VMs goes through it -----------------------
@@ -242,6 +243,25 @@ class SteppedAside(Message, frozen=True):
     leased: int
     lasts_s: float
     error: str = ""
+
+
+class MigrateToSite(Message, frozen=True):
+    """To `HANDOVER` on a VM's host: migrate the VM to another autonomous site; answered by `Managed`.
+
+    An empty `host` lets that site choose. The other fields are as in `Execute`.
+    """
+
+    call_id: int
+    vm: str
+    site: str
+    cause: str
+    host: str = ""
+    overbook: bool = False
+    by: By = UNSET
+
+
+class SiteFull(Reminder, frozen=True):
+    """From the scheduler to `HANDOVER`: it keeps failing to resolve this host's violation."""
 
 
 # --- from the host actor to the volume manager of its host -------------------------------------------

@@ -17,6 +17,7 @@ from lucos.agent.config import Security
 from lucos.cluster import pki
 from lucos.cluster.sites import admission
 from lucos.cluster.sites.exchange import SiteExchange
+from lucos.cluster.sites.handover.controller import SiteHandover
 from lucos.cluster.sites.service import DirectoryWatcher
 from lucos.cluster.sites.shared.controller import SettingsSync
 from lucos.common.errors import OperationFailed
@@ -94,7 +95,10 @@ class Federation:
         link = SimulatedLink(self._cluster.simulation.nodes[name], agent.cell.name, self._links)
         agent.sites.link = self._links[self._addresses[name]] = link
         agent.controllers.start(
-            DirectoryWatcher(agent, agent.sites), SiteExchange(agent, agent.sites), SettingsSync(agent)
+            DirectoryWatcher(agent, agent.sites),
+            SiteExchange(agent, agent.sites),
+            SettingsSync(agent),
+            SiteHandover(agent),
         )
         self.agents[name] = agent
         return agent

@@ -104,6 +104,7 @@ class Acquisition:
         raise Refused(f"other hosts keep changing {said(name)}", hint="try again")
 
     def _opened(self, source: str, way: _OpenPlan, salt: int, lineage: Lineage) -> Lineage:
+        lineage = lineage.claimed()
         before, spec, name, here = lineage.current, self._spec, lineage.name, self._world.node
         if _holding(before) != _holding(way.seen) or lineage.busy:
             raise _Changed("")
@@ -154,7 +155,7 @@ class Acquisition:
     async def _plan_open(self, name: str, source: str) -> _OpenPlan:
         for _ in range(TRIES_MAX):
             reads: list[Callable[[], Any]] = [
-                partial(change, self._calls, name, lambda unchanged: unchanged),
+                partial(change, self._calls, name, Lineage.claimed),
                 partial(self._has_image, name, source),
             ]
             lineage, found = await together(reads, len(reads))

@@ -17,6 +17,7 @@ from lucos.actors.keeping import ImageTask, LocalDisk, Verb
 from lucos.model.lifecycle import VolumeState, after_volume_event
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import TRASH_SUFFIX, Token
+from lucos.volumes.handover import Handover, check_not_given
 
 
 class Why(StrEnum):
@@ -46,7 +47,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
 
     In the trash: `why` is the reason, `undo` the key of the undo record, and `kept_s` the time spent there.
     `stored`: the volume has an image. `warned`: an event has announced its expiry.
-    `wanted`: a command has recently waited to recover it.
+    `wanted`: a command has recently waited to recover it. `departed`: its VM migrated to another site.
     """
 
     id: str
@@ -73,6 +74,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     stored: bool = False
     warned: bool = False
     wanted: bool = False
+    departed: bool = False
 
     @property
     def image(self) -> str:
@@ -118,7 +120,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Volume ids and disk names derive from the random `seed` and `epoch`. `aside` is the trash. It also lists
     deleted volumes until their hosts have dropped them. `tasks` is the queue of pending changes to the store.
-    Any host may run them.
+    Any host may run them. `handover` is set if the VM migrates, or has migrated, to another site.
     """
 
     name: str
@@ -127,6 +129,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
     current: Volume | None = None
     aside: tuple[Volume, ...] = ()
     tasks: tuple[ImageTask, ...] = ()
+    handover: Handover | None = None
 
     @property
     def volumes(self) -> tuple[Volume, ...]:
@@ -197,6 +200,11 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
 
     # --- Events of the volume that has the name ---------------------------------------------------------
 
+    def claimed(self) -> Lineage:
+        """Keep the VM in this site: abort its hand-over, or raise `Refused` if that is committed."""
+        check_not_given(self.name, self.handover)
+        return replace(self, handover=None) if self.handover else self
+
     def fork(
         self, why: Why, source: str = "", undo: str = "", unless: str = "", held: Container[str] = ()
     ) -> Lineage:
@@ -262,7 +270,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         """Recover a volume from the trash as the current volume. It must be in the store."""
         if self.current or volume.removed:  # keep the trash entry for the disk on a removed host
             return self.revert(volume.image, why)
-        back = volume.off_hosts("recover", why=None, undo="", stored=False, begun=True)
+        back = volume.off_hosts("recover", why=None, undo="", stored=False, begun=True, departed=False)
         others = tuple(each for each in self.aside if each.id != volume.id)
         return replace(self, current=back, aside=others).queue(Verb.RENAME, self.name, volume.image)
 

@@ -468,6 +468,7 @@ def _measured(report: DisksListed, current: Container[str]) -> DriveMeasured:
 
 def _prepared(request: PrepareVolumes, node: str, lineage: Lineage) -> Lineage:
     """Update a volume's record before its VM resumes on this host or migrates."""
+    lineage = lineage.claimed()
     volume = lineage.current
     if request.purpose is Purpose.RESUME and volume and volume.hosts and node not in volume.hosts:
         raise Refused(f"{said(lineage.name)} is on {volume.hosts[-1]} by now", hint="luc disk ls shows it")

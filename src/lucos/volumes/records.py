@@ -59,7 +59,7 @@ async def change(
         after = step(before).tidy()
         if after == before:
             return NO_WRITE
-        ended = not (after.volumes or after.tasks)
+        ended = not (after.volumes or after.tasks or (after.handover and after.handover.given))
         fenced = before.aside or before.tasks
         if ended and fenced and not any(task.verb is Verb.FORGET for task in before.tasks):
             after, ended = after.queue(Verb.FORGET, name), False
@@ -67,6 +67,13 @@ async def change(
 
     await compare_and_swap(calls, key_of(name), Lineage, changed, likely_new=likely_new)
     return after
+
+
+async def clear_tombstones(calls: Calls, ve: str) -> None:
+    """Let this site create VMs with the names of VMs that migrated away. No VM of the VE may be migrating."""
+    for name, lineage in (await read_lineages(calls, f"{ve}.")).items():
+        if lineage.handover:
+            await change(calls, name, partial(replace, handover=None))
 
 
 def _seed(name: str, number: int) -> str:

@@ -11,6 +11,7 @@ from lucos.agent.controllers.controller import Controller
 from lucos.backups.control.runner import BackupRunner
 from lucos.cluster.sites.copies.controller import SiteCopies
 from lucos.cluster.sites.exchange import SiteExchange
+from lucos.cluster.sites.handover.controller import SiteHandover
 from lucos.cluster.sites.service import DirectoryWatcher
 from lucos.cluster.sites.shared.controller import SettingsSync
 from lucos.compat.older_hosts import UpgradeTracker
@@ -32,4 +33,5 @@ def cluster_controllers(
         DirectoryWatcher(agent, agent.sites),
         SiteExchange(agent, agent.sites),
         SettingsSync(agent),
+        SiteHandover(agent),
     ]

@@ -27,6 +27,7 @@ from lucos.agent.storage.image_checks import check_cd
 from lucos.api import requests
 from lucos.api.answers import Outcome, VmRow
 from lucos.backups.control.health import troubles_of
+from lucos.cluster.sites.handover.command import destination_of, migrate_to_site
 from lucos.cluster.sites.spans.routing import on_all_parts
 from lucos.common.errors import UnknownObject, Unreachable
 from lucos.environments.messages import (
@@ -212,9 +213,11 @@ async def migrate(context: Context, request: requests.Migrate) -> Outcome:
         context.require(Permission.GOVERN, "a forced migration")
     survey = await survey_of(context.agent, request.vm.rpartition(".")[0])
     full = resolve_vm(survey, request.vm)
-    question = partial(MoveVm, vm=full, node=request.node, force=request.force)
+    site, node = await destination_of(context, survey, full, request.node)
+    question = partial(MoveVm, vm=full, node=node, force=request.force)
     source = locations(survey).get(full, "")
-    moving = asyncio.create_task(placed(context, question, {full}))
+    work = migrate_to_site(context, survey, full, site, node) if site else placed(context, question, {full})
+    moving = asyncio.create_task(work)
     try:
         if not await until_abort(context, moving):
             return (await moving)[0]
@@ -222,7 +225,7 @@ async def migrate(context: Context, request: requests.Migrate) -> Outcome:
             going = ""
             with suppress(Unreachable):
                 going = moves_of(await survey_of(context.agent, ve_of(full))).get(full, "")
-            await abort_moves(context, source, [full] if going and request.node in ("", going) else [])
+            await abort_moves(context, source, [full] if going and (site or node in ("", going)) else [])
         (outcome,) = await moving
     finally:
         moving.cancel()
@@ -230,7 +233,7 @@ async def migrate(context: Context, request: requests.Migrate) -> Outcome:
         context.cancellation.outcome = f"too late to cancel: {full} runs on {outcome.node}"
         return outcome
     survey = await survey_of(context.agent, ve_of(full))
-    if locations(survey).get(full) != source or full in moves_of(survey):
+    if (site and outcome.node != source) or locations(survey).get(full) != source or full in moves_of(survey):
         return outcome
     context.cancellation.outcome = f"{full} stays on {source}"
     raise asyncio.CancelledError

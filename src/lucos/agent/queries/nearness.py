@@ -17,6 +17,12 @@ from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
 from lucos.registry.client import TIMEOUT_S
 
 
+async def follower_of(agent: AgentContext, ve: str) -> str:
+    found = await agent.runtime.ask(MEMBERSHIP, partial(Lookup, key=ve), TIMEOUT_S)
+    assert isinstance(found, LookedUp)
+    return found.holders[0].node if found.holders else agent.node
+
+
 async def nearness_of(agent: AgentContext, name: str) -> Nearness:
     """The status of a VE's `near` rule. `name` is the VE or one of its VMs."""
     ves = {ve.name: ve for ve in await documents_of(agent, VES)}
@@ -25,9 +31,7 @@ async def nearness_of(agent: AgentContext, name: str) -> Nearness:
     if not (ruled := [vm for vm in ve.vms if vm.near_to]):
         hint = 'write near = "users" in a [[vm]] of its file, and run luc apply'
         raise Refused(f"no VM of {ve.name} has the rule near", hint=hint)
-    found = await agent.runtime.ask(MEMBERSHIP, partial(Lookup, key=ve.name), TIMEOUT_S)
-    assert isinstance(found, LookedUp)
-    node = found.holders[0].node if found.holders else agent.node
+    node = await follower_of(agent, ve.name)
     try:
         answer = await agent.runtime.ask(address(node, NEAR), partial(ExplainNear, ve=ve.name), TIMEOUT_S)
     except Unreachable:

@@ -101,7 +101,10 @@ class Release(Request[Outcome], frozen=True):
 
 
 class Migrate(Request[Outcome], frozen=True):
-    """Live-migrate a VM. The default `node` is its replica's host, or else the least loaded eligible host."""
+    """Live-migrate a VM. The default `node` is its replica's host, or else the least loaded eligible host.
+
+    `node` may also be an autonomous site, or SITE/HOST.
+    """
 
     vm: str
     node: str = ""

@@ -11,10 +11,14 @@ from lucos.cluster.sites.summary import OUTAGES, Outage
 from lucos.common.clock import unix_s
 from lucos.common.errors import Unreachable
 from lucos.common.plain import counted, lasted, listed
+from lucos.environments.name_lookup import ve_of
+from lucos.environments.records.moves import MOVES
 from lucos.environments.records.ves import VES
 
 SHOWN_MAX = 10
-CHOICE = "luc cluster join --site NAME --autonomous makes a site that works alone; its VMs stay in that site"
+CHOICE = (
+    "luc cluster join --site NAME --autonomous makes a site that works alone; failover stays in that site"
+)
 
 
 async def outages_of(agent: AgentContext) -> list[Outage]:
@@ -38,6 +42,7 @@ async def examine_sites(agent: AgentContext) -> list[Finding]:
         if (copy := await DIRECTORY.get(agent)) is None:
             return found
         outages, lags = await outages_of(agent), await lags_of(agent, await VES.values(agent))
+        moves = await MOVES.values(agent)
     except Unreachable:  # the check of the registry reports this
         return found
     for lag in sorted(lags, key=lambda lag: (not lag.fix, -(lag.lag_s or 0.0)))[:SHOWN_MAX]:
@@ -48,6 +53,14 @@ async def examine_sites(agent: AgentContext) -> list[Finding]:
         text += "; shared settings cannot change" * (cell == copy.primary)
         fix = f"check the uplinks and port {port}/tcp; if {cell} is permanently lost: luc site rm {cell}"
         found.append(finding(Status.WARNING, text, fix))
+    for move in moves[:SHOWN_MAX]:
+        text = f"the migration of {move.vm} {'from' if move.incoming else 'to'} {move.peer} waits for"
+        if move.host not in agent.present():
+            fix = f"start {move.host}; if it is off permanently: luc host rm {move.host}"
+            found.append(finding(Status.WARNING, f"{text} {move.host}", fix))
+        elif any(outage.cell == move.peer for outage in outages):
+            fix = f"if {move.peer} is off permanently: luc ve drop-site {ve_of(move.vm)} {move.peer} --lost"
+            found.append(finding(Status.WARNING, f"{text} that site", fix))
     if more := outages[SHOWN_MAX:]:
         found.append(
             finding(Status.WARNING, f"unreachable: {counted(len(more), 'more site')}", "luc site ls")

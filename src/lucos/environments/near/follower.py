@@ -4,15 +4,25 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from functools import partial
 
 import msgspec
 
+from lucos.actors import address
 from lucos.common.backoff import Backoff
 from lucos.common.errors import LucError
 from lucos.common.plain import lasted
 from lucos.environments.context import TrackerContext, outcome_of
+from lucos.environments.messages import Managed
 from lucos.environments.near.distances import Sites, round_trips_s
-from lucos.environments.near.messages import PortUse, UsersSeen
+from lucos.environments.near.messages import (
+    USES_MAX,
+    FindRemoteUsers,
+    PortUse,
+    RemoteUsersFound,
+    SiteUsers,
+    UsersSeen,
+)
 from lucos.environments.near.policy import MARGIN, Account, Demand, Waits, users_waits
 from lucos.environments.near.relocation import Busy, plan_move
 from lucos.model import Instance, VeState, VirtualEnvironment, VmSpec, VmState
@@ -21,11 +31,13 @@ from lucos.model.migration_cost import move_cost
 from lucos.model.ve.nearness import Nearness, NearVm, Sighting
 from lucos.model.vm.near import USERS, range_in, site_in
 from lucos.overlay.members import Member
-from lucos.resources.messages import Snapshot
+from lucos.resources.messages import HANDOVER, MigrateToSite, Snapshot
 
 POLL_S = 30.0
 WAIT_MAX_S = 600.0
 ENTRY_S, ENTRIES_MAX, HOSTS_MAX = 60.0, 1024, 32
+OTHER_CELL_S = 300.0
+"""The least cost of following traffic to another cell, which does not know the VM's recent migrations."""
 
 
 class _Place(msgspec.Struct, frozen=True):
@@ -69,6 +81,7 @@ class Follower:
         self._demand: dict[int, Demand] = {}  # since the last weighing
         self._entries: dict[str, tuple[UsersSeen, float]] = {}  # the last report of each host, and when
         self._measured_s: dict[str, dict[str, float]] = {}  # by address and host
+        self._cells: dict[str, SiteUsers] = {}  # the VE's other cells that answer
         self._poll_s = 0.0
         self._search = _Retry()
         self._polling = self._moving = False
@@ -92,11 +105,26 @@ class Follower:
         self._entries[seen.entry.node] = seen, self._ctx.world.now_s()
         if len(self._entries) > ENTRIES_MAX:
             del self._entries[next(iter(self._entries))]
-        site = seen.entry.site.lower()
-        for use in seen.uses:
+        self._count(seen.entry.site.lower(), seen.uses)
+
+    def _count(self, site: str, uses: Iterable[PortUse], factor: float = 1.0) -> None:
+        for use in uses:
             demand = self._demand.setdefault(use.port, Demand())
-            demand.trips[site] = demand.trips.get(site, 0.0) + use.trips
-            demand.outside_s += use.trips * use.rtt_s
+            demand.trips[site] = demand.trips.get(site, 0.0) + factor * use.trips
+            demand.outside_s += factor * use.trips * use.rtt_s
+
+    async def own_users(self, addresses: Iterable[str]) -> SiteUsers:
+        on = {vm.id for vm in self._ve.on}
+        unserved = {port for port, vms in self._served().items() if on.isdisjoint(vms)}
+        uses = [
+            PortUse(use.port, use.trips / seen.span_s, use.rtt_s)
+            for seen, _ in self._entries.values()
+            for use in seen.uses
+            if seen.span_s and use.port in unserved
+        ]
+        measured_s = await round_trips_s(self._ctx.calls, self._members(), addresses)
+        rtt_s = {each: min(by_host_s.values()) for each, by_host_s in measured_s.items() if by_host_s}
+        return SiteUsers(tuple(uses[:USES_MAX]), rtt_s)
 
     # --- weighing ---------------------------------------------------------------------------------------
 
@@ -104,6 +132,9 @@ class Follower:
         since_s = self._ctx.world.now_s() - ENTRY_S
         self._entries = {node: entry for node, entry in self._entries.items() if entry[1] > since_s}
         others = [seen.entry for seen, _ in self._entries.values() if seen.entry.node not in view.of]
+        for cell, users in self._cells.items():
+            others.append(_any_host_of(cell))
+            self._count(cell, users.uses, span_s)
         self._sites = Sites((*view.of.values(), *others)) if others else view
         demand, self._demand = self._demand, {}
         servers = {port: (vms, self._sites_of(vms)) for port, vms in self._served().items()}
@@ -156,6 +187,8 @@ class Follower:
                 yield spec, self._vms[spec.id], place
 
     def _move_s(self, place: _Place, site: str) -> float:
+        if site in self._cells and not site_in(place.instance.spec.near_to):
+            return max(move_cost(place.instance).duration_s, OTHER_CELL_S)
         replica = place.instance.replica
         there = replica in self._sites.of and self._sites.site_of(replica) == site
         return move_cost(place.instance, replica if there else "").duration_s
@@ -163,7 +196,7 @@ class Follower:
     # --- acting -----------------------------------------------------------------------------------------
 
     async def act(self) -> None:
-        if self._polling or self._ve.state is not VeState.RUNNING:
+        if self._polling or not self._vms or self._ve.state is not VeState.RUNNING:
             return
         if self._ctx.world.now_s() >= self._poll_s or (not self._moving and self._choice()):
             self._polling = True
@@ -179,7 +212,7 @@ class Follower:
         ctx = self._ctx
         self._poll_s = ctx.world.now_s() + POLL_S
         hosts = {node for place in self._places.values() for node in (place.node, place.moving_to) if node}
-        snapshots = await ctx.surveyor.some_hosts(sorted(hosts))
+        snapshots = await ctx.surveyor.some_hosts(sorted(filter(_is_local, hosts)))
         wanted = {vm.id for vm in self._ve.on}
         places = self._places_in(snapshots)
         if wanted - places.keys() and ctx.world.now_s() >= self._search.at_s:
@@ -192,6 +225,16 @@ class Follower:
         self._places = places
         addresses = {vm.near_to for vm in self._ve.vms if range_in(vm.near_to)}
         self._measured_s = await round_trips_s(ctx.calls, self._members(), addresses)
+        await self._ask_cells()
+
+    async def _ask_cells(self) -> None:
+        found: RemoteUsersFound | None = None
+        if self._ve.is_part and any(vm.near_to and not site_in(vm.near_to) for vm in self._ve.on):
+            found = await self._ctx.calls.reply(HANDOVER, partial(FindRemoteUsers, ve=self._ve.name), POLL_S)
+        self._cells = found.cells if found else {}
+        for cell, users in self._cells.items():
+            for each in users.rtt_s.keys() & self._measured_s.keys():
+                self._measured_s[each][_any_host_of(cell).node] = users.rtt_s[each]
 
     def _places_in(self, snapshots: dict[str, Snapshot]) -> dict[str, _Place]:
         return {
@@ -202,7 +245,8 @@ class Follower:
         }
 
     def _members(self) -> list[Member]:
-        return list((self._sites.of | {member.node: member for member in self._ctx.members}).values())
+        known = self._sites.of | {member.node: member for member in self._ctx.members}
+        return [member for node, member in known.items() if _is_local(node)]
 
     def _forget_leads(self, moved: str) -> None:
         """Reset the latency savings of a VM that changed site, and of the VMs that share its users."""
@@ -232,6 +276,9 @@ class Follower:
         cause, known = self._cause(spec, site), [m.node for m in self._members() if m.site.lower() == site]
         known = ctx.world.random.sample(known, min(len(known), HOSTS_MAX))
         try:
+            if self._ve.is_part and not known and await self._is_other_cell(site):
+                await self._hand_over(spec.id, vm, site, cause)
+                return
             move = await plan_move(ctx, self._ve, spec.id, site, known)
         except Busy as error:
             vm.refusals[site] = _Retry(error.message)
@@ -254,6 +301,20 @@ class Follower:
             if outcome.duration_s or answer is None:  # it has cost as much as a migration
                 vm.account.moved(now_s)
         await self._poll()
+
+    async def _is_other_cell(self, site: str) -> bool:
+        return all(member.site.lower() != site for member in (await self._ctx.survey()).members)
+
+    async def _hand_over(self, name: str, vm: _Vm, site: str, cause: str) -> None:
+        if self._vms.get(name) is not vm or (place := self._places.get(name)) is None:
+            return
+        request = partial(MigrateToSite, vm=name, site=site, cause=cause)
+        answer: Managed | None = await self._ctx.calls.reply(address(place.node, HANDOVER), request, POLL_S)
+        self._poll_s = 0.0
+        if answer is None or answer.outcomes:
+            vm.account.moved(self._ctx.world.now_s())
+        if why := (answer.error or answer.outcomes[0].error) if answer else f"{place.node} did not answer":
+            self._refused(name, vm, site, why)
 
     def _refused(self, name: str, vm: _Vm, site: str, why: str) -> None:
         retry = vm.refusals.get(site, _Retry())
@@ -283,7 +344,7 @@ class Follower:
         if not (ranked := vm.account.ranked()):
             if range_in(spec.near_to) and not self._measured_s.get(spec.near_to):
                 return "stays: no host has carried a connection with that address"
-            if spec.near_to == USERS and not self._entries:
+            if spec.near_to == USERS and not (self._entries or any(it.uses for it in self._cells.values())):
                 return "stays: no users"
             if spec.near_to == USERS and vm.waits and _better_elsewhere(vm.waits):
                 return "stays: its users are quiet"
@@ -306,11 +367,9 @@ class Follower:
             where = (place.node, place.site) if place else ("", "")
             rows.append(NearVm(spec.id, spec.near_to, *where, self._state(spec), last))
         served = {port: self._sites_of(vms) for port, vms in self._served().items()}
-        users = (
-            self._sighting(seen, use, served.get(use.port, ()))
-            for _, (seen, _) in sorted(self._entries.items())
-            for use in seen.uses
-        )
+        reports = [seen for _, (seen, _) in sorted(self._entries.items())]
+        reports += [UsersSeen(self._ve.name, _any_host_of(c), 1.0, it.uses) for c, it in self._cells.items()]
+        users = (self._sighting(seen, use, served.get(use.port, ())) for seen in reports for use in seen.uses)
         addresses = (
             Sighting(node, self._sites.site_of(node), address, None, 1000 * rtt_s, None)
             for address, measured_s in self._measured_s.items()
@@ -324,6 +383,14 @@ class Follower:
         onward_ms = min((1000 * self._sites.rtt_s(site, there) for there in servers), default=None)
         rate = use.trips / seen.span_s if seen.span_s else 0.0
         return Sighting(seen.entry.node, site, f"port {use.port}", rate, 1000 * use.rtt_s or None, onward_ms)
+
+
+def _any_host_of(cell: str) -> Member:
+    return Member(f"{cell}/*", "", 0, 0, cell)
+
+
+def _is_local(host: str) -> bool:
+    return "/" not in host
 
 
 def _better_elsewhere(waits: Waits) -> bool:

@@ -12,9 +12,11 @@ from lucos.model.ve.nearness import Nearness
 from lucos.networks.traffic import Seconds
 from lucos.overlay.members import Member
 
+USES_MAX = 1024
+
 
 class FollowVes(Reminder, frozen=True):
-    """From the local reconciler: all of its VEs that have a `near` rule."""
+    """From the local reconciler: all of its VEs that have a `near` rule, or that span autonomous sites."""
 
     ves: tuple[VirtualEnvironment, ...]
 
@@ -50,6 +52,38 @@ class FindRoundTrips(Message, frozen=True):
 class RoundTripsFound(Message, frozen=True):
     call_id: int
     rtt_s: dict[str, Seconds]
+
+
+class SiteUsers(msgspec.Struct, frozen=True):
+    """What one cell has measured: the `uses` per second of ports that it has no VM for, and round trips."""
+
+    uses: Annotated[tuple[PortUse, ...], msgspec.Meta(max_length=USES_MAX)] = ()
+    rtt_s: dict[str, Seconds] = {}
+
+
+class FindUsers(Message, frozen=True):
+    """To the follower of `ve`, on behalf of another cell; answered by `UsersFound`."""
+
+    call_id: int
+    ve: str
+    addresses: tuple[str, ...]
+
+
+class UsersFound(Message, frozen=True):
+    call_id: int
+    users: SiteUsers
+
+
+class FindRemoteUsers(Reminder, frozen=True):
+    """To `HANDOVER`: ask the other cells of `ve`; answered by `RemoteUsersFound`."""
+
+    call_id: int
+    ve: str
+
+
+class RemoteUsersFound(Reminder, frozen=True):
+    call_id: int
+    cells: dict[str, SiteUsers]
 
 
 class ExplainNear(Message, frozen=True):

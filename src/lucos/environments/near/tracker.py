@@ -12,10 +12,13 @@ from lucos.environments.near.follower import Follower
 from lucos.environments.near.messages import (
     ExplainNear,
     FindRoundTrips,
+    FindUsers,
     FollowVes,
     NearExplained,
     NotFollowed,
     RoundTripsFound,
+    SiteUsers,
+    UsersFound,
     UsersSeen,
 )
 from lucos.environments.near.observer import Observer
@@ -66,10 +69,17 @@ class NearTracker(Actor):
             case ExplainNear(call_id=call_id, ve=ve):
                 follower = self._followers.get(ve)
                 self.world.send(sender, NearExplained(call_id, follower.explain() if follower else None))
+            case FindUsers():
+                perform(self._find_users(message, sender))
             case _Weigh():
                 self._weigh()
             case _:
                 pass
+
+    async def _find_users(self, request: FindUsers, sender: str) -> None:
+        follower = self._followers.get(request.ve)
+        users = await follower.own_users(request.addresses) if follower else SiteUsers()
+        self.world.send(sender, UsersFound(request.call_id, users))
 
     def _watch(self) -> None:
         if not self._watching:

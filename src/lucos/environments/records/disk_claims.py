@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from lucos.common.errors import Refused, UnknownObject
 from lucos.environments.context import TrackerContext
 from lucos.environments.name_lookup import ve_of
+from lucos.environments.records.moves import MOVES
 from lucos.environments.records.ves import VES
 from lucos.model import DataDisk, VirtualEnvironment, VmSpec
 from lucos.registry.table import Table
@@ -160,8 +161,11 @@ def _freed(vm: str, before: DiskRecord | None) -> DiskRecord | None:
 
 
 async def _exists(ctx: TrackerContext, vm: str) -> bool:
-    """Whether the VM is on record, or its VE is locked."""
+    """Whether the VM is on record or arrives from another site, or its VE is locked."""
     record = await VES.record(ctx.calls, ve_of(vm))
     if record is None:
         return False
-    return bool(record.holder) or any(each.id == vm for each in VES.value(record).vms)
+    ve = VES.value(record)
+    if record.holder or any(each.id == vm for each in ve.vms):
+        return True
+    return ve.is_part and await MOVES.record(ctx.calls, vm) is not None

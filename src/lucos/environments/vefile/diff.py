@@ -44,7 +44,7 @@ def difference(survey: Surveyed, ve: VirtualEnvironment) -> Difference:
     off = set(record.off) if record else set()
     check_seen(survey.silent, recorded - before.keys() - off)
     known = {vm.near for vm in record.vms} if record else set()
-    check_sites(survey, (vm for vm in ve.vms if vm.near not in known))
+    check_sites(survey, (vm for vm in ve.vms if vm.near not in known and not ve.is_part))
     emulating = (host for host in survey.snapshots.values() if host.node.platform.accel == "tcg")
     emulated = {instance.spec.id for host in emulating for instance in host.instances}
     for vm in sorted(wanted.keys() & before.keys()):

@@ -32,6 +32,7 @@ from lucos.environments.records.ves import Gone, amend, create, read
 from lucos.environments.workflows.remove import only
 from lucos.model import Outcome, VeState, VirtualEnvironment, VmSpec
 from lucos.model.ve.span import SpanChange, SpanRef
+from lucos.volumes.records import clear_tombstones
 
 
 class LayOut(Reminder, frozen=True):
@@ -121,7 +122,9 @@ async def record_span(ctx: TrackerContext, request: RecordSpan) -> tuple[Outcome
                 check_not_moving(moving)
             return replace(span, ve=whole, moving=moving)
 
-        await SPANS.update(ctx.calls, name, recorded)
+        stored = await SPANS.update(ctx.calls, name, recorded)
+        if stored and stored.pending is SpanChange.APPLY and not stored.moving:
+            await clear_tombstones(ctx.calls, name)
         empty = replace(part_of(whole, ()), state=VeState.RUNNING, life=ctx.calls.number())
         if part:
             await amend(ctx.calls, name, partial(_joined, empty))
@@ -178,6 +181,7 @@ async def leave_span(ctx: TrackerContext, request: LeaveSpan) -> tuple[Outcome, 
     async with ctx.lock(name):
         _check_owned(name, await read(ctx.calls, name), request.vms)
         await SPANS.update(ctx.calls, name, leaving)
+        await clear_tombstones(ctx.calls, name)
         if not request.vms:  # the part's history describes VMs that other sites may own
             await park_checkpoints(ctx.calls, name, "")
             for key in await read_undos(ctx.calls, name):

@@ -92,6 +92,14 @@ async def switch(ctx: TrackerContext, request: SwitchVe) -> tuple[Outcome, ...]:
             raise Refused(f"{ve.name} is {ve.state}")
         elif (request.lost or here) and not ve.sleep and (waits := await held_back(ctx, ve, survey)):
             return (*endings, *waits)
+        if ve.is_part:  # a VM between two sites must not hold up the others
+            given = await _given_away(ctx, ve)
+            here = {vm.id: here[vm.id] for vm in ve.vms if vm.id in here and vm.id not in given}
+            endings += tuple(
+                Outcome(vm, False, WAITING, error=given[vm]) for vm in request.restart if vm in given
+            )
+            restart = tuple(vm for vm in request.restart if vm not in given)
+            request = replace(request, restart=restart, gone=(*request.gone, *given))
         lost, whole = _missing(survey, ve, here, request)
         images: Mapping[str, str] = {}
         behind: Collection[str] = ()
@@ -125,6 +133,15 @@ async def switch(ctx: TrackerContext, request: SwitchVe) -> tuple[Outcome, ...]:
     if done and ve.state is VeState.SLEEPING and all(vm.id in here for vm in ve.on):
         return await _keep(ctx, ve.name, outcomes)
     return (*outcomes, *endings)
+
+
+async def _given_away(ctx: TrackerContext, ve: VirtualEnvironment) -> dict[str, str]:
+    """The VMs that the part lists although another site owns them, each with a text for users."""
+    return {
+        vm: f"it belongs to the site {lineage.handover.site}, which has yet to confirm that; see luc doctor"
+        for vm, lineage in (await read_named(ctx.calls, [vm.id for vm in ve.vms])).items()
+        if lineage.handover and lineage.handover.given
+    }
 
 
 async def _start_large_resumes(

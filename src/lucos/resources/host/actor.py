@@ -15,6 +15,7 @@ import msgspec
 
 from lucos.actors import Actor, Calls, Message, Reminder, UnderWay, World, address
 from lucos.actors.attribution import on_behalf
+from lucos.actors.crossing import ContinueVm, SendVm
 from lucos.actors.keeping import Attachment
 from lucos.actors.message import actor_of, node_of
 from lucos.actors.ports import (
@@ -236,6 +237,8 @@ class Host(Actor):
                 self.world.send(sender, self._snapshots.room(call_id, self.world.now_s()))
             case Execute():
                 self._execute(message, sender)
+            case SendVm():
+                self._send_to_site(message, sender)
             case Reserve():
                 self._reserve(message, sender)
                 if self._settings.notices and self._volumes.kept:
@@ -496,6 +499,44 @@ class Host(Actor):
         )
         there = address(action.destination, HOST)
         self._calls.ask(there, reserve, self._settings.reserve_timeout_s, reserved)
+
+    def _send_to_site(self, order: SendVm, sender: str) -> None:
+        """Track a transfer to another cell like a migration, so that users see it and can interrupt it."""
+        vm, timeout_s = order.vm, self._settings.action_timeout_s + MARGIN_S
+        if doing := self._flights.doing(vm):
+            why = f"{vm} is busy: {doing} is under way"
+            self.world.send(sender, Executed(order.call_id, False, why, ErrorKind.REFUSED))
+            return
+
+        def reported(progress: str) -> None:
+            self.world.emit(EventKind.MIGRATION_PROGRESS, vm, progress)
+            self.world.send(sender, UnderWay(order.call_id))
+            if vm in self._urgent:
+                self.world.send(HYPERVISOR, AbortMigration(vm))
+
+        def sent(answer: Performed | None) -> None:
+            if answer and answer.ok and vm not in self._urgent:
+                finish(Executed(order.call_id, True, downtime_ms=answer.downtime_ms))
+                return
+            # No commit follows a failure, so the guest continues without waiting for the registry.
+            why = answer.error or "it was aborted" if answer else "the hypervisor gave no answer in time"
+            failed = Executed(order.call_id, False, why, ErrorKind.OPERATION_FAILED)
+            self._calls.ask(
+                HYPERVISOR, partial(ContinueVm, vm=vm, key=order.key), timeout_s, lambda _: finish(failed)
+            )
+
+        def finish(answer: Executed) -> None:
+            del self._flights[vm]
+            self.world.send(sender, answer)
+            self._report_flights()
+            if urgent := self._urgent.pop(vm, None):
+                self._execute(*urgent)
+
+        self._flights[vm] = Flight("migrate", "", f"{order.cell}/{order.host}", long=True)
+        self._report_flights()
+        self._calls.ask(
+            HYPERVISOR, lambda c: msgspec.structs.replace(order, call_id=c), timeout_s, sent, told=reported
+        )
 
     def _reserve_again(self, vm: str, destination: str) -> None:
         """Renew a lapsed reservation, or abort: the destination would own neither the VM nor its volumes."""

@@ -61,7 +61,7 @@ class SiteInvariants:
         if self._is_troubled(host) or self._simulation.now_s < self._troubled_s.get(host, -inf) + RECOVERY_S:
             return
         migrating = (migration[0] for migration in self._cluster.fleet.migrations())
-        if domain.frozen or (vm in self.steady and vm not in migrating):
+        if domain.frozen or (vm in self.steady and vm not in migrating and not domain.crossing):
             verb = "froze" if domain.frozen else "stopped"
             self._fail(12, f"{vm} {verb} on {host}, although the site {domain.host.site} has its quorum")
 

@@ -178,7 +178,7 @@ def _explain_site(site: str) -> None:
         hosts = Client(admin.agent_socket(CONFIG)).call(requests.Nodes(quick=True))
         if any(host.site != site and not host.witness for host in hosts):
             say(one_line(f"{site} shares a registry with other sites: VMs fail over, but a cut can stop it"))
-            say("a new site that joins with --autonomous works alone; its VMs stay in that site")
+            say("a new site that joins with --autonomous works alone; failover stays in that site")
 
 
 @cluster.command("invite", epilog=examples("luc cluster invite"))

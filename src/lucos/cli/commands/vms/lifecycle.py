@@ -269,11 +269,11 @@ def kill(
     report(act(requests.Kill(target, tags, seen), f"killing {what}", watch, socket), output)
 
 
-@app.command(epilog=examples("luc migrate shop.web1 h3", "luc migrate shop.db"))
+@app.command(epilog=examples("luc migrate shop.web1 h3", "luc migrate shop.db", "luc migrate shop.db lyon"))
 def migrate(
     vm: Vm,
     node: Annotated[
-        str, typer.Argument(help="The destination; else the host of its replica, or the least loaded.")
+        str, typer.Argument(help="HOST, SITE or SITE/HOST; else its replica's host, or the least loaded.")
     ] = "",
     force: Annotated[
         bool, typer.Option("--force", help="Migrate even if QEMU is too old to be safe.")

@@ -32,6 +32,7 @@ from lucos.environments.workflows.parts import LeaveSpan, RecordSpan
 from lucos.model import Outcome, VirtualEnvironment
 from lucos.model.ve.proposal import Proposal
 from lucos.model.ve.span import MEMBERS_MAX, PartState, PartVm, SpanRef
+from lucos.model.vm.near import site_in
 from lucos.networks.underlay import guest_mtu, spanning_mtu
 
 
@@ -118,4 +119,9 @@ def _span_in(context: Context, ve: VirtualEnvironment) -> Span:
 
 
 def _own_part(context: Context, whole: VirtualEnvironment) -> VirtualEnvironment:
+    for vm in whole.vms:
+        if (site := site_in(vm.near_to)) and context.agent.sites.cell_of(site).name not in (
+            whole.sites or ()
+        ):
+            raise InputError(f"{vm.id} is to be near {site}", hint=f"add {site} to sites in [ve]")
     return part_of(whole, (whole.sites or {})[context.agent.sites.name])

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from lucos.actors import World
 from lucos.model.events import EventKind
+from lucos.resources.messages import HANDOVER, SiteFull
 from lucos.resources.schedulers.dvms.messages import Dissolve, Purpose
 from lucos.resources.schedulers.dvms.settings import DvmsSettings
 
 _GIVES_WAY_MAX = 16
+_SITE_FULL_FAILURES = 3
 
 
 class Backoff:
@@ -47,6 +49,8 @@ class Backoff:
         wait_s = min(wait_s, settings.backoff_max_s) * (0.5 + self._world.random.random())
         data = {"next_attempt_s": wait_s, "nowhere": how.nowhere, "no_drain": how.no_drain}
         self._world.emit(EventKind.VIOLATION_UNRESOLVED, self._world.node, how.outcome, **data)
+        if self._failures >= _SITE_FULL_FAILURES:
+            self._world.send(HANDOVER, SiteFull())
         self._not_before_s = now_s + wait_s
 
     def after_search(self, members: int) -> None:

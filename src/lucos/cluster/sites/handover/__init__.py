@@ -1,0 +1,1 @@
+"""Live migration between autonomous sites: the hand-over of a VM's ownership."""

@@ -1,0 +1,56 @@
+"""`luc migrate` to another autonomous site."""
+
+from __future__ import annotations
+
+from lucos.actors.crossing import Machine
+from lucos.agent.operations.context import Context
+from lucos.agent.operations.trackers import with_progress
+from lucos.cluster.sites.handover.controller import ask_handover
+from lucos.cluster.sites.spans.members import add_member
+from lucos.common.errors import Refused, UnknownObject
+from lucos.environments.messages import Surveyed
+from lucos.environments.name_lookup import host_of, instances_of, resolve_ve, ve_of
+from lucos.environments.records.spans import check_movable
+from lucos.model import Outcome, VmState
+from lucos.resources.messages import MigrateToSite
+
+SILENCE_S = 30.0
+
+
+async def destination_of(context: Context, survey: Surveyed, vm: str, name: str) -> tuple[str, str]:
+    """Split HOST, SITE or SITE/HOST. The site is empty for the own cell. A host's name hides a site's."""
+    sites, (site, slash, host) = context.agent.sites, name.partition("/")
+    if not (sites.federated and name):
+        return "", name
+    try:
+        cell = sites.cell_of(site)
+    except UnknownObject:
+        if slash:
+            raise
+        return "", name
+    if not slash and await context.agent.roster.knows(name):
+        return "", name
+    if cell.name != sites.name:
+        return site, host
+    if host:
+        return "", host
+    here = survey.snapshots[host_of(survey, vm)].node
+    if (here.site or cell.name).lower() != site.lower():
+        raise Refused(f"{site} shares its registry with {here.name}", hint="name one of its hosts")
+    return "", here.name
+
+
+async def migrate_to_site(context: Context, survey: Surveyed, vm: str, site: str, host: str) -> list[Outcome]:
+    source, instance = host_of(survey, vm), instances_of(survey)[vm]
+    if instance.state is not VmState.RUNNING:
+        raise Refused(f"{vm} is {instance.state}", hint="only a running VM migrates between sites")
+    # Refuse before the VE gets another site.
+    Machine.of(instance.spec)
+    check_movable(resolve_ve(survey, ve_of(vm)), vm)
+    await add_member(context, ve_of(vm), site)
+    context.begin_step()
+
+    def request(call_id: int) -> MigrateToSite:
+        return MigrateToSite(call_id, vm, site, "asked to migrate", host, bool(host), context.caller.name)
+
+    return [*await with_progress(context, ask_handover(context.agent, source, request, SILENCE_S), {vm})]

@@ -1,0 +1,66 @@
+"""The requests of a hand-over on the site link, and between the hosts of one cell."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from lucos.actors import Message
+from lucos.actors.crossing import Machine
+from lucos.environments.records.moves import Move
+from lucos.model.safe_strings import VmId
+
+OFFER, TELL, IS_OPEN = "handover.offer", "handover.tell", "handover.is-open"
+
+_Key = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
+
+
+class Offer(msgspec.Struct, frozen=True):
+    """Answered by `Accepted`. An empty `host` is any host of `site`. `overbook` is as in `Execute`."""
+
+    vm: VmId
+    key: _Key
+    span_id: str
+    revision: str
+    machine: Machine
+    site: str
+    host: str
+    cpu_pct: Annotated[float, Meta(ge=0, le=1e6)]
+    disk_mib: Annotated[int, Meta(ge=0, le=2**40)]
+    overbook: bool
+
+
+class Accepted(msgspec.Struct, frozen=True):
+    host: Annotated[str, Meta(pattern=r"^[\w.-]{1,255}\Z")]
+
+
+class Decision(msgspec.Struct, frozen=True):
+    """Answered by the reason why the VM does not run, or "". With `wait`, the target settles first."""
+
+    vm: VmId
+    key: _Key
+    given: bool
+    wait: bool
+
+
+class Inquiry(msgspec.Struct, frozen=True):
+    vm: VmId
+    key: _Key
+
+
+class AdmitOffer(Message, frozen=True):
+    """To the target host. Answered by `Managed`, as is `SettleMove`."""
+
+    call_id: int
+    peer: str
+    offer: Offer
+
+
+class SettleMove(Message, frozen=True):
+    """To the move's host. Without `wait`, the host answers as soon as a VM that has arrived runs."""
+
+    call_id: int
+    move: Move
+    wait: bool = False

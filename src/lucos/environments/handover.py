@@ -1,0 +1,113 @@
+"""What a migration between sites changes in a VE's part, its volumes and its data disks."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.actors import Reminder, address
+from lucos.actors.crossing import Arrival
+from lucos.actors.ports import Checkpoint
+from lucos.common.errors import Refused, from_wire
+from lucos.environments.context import ACTION_TIMEOUT_S, TrackerContext
+from lucos.environments.durability import may_roll_back
+from lucos.environments.name_lookup import ve_of
+from lucos.environments.records import disk_claims
+from lucos.environments.records.checkpoints import leave_out
+from lucos.environments.records.disk_claims import DISKS
+from lucos.environments.records.moves import MOVES, Move, Owner
+from lucos.environments.records.spans import SPANS
+from lucos.environments.records.ves import read
+from lucos.environments.workflows.parts import add_vm, drop_vm
+from lucos.environments.workflows.remove import retire
+from lucos.model import Boot, Outcome, VeState, VmSpec
+from lucos.resources import ownership
+from lucos.resources.messages import HOST, Execute
+from lucos.volumes.handover import Handover
+from lucos.volumes.lineage import Lineage, Why
+from lucos.volumes.records import change
+
+
+class BootArrival(Reminder, frozen=True):
+    """Boot a held VM on this host, outside its VE's part. Answered by `Managed`, as is `ApplyMove`."""
+
+    call_id: int
+    spec: VmSpec
+    arrival: Arrival
+    overbook: bool
+
+
+class ApplyMove(Reminder, frozen=True):
+    call_id: int
+    move: Move
+
+
+async def boot_arrival(ctx: TrackerContext, request: BootArrival) -> tuple[Outcome, ...]:
+    spec, here = request.spec, ctx.world.node
+    async with ctx.lock(spec.ve):
+        part = await read(ctx.calls, spec.ve)
+        if part is None or any(vm.id == spec.id for vm in part.vms):
+            raise Refused(f"this site has {spec.id} already, or has no part of its VE", hint="see luc ps")
+        if part.vms and part.state not in (VeState.RUNNING, VeState.STOPPED):
+            raise Refused(f"{part.name} is {part.state} in this site", hint=f"luc resume {part.name}")
+        for disk in spec.disks:
+            record = disk_claims.DiskRecord(
+                replace(disk, life="", serial=""), spec.id, owner=part.owner, tags=part.tags or ()
+            )
+            if not await DISKS.put(ctx.calls, disk.name, record):
+                raise Refused(f"this site has another disk {disk.name}", hint="luc disk ls shows the disk")
+        await retire(ctx, [disk.kept for disk in spec.disks], Why.ORPHAN)
+        await ownership.free(ctx.calls, spec.id)
+        await change(ctx.calls, spec.id, partial(replace, handover=None))
+    order = partial(Execute, action=Boot(spec.id, here), cause=f"it migrates from {request.arrival.cell}")
+    order = partial(order, spec=spec, overbook=request.overbook, arrival=request.arrival)
+    answer = await ctx.ask_host(here, order, ACTION_TIMEOUT_S)
+    if not answer.ok:
+        raise from_wire(answer.kind, answer.error)
+    return ()
+
+
+async def apply_move(ctx: TrackerContext, request: ApplyMove) -> tuple[Outcome, ...]:
+    move, name = request.move, ve_of(request.move.vm)
+    async with ctx.lock(name):
+        span, part = await SPANS.get(ctx.calls, name), await read(ctx.calls, name)
+        # Without its mark in the span record, the move has changed nothing.
+        if not (span and part and move.vm in span.moving) or await MOVES.get(ctx.calls, move.vm) != move:
+            return ()
+        listed = any(vm.id == move.vm for vm in part.vms)
+        if move.owner is Owner.HERE:
+            await add_vm(ctx, spec := span.spec(move.vm), running=True)
+            if may_roll_back(part, spec) and not (listed or spec.fresh):
+                # Its failover uses the store, which has only the VM's image so far.
+                ctx.world.send(address(move.host, HOST), Checkpoint(0, move.vm))
+        elif listed != move.incoming:
+            aborted = move.incoming and move.peer in span.members
+            await _give_up(ctx, move, span.spec(move.vm), Why.RM if aborted else Why.REPLACED)
+    return ()
+
+
+async def _give_up(ctx: TrackerContext, move: Move, spec: VmSpec, why: Why) -> None:
+    disks = [d for d in spec.disks if (record := await DISKS.get(ctx.calls, d.name)) and record.vm == spec.id]
+    volumes = [spec.id, *(disk.kept for disk in disks)]
+    await change(ctx.calls, spec.id, partial(replace, handover=Handover(move.key, move.peer, given=True)))
+    for volume in () if move.incoming else volumes:
+        await change(ctx.calls, volume, _departing)
+    await retire(ctx, volumes, why)
+    for disk in disks:
+        await leave_out(ctx.calls, disk.kept)
+        await DISKS.delete(ctx.calls, disk.name)
+    with suppress(ownership.StillOwned):  # then the host releases its record
+        await ownership.free(ctx.calls, spec.id)
+    await drop_vm(ctx, spec.id)
+
+
+def _departing(lineage: Lineage) -> Lineage:
+    """Only the copy of the last departure is kept long. Earlier copies yield when space is short."""
+    if lineage.current is None:
+        return lineage
+    aside = tuple(
+        replace(v, why=Why.RM) if v.departed and v.why is Why.REPLACED else v for v in lineage.aside
+    )
+    return replace(lineage, current=replace(lineage.current, departed=True), aside=aside)

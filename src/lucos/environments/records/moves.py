@@ -1,0 +1,32 @@
+"""The unfinished migrations between this cell and others. `cluster.sites.handover.protocol` writes them."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+import msgspec
+
+from lucos.registry.table import Table
+
+
+class Owner(StrEnum):
+    HERE = "here"
+    PEER = "peer"
+
+
+class Move(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One cell's record of a migration between its `host` and the cell `peer`. `key` is a random secret.
+
+    `owner` is the outcome, and is written once. `applied`: the host and the VE's part reflect the outcome.
+    """
+
+    vm: str
+    key: str
+    peer: str
+    host: str
+    incoming: bool = False
+    owner: Owner | None = None
+    applied: bool = False
+
+
+MOVES = Table("move/", Move)

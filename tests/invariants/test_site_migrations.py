@@ -1,0 +1,214 @@
+"""Migrations between autonomous sites, on whole simulated agents."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from unittest.mock import MagicMock
+
+import pytest
+from migration_history import SHOP, MigrationHistory
+from msgspec.structs import replace
+from site_history import SITES
+
+from lucos.access.owners.admission import HOLDS
+from lucos.access.quotas.accounts import ACCOUNTS, Account, Quota
+from lucos.actors.crossing import Machine
+from lucos.api import requests
+from lucos.cluster.sites.handover.messages import OFFER, Accepted, Offer
+from lucos.cluster.sites.health import examine_sites
+from lucos.common.errors import LucError
+from lucos.environments.records.disk_claims import DISKS, DiskRecord
+from lucos.environments.records.spans import SPANS
+from lucos.environments.records.ves import VES
+from lucos.environments.vefile.reader import parse_ve
+from lucos.hypervisors.simulated.crossings import Crossings
+from lucos.model import DataDisk
+from lucos.networks.traffic import NEAR, REPORT_S, Flow, TrafficReport
+from lucos.simulator.federation import Federation
+from lucos.simulator.invariants.cluster import InvariantViolated
+from lucos.volumes.records import key_of
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.sample(1)
+def test_vms_migrate_through_a_history(site_seed):
+    history = MigrationHistory(site_seed).live()
+    print(*history.lines, f"{history.counts['crossed']} migrations succeeded", sep="\n")
+
+
+def test_a_transfer_without_the_disks_is_found(monkeypatch):
+    monkeypatch.setattr(Crossings, "_copy", lambda *_: None)
+    with pytest.raises(InvariantViolated, match="invariant 9 broken"):
+        MigrationHistory(1).live()
+
+
+def play(story, text=SHOP):
+    history = MigrationHistory(1)
+    with closing(Federation(history.luc)) as federation:
+        history.agents = federation.agents
+        federation.run(history.share(parse_ve(text)))
+        history.write()
+        try:
+            federation.run(history.wait(10.0))
+            federation.run(story(history))
+        finally:
+            print(*history.lines, sep="\n")
+
+
+async def cut_at_the_commit(history):
+    registry, key = history.luc.cell_of["h1"].registry, key_of("shop.db")
+
+    def written(_key):
+        if b'"given":true' in registry.records[key].value and not history.counts["cuts"]:
+            history.counts["cuts"] += 1
+            history.cut(SITES["lyon"])
+
+    registry.on_write.append(written)
+    outcome = await history.agent("paris").call(requests.Migrate("shop.db", "lyon"))
+    assert "stays paused until lyon learns" in outcome.error
+    await history.wait(120.0)
+    assert not history.site_of("shop.db")
+
+
+@pytest.mark.parametrize(("survivor", "lost"), [("paris", "lyon"), ("lyon", "paris")])
+def test_a_vm_in_doubt_runs_once_the_other_site_is_declared_lost(survivor, lost):
+    async def story(history):
+        await cut_at_the_commit(history)
+        assert f"luc ve drop-site shop {lost} --lost" in str(await examine_sites(history.agent(survivor)))
+        await history.drop_lost(survivor, lost)
+        await history.wait(40.0)
+        assert history.site_of("shop.db") == survivor
+        await history.check_settled([survivor])
+
+    play(story)
+
+
+def test_other_hosts_finish_for_two_dead_hosts():
+    async def story(history):
+        await cut_at_the_commit(history)
+        history.calm_s = dict.fromkeys(SITES, 1e9)
+        hosts = [domain.host.name for domain in history.luc.fleet.lives("shop.db")]
+        for host in hosts:
+            history.luc.crash_host(host)
+        await history.wait(60.0)
+        assert not history.site_of("shop.db"), "the tombstone forbids a failover"
+        history.luc.heal()
+        await history.wait(90.0)
+        assert history.site_of("shop.db") == "lyon"
+        for host in hosts:
+            history.luc.repair_host(host)
+        await history.wait(40.0)
+        await history.check_settled(SITES)
+
+    play(story)
+
+
+@pytest.mark.parametrize(
+    ("order", "site"), [(requests.Migrate("shop.db", "paris"), "paris"), (requests.Stop("shop.db"), "")]
+)
+def test_a_command_interrupts_the_transfer(order, site):
+    async def story(history):
+        paris = history.agent("paris")
+        moving = asyncio.create_task(paris.call(requests.Migrate("shop.db", "lyon/h5")))
+        while "lyon/h5" not in {row.migrating_to for row in await paris.call(requests.Ps())}:
+            assert not moving.done(), moving.result()
+            await asyncio.sleep(0.05)
+        assert await history.type("paris", order)
+        assert not (await moving).ok
+        assert history.site_of("shop.db") == site
+        assert not history.luc.fleet.host("h5").domains
+
+    play(story)
+
+
+def test_an_arrival_needs_quota_in_the_target(monkeypatch):
+    library = MagicMock()  # simulated hosts have no image library
+    library.catalogue.resolve.return_value.version.size_bytes = 0
+    monkeypatch.setattr("lucos.access.owners.stock.open_images", lambda _config: library)
+
+    async def story(history):
+        paris, lyon = history.agent("paris"), history.agent("lyon")
+        await VES.update(lyon, "shop", lambda ve: replace(ve, owner="ann"))
+        await ACCOUNTS.put(lyon, "ann", Account("ann", 0.0, Quota(cpus=1), {"shop": 0.0}))
+        assert (await paris.call(requests.Migrate("shop.db", "lyon"))).ok
+        with pytest.raises(LucError, match="quota"):
+            await paris.call(requests.Migrate("shop.web", "lyon"))
+        assert not (await HOLDS.get(lyon)).holds
+        await history.check_settled(SITES)
+
+    play(story)
+
+
+def test_dvms_uses_another_site_only_when_its_own_is_full():
+    async def story(history):
+        vms = [f"shop.vm{number}" for number in range(1, 5)]
+        history.luc.fleet.set_demands((vm, 500.0) for vm in vms[:3])
+        await history.wait(200.0)
+        assert [*map(history.site_of, vms)] == ["paris"] * 4
+        history.luc.fleet.set_demand(vms[3], 500.0)
+        await history.wait(300.0)
+        assert all(sites := [*map(history.site_of, vms)])
+        assert sites.count("paris") == 3
+
+    play(story, '[ve]\nname = "shop"\nimage = "mini"\n[[vm]]\nname = "vm"\ncount = 4\ncpu = 6\n')
+
+
+def test_a_vm_moves_to_the_site_that_its_rule_names_after_a_cut():
+    def ruled(ve):
+        return replace(ve, vms=tuple(replace(vm, near="site:nice") for vm in ve.vms))
+
+    async def story(history):
+        history.cut(SITES["nice"])
+        await VES.update(history.agent("paris"), "shop", ruled)
+        for site in SITES:
+            await SPANS.update(history.agent(site), "shop", lambda span: replace(span, ve=ruled(span.ve)))
+        await history.wait(70.0)
+        assert history.counts["near.refused"]
+        history.luc.heal()
+        await history.wait(120.0)
+        assert {history.site_of("shop.web"), history.site_of("shop.db")} == {"nice"}
+
+    play(story)
+
+
+def test_the_target_takes_only_vms_that_its_own_records_allow():
+    async def story(history):
+        paris, lyon = history.agent("paris"), history.agent("lyon")
+        web = Machine.of((await SPANS.get(lyon, "shop")).spec("shop.web"))
+        offer = Offer("shop.web", "0" * 32, "id", "1", web, "lyon", "", 0.0, 0, False)
+        for changes, error in (
+            ({"span_id": "other"}, "not shared"),
+            ({"revision": "0"}, "has not finished"),
+            ({"vm": "shop.miner"}, "has no VM"),
+            ({"machine": replace(web, cpu=64)}, "other CPUs"),
+            ({"host": "h9"}, "no reachable host"),
+            ({"cpu_pct": 900.0}, "lacks CPU"),
+        ):
+            with pytest.raises(LucError, match=error):
+                await paris.sites.call("lyon", OFFER, replace(offer, **changes), Accepted)
+        with pytest.raises(LucError, match="already"):
+            await lyon.sites.call("paris", OFFER, offer, Accepted)
+        await DISKS.put(lyon, "data", namesake := DiskRecord(DataDisk("data", 1)))
+        with pytest.raises(LucError, match="another disk"):
+            await paris.call(requests.Migrate("shop.db", "lyon"))
+        assert await DISKS.get(lyon, "data") == namesake
+        await history.check_settled(SITES)
+
+    play(story)
+
+
+@pytest.mark.parametrize("near", ["users", "192.0.2.7"])
+def test_a_vm_follows_traffic_to_another_site(near):
+    async def story(history):
+        report = TrafficReport(REPORT_S, (Flow("shop", 8080, "192.0.2.7", 0.005, 20, 2000),))
+        for _ in range(int(800 / REPORT_S)):
+            history.agent("lyon").deliver(NEAR, report, "links")
+            await history.wait(REPORT_S)
+        assert (history.site_of("shop.web"), history.site_of("shop.db")) == ("lyon", "paris")
+        assert sum("it migrates from" in line for line in history.lines) == 1
+
+    play(
+        story, SHOP.replace('"web"', f'"web"\nnear = "{near}"') + '[[publish]]\nport = 8080\nto = "web:80"\n'
+    )
