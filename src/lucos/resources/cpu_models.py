@@ -6,6 +6,7 @@ The registry keeps the platforms of absent hosts too, so new VMs can move there 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import msgspec
 
@@ -37,6 +38,10 @@ class PlatformSet(msgspec.Struct, frozen=True):
 
 
 PLATFORM_SET = Table("platforms", PlatformSet)
+
+
+def _only(reply: RegistryReply, table: Table[Any]) -> RegistryReply:
+    return msgspec.structs.replace(reply, records=tuple(it for it in reply.records if table.owns(it.key)))
 
 
 class Platforms:
@@ -117,11 +122,11 @@ class Platforms:
     async def _read_others(self) -> None:
         """A failure keeps the platforms of the last read."""
         key, now_s = PLATFORM_SET.prefix, self._world.now_s()
-        requests = in_batches([*map(PLATFORMS.key, self._arrived_s)], exact=True)
-        asked = enumerate((*in_batches([key], exact=True), *requests))
+        asked = enumerate(in_batches([key, *map(PLATFORMS.key, self._arrived_s)], exact=True))
         replies = await self._calls.replies({str(at): (REGISTRY, each) for at, each in asked}, TIMEOUT_S)
-        if failure(reply := replies.pop("0")):
+        if failure(first := replies["0"]):
             return
+        reply, replies["0"] = _only(first, PLATFORM_SET), _only(first, PLATFORMS)
         known = next(iter(decode(reply, PlatformSet)[0]), PlatformSet())
         hosts = [*replies.values()] if known.complete else [await self._read(PLATFORMS.prefix)]
         if (failed := any(map(failure, hosts))) and not known.complete:

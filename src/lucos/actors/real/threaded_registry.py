@@ -11,7 +11,7 @@ from typing import Protocol
 from zlib import crc32
 
 from lucos.actors.message import Message
-from lucos.actors.ports import RegistryGet, RegistryLease, RegistryReply
+from lucos.actors.ports import RegistryGet, RegistryLease, RegistryPut, RegistryReply
 from lucos.actors.records import Request, Write
 
 PENDING_MAX = 1_000
@@ -52,7 +52,9 @@ class ThreadedRegistry:
             return
         self._pending += 1
         key = message.prefix if isinstance(message, RegistryGet) else message.key
-        number = self._worker_for(key, isinstance(message, RegistryLease))
+        number = self._worker_for(
+            key, isinstance(message, RegistryLease | RegistryPut) and bool(message.holder)
+        )
         self._queued[number][key] += 1
         connection, thread = self._workers[number]
         until_s = time.monotonic() + PATIENCE_S

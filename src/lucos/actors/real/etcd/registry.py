@@ -305,11 +305,14 @@ class EtcdRecords:
         """Run `txn` once, and take `lease` with it. Return whether a condition held, and the record."""
 
         def attempt() -> tuple[bool, Reads]:
-            ttl_s, newest = lease.ttl_s if lease else 0.0, self._shared.grant
-            usable = newest and time.monotonic() + ttl_s <= newest[1]
-            grant = newest[0] if newest and usable else self._granted(ttl_s, until_s)
-            taking = [*_lasting(lease, grant), _put(EPOCH, key)] if lease else []
-            return self._once(key, txn | {"success": [*taking, *txn["success"]]}, grant, until_s)
+            if lease is None:
+                return self._once(key, txn, self._any_grant(0.0, until_s), until_s)
+            grant = self._any_grant(lease.ttl_s, until_s)
+            writes = [*_lasting(lease, grant), _put(EPOCH, key), *txn["success"]]
+            ok, read = self._once(key, txn | {"success": writes}, grant, until_s)
+            if ok:
+                self._attached.add(key)
+            return ok, read
 
         try:
             ok, read = attempt()
@@ -445,6 +448,14 @@ class EtcdRecords:
                 self._grant = None
             elif not self._end(read, until_s):
                 return ok, records
+
+    def _any_grant(self, ttl_s: float, until_s: float) -> _Grant:
+        """Like `_granted`, but prefers another connection's etcd lease to a request for a new one."""
+        needed_s, newest = time.monotonic() + ttl_s, self._shared.grant
+        if (self._grant is None or needed_s > self._grant_until_s) and newest and needed_s <= newest[1]:
+            self._grant, self._grant_until_s = newest
+            self._attached.clear()
+        return self._granted(ttl_s, until_s)
 
     def _granted(self, ttl_s: float, until_s: float) -> _Grant:
         """An etcd lease that lasts longer than `ttl_s` from now."""
