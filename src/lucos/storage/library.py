@@ -374,7 +374,7 @@ class Library:
         if image.about.get("of") == "memory":
             name = name.rpartition("+memory")[0]
         _check_not_in_trash(name)
-        if image.about.get("of") == "copy" and name.startswith(f"{STANDBY}-"):
+        if self.blobs.node and image.about.get("of") == "copy" and name.startswith(f"{STANDBY}-"):
             hint = "luc site protect VE --from SITE --undo deletes the copy"
             raise Refused(f"{name} is a disk of another site's VE", hint=hint)
         if name.endswith(OF_DISK):
