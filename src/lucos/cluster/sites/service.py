@@ -56,7 +56,10 @@ class Sites:
 
     def __init__(self, agent: AgentContext, link: Link | None = None) -> None:
         self._agent = agent
-        self.link: Link = link or TlsLink(agent, lambda: self.entries[self.name], self._identify)
+        self.link: Link = link or TlsLink(
+            agent, lambda: self.entries[self.name], self._identify, lambda: self.has_registry
+        )
+        self.has_registry = True
         self.name = ""
         self.directory = Directory("", "", {})
         self.entries: dict[str, Entry] = {}
@@ -291,6 +294,11 @@ class DirectoryWatcher(Controller):
 
     async def step(self) -> None:
         self.period_s = RETRY_S
-        await self._sites.save_entries()
-        await self._sites.refresh()
+        try:
+            await self._sites.save_entries()
+            await self._sites.refresh()
+        except Unreachable:
+            self._sites.has_registry = False
+            raise
+        self._sites.has_registry = True
         self.period_s = POLL_S

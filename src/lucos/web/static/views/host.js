@@ -41,10 +41,12 @@ export default function Host({ name, query }) {
     subtitle=${host && html`<${State} state=${hostState(host)} />${host.site && html`<span>on site ${host.site}</span>`}`}
     actions=${
       host?.status === "alive" &&
+      !host.witness &&
       html`<div class="site-load">${cpuMeter(host)}${memoryMeter(host)}</div>
         <${Drain} host=${host} />`
     }
   >
+    ${host?.witness && html`<${Note}>This host is a witness: it votes in the registry, and runs no VMs.<//>`}
     ${host?.violation && html`<${Note} tone="warn">${host.violation}<//>`}
     ${host?.conditions.map(({ text, fix }) => html`<${Note} tone="warn">${text}${fix && html`<${Command} line=${fix} />`}<//>`)}
     <${Loaded} query=${info}>${(data) => html`<${Tabs} tabs=${tabs(data)} />`}<//>

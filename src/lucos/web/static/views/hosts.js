@@ -1,12 +1,12 @@
 import { count, html, overview, Page, State, useStore } from "../kit.js";
-import { cpuMeter, hostState, link, memoryMeter } from "./parts/cells.js";
+import { cpuMeter, hostState, link, memoryMeter, witnessLabel } from "./parts/cells.js";
 import { Filter, Search, useWindow, WindowTable } from "./parts/window-table.js";
 
 const STATES = ["alive", "trouble", "draining", "silent", "suspect", "dead", "left"];
 
 /** @type {import("../kit.js").Column<Luc.NodeRow>[]} */
 const COLUMNS = [
-  { title: "Name", sort: "name", cell: (host) => link("hosts", host.name) },
+  { title: "Name", sort: "name", cell: (host) => html`${link("hosts", host.name)}${witnessLabel(host)}` },
   {
     title: "State",
     sort: "status",

@@ -7,19 +7,29 @@ import { Listing, rowActions } from "../listing.js";
 const NO_LIMIT = -1;
 const LIMITS = { cpus: "CPUs", memory_mib: "Memory in MiB", disk_gib: "Disk in GiB" };
 const FIRST_QUOTA = { cpus: 4, memory_mib: 8192, disk_gib: 100, lans: [], ports: [], uplink: false };
+const METERS = [
+  meterColumn("CPUs", "cpus", String),
+  meterColumn("Memory", "memory_mib", mib),
+  meterColumn("Disk", "disk_gib", (gib) => mib(gib * 1024)),
+];
 
 /** @type {Tools.Column<Luc.QuotaRow>[]} */
 const QUOTA_COLUMNS = [
   { title: "Owner", cell: ({ owner }) => html`<strong>${owner}</strong>` },
-  meterColumn("CPUs", "cpus", String),
-  meterColumn("Memory", "memory_mib", mib),
-  meterColumn("Disk", "disk_gib", (gib) => mib(gib * 1024)),
+  ...METERS,
   {
     title: "Network",
     cell: ({ uplink, ports, lans }) => [uplink ? "uplink" : "no uplink", ...ports, ...lans].join(", "),
     wide: true,
   },
   { title: "", cell: (quota) => may("govern") && rowActions(change(quota), removal(quota)) },
+];
+
+/** @type {Tools.Column<Luc.ShareRow & {owner: string}>[]} */
+const SHARE_COLUMNS = [
+  { title: "Owner", cell: (share) => share.owner },
+  { title: "Site", cell: (share) => share.site },
+  ...METERS,
 ];
 
 /** @type {Tools.Column<Luc.UsageRow>[]} */
@@ -46,6 +56,7 @@ export default function Quotas({ query: { month = "", for: owner = "" } }) {
     />
     <${Action} ...${download(month)} />
   </div>`;
+  const shares = quotas.data?.flatMap(({ owner, shares }) => (shares ?? []).map((it) => ({ owner, ...it })));
   const add = quotas.data && html`<${Action} primary ...${addition(owner, quotas.data)} />`;
   return html`<${Page} title="Quotas" subtitle="What each owner may have" actions=${add}>
     <${Listing}
@@ -55,6 +66,7 @@ export default function Quotas({ query: { month = "", for: owner = "" } }) {
       empty="There is no quota."
       command=${luc("quota", "ls")}
     />
+    ${!!shares?.length && html`<${Listing} title="Shares of sites" query=${quotas} rows=${shares} columns=${SHARE_COLUMNS} command=${luc("quota", "ls")} />`}
     <${Listing}
       title="Hours used"
       actions=${tools}
@@ -68,9 +80,10 @@ export default function Quotas({ query: { month = "", for: owner = "" } }) {
 
 /** @param {string} title @param {keyof LIMITS} resource @param {(amount: number) => string} text */
 function meterColumn(title, resource, text) {
-  /** @param {Luc.QuotaRow} quota */
+  /** @param {Luc.QuotaRow | Luc.ShareRow} quota */
   function cell(quota) {
     const [used, limit] = [quota[`used_${resource}`], quota[resource]];
+    if (used === null) return limit === null ? "unknown" : `unknown, of ${text(limit)}`;
     if (limit === null) return `${text(used)}, no limit`;
     return html`<${Meter}
       label=${title}

@@ -26,6 +26,9 @@ export const vmPlace = (vm) =>
   vm.node && html`${hostLink(vm.node)}${vm.migrating_to && ` → ${vm.migrating_to}`}`;
 
 /** @param {Luc.NodeRow} host */
+export const witnessLabel = (host) => host.witness && html` <small>witness</small>`;
+
+/** @param {Luc.NodeRow} host */
 export function hostState(host) {
   if (host.status !== "alive") return host.status;
   if (host.draining) return host.vms ? "draining" : "drained";

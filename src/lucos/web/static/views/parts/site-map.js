@@ -1,7 +1,7 @@
 /** Sites, their hosts, and the VMs on each. */
 
 import { Badge, Card, count, href, html, number, State, toneOf } from "../../kit.js";
-import { cpuMeter, hostState, link, memoryMeter } from "./cells.js";
+import { cpuMeter, hostState, link, memoryMeter, witnessLabel } from "./cells.js";
 
 /** VM names are shown only up to this number of VMs. */
 const NAMED_MAX = 40;
@@ -52,9 +52,11 @@ function HostTile({ host, data }) {
   return html`<div class="host-tile ${toneOf(state)}">
     <div class="row between">
       <strong>${link("hosts", host.name)}</strong>
-      <small>${state === "alive" ? count(host.vms, "VM") : html`<${State} state=${state} />`}</small>
+      <small
+        >${state === "alive" ? !host.witness && count(host.vms, "VM") : html`<${State} state=${state} />`}</small
+      >
     </div>
-    ${cpuMeter(host)}${memoryMeter(host)}
+    ${witnessLabel(host) || html`${cpuMeter(host)}${memoryMeter(host)}`}
     <div class="marks" aria-hidden="true">
       ${vms.map((vm) => (vm.migrating_to ? mark(vm.id, "busy", `moves to ${vm.migrating_to}`) : mark(vm.id, toneOf(vm.state), `${vm.state}, wants ${number(vm.cpu_demand_pct)}% of a core`)))}
       ${arriving.map((move) => mark(move.vm, "busy arriving", `comes from ${move.source}`))}
