@@ -26,6 +26,7 @@ from lucos.agent.operations.records import repeated
 from lucos.agent.operations.table import check_permission
 from lucos.api.protocol import REQUEST_BYTES_MAX, Envelope, op_at, open_envelope
 from lucos.api.requests import Request
+from lucos.cluster.sites.copies.site_images import with_images
 from lucos.cluster.sites.spans.routing import site_of_vm
 from lucos.common.errors import Busy, InputError, LucError, Refused, UnknownObject
 from lucos.common.jsonlines import Failure, defect, encode_line
@@ -145,6 +146,8 @@ class Api:
                     envelope = msgspec.structs.replace(envelope, op=op_at(site, request.op))
                 if envelope.site and await is_other_site(self._agent.sites, envelope.site):
                     with self._carrying():
+                        if not request.carries_bytes:
+                            await _while_connected(with_images(asked, request, envelope.site), reader)
                         await forward(asked, envelope, request, ClientStream(reader, writer))
                     return
                 async with self.watched(asked, request) as context:
@@ -251,6 +254,7 @@ async def _started(context: Context, request: Request[Any], key: str) -> Run | s
 
 async def _answer_ignoring_case(context: Context, request: Request[T]) -> T:
     """If a name is unknown, retry with its letter case corrected."""
+    request = await with_images(context, request)
     try:
         return await answer(context, request)
     except UnknownObject:

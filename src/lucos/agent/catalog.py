@@ -22,6 +22,7 @@ from lucos.backups import operations as backups  # noqa: F401
 from lucos.cluster.sites import operations as sites  # noqa: F401
 from lucos.cluster.sites.copies import images as image_pulls  # noqa: F401
 from lucos.cluster.sites.copies import recovery as site_recovery  # noqa: F401
+from lucos.cluster.sites.copies import site_images as site_images
 from lucos.cluster.sites.shared import operations as shared_settings  # noqa: F401
 from lucos.cluster.sites.spans import operations as spans  # noqa: F401
 from lucos.monitoring import operations as monitoring  # noqa: F401

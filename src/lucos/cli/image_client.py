@@ -70,6 +70,17 @@ class ImageClient:
                 lambda: self._here(tell).answer(request),
             )
 
+    def of_other_sites(self, request: requests.SiteImages) -> requests.SiteImageList:
+        if not Client.default_site and (agent := self.agent_at("")):
+            with suppress(UnknownOperation):
+                return agent.call(request, answer_timeout_s=None)
+        return requests.SiteImageList([], {})
+
+    def agent_at(self, site: str) -> Client | None:
+        """None if this process executes the requests."""
+        path = self._remote or (self._agent and self._agent.path)
+        return Client(path, site) if path else None
+
     def import_disks(
         self, request: requests.ImportImage, disks: Sequence[DiskFile], progress: Progress = lambda *_: None
     ) -> list[ImageVersion]:

@@ -25,6 +25,21 @@ class Images(Request[answers.ImageList], frozen=True):
     names: tuple[str, ...] = ()
 
 
+class SiteImageList(msgspec.Struct, frozen=True):
+    """`images` are named `SITE/NAME`. `errors` says, by site, why that site's images are missing."""
+
+    images: list[answers.ImageRow]
+    errors: dict[str, str]
+
+
+class SiteImages(Request[SiteImageList], frozen=True):
+    """As `images`, for all other autonomous sites. Needs the caller's signature."""
+
+    everything: bool = False
+    tags: Tags = ()
+    names: tuple[str, ...] = ()
+
+
 class ImageInfo(Request[answers.ImageDetails], frozen=True):
     """`reference`, here and below: `NAME`, `NAME@VERSION` or `NAME@TAG`."""
 

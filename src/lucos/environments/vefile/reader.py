@@ -78,6 +78,15 @@ Cd = Annotated[
         examples=["debian-iso"],
     ),
 ]
+SITE_IMAGE = rf"{_WORD}/{_WORD}"
+_AnyImage = Annotated[
+    str,
+    msgspec.Meta(
+        pattern=rf"^{_WORD}([@/]{_WORD})?\Z",
+        description="an image: NAME, NAME@VERSION or NAME@TAG, or SITE/NAME",
+        examples=["mini"],
+    ),
+]
 After = Annotated[
     list[VeName],
     msgspec.Meta(max_length=64, description="a list of up to 64 names of VEs", examples=[["db"]]),
@@ -101,7 +110,7 @@ class DiskLife(StrEnum):
 
 class _Ve(Hardware, frozen=True, forbid_unknown_fields=True):
     name: VeName
-    image: Image | None = None
+    image: _AnyImage | None = None
     cpu_model: CpuModel | None = None
     disk: DiskLife = DiskLife.KEPT
     durability: VeDurability | None = None
@@ -117,7 +126,7 @@ class _Limits(Limits, frozen=True, forbid_unknown_fields=True):
 
 class _Group(VmTable, frozen=True, forbid_unknown_fields=True):
     count: Count | None = None
-    image: Image | None = None
+    image: _AnyImage | None = None
     cpu_model: CpuModel | None = None
     disk: DiskLife | None = None
     address: str = ""
@@ -144,7 +153,7 @@ class _Disk(msgspec.Struct, forbid_unknown_fields=True):
     name: DiskName
     vm: VmName
     size_gib: DiskGib | None = None
-    image: Image | None = None
+    image: _AnyImage | None = None
 
 
 class _Constraints(msgspec.Struct, forbid_unknown_fields=True):
@@ -187,6 +196,20 @@ def pack(path: Path, reading: ReadOptions) -> tuple[str, VeFile]:
     read_cloud_init(content.cloud_init, 1, places, path.parent, reading)
     reading.inputs = content.job.input
     return content.ve.name, VeFile(text, file, dict(reading.texts), reading.for_all)
+
+
+def images_of_sites(file: VeFile) -> set[str]:
+    """The `SITE/NAME` references. The agent fetches these images before it parses the file."""
+    content, _ = _decode(file.text, file.name)
+    images = [
+        *(group.image or content.ve.image for group in content.vm),
+        *(disk.image for disk in content.disk),
+    ]
+    return {image for image in images if image and "/" in image}
+
+
+def _in_this_site(image: str | None) -> str:
+    return (image or "").rpartition("/")[2]
 
 
 def load_vjob(path: Path, name: str = "", reading: ReadOptions | None = None) -> Vjob:
@@ -304,7 +327,7 @@ def _described(
             VmSpec(
                 id=full,
                 ve=content.ve.name,
-                image=group.image or content.ve.image or "",
+                image=_in_this_site(group.image or content.ve.image),
                 constraints=binding.get(full, ()),
                 leased=content.reliability.restart is not Restart.NEVER,
                 heartbeat_s=content.reliability.heartbeat_s,
@@ -450,7 +473,7 @@ def _data_disks(content: _File, ids: Collection[str], places: Places) -> dict[st
             raise places.error(f"two disks are named {table.name}", "disk", index, "name")
         names.add(table.name)
         mine = found.setdefault(vm, [])
-        mine.append(DataDisk(table.name, table.size_gib or 0, table.image or ""))
+        mine.append(DataDisk(table.name, table.size_gib or 0, _in_this_site(table.image)))
         if len(mine) > DISKS_MAX:
             raise places.error(f"{table.vm} has more than {DISKS_MAX} data disks", "disk", index)
     return found

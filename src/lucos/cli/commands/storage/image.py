@@ -14,9 +14,10 @@ from lucos.api import requests
 from lucos.api.answers import ImageDetails, ImageRow, ImageVersion
 from lucos.cli.commands.storage.image_disks import Reference, add_to
 from lucos.cli.commands.storage.image_pull import pull
+from lucos.cli.commands.storage.image_sites import remove_in_all_sites, warn_of_sites
 from lucos.cli.commands.storage.salvage import Salvage, fail_if_unreadable
 from lucos.cli.image_client import ImageClient
-from lucos.cli.options import Format, Output, Yes, confirm, examples, group
+from lucos.cli.options import Format, Local, Output, Yes, confirm, examples, group
 from lucos.cli.output.columns import moment, size
 from lucos.cli.output.render import Column, byte_bar, fact_lines, say, show, show_rows
 from lucos.common.errors import InputError, OperationFailed, UnknownObject
@@ -242,11 +243,16 @@ def image_ls(
     tags: Annotated[
         list[str] | None, typer.Option("--tag", help="Only images with this tag; all, if you give several.")
     ] = None,
+    local: Local = False,
     output: Output = Format.TABLE,
 ) -> None:
     """List the images of this host's cluster. Outside a cluster, list the local images."""
     with ImageClient() as images:
         found = images.call(requests.Images(everything, room, checked_tags(tags or ())))
+        if not local:
+            others = images.of_other_sites(requests.SiteImages(everything, checked_tags(tags or ())))
+            found.images.extend(others.images)
+            warn_of_sites(others.errors)
     empty = "no image; luc image import FILE makes one of a disk file, luc image build mini a tiny Linux"
     if tags:
         empty = f"no image has the tag {' and '.join(tags)}; luc image tag NAME --add {tags[0]} tags one"
@@ -370,11 +376,20 @@ def tag(
 
 
 @image.command(epilog=examples("luc image rm web", "luc image rm web@3 --yes", "luc image rm web@stable"))
-def rm(reference: Reference, yes: Yes = False) -> None:
+def rm(
+    reference: Reference,
+    yes: Yes = False,
+    all_sites: Annotated[
+        bool, typer.Option("--all-sites", help="Remove the image of this name in every autonomous site.")
+    ] = False,
+) -> None:
     """Remove an image, one of its versions, or a tag.
 
     Clones and other versions stay. luc image gc frees the space.
     """
+    if all_sites:
+        remove_in_all_sites(reference, yes)
+        return
     name, at, which = reference.partition("@")
     is_tag = bool(at) and not which.isdecimal()
     with ImageClient() as images:

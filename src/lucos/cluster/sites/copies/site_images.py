@@ -1,0 +1,112 @@
+"""Lists the images of other cells, and fetches the images that a request names as `SITE/IMAGE`.
+
+Each step is an ordinary request of the caller, so each cell applies the caller's rights and quota.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from contextlib import nullcontext, suppress
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from lucos.access.forwarding.calls import call_site
+from lucos.access.owners.rules import Owners
+from lucos.access.site_login import signer_of
+from lucos.access.trail import audited
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import TABLE, answer, check_permission, operation
+from lucos.api import requests
+from lucos.cluster.sites.shared.replication import failing_cells
+from lucos.common.errors import AlreadyExists, Forbidden, InputError, LucError, UnknownObject
+from lucos.environments.vefile.reader import SITE_IMAGE, images_of_sites
+
+LIST_S = 20.0
+_MAY_NAME_SITE = re.compile(r"image['\" \t]*=[^=]*/")
+
+T = TypeVar("T")
+
+
+@operation(requests.SiteImages, needs=Permission.LOOK, owners=Owners.FILTERED)
+async def site_images(context: Context, request: requests.SiteImages) -> requests.SiteImageList:
+    found, sites = requests.SiteImageList([], {}), context.agent.sites
+    try:
+        signer_of(context)
+    except Forbidden as error:
+        return replace(found, errors=dict.fromkeys(sites.others, error.in_full))
+
+    async def ask(site: str) -> bool:
+        try:
+            listing = await call_site(context, site, requests.Images(**request.args), LIST_S)
+            found.images.extend(replace(row, name=f"{site}/{row.name}") for row in listing.images)
+        except LucError as error:
+            found.errors[site] = error.message.removeprefix(f"the site {site} is ")
+        return True
+
+    await failing_cells(context.agent, ask)
+    return replace(found, images=sorted(found.images, key=lambda row: row.name))
+
+
+async def with_images(context: Context, request: requests.Request[T], site: str = "") -> requests.Request[T]:
+    """Copy the request's images to `site`, by default this cell. Returns the request for its handler."""
+    if not (references := await _references(request)):
+        return request
+    check_permission(context, request)
+    sites = context.agent.sites
+    await sites.refresh()
+    sources: dict[str, str] = {}
+    for source, name in (reference.split("/") for reference in sorted(references)):
+        if (source := source.lower()) not in sites.cells:
+            hint = "an image is NAME or SITE/NAME, as in luc image ls; luc image import makes one of a file"
+            raise UnknownObject(f"there is no autonomous site {source!r} for the image {name}", hint=hint)
+        if sources.setdefault(name, source) != source:
+            why = f"{sources[name]}/{name} and {source}/{name} would both be called {name}"
+            raise InputError(why, hint=f"luc image pull {name} --from {source} --name OTHER renames one")
+    for name, source in sources.items():
+        if source != (target := site.lower() or sites.name):
+            await _fetch(context, name, source, target)
+    return replace(request, image=min(sources)) if isinstance(request, requests.Launch) else request
+
+
+async def _references(request: requests.Request[object]) -> set[str]:
+    match request:
+        case requests.Launch(image=image) if re.fullmatch(SITE_IMAGE, image):
+            return {image}
+        case requests.Run() | requests.Deploy() | requests.Plan() | requests.Apply() if request.file:
+            files = [request.file]
+        case requests.Submit():
+            files = [job.file for job in request.files]
+        case _:
+            return set()
+    files = [file for file in files if _MAY_NAME_SITE.search(file.text)]
+    return {image for file in files for image in await asyncio.to_thread(images_of_sites, file)}
+
+
+async def _fetch(context: Context, name: str, source: str, target: str) -> None:
+    """An existing copy is used without asking its source, which may be cut off."""
+    with suppress(UnknownObject):
+        if (await _ask(context, target, requests.ImageInfo(name))).note.startswith(f"from {source}/{name}@"):
+            return
+        raise AlreadyExists(
+            f"{target} has an image {name} that is no copy of {source}/{name}",
+            hint=f"write {name} to use that image; or luc image pull {name} --from {source} --name OTHER",
+        )
+    original = await _ask(context, source, requests.ImageInfo(name))
+    if "of" in original.about:
+        hint = f"luc image pull {name} --from {source} --name OTHER copies it"
+        raise InputError(f"{source}/{name} belongs to a VM or a job", hint=hint)
+    offer = await _ask(context, source, requests.OfferImage(name, target))
+    await _ask(context, target, requests.PullImage(source, offer.ticket, name, offer.size_bytes, offer.note))
+    if original.image_tags:
+        with suppress(Forbidden):  # only an admin shares an image
+            await _ask(context, target, requests.TagImage(name, original.image_tags))
+
+
+async def _ask(context: Context, site: str, request: requests.Request[T]) -> T:
+    if site != context.agent.sites.name:
+        return await call_site(context, site, request)
+    is_audited = context.caller.token and not TABLE[type(request)].reads
+    async with audited(context, request) if is_audited else nullcontext():
+        return await answer(context, request)

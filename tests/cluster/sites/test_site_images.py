@@ -1,0 +1,76 @@
+"""Images of all sites, from one host. The image stores are real."""
+
+import os
+
+import pytest
+
+from lucos.api import requests
+from lucos.api.diskstream import import_image
+from lucos.api.web import Role
+from lucos.cli.main import main
+from lucos.environments.records.ves import VES
+from support.cells.served import served_cells
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with served_cells(tmp_path_factory.mktemp("cells")) as served:
+        yield served
+
+
+@pytest.fixture
+def luc(cluster, monkeypatch, capfd):
+    monkeypatch.setenv("LUC_SOCKET", cluster.paris.path)
+    monkeypatch.delenv("LUC_STATE", raising=False)
+    monkeypatch.setattr("lucos.cli.image_client.find_login", lambda: cluster.paris.path)
+    monkeypatch.setattr("lucos.cluster.sites.copies.site_images.LIST_S", 120)
+    cluster.paris.call(requests.SiteLogin(cluster.token))
+
+    def run(line, code=0):
+        with pytest.raises(SystemExit) as end:
+            main(line.split())
+        text = "".join(capfd.readouterr())
+        assert end.value.code == code, text
+        return text
+
+    return run
+
+
+def add(site, name, *tags):
+    import_image(site, requests.ImportImage(name, (2**20,), tags=tags), [[(0, os.urandom(4096))]])
+
+
+def test_an_image_is_fetched_once_and_removed_everywhere(cluster, luc, tmp_path):
+    add(cluster.lyon, "debian", "shared")
+    (file := tmp_path / "shop.luc").write_text('[ve]\nname="shop"\nimage="lyon/debian"\n[[vm]]\nname="web"\n')
+    luc(f"run {file}")
+    assert cluster.run(VES.get(cluster.net["paris"], "shop")).vms[0].image == "debian"
+    assert [line.split()[0] for line in luc("image ls --tag shared").splitlines()[1:]] == [
+        "debian",
+        "lyon/debian",
+    ]
+    assert "no autonomous site 'isos'" in luc("launch isos/debian blog", 2)
+    luc("image rm debian@1 --all-sites --yes", 2)
+    with cluster.lyon_cut():
+        luc("launch lyon/debian blog --memory 64m")
+        assert "lyon: unreachable" in luc("image ls")
+        assert "may still be in lyon" in luc("image rm debian --all-sites --yes", 4)
+    assert "removed lyon/debian" in luc("image rm debian --all-sites --yes")
+    luc("site logout")
+    assert "luc site login" in luc("image ls")
+
+
+def test_a_forwarded_launch_brings_only_an_image_that_the_caller_may_read(cluster, luc):
+    add(cluster.paris, "alpine", "shared")
+    luc("user add anna --role operator")
+    luc("quota set anna")
+    token = cluster.paris.call(requests.CreateToken("anna", Role.OPERATE, user="anna"))
+    cluster.paris.call(requests.SiteLogin(token.secret))
+    luc("launch paris/alpine lyon/wiki --memory 64m")
+    assert "no copy of lyon/alpine" in luc("launch lyon/alpine mail", 2)
+    add(cluster.lyon, "private")
+    luc("launch lyon/private mail", 2)
+    listing = luc("image ls")
+    assert ("lyon/alpine" in listing, "private" in listing) == (True, False)
