@@ -341,7 +341,8 @@ def test_every_field_of_a_ve_changes_live_or_needs_a_restart(story: Story) -> No
     restart = {"network": Network(uplink=True)}
     not_settings = {"name", "source", "state", "settled", "leaving", "life", "restored", "sleep", "off"}
     not_settings |= {"stopping", "deleting", "owner"}
-    assert {*live, *restart, *not_settings} == set(VirtualEnvironment.__struct_fields__)
+    across_sites = ("sites", "span")  # see test_spanning_ves.py
+    assert {*live, *restart, *not_settings, *across_sites} == set(VirtualEnvironment.__struct_fields__)
     for field, value in live.items():
         assert proposed(story, msgspec.structs.replace(ve, **{field: value})).changes, field
     for field, value in restart.items():

@@ -48,6 +48,7 @@ async def span_of(context: Context, name: str) -> Span | None:
 
 
 async def site_named(context: Context, name: str) -> str:
+    """The name of a cell. Refuses an ordinary site within a cell."""
     await is_other_site(context.agent.sites, name)
     return context.agent.sites.cell_of(name).name
 
@@ -59,10 +60,7 @@ async def ask(context: Context, site: str, request: Request[T]) -> T:
     try:
         return await call_site(context, site, request, STATE_S if isinstance(request, GetPart) else SILENCE_S)
     except LucError as error:
-        if f"site {site}" not in error.message:
-            error.message = f"{site}: {error.message}"
-            error.args = (error.message,)
-        raise
+        raise type(error)(f"{site}: {error.message}", hint=error.hint) from None
 
 
 async def try_each(context: Context, requests: Mapping[str, Request[T]]) -> dict[str, T | LucError]:
@@ -105,11 +103,9 @@ async def read_parts(context: Context, name: str, members: Iterable[str]) -> Par
     try:
         parts = await ask_each(context, requests)
     except LucError as error:
-        error.message = f"{name} needs all its sites for this, and nothing was changed: {error.message}"
-        error.args = (error.message,)
-        if await span_of(context, name):
-            error.hint += f"; luc --site {here} acts on this site's VMs only"
-        raise
+        why = f"{name} needs all its sites for this, and nothing was changed: {error.message}"
+        local = f"; luc --site {here} acts on this site's VMs only" if await span_of(context, name) else ""
+        raise type(error)(why, hint=error.hint + local) from None
     own = parts[here].span
     for site, part in parts.items():
         if site != here and part.span and not (own and own.id and own.id == part.span.id):
