@@ -72,6 +72,7 @@ from lucos.cluster.pki import read_keyring
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.renewer import Renewer
 from lucos.cluster.sites.admission import Admissions
+from lucos.cluster.sites.crossing import link_crossings
 from lucos.cluster.sites.networks.controller import SiteNetworks
 from lucos.cluster.sites.service import Sites
 from lucos.cluster.upgrade.installer import Installer
@@ -209,6 +210,7 @@ class Agent:
             lambda to, message: self.runtime.deliver(to, message, HYPERVISOR),
         )
         self.hypervisor.disks.locate = self._locate
+        link_crossings(self, self.sites, self.hypervisor)
         complain = partial(self._note, EventKind.NETWORK_FAILED)
         self._encryption: KeyExchange = KeyExchange(
             config, self.transport.exchange, self._partners, self.exclusion.voided, complain

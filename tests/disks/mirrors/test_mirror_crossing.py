@@ -48,7 +48,8 @@ def copying(source, target):
             while data := near.recv(65536):
                 sizes.append(len(data))
                 far.sendall(data)
-        far.shutdown(socket.SHUT_RDWR)
+        for end in (near, far):
+            end.shutdown(socket.SHUT_RDWR)
 
     def finish():
         wait_until(lambda: service.backlog(path).in_sync, 60.0, "the first pass")
@@ -105,6 +106,13 @@ def test_a_disk_of_another_size_is_refused(disk):
     with copying(disk("a"), disk("b", IMAGE[:CHUNK])) as copy:
         assert isinstance(copy.received.exception(), Refused)
         assert isinstance(copy.sent.exception(), Unreachable)
+
+
+def test_a_copy_leaves_the_reserve_of_the_drive_to_other_guests(disk, monkeypatch):
+    monkeypatch.setattr(crossing, "FLUSH_BYTES", CHUNK)
+    monkeypatch.setattr("lucos.images.drive.spare_bytes", lambda total_bytes: total_bytes)
+    with copying(disk("a"), disk("b", IMAGE[::-1])) as copy, pytest.raises(Refused, match="nearly full"):
+        copy.received.result()
 
 
 def test_a_copy_that_does_not_catch_up_fails(disk, monkeypatch):

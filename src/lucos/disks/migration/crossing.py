@@ -24,6 +24,7 @@ from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.transfer import FLUSH_BYTES
 from lucos.disks.nbd.faults import cause_of
 from lucos.images.blobs.chunks import digest, zeros_digest
+from lucos.images.drive import measure_drive
 from lucos.images.uefi import FIRMWARE_FILES
 
 BATCH_CHUNKS = 4096
@@ -239,6 +240,7 @@ class DiskCrossings:
                         _write(mirrors[volume], offset, data)
                         due, unflushed_bytes = divmod(unflushed_bytes + len(data), FLUSH_BYTES)
                         if due:
+                            _check_space(mirrors[volume])
                             _flush(mirrors)
                     case _:
                         raise malformed("the VM has no such disk")
@@ -269,6 +271,14 @@ def _write(mirror: Mirror, offset: int, data: bytes) -> None:
             mirror.write(offset, memoryview(data))
         else:
             mirror.clear(offset, len(data), punch=True)
+
+
+def _check_space(mirror: Mirror) -> None:
+    """A full drive would pause the guests of this host."""
+    if not measure_drive(mirror.local.folder).room_bytes:
+        raise Refused(
+            "the drive of the target host is nearly full", hint="choose another host, or free space"
+        )
 
 
 def _flush(mirrors: Mapping[str, Mirror]) -> None:

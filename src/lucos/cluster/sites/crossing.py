@@ -1,0 +1,49 @@
+"""Carries the streams of a live migration over the site link, from the source host to the target host."""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+
+from lucos.actors.crossing import SendVm
+from lucos.agent.context import AgentContext
+from lucos.agent.guests.streams import ByteStream
+from lucos.agent.queries.trackers import member_of
+from lucos.cluster.sites.link import LINK_OFFSET, decode
+from lucos.cluster.sites.service import CALL_S, Sites
+from lucos.common.errors import UnknownObject
+from lucos.hypervisors.adapters import Hypervisor
+from lucos.hypervisors.libvirt.adapter import LibvirtHypervisor
+from lucos.hypervisors.libvirt.crossing.crossings import Opening
+from lucos.model.host_port import at_port
+
+STREAM, LOCATE = "crossing.stream", "crossing.locate"
+
+
+def link_crossings(agent: AgentContext, sites: Sites, hypervisor: Hypervisor) -> None:
+    async def locate(_peer: str, host: str) -> str:
+        if (member := await member_of(agent, host)) is None:
+            raise UnknownObject(f"the site {sites.name} has no host {host!r}")
+        return at_port(member.address, member.transport_port + LINK_OFFSET)
+
+    async def connect(request: SendVm, opening: Opening) -> ByteStream:
+        address = request.address or await sites.call(request.cell, LOCATE, request.host, str)
+        stream = await sites.open(request.cell, STREAM, address)
+        try:
+            await stream.write(msgspec.json.encode(opening))
+        except BaseException:
+            await stream.close()
+            raise
+        return stream
+
+    async def accept(peer: str, stream: ByteStream) -> None:
+        async with asyncio.timeout(CALL_S):
+            opening = decode(await stream.read(), Opening)
+        await crossings.accept(peer, opening, stream)
+
+    sites.answer(LOCATE, str, locate)
+    if isinstance(hypervisor, LibvirtHypervisor):
+        crossings = hypervisor.crossings
+        crossings.connect = connect
+        sites.serve(STREAM, accept)
