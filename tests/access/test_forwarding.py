@@ -104,7 +104,7 @@ def test_advice_after_success_names_the_site(luc, monkeypatch):
 
 def test_the_text_of_users_gets_no_site(monkeypatch, capfd):
     monkeypatch.setattr("lucos.api.client.Client.default_site", "lyon")
-    for text in ("luc has no quota", "/home/luc run", "jean-luc stop", "no file 'my luc backup'"):
+    for text in ("luc has no quota", "files/luc run", "jean-luc stop", "no file 'my luc backup'"):
         assert with_site(f"{text}; the VM's host: luc ps") == f"{text}; the VM's host: luc --site lyon ps"
     show(None, Format.TABLE, lambda: ["// before luc run shop"])
     out, err = capfd.readouterr()
