@@ -12,6 +12,7 @@ from lucos.cluster.sites.handover import protocol
 from lucos.simulator.explore.handover import Faults, HandoverExplorer
 from lucos.volumes.lineage import Lineage
 
+SINGLES = [(kind,) for kind in Faults._fields if kind != "crashes"]
 PAIRS = [*combinations(Faults._fields, 2), ("cuts", "cuts"), ("crashes", "crashes")]
 
 
@@ -19,11 +20,13 @@ PAIRS = [*combinations(Faults._fields, 2), ("cuts", "cuts"), ("crashes", "crashe
     "faults",
     [
         Faults(crashes=1),
-        *(pytest.param(Faults(**Counter(kinds)), marks=pytest.mark.slow) for kinds in PAIRS),
+        *(pytest.param(Faults(**Counter(kinds)), marks=pytest.mark.slow) for kinds in (*SINGLES, *PAIRS)),
     ],
     ids=str,
 )
-def test_one_site_runs_the_vm_with_all_its_writes(faults):
+def test_one_site_runs_the_vm_with_all_its_writes(faults, request):
+    if sum(faults) > 1 and not request.config.getoption("--explore-long"):
+        pytest.skip("make explore checks pairs of faults")
     result = HandoverExplorer().explore(faults)
     print(result.states, "states")
     assert not result.violation, "\n".join((result.violation, *result.path))

@@ -14,11 +14,15 @@ from site_history import SITES
 from lucos.access.owners.admission import HOLDS
 from lucos.access.quotas.accounts import ACCOUNTS, Account, Quota
 from lucos.actors.crossing import Machine
+from lucos.agent.operations.context import Caller, Context
+from lucos.agent.operations.vms import migrate
 from lucos.api import requests
+from lucos.cluster.join.roster import REMOVED, Removal
 from lucos.cluster.sites.handover.messages import OFFER, Accepted, Offer
 from lucos.cluster.sites.health import examine_sites
 from lucos.common.errors import LucError
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
+from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import SPANS
 from lucos.environments.records.ves import VES
 from lucos.environments.vefile.reader import parse_ve
@@ -136,6 +140,64 @@ def test_an_arrival_needs_quota_in_the_target(monkeypatch):
         with pytest.raises(LucError, match="quota"):
             await paris.call(requests.Migrate("shop.web", "lyon"))
         assert not (await HOLDS.get(lyon)).holds
+        await history.check_settled(SITES)
+
+    play(story)
+
+
+def test_a_removed_host_no_longer_holds_up_its_migration():
+    async def story(history):
+        await cut_at_the_commit(history)
+        history.calm_s["paris"] = 1e9
+        history.luc.crash_host(host := (await MOVES.get(history.agent("paris"), "shop.db")).host)
+        history.luc.heal()
+        await history.wait(60.0)
+        paris = history.agent("paris")
+        assert await MOVES.values(paris)
+        await REMOVED.put(paris, host, Removal(0.0, "root"))
+        await history.wait(30.0)
+        await history.check_settled(["paris", "lyon"])
+        assert (await history.agent("lyon").call(requests.Migrate("shop.db", "paris"))).ok
+
+    play(story)
+
+
+def test_a_vm_without_a_replica_fails_over_with_the_data_that_it_brought():
+    async def story(history):
+        brought = {name: {*history.flushed[name]} for name in ("shop.db", "data+disk")}
+        assert (await history.agent("paris").call(requests.Migrate("shop.db", "lyon/h5"))).ok
+        await history.wait(30.0)
+        history.volumes[1].allow(brought)
+        history.luc.crash_host("h5")
+        history.flushed.update(brought)
+        await history.wait(30.0)
+        assert all(brought.values())
+        assert history.site_of("shop.db") == "lyon"
+
+    play(story, SHOP.replace('name = "db"', 'name = "db"\ndurability = "host"'))
+
+
+def test_the_name_of_a_departed_vm_is_free_once_the_site_has_left_the_ve():
+    text = '[ve]\nname = "shop"\nimage = "mini"\n[[vm]]\nname = "db"\n'
+
+    async def story(history):
+        paris = history.agent("paris")
+        assert (await paris.call(requests.Migrate("shop.db", "nice"))).ok
+        await history.agent("nice").call(requests.Kill("shop.db"))
+        await paris.call(requests.DetachPart("shop", "1"))
+        await paris.call(requests.Run(parse_ve(text)))
+        assert history.site_of("shop.db") == "paris"
+
+    play(story, text)
+
+
+def test_a_cancelled_migration_leaves_the_vm_at_its_source():
+    async def story(history):
+        context = Context(history.agent("paris"), Caller.local(0), lambda _event: asyncio.sleep(0))
+        asyncio.get_running_loop().call_later(0.1, context.cancellation.abort.set)
+        with pytest.raises(asyncio.CancelledError):
+            await migrate(context, requests.Migrate("shop.db", "lyon"))
+        assert history.site_of("shop.db") == "paris"
         await history.check_settled(SITES)
 
     play(story)

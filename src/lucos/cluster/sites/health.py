@@ -58,7 +58,7 @@ async def examine_sites(agent: AgentContext) -> list[Finding]:
         if move.host not in agent.present():
             fix = f"start {move.host}; if it is off permanently: luc host rm {move.host}"
             found.append(finding(Status.WARNING, f"{text} {move.host}", fix))
-        elif any(outage.cell == move.peer for outage in outages):
+        elif move.peer not in copy.numbers or any(outage.cell == move.peer for outage in outages):
             fix = f"if {move.peer} is off permanently: luc ve drop-site {ve_of(move.vm)} {move.peer} --lost"
             found.append(finding(Status.WARNING, f"{text} that site", fix))
     if more := outages[SHOWN_MAX:]:

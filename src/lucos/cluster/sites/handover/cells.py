@@ -91,8 +91,13 @@ class AgentCell:
         await performed(self._agent, HYPERVISOR, partial(ContinueVm, vm=move.vm, key=move.key))
 
     async def release(self, move: Move) -> None:
-        with suppress(UnknownObject):
-            await self.run_guest(move)
+        try:
+            with suppress(UnknownObject):
+                await self.run_guest(move)
+        except Refused:
+            if not (move.incoming and await self.is_peer_lost(move)):
+                raise
+            await self.kill(move)  # a faulty source has committed an incomplete transfer
 
     async def release_if_complete(self, move: Move) -> bool:
         try:
