@@ -3,13 +3,13 @@
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 
 import pytest
 
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.common.errors import Busy
+from lucos.common.errors import Refused
 from lucos.common.retries import Attempts
 from lucos.lab import lab_cut, lab_down, lab_heal, lab_up
 from lucos.lab.campaign.observer import Observer
@@ -49,8 +49,11 @@ class Story:
 
     def migrate(self, source, site):
         for _ in Attempts(2.0, PATIENCE_S):
-            with suppress(Busy):  # the sites are still cleaning up after the last migration
+            try:
                 return self.call(source, requests.Migrate(self.vm, site))
+            except Refused as error:
+                if "not finished" not in error.message and "is migrating" not in error.message:
+                    raise
         pytest.fail("the last migration does not end")
 
     def writer(self, site):
@@ -101,7 +104,6 @@ def test_a_guest_keeps_every_write_through_two_migrations_and_a_cut():
             wait_until(lambda: attempt.done() or sends_memory(away), PATIENCE_S, "the memory transfer")
             lab_cut(name, ["s2"])
             assert not attempt.result().ok
-        print("cut:", attempt.result())
         story.writer("s2")
         lab_heal(name)
 
@@ -110,7 +112,8 @@ def test_a_guest_keeps_every_write_through_two_migrations_and_a_cut():
         (other,) = (host for host in story.record.cell_of(home) if host != home)
         wait_until(lambda: story.replicas(home).startswith(other.name), PATIENCE_S, "a replica", 2.0)
 
-        # A guest reads all its blocks when it boots.
+        # The replica becomes the disk, and the guest reads all its blocks when it boots.
+        assert (outcome := story.migrate(home, other.name)).ok, outcome
         story.call(home, requests.Reboot(story.vm, hard=True))
         sessions = observer.ledger.sessions.values()
         wait_until(lambda: [*map(len, sessions)] == [2, 2], PATIENCE_S, "the next boot", 0.2)

@@ -31,6 +31,8 @@ from lucos.hypervisors.timeouts import Pace, Step
 from lucos.model import VmSpec
 
 HEARTBEAT_S, SILENT_S = 1.0, 15.0
+SILENCES_MAX = 4
+"""While only disks are copied, the guest cannot be paused, so a short cut need not waste the copy."""
 _POLL_S = 0.25
 _READ_BYTES = 1 << 20
 _ALIVE, _COMPLETE = b".", b"!"
@@ -61,11 +63,14 @@ async def together(
         raise errors.exceptions[0] from None
 
 
-async def heartbeat(memory: Stream) -> bytes:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(SILENT_S):
-            if data := await memory.read():
-                return data
+async def heartbeat(memory: Stream, patient: Callable[[], bool] = lambda: False) -> bytes:
+    for _ in range(SILENCES_MAX):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SILENT_S):
+                if data := await memory.read():
+                    return data
+        if not patient():
+            break
     raise Unreachable("the other site stopped answering", hint="luc site ls shows its state")
 
 
@@ -109,7 +114,7 @@ class Transfer:
         return 1000 * (time.monotonic() - self._paused_s)
 
     async def _await_confirmation(self, link: Stream) -> None:
-        while not ((await heartbeat(link)).endswith(_COMPLETE) and self._paused_s):
+        while not ((await heartbeat(link, lambda: not self._pace)).endswith(_COMPLETE) and self._paused_s):
             pass
 
     async def _watch(self, tell: Callable[[Step], None]) -> None:
