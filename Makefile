@@ -7,7 +7,7 @@ export TMPDIR ?= /var/tmp
 # Container images set this. Each of the tests' many processes would then compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup image demo deb check test test-quick test-all test-python313 test-release test-servers-readme test-invariants fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-upgrade-command test-keys test-sites test-witness test-backups histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images test-openapi test-page test-integrations test-network-boot clean
+.PHONY: help setup image demo deb check test test-quick test-all test-python313 test-release test-servers-readme test-invariants fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-upgrade-command test-keys test-sites test-split test-witness test-backups histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images test-openapi test-page test-integrations test-network-boot clean
 
 help:  ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile
@@ -103,6 +103,9 @@ test-witness: deb  ## two stock servers and a witness are lost in turn while a V
 
 test-sites: deb  ## autonomous sites of 3, 3 and 1 stock servers are cut off in turn (as root); SITES=3,1: other sizes
 	@$(BIN)/pytest -q -x tests/servers/sites.py --debian $(DEBIAN) $(if $(SITES),--sites $(SITES)) </dev/null
+
+test-split: deb  ## four stock servers of 0.3.0 are upgraded and split while guests write, then cut (as root)
+	@$(BIN)/pytest -q -x tests/servers/release/site_split.py </dev/null
 
 histories-servers: deb  ## commands and faults on four stock servers, whose guests lose nothing (as root); HISTORIES=20, SEED=N
 	@$(BIN)/python tests/servers/histories.py --histories $(or $(HISTORIES),20) --seed $(or $(SEED),1) $(if $(ONLY),--only $(ONLY))

@@ -31,6 +31,7 @@ sites/confirmed/ sites/directory sites/exchanger sites/offer/ sites/outage/
 sites/protected/ sites/pull/ sites/recovery/
 sites/standby-sender sites/standby/ sites/summary/
 span/
+split/current split/host/
 undo-checkpoint/ undo/ upgrade upgraded/ usage-meter ve/ vm/ volume/
 web/sessions web/settings"""
 ADVICE = {

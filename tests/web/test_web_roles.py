@@ -51,6 +51,7 @@ OF_OPERATE = """
 OF_HOSTS = "depart evacuate installpackage leadupgrade leave reboothost restoreluc sendpackage".split()  # noqa: SIM905
 OF_HOSTS += ["passwordsalt", "sitejoin", "sitelogin", "sitelogout", "followsite", "resetsiteadmin"]
 OF_HOSTS += ["sitestoupgrade", "showpackage", "stagepackage", "passpackage"]
+OF_HOSTS += ["plansplit", "splitsite", "showsplit", "abortsplit"]
 REACHED = "the handler was reached"
 
 

@@ -25,4 +25,5 @@ from lucos.cluster.sites.copies import recovery as site_recovery  # noqa: F401
 from lucos.cluster.sites.copies import site_images as site_images
 from lucos.cluster.sites.shared import operations as shared_settings  # noqa: F401
 from lucos.cluster.sites.spans import operations as spans  # noqa: F401
+from lucos.cluster.sites.split import operations as split  # noqa: F401
 from lucos.monitoring import operations as monitoring  # noqa: F401

@@ -75,6 +75,8 @@ from lucos.cluster.sites.admission import Admissions
 from lucos.cluster.sites.crossing import link_crossings
 from lucos.cluster.sites.networks.controller import SiteNetworks
 from lucos.cluster.sites.service import Sites
+from lucos.cluster.sites.split.controller import Splitter
+from lucos.cluster.sites.split.services import seeds_of
 from lucos.cluster.upgrade.installer import Installer
 from lucos.cluster.upgrade.messages import INSTALLER
 from lucos.common.clock import now_s, unix_s
@@ -224,8 +226,11 @@ class Agent:
         self._lans = Lans(config.network.lans, complain)
         self.keeper = RegistrySupervisor(self, self._note)
         self.renewer = Renewer(self, self.keeper, self._use_keys, self.disk_service.reloads, self._note)
+        self.splitter: Splitter = Splitter(self)
         self._registry = open_registry(
-            config, self.keeper.endpoints, lambda to, message: self.runtime.deliver(to, message, REGISTRY)
+            config,
+            self.keeper.endpoints,
+            lambda to, message: self.runtime.deliver(to, self.splitter.checked(to, message), REGISTRY),
         )
         self._solver = SolverProcess(lambda to, message: self.runtime.deliver(to, message, SOLVER))
         self._policy = PolicyPort(
@@ -263,7 +268,7 @@ class Agent:
         runtime = self.runtime
         # Other hosts cannot reach private ports. They ask the trackers, which check each request.
         runtime.register_port(HYPERVISOR, lambda m, s: self.hypervisor.receive(m, s), private=True)
-        runtime.register_port(REGISTRY, lambda m, s: self._registry.receive(m, s), private=True)
+        runtime.register_port(REGISTRY, self._ask_registry, private=True)
         runtime.register_port(SOLVER, self._solver.receive)
         runtime.register_port(LINKS, self._links.receive, private=True)
         runtime.register_port(POLICY, self._policy.receive, private=True)
@@ -310,11 +315,19 @@ class Agent:
         if self._encryption.enabled:
             yield self._site_networks
         yield self._recorder
+        if config.registry.managed:
+            yield self.splitter
         yield HealthProbes(config, lambda: self._datagrams.heard.ahead_s(now_s()), self.members, self._probed)
         if config.ganglia.address:
             yield GangliaReader(config.ganglia, partial(self.runtime.deliver, HOST, sender=AGENT))
         if not config.agent.witness and any(url.startswith("luc://") for url in config.images.stores):
             yield StandbyImages(self, self.disk_service)
+
+    def _ask_registry(self, message: Message, sender: str) -> None:
+        if refusal := self.splitter.refusal(message, sender):
+            self.runtime.deliver(sender, refusal, REGISTRY)
+        else:
+            self._registry.receive(message, sender)
 
     def _probed(self, probed: Probed) -> None:
         self.runtime.deliver(HOST, probed, AGENT)
@@ -330,7 +343,7 @@ class Agent:
     def _inquire(self, question: bytes, addresses: Sequence[str]) -> None:
         """Send a removal inquiry (see `Exclusion`), by default to the voters and the seed hosts."""
         me = self.config.agent
-        urls = (*self.keeper.endpoints, *(f"//{seed}" for seed in me.seeds))
+        urls = (*self.keeper.endpoints, *(f"//{seed}" for seed in seeds_of(self.config)))
         for host in filter(is_address, addresses or [urlsplit(url).hostname or "" for url in urls]):
             self._datagrams.send_plain(question, (host, me.membership_port))
 
@@ -471,7 +484,7 @@ class Agent:
         if storage := self.config.images.address:
             tags[STORAGE_TAG] = storage
         member = Member(self.node, me.listen, me.transport_port, me.membership_port, me.site, tags=tags)
-        seeds = tuple(seed.replace("[", "").replace("]", "") for seed in me.seeds)
+        seeds = tuple(seed.replace("[", "").replace("]", "") for seed in seeds_of(self.config))
         settings = self.config.scheduler.membership(MembershipSettings())
         self._membership = Membership(world, settings, member, seeds)
         return self._membership

@@ -12,7 +12,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
 from threading import Event, Thread
@@ -171,7 +171,7 @@ def storage_address(member: Member) -> str:
     return member.tags.get(STORAGE_TAG, member.address)
 
 
-def peers_of(me: Member, members: Iterable[Member], port: int) -> list[Peer]:
+def peers_of(me: Member, members: Iterable[Member], port: int, avoided: Container[str] = ()) -> list[Peer]:
     """Choose storage peers: the nearest live hosts, the nearest few of each site, and all leaving hosts."""
     peers = [
         Peer(
@@ -182,7 +182,7 @@ def peers_of(me: Member, members: Iterable[Member], port: int) -> list[Peer]:
             if me.coordinate and other.coordinate
             else other.rtt_s,
             other.site,
-            LEAVES_TAG in other.tags,
+            LEAVES_TAG in other.tags or other.node in avoided,
         )
         for other in members
         if other.present and other.node != me.node and not other.witness
@@ -204,6 +204,8 @@ class DiskService:
         self._shares = shares_images(config)
         self._endpoints: list[str] = []
         self._voided: Mapping[str, float] | None = None
+        self.avoided: Container[str] = ()
+        """The hosts that must give up the replicas of this host's disks."""
         self._closing = Event()
         self._watch = Thread(target=self._supervise, name="disks", daemon=True)
 
@@ -216,7 +218,7 @@ class DiskService:
         """Send the service its peers, which serve images and hold replicas; blocks."""
         if (me := next((member for member in members if member.node == self._node), None)) is None:
             return
-        others = peers_of(me, members, self._port)
+        others = peers_of(me, members, self._port, self.avoided)
         try:
             control.ask(self._folder, protocol.Know(others, me.site, leaves=LEAVES_TAG in me.tags))
         except LucError:  # the service is restarting, or runs an older release

@@ -52,7 +52,11 @@ def _set_up_logs(path: str) -> None:
 
 async def _serve(config: AgentConfig) -> None:
     from lucos.agent.daemon import Agent
+    from lucos.cluster.sites.split.participant import Participant
+    from lucos.cluster.sites.split.services import Services
 
+    if (participant := Participant(Services(config))).held:
+        participant.await_outcome()
     agent = Agent(config)
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -61,16 +65,23 @@ async def _serve(config: AgentConfig) -> None:
         await agent.start()
         clear_ending(config.agent.socket)
         await agent.stopped.wait()
-        _stop_in_time(1 if agent.failure or agent.refusal else 0)
+        timer = _stop_in_time(1 if agent.failure or agent.refusal or agent.splitter.holds else 0)
     finally:
         await agent.close()
     if agent.refusal is not None:
         raise agent.refusal
     if agent.failure is not None:
         raise OperationFailed(f"the agent stopped: {agent.failure}", hint="luc doctor checks this host")
+    if agent.splitter.holds:
+        timer.cancel()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.remove_signal_handler(number)
+        agent.splitter.participant.hold()
+        agent.splitter.participant.await_outcome()
+        os.execv(sys.executable, sys.orig_argv)
 
 
-def _stop_in_time(code: int) -> None:
+def _stop_in_time(code: int) -> threading.Timer:
     """Force the exit after `STOPPING_S`, in case threads still wait for libvirt or for disks."""
 
     def give_up() -> None:
@@ -81,6 +92,7 @@ def _stop_in_time(code: int) -> None:
     timer = threading.Timer(STOPPING_S, give_up)
     timer.daemon = True
     timer.start()
+    return timer
 
 
 def _share_memory_arenas() -> None:

@@ -578,3 +578,34 @@ class ImageVerification(msgspec.Struct, frozen=True):
     damages: list[DamageRow]
     more_damages: int = 0
     damaged: tuple[str, ...] = ()
+
+
+class Obstacle(msgspec.Struct, frozen=True):
+    """What blocks a command, and the `fix`."""
+
+    text: str
+    fix: str
+
+
+class SplitPlan(msgspec.Struct, frozen=True):
+    """What moves when `site` becomes autonomous. `replicas` lists the disks whose replica changes sides."""
+
+    site: str
+    hosts: tuple[str, ...]
+    other_hosts: tuple[str, ...]
+    ves: tuple[str, ...]
+    disks: tuple[str, ...]
+    images: tuple[str, ...]
+    voters: tuple[str, ...]
+    replicas: tuple[str, ...]
+    owners: tuple[str, ...]
+    obstacles: tuple[Obstacle, ...]
+
+
+class SplitStatus(msgspec.Struct, frozen=True):
+    """The latest split, if any. The last `phase` is `done`, or `aborted` with a cause in `why`."""
+
+    site: str = ""
+    phase: str = ""
+    waiting: tuple[str, ...] = ()
+    why: str = ""

@@ -16,6 +16,7 @@ from lucos.cluster.renewal.record import RENEWAL
 from lucos.cluster.sites.copies.records import OFFERS, PROTECTED, PULLS, RECOVERIES, SENDER, STANDBYS
 from lucos.cluster.sites.directory import DIRECTORY, ENTRIES
 from lucos.cluster.sites.shared.store import SHARED_COPY, SHARED_LEASE
+from lucos.cluster.sites.split.record import REPORTS, SPLIT
 from lucos.cluster.sites.summary import CONFIRMED, EXCHANGER, OUTAGES, SUMMARIES
 from lucos.compat.older_hosts import UPGRADED
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
@@ -106,6 +107,8 @@ TABLES: tuple[Table[Any], ...] = (
     CONFIRMED,
     OUTAGES,
     EXCHANGER,
+    SPLIT,
+    REPORTS,
 )
 
 SHARED = tuple(table for table in TABLES if table.scope is Scope.CLUSTER)

@@ -23,6 +23,7 @@ from lucos.images.stores.registry import RegistryStore
 from lucos.images.stores.remote import RemoteStore
 from lucos.images.stores.wire import Certificates
 from lucos.model.host_port import at_port
+from lucos.storage.registry_bar import BAR, BarredConnection
 
 if TYPE_CHECKING:
     from lucos.actors.real.threaded_registry import Connection
@@ -109,7 +110,7 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         records: ChunkStore = RegistryStore("of names and versions", partial(self.connect, registry))
         if copies:
             records = Standby(records, FileStore(copies))
-        return StorageHosts(records, self.node, self._open_store, self.site)
+        return StorageHosts(records, self.node, self.open_host_store, self.site)
 
     @property
     def own_store(self) -> str:
@@ -125,9 +126,10 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         if "://" not in registry[0]:
             return SqliteRecords(Path(registry[0]))
         secure = registry[0].startswith("https:") and self.certificates
-        return EtcdRecords(EtcdClient(registry, secure.context(Purpose.SERVER_AUTH) if secure else None))
+        client = EtcdClient(registry, secure.context(Purpose.SERVER_AUTH) if secure else None)
+        return BarredConnection(EtcdRecords(client), registry, self.folder.with_name(BAR))
 
-    def _open_store(self, address: str) -> ChunkStore:
+    def open_host_store(self, address: str) -> ChunkStore:
         host, _, port = address.rpartition(":")
         store = RemoteStore(host.strip("[]"), int(port), self.certificates)
         if self.offered is not None and address == self.own_store:

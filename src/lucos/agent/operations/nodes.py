@@ -45,6 +45,7 @@ from lucos.backups.control.registry import targets
 from lucos.backups.control.targets import hosts_without
 from lucos.cluster.etcd.state_file import known_voters
 from lucos.cluster.join.server import VALID_S
+from lucos.cluster.sites.split.record import SPLIT, Phase
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.plain import counted
@@ -231,6 +232,9 @@ async def _hand_disks_over(context: Context) -> None:
 @operation(requests.Remove, needs=Permission.GOVERN)
 async def remove(context: Context, request: requests.Remove) -> None:
     node = request.node
+    if (split := await SPLIT.get(context.agent)) and split.phase is Phase.COMMITTED and node in split.moving:
+        hint = f"run the command in {split.site}; if the whole site is lost: luc site rm {split.site}"
+        raise Refused(f"{node} belongs to the autonomous site {split.site}", hint=hint)
     named = await context.agent.roster.knows(node)
     member = await member_of(context.agent, node)
     if not member and not named:

@@ -99,3 +99,25 @@ class SiteJoin(Request[list[str]], frozen=True):
 
     address: str
     token: str
+
+
+class PlanSplit(Request[answers.SplitPlan], frozen=True):
+    """What `SplitSite` would move, and what blocks it."""
+
+    name: str
+
+
+class SplitSite(Request[str], frozen=True):
+    """Start making a site of this registry autonomous. Answers with text for the user."""
+
+    name: str
+
+
+class ShowSplit(Request[answers.SplitStatus], frozen=True):
+    """The progress of the latest split."""
+
+
+class AbortSplit(Request[None], frozen=True):
+    """Roll back the split of a site, unless the split is committed."""
+
+    name: str

@@ -20,11 +20,21 @@ from lucos.cluster.authorities import parse_authorities, read_authorities
 from lucos.cluster.join import client
 from lucos.cluster.join.protocol import Application
 from lucos.cluster.join.token import Token
-from lucos.cluster.sites.directory import NAME, Directory, Entry, check_name, endpoint, newest, site_exists
+from lucos.cluster.sites.directory import (
+    NAME,
+    Cell,
+    Directory,
+    Entry,
+    check_name,
+    endpoint,
+    newest,
+    site_exists,
+)
 from lucos.cluster.sites.exchange import INTRODUCE, learn
 from lucos.cluster.sites.link import decode
 from lucos.cluster.sites.own_entry import describe
 from lucos.cluster.sites.service import Sites
+from lucos.cluster.sites.split.record import refuse_during_split
 from lucos.common.errors import LucError, Refused, UnknownObject
 from lucos.common.plain import listed
 from lucos.compat.host_records import refuse_older_hosts
@@ -68,6 +78,7 @@ async def admit(agent: AgentContext, sites: Sites, proposal: Proposal) -> Welcom
             hint=f"luc cluster invite on a host of {sites.primary} prints the address and token to use",
         )
     await _check_upgraded(agent)
+    await refuse_during_split(agent)
     copy = sites.directory if sites.federated else await _first_directory(agent)
     if site != copy.me and site in sites.entries and entry and _is_same_cell(sites.entries[site], entry):
         number = copy.numbers[site]
@@ -86,13 +97,35 @@ async def admit(agent: AgentContext, sites: Sites, proposal: Proposal) -> Welcom
     if newest(None, entry).cell.name != site:
         raise Refused(f"the directory entry is not that of {site}")
     copy.with_cell(entry.cell)
+    await _federate(agent, sites, copy)
+    await sites.add(entry)
+    await introduce(sites, entry)
+    hooks = {key: await hook(entry.cell) for key, hook in sorted(sites.on_admit.items())}
+    return Welcome(entry.cell.number, sites.directory, (*sites.entries.values(),), hooks)
+
+
+async def expect(agent: AgentContext, sites: Sites, site: str) -> tuple[int, str]:
+    """Prepare the primary for a cell that will copy its records. Returns its number, and text for users."""
+    copy = sites.directory if sites.federated else await _first_directory(agent)
+    if site in copy.numbers:
+        raise site_exists(site)
+    cell = Cell(site, copy.free_number(site), (site,), "", ())
+    await _federate(agent, sites, copy)
+    results = {key: await hook(cell) for key, hook in sorted(sites.on_admit.items())}
+    texts = [await sites.on_joined[key](result) for key, result in results.items() if result]
+    return cell.number, "\n".join(filter(None, texts))
+
+
+async def _federate(agent: AgentContext, sites: Sites, copy: Directory) -> None:
     if not sites.federated:
         await sites.listen()
         await sites.install(copy, [await describe(agent, copy.me, copy.numbers[copy.me])])
-    await sites.add(entry)
-    await asyncio.gather(*(_introduce(sites, other, entry) for other in sites.others if other != site))
-    hooks = {key: await hook(entry.cell) for key, hook in sorted(sites.on_admit.items())}
-    return Welcome(entry.cell.number, sites.directory, (*sites.entries.values(),), hooks)
+
+
+async def introduce(sites: Sites, entry: Entry) -> None:
+    await asyncio.gather(
+        *(_introduce(sites, cell, entry) for cell in sites.others if cell != entry.cell.name)
+    )
 
 
 async def _first_directory(agent: AgentContext) -> Directory:
@@ -184,6 +217,8 @@ class Admissions:
     async def check_host(self, application: Application) -> str:
         sites, node, site = self._sites, application.node, application.site
         await sites.refresh()
+        if sites.federated and not application.renews:
+            await refuse_during_split(self._agent)
         if not sites.federated or application.renews or application.witness:
             return ""
         if site is None:

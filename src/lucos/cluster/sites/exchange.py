@@ -25,7 +25,7 @@ from lucos.cluster.etcd import health
 from lucos.cluster.etcd.member import authority_key
 from lucos.cluster.etcd.state_file import known_voters
 from lucos.cluster.sites.copies.lag import lags_of, with_lags
-from lucos.cluster.sites.directory import Entry, record_name
+from lucos.cluster.sites.directory import DIRECTORY, Entry, record_name
 from lucos.cluster.sites.networks.ranges import ranges_of
 from lucos.cluster.sites.own_entry import publish
 from lucos.cluster.sites.service import CALL_S, Sites
@@ -97,6 +97,10 @@ async def summarise(
         voters = tuple(member.host for member in members if not member.learning)
         voting = {member.host for member in members if not (member.error or member.learning)}
     hosts = node_rows(survey, agent.members())
+    if any(host.status != "alive" for host in hosts) and (copy := await DIRECTORY.get(agent)):
+        # Gossip remembers the hosts of a site that was split off.
+        others = copy.numbers.keys() - {copy.me}
+        hosts = [host for host in hosts if host.status == "alive" or host.site.lower() not in others]
     ves, vms = ve_rows(survey), vm_rows(survey, stopped=True)
     summary = Summary((), (*hosts,), (*ves,), (*vms,), voters, (*sorted(voting),), silent=len(survey.silent))
     if any(vm.owner for vm in vms):

@@ -12,6 +12,7 @@ from lucos.api.answers import SiteRow, Verdict
 from lucos.api.client import Client
 from lucos.cli.commands.sites import settings, standby
 from lucos.cli.commands.sites.login import login, logout
+from lucos.cli.commands.sites.split import split
 from lucos.cli.options import Format, Output, Socket, examples, group
 from lucos.cli.output.render import Column, rows_for_people, show
 from lucos.common.plain import lasted, listed, one_line
@@ -21,6 +22,7 @@ site = group("Sites, and the faults that each survives.", "luc site ls")
 app.add_typer(site, name="site")
 site.command(epilog=examples("luc site login < token.txt", "luc site login --user anna"))(login)
 site.command(epilog=examples("luc site logout"))(logout)
+site.command(epilog=examples("luc site split nantes", "luc site split nantes --yes"))(split)
 site.registered_commands += settings.app.registered_commands + standby.app.registered_commands
 
 ANSWER_S = 60.0

@@ -1,0 +1,171 @@
+"""What moves with a site, and what blocks its split. Sans-IO."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+
+from lucos.access.quotas.accounts import stem_of
+from lucos.actors.keeping import BEHIND
+from lucos.api.answers import Obstacle
+from lucos.cluster.join.roster import NAMES
+from lucos.cluster.renewal.record import RENEWAL
+from lucos.cluster.sites.split.fates import all_specs, fate_of, name_of
+from lucos.cluster.sites.split.record import Phase, Split
+from lucos.cluster.sites.split.records import Records, image_records, values_in
+from lucos.cluster.tables import UPGRADE_LEADER
+from lucos.common.plain import listed
+from lucos.environments.records.disk_claims import DISKS
+from lucos.environments.records.moves import MOVES
+from lucos.environments.records.ves import VES
+from lucos.model import VirtualEnvironment
+from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.durability import REPLICATED
+from lucos.resources.ownership import HOSTS, VMS, read_note
+from lucos.resources.schedulers.queue.records import VJOBS
+from lucos.volumes.lineage import said
+from lucos.volumes.records import VOLUMES
+
+Placements = Iterable[tuple[str, str]]
+"""Pairs of a VM and a host that has or expects the VM."""
+
+
+class Plan:
+    """A VE moves if its VMs are all in the site. For a stopped VE the disks decide, then the trash."""
+
+    def __init__(self, records: Records, split: Split, placements: Placements = ()) -> None:
+        self._records, self._split = records, split
+        self._lineages = values_in(records, VOLUMES).values()
+        self._ves, self._hosts = values_in(records, VES), values_in(records, NAMES)
+        self._found = defaultdict[str, dict[str, str]](dict)  # by name and host: what is there
+        at_rest, in_trash = defaultdict[str, set[str]](set), defaultdict[str, set[str]](set)
+        for lineage in self._lineages:
+            name = stem_of(lineage.name)
+            for volume in lineage.volumes:
+                if volume.state is VolumeState.CLOSED or volume == lineage.spare:
+                    at_rest[name].update(volume.hosts)
+                elif volume is lineage.current:
+                    self._found[name] |= dict.fromkeys(volume.hosts, said(lineage.name))
+                elif volume.state is not VolumeState.DELETED:
+                    in_trash[name].update(volume.hosts)
+        claims = values_in(records, VMS).items()
+        claimed = [(vm, host) for vm, claim in claims for host in (*claim.nodes, *claim.fenced)]
+        stopped = split.moving if split.phase is Phase.HOLD else {}
+        notes = values_in(records, HOSTS).items()
+        noted = [(vm, host) for host, note in notes if host in stopped for vm in read_note(note)]
+        for vm, host in (*claimed, *noted, *placements):
+            self._found[stem_of(vm)][host] = vm
+        self._groups = self._group({*self._found, *at_rest, *in_trash})
+        moving, parts = set[str](), {ve.name for ve in self._ves.values() if ve.is_part}
+        for group in self._groups:
+            free = group - parts
+            clues = ({host for name in free for host in each[name]} for each in (at_rest, in_trash))
+            if (hosts := {*self._places(group)} or next(clues) or next(clues)) and hosts <= {*split.moving}:
+                moving |= group
+        own = (lineage for lineage in self._lineages if stem_of(lineage.name) in moving)
+        trash = (each.image for lineage in own for each in lineage.aside if each.stored)
+        self.names = frozenset((*moving, *trash))
+
+    def _group(self, names: set[str]) -> list[set[str]]:
+        """A VE and the data disks that it has, or that its checkpoints need, go together."""
+        specs, disks = all_specs(self._records), values_in(self._records, DISKS)
+        ties = {(ve.name, disk.name) for ve in specs for vm in ve.vms for disk in vm.disks}
+        ties |= {(stem_of(each.vm), name) for name, each in disks.items() if each.vm}
+        groups = {name: {name} for name in names}
+        for ve, disk in ties:
+            merged = groups.get(ve, {ve}) | groups.get(disk + OF_DISK, {disk + OF_DISK})
+            groups |= dict.fromkeys(merged, merged)
+        return [groups[name] for name in sorted(groups) if name == min(groups[name])]
+
+    def _places(self, group: set[str]) -> dict[str, str]:
+        found = (pair for name in sorted(group) for pair in self._found[name].items())
+        return {host: what for host, what in found if host in self._split.hosts}
+
+    def obstacles(self) -> Iterator[Obstacle]:
+        """What an administrator must change."""
+        records, split = self._records, self._split
+        if unknown := [key for key in records if fate_of(key) is None]:
+            text = f"this release cannot divide the records {listed(unknown, 3)}"
+            yield Obstacle(text, "luc cluster upgrade FILE.deb gives all hosts one release")
+        for group in self._groups:
+            places = self._places(group)
+            inside, outside = (
+                min(places.keys() & side, default="") for side in (split.moving, split.staying)
+            )
+            if inside and outside:
+                text = f"{places[inside]} is on {inside}, and {places[outside]} on {outside}"
+                fix = "luc migrate VM HOST, until all its VMs are on one side"
+                yield Obstacle(f"{listed(sorted(group))} is on both sides: {text}", fix)
+        for ve in self._ves.values():
+            yield from self._obstacles_of(ve)
+        if jobs := sorted(values_in(records, VJOBS).keys() & self.names):
+            yield Obstacle(f"{split.site} has the batch jobs {listed(jobs, 3)}", "wait, or luc job cancel")
+
+    def _obstacles_of(self, ve: VirtualEnvironment) -> Iterator[Obstacle]:
+        moves, hosts = ve.name in self.names, self._hosts
+        side = self._split.moving if moves else self._split.staying
+        servers = [host for host in side if host in hosts and not hosts[host].witness]
+        edit = f"in the file of {ve.name}, then luc apply FILE"
+        if moves and ve.is_part:
+            text = f"{ve.name} spans autonomous sites, and has VMs in {self._split.site}"
+            yield Obstacle(text, f"luc migrate VM HOST, to hosts outside {self._split.site}")
+        if moves and ve.reliability.standby:
+            text = f"{ve.name} has a standby copy in another site, which only this registry may update"
+            yield Obstacle(text, f"until the split is done, name no site in durability {edit}")
+        if any(vm.other_site for vm in ve.vms) and len({side[host].site for host in servers}) < 2:
+            text = f'{ve.name} has replica = "other-site", and would share a registry with no other site'
+            yield Obstacle(text, f'write replica = "near" {edit}')
+        if any(vm.durability == REPLICATED for vm in ve.vms) and len(servers) < 2:
+            text = f"{ve.name} is replicated, and {listed(servers)} would be its only host"
+            yield Obstacle(text, f'add a host, or write durability = "host" {edit}')
+        for first in ve.after or ():
+            if first in self._ves and (first in self.names) != moves:
+                yield Obstacle(f"{ve.name} starts after {first}, on the other side", f"change after {edit}")
+
+    def crossing_replicas(self) -> dict[str, str]:
+        """By volume, the host on the other side whose replica is in sync."""
+        verdicts, found = image_records(self._records, "verdicts"), {}
+        for key, value in image_records(self._records, "journals").items():
+            (volume, name), host = key.split("/"), value.decode().split()[0]
+            other_side = self._split.staying if stem_of(volume) in self.names else self._split.moving
+            if host in other_side and verdicts.get(name) != BEHIND.encode():
+                found[volume] = host
+        return found
+
+    def uploads(self) -> Iterator[tuple[str, str, str]]:
+        """Host, name and id of each unused volume that needs the other side, unless the store has it."""
+        replicas = self.crossing_replicas()
+        for lineage in self._lineages:
+            other_side = self._split.staying if stem_of(lineage.name) in self.names else self._split.moving
+            for volume in lineage.volumes:
+                closed, crosses = volume.state is VolumeState.CLOSED, other_side.keys() & volume.hosts
+                trashed = volume.why and volume.state is not VolumeState.DELETED
+                if volume.hosts and (
+                    (crosses and (closed or trashed)) or (closed and lineage.name in replicas)
+                ):
+                    yield volume.hosts[-1], lineage.name, volume.id
+
+    def delays(self) -> Iterator[str]:
+        """What ends by itself."""
+        records = self._records
+        for volume, host in self.crossing_replicas().items():
+            yield f"the replica of {said(volume)} is still on {host}"
+        for host, name, _ in self.uploads():
+            yield f"{host} is uploading {said(name)}"
+        for key, record in records.items():
+            if record.holder and (name := name_of(key)) in self.names:
+                yield f"{record.holder} is changing or backing up {name}"
+        for lineage in self._lineages:
+            migrates = lineage.current and len(lineage.current.hosts) > 1
+            if stem_of(lineage.name) in self.names and (lineage.tasks or migrates):
+                yield f"{said(lineage.name)} is being moved or changed"
+        for move in values_in(records, MOVES).values():
+            if move.host in self._split.moving:
+                yield f"{move.vm} is migrating between {move.host} and {move.peer}"
+        if image_records(records, "restores"):
+            yield "a restore from a backup is fetching data"
+        if any(each.change or each.asked for each in values_in(records, RENEWAL).values()):
+            yield "keys are rotating: luc keys show"
+        if (upgrade := records.get(UPGRADE_LEADER.prefix)) and upgrade.holder:
+            yield f"luc cluster upgrade runs on {upgrade.holder}"
