@@ -7,6 +7,8 @@ from reader import sh
 
 from lucos.lab.processes import PATIENCE_S, wait_until
 
+pytestmark = pytest.mark.lab
+
 CHAT = """
 [ve]
 name = "chat"
@@ -36,12 +38,15 @@ def on(host, line):
     return f"echo '{line}' | luc lab shell {host}"
 
 
-@pytest.mark.lab
-def test_guests_of_two_autonomous_sites_share_a_network(lab_name):
+@pytest.fixture(autouse=True)
+def _chat(lab_name):
     Path("chat.luc").write_text(CHAT)
     sh(f"luc lab up --hosts 2 --sites 2 --autonomous s2 --rtt-ms 20 --name {lab_name}")
     sh("luc run chat.luc")
     until(PING, " 0% packet loss")
+
+
+def test_guests_of_two_autonomous_sites_share_a_network():
     assert sh("luc exec chat.anna 'cat /sys/class/net/eth0/mtu'").strip() == "1370"
     until("luc doctor", "encrypted to 1 host of s2")
 
@@ -66,6 +71,15 @@ def test_guests_of_two_autonomous_sites_share_a_network(lab_name):
     sh("luc lab heal")
     until(PING, " 0% packet loss")
 
+
+def test_the_network_follows_a_reboot_with_new_keys_and_a_migration():
+    key = sh(on("h1", "wg show lucwg peers"))
     sh("luc lab kill h2")
     sh("luc lab revive h2")
-    until("luc start chat; " + PING, " 0% packet loss")
+    until(PING, " 0% packet loss")
+    assert key not in sh(on("h1", "wg show lucwg peers"))
+
+    sh("luc exec chat.ben 'nc -ll -p 80 -e /bin/hostname >/dev/null 2>&1 &'")
+    sh("luc migrate chat.ben s1")
+    until(PING, " 0% packet loss")
+    until(on("h2", "busybox nc -w2 10.77.2.2 80 </dev/null"), "chat.ben")

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from lucos.actors import Reminder
 from lucos.common.errors import AlreadyExists, ErrorKind, Refused, Stale
+from lucos.environments.addresses.lans import with_lans
 from lucos.environments.addresses.ve_networks import (
     check_range,
     give_addresses,
@@ -154,6 +155,7 @@ async def _check_free(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironm
         elif ve.network and other.network and ve.network.number == other.network.number:
             why = f"{other.name} has the network number of {ve.name}"
             raise Refused(why, hint="remove one of the two VEs, and run its file again")
+    with_lans(survey, ve)  # refuses a MAC or LAN address that a VM of this site has
     await check_range(ctx, survey, ve)
 
 

@@ -9,7 +9,9 @@ from lucos.backups.environments.restore import CheckNewVe
 from lucos.cluster.sites.networks.ranges import examine_pools
 from lucos.common.errors import Refused
 from lucos.environments.messages import ENVIRONMENTS
+from lucos.environments.records.spans import Span
 from lucos.environments.records.ves import VES
+from lucos.environments.workflows.parts import RecordSpan
 from lucos.model.vefile import VeFile
 from lucos.networks.settings import HOST_NETWORKS, OTHER_SITES, HostNetworks, OtherSites
 from support.cells import cells, in_loop
@@ -62,3 +64,13 @@ async def test_a_subnet_hides_no_other_site_and_a_restored_one_no_local_network(
 
         assert "overlaps 10.65.0.0/16, which h1 has" in await error_with("10.65.0.0/16")
         assert not await error_with("10.0.0.0/8")
+
+
+@in_loop
+async def test_a_ve_cannot_span_to_a_site_that_has_its_mac_address(tmp_path):
+    async with cells(tmp_path, "paris", "lyon") as net:
+        twin = '[[vm]]\nname = "twin"\nmac = "52:54:00:00:00:01"\n'
+        span = Span("1", ("paris", "lyon"), await run(net["paris"], "shop", twin))
+        await run(net["lyon"], "blog", twin)
+        answer = await net["lyon"].ask(ENVIRONMENTS, partial(RecordSpan, span=span, dry_run=True), 30.0)
+        assert "blog.twin has 52:54:00:00:00:01" in answer.error
