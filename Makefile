@@ -151,7 +151,7 @@ bench-images: setup  ## the image store measured beside its peers, in TMPDIR; BE
 	@$(BIN)/python -m benchmarks.images $(BENCH)
 
 explore: setup  ## all small worlds, exhaustively (long)
-	@$(BIN)/pytest tests/invariants/test_explore.py --explore-long -s
+	@$(BIN)/pytest tests/invariants/test_explore.py tests/invariants/test_explore_handover.py --explore-long -s
 
 clean:  ## take labs down and remove what make made here (system packages and images stay)
 	@scripts/clean.sh
