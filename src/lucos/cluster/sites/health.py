@@ -7,6 +7,7 @@ from lucos.api.answers import Finding, Status
 from lucos.cluster.sites.copies.lag import lags_of
 from lucos.cluster.sites.directory import DIRECTORY, record_name
 from lucos.cluster.sites.link import LINK_OFFSET
+from lucos.cluster.sites.split.record import SPLIT
 from lucos.cluster.sites.summary import OUTAGES, Outage
 from lucos.common.clock import unix_s
 from lucos.common.errors import Unreachable
@@ -43,6 +44,9 @@ async def examine_sites(agent: AgentContext) -> list[Finding]:
             return found
         outages, lags = await outages_of(agent), await lags_of(agent, await VES.values(agent))
         moves = await MOVES.values(agent)
+        if (split := await SPLIT.get(agent)) and not split.phase.ended:
+            text = f"the split of {split.site} is under way"
+            found.append(finding(Status.WARNING, text, f"luc site split {split.site} shows its progress"))
     except Unreachable:  # the check of the registry reports this
         return found
     for lag in sorted(lags, key=lambda lag: (not lag.fix, -(lag.lag_s or 0.0)))[:SHOWN_MAX]:
