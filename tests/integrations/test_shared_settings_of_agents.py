@@ -22,6 +22,7 @@ from lucos.cli.commands.hosts.logins import set_password
 from lucos.cli.main import main
 from lucos.cluster import etcd
 from lucos.cluster.join.setup import SetupOptions, write_files
+from lucos.cluster.upgrade.lead import leading
 from lucos.common.errors import Unreachable
 from lucos.lab.processes import wait_until
 
@@ -101,6 +102,10 @@ def story(folder):
     lyon.luc(f"rules apply {rules} --yes")
     lyon.luc("user add anna --role operator")
     assert "equal share" in lyon.luc("quota set anna --cpus 4")
+    forwarded = Client(lyon.client.path, "paris")
+    with leading(forwarded.path, "paris"):
+        (host,) = forwarded.call(requests.Releases(), answer_timeout_s=PATIENCE_S)
+        assert not forwarded.call(requests.ShowPackage(host.node), answer_timeout_s=PATIENCE_S).size_bytes
     set_password(paris.client, "anna", OLD)
     lyon.luc("web enable")
     assert lyon.log_in(OLD, new_password=NEW) == 200

@@ -21,9 +21,22 @@ def test_views_switch_to_another_site(visit, tmp_path_factory):
         go(page, "#/ves/shop")
         assert done(page, "Stop").startswith("luc --site lyon stop shop")
         assert [site.call(requests.Ves())[0].state for site in sites] == ["running", "stopped"]
+        cluster.paris.call(requests.SetQuota("token:sites-admin", cpus=6), answer_timeout_s=None)
+        go(page, "#/quotas")
+        expect(page.get_by_role("row", name="paris")).to_contain_text("0 of 3")
         with cluster.lyon_cut():
             cluster.run(cluster.net.exchange())
             go(page, "#/sites")
             expect(page.get_by_role("row", name="lyon")).to_contain_text("unreachable")
             check(page, "sites")
+        page.close()
+
+
+def test_a_witness_is_labelled(visit, tmp_path_factory, monkeypatch):
+    with served_cells(tmp_path_factory.mktemp("cells")) as cluster:
+        monkeypatch.setattr("lucos.overlay.Member.witness", True)
+        page = visit(SimpleNamespace(url=cluster.serve_https()), "#/hosts", token=cluster.token)
+        expect(page.get_by_role("row", name="h1")).to_contain_text("witness")
+        go(page, "#/overview")
+        expect(page.locator(".host-tile")).to_contain_text("witness")
         page.close()

@@ -67,7 +67,8 @@ async def with_images(context: Context, request: requests.Request[T], site: str 
     for name, source in sources.items():
         if source != (target := site.lower() or sites.name):
             await _fetch(context, name, source, target)
-    return replace(request, image=min(sources)) if isinstance(request, requests.Launch) else request
+    changes = {"image": min(sources)} if isinstance(request, requests.Launch) else {}
+    return replace(request, **changes)
 
 
 async def _references(request: requests.Request[object]) -> set[str]:
