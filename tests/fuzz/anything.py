@@ -38,7 +38,7 @@ def _value(random: Random, info: inspect.Type, depth: int) -> Any:
     match info:
         case inspect.Metadata():
             return _value(random, info.type, depth)
-        case inspect.StructType():
+        case inspect.StructType() | inspect.NamedTupleType():
             fields = [field for field in info.fields if field.required or random.random() < 0.5]
             return info.cls(**{field.name: _value(random, field.type, depth + 1) for field in fields})
         case inspect.UnionType():
