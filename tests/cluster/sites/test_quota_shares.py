@@ -16,6 +16,8 @@ from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.api import requests as r
 from lucos.api.web import Role
 from lucos.cli.main import main
+from lucos.cluster.sites.admission import Proposal, admit
+from lucos.cluster.sites.shared.health import examine_shared_settings
 from lucos.common.errors import Refused, UnknownObject, Unreachable
 from support.cells import cells, in_loop
 from support.web.owners import add_image
@@ -69,8 +71,10 @@ async def test_sites_use_their_shares_through_a_cut(tmp_path, capfd):
         lyon = net["lyon"]
         for agent in net.values():
             add_image(agent.config, "mini", tags=["shared"])
-        with pytest.raises(Refused, match="0 CPUs in lyon, of 4"):
-            await launch(lyon, "shop", 1)
+        async with asyncio.timeout(60):
+            while await examine_shared_settings(lyon):
+                await net.exchange()
+        assert await shares(lyon) == {"paris": 2, "lyon": 2}
         assert "SITE=WEIGHT" in await asyncio.to_thread(luc, "quota set anna --share lyon=x")
         await asyncio.to_thread(luc, "quota set anna --share paris --share Lyon=1")
         assert await shares(lyon) == {"paris": 2, "lyon": 2}
@@ -119,3 +123,34 @@ async def test_two_admins_change_quotas_at_once(tmp_path):
             lyon.call(r.SetQuota("bob", ports=("80",))),
         )
         assert (await asyncio.gather(*same_ports, return_exceptions=True)).count(None) == 1
+
+
+@pytest.mark.slow
+@in_loop
+async def test_a_share_that_a_lost_change_has_moved_is_not_used_twice(tmp_path):
+    async with cells(tmp_path, "paris", "lyon", "nice") as net:
+        paris, lyon, nice = net.values()
+        for agent in net.values():
+            add_image(agent.config, "mini", tags=["shared"])
+        await lyon.call(r.SiteLogin((await paris.call(r.CreateToken("boss", Role.GOVERN))).secret))
+        await paris.call(r.AddUser("anna", Role.OPERATE))
+        await paris.call(r.SetQuota("anna", cpus=2, shares={"nice": 1}))
+        net.cut("lyon")
+        await paris.call(r.SetQuota("anna", shares={"paris": 1}))
+        await launch(paris, "shop", 2)
+        await lyon.call(r.PromoteSite())
+        net.heal("lyon")
+        await net.exchange()
+        with pytest.raises(Refused, match="0 CPUs in nice"):
+            await launch(nice, "blog", 1)
+        assert "luc quota divide" in str(await examine_shared_settings(lyon))
+        await lyon.call(r.DivideQuotas())
+        assert await shares(nice) == {"paris": 2}
+        assert not await examine_shared_settings(lyon)
+
+        await lyon.call(r.RemoveSite("paris"))
+        await launch(nice, "blog", 2)
+        with pytest.raises(Refused, match="was removed"):
+            await admit(lyon, lyon.sites, Proposal("paris", dry_run=True))
+        with pytest.raises(Refused, match="was removed"):
+            nice.sites.directory.with_cell(replace(paris.sites.cells["paris"], number=7))

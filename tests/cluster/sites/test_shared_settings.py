@@ -34,11 +34,11 @@ async def logged_in(folder):
         paris = net["paris"]
         net.secret = (await paris.call(r.CreateToken("boss", Role.GOVERN))).secret
         await paris.call(r.AddUser("anna", Role.OPERATE))
-        await paris.call(r.SetQuota("anna", cpus=2))
         await net.join("lyon")
         await net.join("nice")
         for agent in net.values():
             await agent.call(r.SiteLogin(net.secret))
+        await paris.call(r.SetQuota("anna", cpus=2))
         yield net, *net.values()
 
 
@@ -118,6 +118,7 @@ async def test_a_returning_primary_follows_reports_its_losses_and_can_be_removed
         assert (status.primary, status.epoch, paris.sites.primary) == ("lyon", 2, "lyon")
         assert re.findall(r": (.*?), by", " ".join(status.lost)) == ["user add lost", "user rm anna"]
         assert await roles(paris) == {"anna": "none", "kept": "look", "later": "look"}
+        await lyon.call(r.DivideQuotas())
         assert await examine_shared_settings(paris)
         await paris.call(r.DismissLostChanges())
         assert not await examine_shared_settings(paris)
@@ -202,7 +203,7 @@ async def test_each_site_compiles_the_shared_rules_and_reports_a_conflict(tmp_pa
         net.heal("lyon")
         with pytest.raises(InputError):
             await lyon.call(r.ApplyRules(replace(rules, text="fence("), 1, Plan()))
-        assert (await paris.call(r.SiteSettings())).number == 1
+        assert (await paris.call(r.SiteSettings())).number == 2
 
         assert "matches $site.metz" in (await apply_rules(lyon, rules)).notes[0]
         for agent in net.values():

@@ -46,7 +46,7 @@ async def test_streams_carry_bytes_errors_and_the_peer(tmp_path):
         stream = await nice.open("lyon", "echo")
         await stream.write(b"open")
         assert await stream.read() == b"open"
-        await lyon.remove(lyon.cells["nice"].number)
+        await lyon.remove(lyon.cells["nice"].number, "nice")
         with pytest.raises(Unreachable, match="connection was lost"):
             await stream.read()
         await stream.close()

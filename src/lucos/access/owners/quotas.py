@@ -98,9 +98,11 @@ async def set_quota(context: Context, request: requests.SetQuota) -> None:
     await change_names(agent, owner, add=new.names if new else ())
     await divider.settle()
     if new and weights is None and changed(new).quota.is_limited:
-        await context.warn(
-            owner, "each autonomous site has an equal share of this quota; --share changes that"
-        )
+        text = "each autonomous site has an equal share of this quota"
+        for account in (await accounts_of(agent, owner)).values():
+            if empty := [site for site in sorted(agent.sites.cells) if 0 in account.quota_in(site).limits]:
+                text += f", which rounds to 0 in {listed(empty, 5)}"
+        await context.warn(owner, f"{text}; --share changes that")
 
 
 async def _weights(sites: Sites, request: requests.SetQuota) -> dict[str, int] | None:

@@ -49,11 +49,16 @@ class Share(NamedTuple):
 
 
 class Division(msgspec.Struct, frozen=True):
-    """A quota's shares by autonomous site. Without `weights`, all sites weigh the same."""
+    """A quota's shares by autonomous site. Without `weights`, all sites weigh the same.
+
+    All sites last confirmed the shares at this `generation` of the directory, and after this `promotion`.
+    """
 
     weights: dict[str, int] = {}
     shares: dict[str, Share] = {}
     revision: int = 0
+    generation: int = 0
+    promotion: str = ""
 
 
 class Account(msgspec.Struct, frozen=True):

@@ -19,11 +19,31 @@ _UNLIMITED = 2**50
 
 
 def held_by(site: str, account: Account) -> Account:
-    """Give the whole quota to one site."""
+    """Give the whole quota to one site, until the quota is divided."""
     if not account.quota.is_limited:
         return replace(account, division=Division())
     limits = Limits(*(limit or 0 for limit in account.quota.limits))
-    return replace(account, division=Division({site: 1}, {site: Share(limits, limits)}))
+    return replace(account, division=Division(shares={site: Share(limits, limits)}))
+
+
+def is_frozen(account: Account, promotion: str) -> bool:
+    """A promotion may have lost changes of the shares, so none grows until all sites have confirmed them."""
+    return account.quota.is_limited and (account.division or Division()).promotion != promotion
+
+
+def is_outdated(account: Account, promotion: str, generation: int) -> bool:
+    behind = account.quota.is_limited and (account.division or Division()).generation < generation
+    return behind or is_frozen(account, promotion)
+
+
+def capped(account: Account, before: Account) -> Account:
+    """The account with no larger limit in any site than `before` has."""
+    division, shares = account.division or Division(), {}
+    for site, share in division.shares.items():
+        pairs = zip(share.limits, before.quota_in(site).limits, strict=True)
+        limits = Limits(*(new if old is None else min(new, old) for new, old in pairs))
+        shares[site] = share._replace(limits=limits)
+    return replace(account, division=replace(division, shares=shares))
 
 
 def divided(

@@ -51,6 +51,12 @@ class RemoveQuota(Request[None], frozen=True):
         return self.owner
 
 
+class DivideQuotas(Request[None], frozen=True):
+    """Divide the quotas again, after an autonomous site was added, removed or promoted."""
+
+    command: ClassVar = Command("quota divide")
+
+
 class Give(Request[None], frozen=True):
     """Transfer a data disk, or a VE with its data disks and checkpoints, to another owner.
 

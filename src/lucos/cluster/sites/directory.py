@@ -74,16 +74,20 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 class Directory(msgspec.Struct, frozen=True):
-    """The copy of the cell `me`. `revision` grows with each change of this record or of an entry."""
+    """The copy of the cell `me`. `revision` grows with each change of this record or of an entry.
+
+    Records grant permissions to a cell's name, so the names in `removed` are never admitted again.
+    """
 
     me: str
     primary: str
     numbers: dict[str, int]
-    removed: tuple[int, ...] = ()
+    removed: dict[int, str] = {}
     revision: int = 0
 
     def free_number(self, name: str) -> int:
         """The search starts at a hash, so that two primaries on both sides of a cut rarely collide."""
+        self.check_not_removed(name)
         used, start = {0, *self.numbers.values(), *self.removed}, zlib.crc32(name.encode())
         for turn in range(CELLS_MAX):
             if (number := (start + turn) % CELLS_MAX) not in used:
@@ -96,14 +100,25 @@ class Directory(msgspec.Struct, frozen=True):
             return self
         if cell.name in self.numbers:
             raise site_exists(cell.name)
+        self.check_not_removed(cell.name)
         if cell.number in (*self.removed, *self.numbers.values()):
-            why = "was removed" if cell.number in self.removed else "has the address ranges of another site"
-            raise Refused(f"the site {cell.name} {why}", hint="luc cluster leave there, then join again")
+            why = f"the site {cell.name} has the address ranges of another site"
+            raise Refused(why, hint="luc cluster leave there, then join again under another name")
         return replace(self, numbers=self.numbers | {cell.name: cell.number})
 
-    def without(self, number: int) -> Directory:
-        numbers = {name: own for name, own in self.numbers.items() if own != number or name == self.me}
-        return replace(self, numbers=numbers, removed=tuple(sorted({*self.removed, number})))
+    def check_not_removed(self, name: str) -> None:
+        if name in self.removed.values():
+            why = f"the site {name} was removed, and a new site of that name would inherit its permissions"
+            raise Refused(why, hint=f"choose another name, such as {name}-2")
+
+    def without(self, number: int, name: str) -> Directory:
+        numbers = {cell: own for cell, own in self.numbers.items() if own != number or cell == self.me}
+        return replace(self, numbers=numbers, removed=self.removed | {number: name})
+
+    @property
+    def generation(self) -> int:
+        """The number of joins and removals."""
+        return len(self.numbers) + 2 * len(self.removed)
 
 
 DIRECTORY = Table("sites/directory", Directory)
@@ -119,7 +134,7 @@ def site_exists(name: str) -> AlreadyExists:
     return AlreadyExists(
         f"the cluster has a site {name} already",
         hint=f"to add a host to {name}: luc cluster invite on a host there, and join without --autonomous; "
-        f"if {name} is autonomous and permanently lost: luc site rm {name}",
+        f"if {name} is autonomous and permanently lost: luc site rm {name}, and choose another name",
     )
 
 

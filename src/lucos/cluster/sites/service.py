@@ -151,10 +151,10 @@ class Sites:
         if name != self.primary:
             await self._change(lambda copy: replace(copy, primary=name))
 
-    async def remove(self, number: int) -> None:
+    async def remove(self, number: int, name: str) -> None:
         """Refuse a cell from now on. The caller has verified that an admin removed the cell."""
         if number not in self.directory.removed:
-            await self._change(lambda copy: copy.without(number))
+            await self._change(lambda copy: copy.without(number, name))
             if number not in self.directory.numbers.values():
                 for table in (ENTRIES, SUMMARIES, CONFIRMED, OUTAGES):
                     await table.delete(self._agent, record_name(number))

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from lucos.actors.links import Arrange
 from lucos.cluster.sites.networks.controller import HOSTS, UPDATE, Listing, SiteNetworks
-from lucos.cluster.sites.networks.hooks import spans_changed, vm_departed
+from lucos.cluster.sites.networks.hooks import spans_changed
 from lucos.cluster.sites.networks.peers import Update
 from lucos.common.clock import now_s
 from lucos.common.errors import Refused
@@ -21,7 +21,7 @@ from lucos.environments.records.spans import SPANS, Span, part_of
 from lucos.environments.records.ves import VES
 from lucos.model import Boot, Kill, Migrate, Network, Resources, VirtualEnvironment, VmSpec, mac_of
 from lucos.networks.encryption import Endpoint, Keys
-from lucos.networks.messages import NETWORKS, PORTS, Entrance, Prepare, TakePorts
+from lucos.networks.messages import NETWORKS, PORTS, Departed, Entrance, Prepare, TakePorts
 from lucos.networks.spanning import HostReport
 from lucos.resources.messages import HOST, Execute
 from lucos.simulator import SimulatedCluster
@@ -148,7 +148,7 @@ async def test_a_hand_over_switches_without_a_round_trip(story):
     await story.agents["h5"].ask(NETWORKS, partial(Prepare, interface=SPAN.spec(C).interface), 5.0)
     await asyncio.sleep(2.0)
     assert story.routes("h2")[4] == story.routes("h5")[4] == "h3"
-    vm_departed(story.agents["h1"], "h3", C)
+    story.agents["h3"].runtime.deliver(NETWORKS, Departed(C), "handover")
     await asyncio.sleep(0.01)
     assert story.routes("h2")[4] == "h5"
 
@@ -219,7 +219,7 @@ async def test_a_failover_a_reboot_with_new_keys_and_removals(story):
     await asyncio.sleep(22.0)
     assert [*story.peers("h2")] == ["h6"]
     sites = story.agents["h1"].sites
-    await sites.remove(sites.cells["lyon"].number)
+    await sites.remove(sites.cells["lyon"].number, "lyon")
     await asyncio.sleep(11.0)
     assert (story.routes("h2"), story.peers("h2")) == ({}, {})
 

@@ -90,7 +90,7 @@ def revoke(
 @app.command(epilog=examples("luc site rm lyon"))
 def rm(site: SiteName, yes: Yes = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
     """Remove an autonomous site for good. The other sites refuse its hosts; its VMs keep running."""
-    confirm(f"remove the site {site} for good?", yes)
+    confirm(f"remove the site {site} for good, and retire its name?", yes)
     act(requests.RemoveSite(site), f"removing {site}", False, socket)
     exposed = "its hosts keep the password hashes and the OIDC client secret; if stolen, change these"
     show(None, output, lambda: [f"removed {site}", exposed])

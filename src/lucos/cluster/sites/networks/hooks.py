@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from lucos.actors import Message, address
 from lucos.agent.context import AgentContext
-from lucos.networks.messages import NETWORKS, Departed
 from lucos.networks.spanning import SITE_NETWORKS
 
 
@@ -15,7 +14,3 @@ class ReadSpans(Message, frozen=True):
 def spans_changed(agent: AgentContext) -> None:
     for host in agent.present():
         agent.runtime.deliver(address(host, SITE_NETWORKS), ReadSpans(), SITE_NETWORKS)
-
-
-def vm_departed(agent: AgentContext, host: str, vm: str) -> None:
-    agent.runtime.deliver(address(host, NETWORKS), Departed(vm), SITE_NETWORKS)

@@ -34,7 +34,10 @@ async def publish(context: Context, text: str, edit: Callable[[Entries], Entries
     """Change the shared settings as the caller. `text` describes the change, and must contain no secret."""
     signer = signer_of(context)
     context.begin_step()
-    behind = await submit(context.agent, signer, f"{text}, by {context.caller.name}", edit)
+    agent = context.agent
+    behind = await submit(
+        agent, signer, f"{text}, by {context.caller.name} on {agent.sites.name}/{agent.node}", edit
+    )
     await warn_of_behind(context, behind)
 
 

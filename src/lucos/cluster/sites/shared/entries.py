@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.access.quotas.accounts import Account
+from lucos.access.quotas.shares import capped, is_frozen
 from lucos.access.records import NO_ROLE, Access, User, digest
 from lucos.api.auth.sessions import OidcClient
 from lucos.api.web import TokenRow
@@ -102,10 +103,10 @@ def with_account(entries: Entries, owner: str, change: Callable[[Account | None]
     return edited(entries, of_accounts([after]) if after else {QUOTA + owner: None})
 
 
-def local_account(shared: Account | None, local: Account | None) -> Account | None:
+def local_account(shared: Account | None, local: Account | None, promotion: str) -> Account | None:
     """A later owner of the same name gets none of the earlier owner's objects."""
     if shared and local and shared.since_s == local.since_s:
-        return replace(shared, names=local.names)
+        return replace(capped(shared, local) if is_frozen(shared, promotion) else shared, names=local.names)
     return shared
 
 
@@ -118,7 +119,7 @@ def script_in(entries: Entries) -> Script:
 
 
 def removed_cells_in(entries: Entries) -> dict[int, str]:
-    """Names by number. A later cell may have the name of a removed one."""
+    """Names by number."""
     return dict(section(entries, REMOVED_CELL, tuple[int, str]).values())
 
 

@@ -43,6 +43,11 @@ class Position(NamedTuple):
     number: int
     id: str
 
+    @property
+    def promotion(self) -> str:
+        """Identifies the last promotion; empty under the first primary."""
+        return f"{self.epoch} {self.primary}" if self.epoch > 1 else ""
+
 
 class Change(msgspec.Struct, frozen=True):
     """`parent` is the id of the previous change. `result` is the digest of all entries after the edits."""

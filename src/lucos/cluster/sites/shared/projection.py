@@ -57,7 +57,7 @@ async def _apply_accounts(agent: Caller) -> bool:
     shared = entries.accounts_in(log.entries)
     for owner in sorted({*records, *shared}):
         local = ACCOUNTS.value(record) if (record := records.get(owner)) else None
-        if (wanted := entries.local_account(shared.get(owner), local)) != local:
+        if (wanted := entries.local_account(shared.get(owner), local, log.head.promotion)) != local:
             done &= await ACCOUNTS.put(agent, owner, wanted, record.version if record else 0)
     return done and (await require_copy(agent)).log.head == log.head
 

@@ -15,21 +15,22 @@ from lucos.access.owners.ledger import accounts_of
 from lucos.access.owners.stock import amounts_of, read_stock
 from lucos.access.quotas.accounts import Account, Division, Limits
 from lucos.access.quotas.amounts import GIB, Amount, merged, total
-from lucos.access.quotas.shares import divided
+from lucos.access.quotas.shares import divided, is_frozen
 from lucos.agent.components import AgentComponents
 from lucos.agent.operations.context import Context
 from lucos.cluster.sites.shared import replication
 from lucos.cluster.sites.shared.changes import publish
 from lucos.cluster.sites.shared.entries import accounts_in, of_accounts, removed_cells_in
+from lucos.cluster.sites.shared.health import outdated_owners
 from lucos.cluster.sites.shared.log import Entries, Position
 from lucos.cluster.sites.shared.store import require_copy
 from lucos.common.clock import rng, unix_s
-from lucos.common.errors import Busy, LucError, Refused, Stale
+from lucos.common.errors import Busy, Forbidden, LucError, Refused, Stale
 from lucos.common.plain import listed
 
 USAGE = "settings.usage"
 CONFIRM_S, LIST_S = 30.0, 8.0
-SETTLING_STEPS_MAX = 3
+SETTLING_STEPS_MAX = 5
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**60)]
 Change = Callable[[Mapping[str, Account]], Account]
@@ -80,9 +81,10 @@ async def usage_of(
 class Divider:
     """Changes one owner's quota for the caller. Each step is a signed change, and is safe by itself."""
 
-    def __init__(self, context: Context, owner: str) -> None:
+    def __init__(self, context: Context, owner: str, silent: Collection[str] = ()) -> None:
         self._context, self._owner = context, owner
-        self._silent: set[str] = set()
+        self.silent = {*silent}
+        self._frozen = False
 
     async def change(self, change: Change) -> None:
         await self._context.agent.sites.refresh()
@@ -102,31 +104,41 @@ class Divider:
                 if not await self._step(same, f"quota shares of {owner}"):
                     break
         except LucError as error:
-            error.hint = (
-                f"the quota was set, but a part may be in no site's share; luc quota set {owner} finishes"
-            )
+            if not isinstance(error, Forbidden):
+                error.hint = (
+                    f"the quota is set, but a part may be in no share; luc quota set {owner} finishes"
+                )
             raise
-        if self._silent:
-            text = f"no answer from {listed(sorted(self._silent), 10)}, whose share cannot shrink"
+        if self.silent:
+            effect = (
+                "so no share can grow after the promotion" if self._frozen else "whose share cannot shrink"
+            )
+            text = f"no answer from {listed(sorted(self.silent), 10)}, {effect}"
             await self._context.warn(owner, f"{text}; later, luc quota set {owner} divides the quota again")
 
     async def _step(self, change: Change, text: str, *, always: bool = False) -> bool:
         agent, owner = self._context.agent, self._owner
         for tries in range(replication.TRIES_MAX):
             log, cells = (await require_copy(agent)).log, {*agent.sites.cells}
-            accounts = accounts_in(log.entries)
+            accounts, generation = accounts_in(log.entries), agent.sites.directory.generation
             old, new, used = accounts.get(owner), change(accounts), {}
             division = new.division or Division()
             # This cell's directory may lack a new cell, whose share must stay reserved.
             cells |= {*division.shares, *division.weights} - {*removed_cells_in(log.entries).values()}
             if old and new.quota.is_limited:
                 for cell, of in (
-                    await usage_of(agent, cells - self._silent, AskUsage(owner, log.head))
+                    await usage_of(agent, cells - self.silent, AskUsage(owner, log.head))
                 ).items():
                     cpus, memory_mib, disk_bytes = of.get(owner, Amount())
                     used[cell] = Limits(cpus, memory_mib, -(-disk_bytes // GIB))
-                self._silent = cells - used.keys()
+                self.silent = cells - used.keys()
             new = divided(new, old.quota if old else None, cells, used)
+            if old is None or (new == old and not self.silent):
+                confirmed = replace(
+                    new.division or division, generation=generation, promotion=log.head.promotion
+                )
+                new = replace(new, division=confirmed)
+            self._frozen = is_frozen(new, log.head.promotion)
             if new == old and not always:
                 return False
             try:
@@ -136,6 +148,22 @@ class Divider:
             else:
                 return True
         raise Busy(f"others keep changing the quota of {owner}", hint="repeat the command")
+
+
+async def divide_outdated(context: Context) -> None:
+    """Divide the quotas from before the last join, removal or promotion."""
+    agent, silent = context.agent, set[str]()
+    await agent.sites.refresh()
+    for owner in outdated_owners((await require_copy(agent)).log, agent.sites.directory):
+        await (divider := Divider(context, owner, silent)).settle()
+        silent = divider.silent
+
+
+async def divide_or_warn(context: Context) -> None:
+    try:
+        await divide_outdated(context)
+    except LucError as error:
+        await context.warn("quotas", f"the shares are outdated: {error.message}; run luc quota divide")
 
 
 def _with_account(check: Change, old: Account | None, new: Account, entries: Entries) -> Entries:
