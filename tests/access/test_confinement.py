@@ -117,7 +117,9 @@ def test_every_operation_with_the_objects_of_another_owner(queue: OwnedLuc) -> N
             r.Exec("own", "id", vms=(name,)),
             r.Connect(name, 22),
             r.Forget(name, 1),
-            r.GetPart(name),
+            r.AddSite(name, "lyon"),
+            r.DropSite(name, "lyon"),
+            r.DetachPart(name, ""),
         ]
         unknown += [r.Load(name, "idle"), r.Workload(name, "idle"), r.AttachDisk("mine", name)]
     for name in ("golden", "golden@1", "vault.db"):
@@ -151,6 +153,8 @@ def test_every_operation_with_the_objects_of_another_owner(queue: OwnedLuc) -> N
         r.Deploy(file=ve_file("vault")),
         *(r.Submit(files=(r.JobFile(ve_file(n)),)) for n in ("vault", "sums")),
     ]
+    vault = VirtualEnvironment("vault", (), owner="anna")
+    taken += [r.GetPart("vault"), r.PlanPart(vault), r.RecordPart(vault), r.ApplyPart(vault, Plan())]
     lists = [r.Ps(stopped=True), r.Ves(), r.Disks(volumes=True), r.Disks(set_aside=True), r.Checkpoints()]
     lists += [r.Images(everything=True), r.Queue(), r.History(), r.Quotas(), r.Info("own")]
 

@@ -6,6 +6,7 @@ import re
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from lucos.access.gate import PERMISSIONS
 from lucos.access.signatures import token_signer
@@ -18,7 +19,7 @@ from lucos.backups.operations.restore import restore
 from lucos.cli.main import main
 from lucos.cluster.sites.spans import coordinator, files
 from lucos.cluster.sites.spans.parts import add_vm, drop_vm
-from lucos.common.errors import Forbidden, Refused
+from lucos.common.errors import AlreadyExists, Forbidden, Refused, UnknownObject
 from lucos.environments.records.spans import SPANS, begin_move, end_move, shared_with
 from lucos.environments.records.ves import VES
 from lucos.model.vefile import VeFile
@@ -145,6 +146,9 @@ def test_a_change_that_a_cut_interrupts_says_so_and_resumes(story, monkeypatch, 
         assert "unfinished" in story.luc("info shop")
         with pytest.raises(Refused, match="has not finished"):
             story.begin_move("shop.web")
+        if left:
+            assert ("paris/web" in story.vms()) == (step == 3)
+            story.luc(f"--site paris {line}")
         story.net.heal("lyon")
         story.luc(line)
         assert story.vms() == dict.fromkeys(left, "running")
@@ -169,6 +173,8 @@ def test_nothing_recreates_a_vm_that_has_left_or_is_leaving(story):
     assert "has joined or left" in story.luc("checkpoint restore paris/shop --yes", fails=True)
     assert "has joined or left" in story.luc("trash restore ve shop --yes", fails=True)
     story.luc("start paris/shop")
+    with pytest.raises(Refused, match="no VM in this site"):
+        story.cells.paris.call(requests.Exec("shop", "id"), answer_timeout_s=None)
     story.luc(f"apply {file} --yes")
     assert story.vms() == {"lyon/web": "running"}
     story.luc("ve drop-site shop paris", at="lyon")
@@ -269,30 +275,85 @@ def test_a_backup_is_not_restored_while_another_site_may_have_its_vms(story):
         story.run(restore(root, None, Mock(disks=()), backup, "shop"))
 
 
-@pytest.mark.slow
-def test_an_owner_stops_and_starts_all_parts_but_cannot_redefine_the_ve(story):
+@pytest.fixture
+def anna(story):
+    """Sends the requests of an owner with 2 CPUs in each site."""
     secret = re.search(r"luc_\w+", story.luc("token create anna --role operator"))[0]
-    story.run(story.net.exchange())
-    story.luc("quota set token:anna")
+    story.luc("quota set token:anna --cpus 4 --uplink --port 8080")
     story.run(story.net.exchange())
     caller = Caller("token:anna", None, PERMISSIONS[Role.OPERATE], "anna", signer=token_signer(secret))
-
-    def anna(request):
-        return story.run(answer(Context(story.net["paris"], caller, lambda _: asyncio.sleep(0)), request))
-
     for agent in story.net.values():
         add_image(agent.config, "mini", tags=("shared",))
-    with pytest.raises(Forbidden, match="sites"):
-        anna(requests.Run(file=VeFile(story.file().read_text())))
-    file = VeFile(story.file("", web="", db="").read_text())
-    anna(requests.Run(file=file))
-    story.luc("ve add-site shop lyon")
-    story.hand_over("shop.web")
-    anna(requests.Start("shop"))
-    assert story.vms() == {"paris/db": "running", "lyon/web": "running"}
-    for request in (requests.Plan(file=file), requests.Delete("shop")):
-        with pytest.raises(Forbidden, match="admin"):
-            anna(request)
+
+    def send(request, at="paris", step_in=""):
+        context = Context(story.net[at], caller, lambda _: asyncio.sleep(0))
+        return story.run(coordinator.ask(context, step_in, request) if step_in else answer(context, request))
+
+    return send
+
+
+@pytest.mark.slow
+def test_an_owner_runs_changes_and_removes_a_ve_within_the_share_of_each_site(story, anna):
+    def file(cpu, **vms):
+        more = f'cpu = {cpu}\n[[disk]]\nname = "data"\nvm = "db"\nsize_gib = 1\n'
+        more += '[[publish]]\nport = 8080\nto = "db"\n[cloud-init]\nuser = "anna"\n'
+        return VeFile(story.file(more=more, **vms).read_text())
+
+    with pytest.raises(Refused, match="2 CPUs in lyon"):
+        anna(requests.Run(file=file(3)))
+    assert (story.span(), story.span("lyon")) == (None, None)
+    anna(requests.Plan(file=file(2)))
+    anna(requests.Run(file=file(2)))
+    larger = file(2, web="", api="", db="lyon")
+    anna(requests.Apply(None, anna(requests.Plan(file=larger), "lyon").plan, file=larger), "lyon")
+    assert story.vms("cpu") == {"paris/web": 1, "paris/api": 1, "lyon/db": 2}
+    anna(requests.TagVe("shop", ("prod",)))
+    assert anna(requests.Ves(("prod",)), "lyon")
+    story.luc("give shop root")
+    with pytest.raises(UnknownObject):
+        anna(requests.Stop("shop.db"), "lyon")
+    with pytest.raises(AlreadyExists):
+        anna(requests.Run(file=larger))
+    story.luc("give shop token:anna")
+    anna(requests.Delete("shop"))
+    assert (story.vms(), story.span(), story.span("lyon")) == ({}, None, None)
+    with pytest.raises(Refused, match="the disk data is in lyon"):
+        anna(requests.Run(file=file(1, db="")))
+
+
+@pytest.mark.slow
+def test_a_site_checks_an_owners_ve_itself(story, anna):
+    anna(requests.Run(file=VeFile(story.file("", web="").read_text())))
+    assert anna(requests.AddSite("shop", "lyon")) == ["paris", "lyon"]
+    whole = replace(story.span().ve, sites={"paris": ("shop.web",), "lyon": ()})
+    with pytest.raises(Forbidden, match="lost"):
+        anna(requests.DropSite("shop", "lyon", lost=True))
+    anna(requests.DropSite("shop", "lyon"))
+    with pytest.raises(Forbidden, match="only on a host"):
+        anna(requests.RecordPart(whole), "lyon")
+    add_image(story.net["lyon"].config, "private")
+    (web,) = whole.vms
+    for changes in (
+        {"owner": "root"},
+        {"vms": (replace(web, image="private"),)},
+        {"vms": (replace(web, interface=replace(web.interface, network=77)),)},
+        {"vms": (), "network": replace(whole.network, subnet="0.0.0.0/1")},
+    ):
+        with pytest.raises(Forbidden):
+            anna(requests.RecordPart(replace(whole, **changes)), step_in="lyon")
+    anna(requests.RecordPart(whole), step_in="lyon")
+
+
+@pytest.mark.slow
+def test_a_failed_start_is_rolled_back_only_for_a_new_ve(story):
+    port = '[[publish]]\nport = 8080\nto = "db"\n'
+    story.luc("launch mini blog --publish 8080", at="lyon")
+    assert "rolled back in all" in story.luc(f"run {story.file(more=port)}", fails=True)
+    assert (story.vms().keys(), story.span(), story.span("lyon")) == ({"lyon/blog"}, None, None)
+    story.luc(f"run {story.file()}")
+    story.luc("stop shop")
+    assert "continues" in story.luc(f"run {story.file(more=port)}", fails=True)
+    assert story.vms().keys() == {"lyon/blog", "paris/web", "lyon/db"}
 
 
 @pytest.mark.slow

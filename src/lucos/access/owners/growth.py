@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.access.owners.admission import admitted, taken
@@ -29,6 +30,7 @@ from lucos.backups.control import registry
 from lucos.common.errors import Forbidden, InputError, Refused, UnknownObject
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.records.checkpoints import choose
+from lucos.environments.records.spans import SPANS
 from lucos.environments.records.undo_log import UNDO
 from lucos.model import Boot, DataDisk, Migrate, Plan, Shutdown, VirtualEnvironment, VjobRow, VmSpec
 from lucos.model.vm.data_disk import OF_DISK
@@ -65,17 +67,17 @@ async def deploy(scope: Scope, request: requests.Deploy) -> Any:
 async def plan(scope: Scope, request: requests.Plan) -> Any:
     ve = await ve_from(_silent(scope), None, request.file, dry_run=True)
     proposal = await _make_ve(scope, request, ve, dry_run=True)
-    _check_plan(proposal.plan, ve.name)
+    check_plan(proposal.plan, ve.name)
     return scope.view.masked(proposal)
 
 
 async def apply(scope: Scope, request: requests.Apply) -> Any:
     ve = await ve_from(_silent(scope), None, request.file, dry_run=True)
-    _check_plan(request.plan or Plan(), ve.name)
+    check_plan(request.plan or Plan(), ve.name)
     return await _make_ve(scope, request, ve)
 
 
-def _check_plan(plan: Plan, ve: str) -> None:
+def check_plan(plan: Plan, ve: str) -> None:
     for action in (step.action for step in plan.actions):
         usual = isinstance(action, Boot | Shutdown | Migrate) and not getattr(action, "amounts", ())
         if ve_of(action.vm) != ve or not usual:
@@ -92,6 +94,14 @@ def _record_of(scope: Scope, ve: str) -> VirtualEnvironment | None:
     return scope.view.live.ves.get(ve) if ve in scope.view.names else None
 
 
+async def whole_record_of(scope: Scope, name: str) -> VirtualEnvironment | None:
+    """The owner's VE, including its VMs in other sites."""
+    part = _record_of(scope, name)
+    if not (part and part.is_part and (span := await SPANS.get(scope.context.whole_agent, name))):
+        return part
+    return replace(span.ve, vms=(*{vm.id: vm for vm in (*span.ve.vms, *part.vms)}.values(),))
+
+
 def _new_names(ve: VirtualEnvironment, known: VirtualEnvironment | None) -> set[str]:
     """The names that the VE claims. A data disk that an admin has attached stays the admin's."""
     return {ve.name} | names_in(ve) - (names_in(known) if known else set())
@@ -100,8 +110,17 @@ def _new_names(ve: VirtualEnvironment, known: VirtualEnvironment | None) -> set[
 async def _make_ve(
     scope: Scope, request: requests.Request[Any], ve: VirtualEnvironment, *, dry_run: bool = False
 ) -> Any:
+    known = await whole_record_of(scope, ve.name)
+    check_ve(await scope.reach(), replace(ve, sites=UNSET), known)
+    if (ve.sites or (known and known.is_part)) and not isinstance(request, requests.Deploy):
+        return await scope.handler(dataclasses.replace(scope.context, by_parts=True), request)
+    return await within_quota(scope, request, ve, dry_run=dry_run)
+
+
+async def within_quota(
+    scope: Scope, request: requests.Request[Any], ve: VirtualEnvironment, *, dry_run: bool = False
+) -> Any:
     known = _record_of(scope, ve.name)
-    check_ve(await scope.reach(), ve, known)
     had = {vm.id: vm.memory_mib for vm in known.vms} if known else {}
     vms = [
         replace(vm, memory_mib=had[vm.id], unset=()) if "memory_mib" in vm.unset and vm.id in had else vm

@@ -29,6 +29,7 @@ from lucos.api import requests
 from lucos.cluster.sites.service import Sites
 from lucos.cluster.sites.shared.changes import change_account, is_shared
 from lucos.cluster.sites.shared.quotas import AskUsage, Divider, usage_of
+from lucos.cluster.sites.spans.coordinator import repeat_in_other_parts
 from lucos.cluster.sites.summary import OUTAGES
 from lucos.common.errors import Refused
 from lucos.common.plain import listed
@@ -157,6 +158,8 @@ async def give(context: Context, request: requests.Give) -> None:
             f"deleted disks of {listed(left, 3)} are still kept, and may be of another owner",
             hint=f"--inherit gives them to {owner}, too; luc trash ls lists them",
         )
+    if request.kind == "ve" and stock.live.ves[request.name].is_part:
+        await repeat_in_other_parts(context, request.name, request)
     disks = tuple(sorted(name.removesuffix(OF_DISK) for name in names & stock.live.disks.keys()))
     order = partial(ChangeOwner, owner=owner, ve=request.name if request.kind == "ve" else "", disks=disks)
     await managed(context, order, {request.name})

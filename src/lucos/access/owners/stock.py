@@ -19,6 +19,7 @@ from lucos.agent.queries.trackers import documents_of, lineages_of, reports_of
 from lucos.common.errors import InputError, UnknownObject
 from lucos.environments.records import checkpoints, ves
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
+from lucos.environments.records.spans import SPANS, Span
 from lucos.environments.records.undo_log import UNDO, Undo
 from lucos.images.blobs.catalogue import Named
 from lucos.model import VeCheckpoint, VirtualEnvironment, Vjob, VmSpec
@@ -60,6 +61,7 @@ class Stock:
     lineages: dict[str, Lineage]
     undos: tuple[Undo, ...]
     checkpoints: tuple[VeCheckpoint, ...]
+    spans: tuple[Span, ...]
     images: dict[str, Named]
     shared: set[str]
 
@@ -97,6 +99,7 @@ class Stock:
         vms = [vm for ve in self.records for vm in ve.vms] + [
             vm for j in self.live.jobs.values() for vm in j.vms
         ]
+        vms += [vm for span in self.spans for vm in span.ve.vms]
         uses = [(vm.ve, each) for vm in vms for each in images_in([vm])]
         uses += [(name, record.disk.image) for name, record in self.live.disks.items()]
         return {name for name, reference in uses if reference.partition("@")[0] == image}
@@ -140,6 +143,7 @@ async def read_stock(agent: AgentComponents) -> Stock:
         await lineages_of(agent),
         await documents_of(agent, UNDO),
         await documents_of(agent, checkpoints.CHECKPOINTS),
+        await documents_of(agent, SPANS),
         *await asyncio.to_thread(_catalogue, agent.config),
     )
 

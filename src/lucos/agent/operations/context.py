@@ -78,6 +78,8 @@ class Context:
     unconfined: AgentComponents | None = None
     one_site: bool = False
     """Whether the request names this site, and so means only this site's part of a spanning VE."""
+    by_parts: bool = False
+    """Whether the VE must be handled as a spanning VE, because its parts are to check the quota."""
     uplink: bool = True
     """Whether the caller's VEs may have an uplink."""
     own_names: dict[str, float] = field(default_factory=dict)

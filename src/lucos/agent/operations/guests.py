@@ -26,6 +26,7 @@ from lucos.agent.queries.trackers import (
 )
 from lucos.api import requests
 from lucos.api.answers import GuestRan, Login, Outcome
+from lucos.cluster.sites.spans.routing import warn_of_other_parts
 from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.environments.name_lookup import (
     find_ve,
@@ -55,6 +56,8 @@ async def execute(context: Context, request: requests.Exec) -> list[GuestRan]:
         request = replace(request, vms=tuple(vm.id for ve in ves for vm in ve.vms if vm.id not in ve.off))
         if not request.vms:
             raise UnknownObject("no VM of the selected VEs runs", hint="luc ps -a lists stopped VMs, too")
+    if not request.vms and "." not in request.target:
+        await warn_of_other_parts(context, request.target)
     return await run_in_guests(context.agent, request)
 
 

@@ -34,6 +34,7 @@ from lucos.api import requests
 from lucos.api.answers import Outcome, VeRow
 from lucos.cluster.sites.copies.approval import approve_standby, check_standby
 from lucos.cluster.sites.spans import files as spanning
+from lucos.cluster.sites.spans.coordinator import repeat_in_other_parts
 from lucos.cluster.sites.spans.routing import on_all_parts
 from lucos.common.errors import InputError, LucError
 from lucos.common.plain import listed
@@ -189,6 +190,7 @@ async def suspend(context: Context, request: requests.Suspend) -> list[Outcome]:
 async def tag_ve(context: Context, request: requests.TagVe) -> Outcome:
     if request.add:
         await check_upgraded(context.agent, f"{request.ve} cannot have tags")
+    await repeat_in_other_parts(context, request.ve, request)
     question = partial(TagVe, ve=request.ve, add=request.add, remove=request.remove)
     return (await managed(context, question, {request.ve}))[0]
 

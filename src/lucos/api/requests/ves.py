@@ -129,9 +129,10 @@ class DropSite(Request[list[str]], frozen=True):
 
 
 class GetPart(Request[PartState], frozen=True):
-    """What this site has of a VE."""
+    """What this site has of a VE, and which of the data `disks`."""
 
     ve: str
+    disks: tuple[str, ...] = ()
 
 
 class PlanPart(Request[answers.Proposal], frozen=True):

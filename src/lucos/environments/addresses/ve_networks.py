@@ -127,6 +127,21 @@ def _interface(network: Network, subnet: IPv4Network, number: int) -> Interface:
     )
 
 
+def has_derived_addresses(ve: VirtualEnvironment) -> bool:
+    """Whether each VM's interface follows from the VE's network and the VM's number."""
+    links = {vm.id: vm.interface for vm in ve.vms if vm.interface}
+    if (network := ve.network) is None:
+        return not links
+    with suppress(ValueError, IndexError):
+        subnet = IPv4Network(network.subnet)
+        return all(
+            replace(link, hosts=(), allow=None)
+            == replace(_interface(network, subnet, number_of(link)), own_mac=network.macs.get(vm, ""))
+            for vm, link in links.items()
+        )
+    return False
+
+
 def keep_addresses(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
     """The VE with its recorded addresses and its recorded seed for host keys.
 
@@ -139,8 +154,8 @@ def keep_addresses(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironme
     had = known.network
     if had and wanted and not wanted.subnet:
         wanted = replace(wanted, subnet=had.subnet)
-    if had and wanted and not wanted.subnet6 and (_takes_ipv6(ve) or had.subnet6 == _range6(had.number)):
-        wanted = replace(wanted, subnet6=had.subnet6 or _range6(had.number))
+    if had and wanted and not wanted.subnet6 and (_takes_ipv6(ve) or had.subnet6 == range6_of(had.number)):
+        wanted = replace(wanted, subnet6=had.subnet6 or range6_of(had.number))
     if _range(had) != _range(wanted):
         hint = f"luc rm {ve.name} --keep-disks keeps its disks as images; luc run then starts a new VE"
         what = " without IPv6" if had and not had.subnet6 and _takes_ipv6(ve) else ""
@@ -174,7 +189,7 @@ async def give_addresses(
     others = [other for other in survey.ves if other.network]
     number = await _next_number(ctx.calls, {other.network.number for other in others if other.network})
     subnet = wanted.subnet or (pool or await read_pool(ctx, others)).take(ve, number, _prefix_for(ctx, ve))
-    subnet6 = wanted.subnet6 or (_range6(number) if _takes_ipv6(ve) else "")
+    subnet6 = wanted.subnet6 or (range6_of(number) if _takes_ipv6(ve) else "")
     network = replace(wanted, number=number, subnet=subnet, subnet6=subnet6, mtu=guest_mtu(ctx.members))
     return with_addresses(replace(ve, network=network), {})
 
@@ -230,7 +245,7 @@ def _takes_ipv6(ve: VirtualEnvironment) -> bool:
     return any(entry.ipv6 for entry in ve.published)
 
 
-def _range6(network: int) -> str:
+def range6_of(network: int) -> str:
     """The IPv6 range of a network that needs one and names none. 6c:7563 spells luc."""
     return str(IPv6Network((0xFD6C_7563 << 96 | network << 64, 64)))
 

@@ -1,6 +1,6 @@
 """Span records: each member's description of a whole VE that spans autonomous sites.
 
-Only an admin's request changes the description. The record permits the other members to exchange the VE's
+Only a user's request changes the description. The record permits the other members to exchange the VE's
 frames with this site, and to hand over the VE's VMs. A site owns the VMs in its own VE record.
 
 A change of the whole (`pending`) and a hand-over (`moving`) exclude each other. Otherwise `luc apply` could
@@ -23,7 +23,7 @@ from lucos.model import Constraint, Publish, VirtualEnvironment, VmSpec
 from lucos.model.rules.script import uses_names
 from lucos.model.ve.span import SpanChange
 from lucos.model.vm.durability import HOST
-from lucos.registry.client import Caller
+from lucos.registry.client import NO_WRITE, Caller, NoWrite, compare_and_swap
 from lucos.registry.secrets import Secret
 from lucos.registry.table import Table
 
@@ -87,10 +87,14 @@ async def begin_move(caller: Caller, vm: str, span_id: str, revision: str, peer:
 
 
 async def end_move(caller: Caller, vm: str) -> None:
-    def ended(span: Span | None) -> Span | None:
-        return span and replace(span, moving={each: peer for each, peer in span.moving.items() if each != vm})
+    """Writes even an unchanged record: a delayed write of `begin_move` would block the VE forever."""
 
-    await SPANS.update(caller, ve_of(vm), ended)
+    def ended(span: Span | None) -> Span | NoWrite:
+        if span is None:
+            return NO_WRITE
+        return replace(span, moving={each: peer for each, peer in span.moving.items() if each != vm})
+
+    await compare_and_swap(caller, SPANS.key(ve_of(vm)), Span, ended)
 
 
 def unfinished(ve: str, change: SpanChange) -> Refused:
@@ -99,7 +103,12 @@ def unfinished(ve: str, change: SpanChange) -> Refused:
 
 def check_not_moving(moving: Mapping[str, str]) -> None:
     if moving:
-        raise Refused(f"{min(moving)} is migrating between sites", hint="try again when it has arrived")
+        vm, peer = min(moving.items())
+        raise Refused(
+            f"{vm} is migrating between sites",
+            hint=f"wait, or abort the transfer with luc operation cancel or luc stop {vm}; "
+            f"if {peer} is off permanently: luc ve drop-site {ve_of(vm)} {peer} --lost",
+        )
 
 
 def described(vm: VmSpec) -> VmSpec:

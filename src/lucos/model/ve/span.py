@@ -49,6 +49,7 @@ class PartState(msgspec.Struct, frozen=True):
     `stopped`: whether all these VMs are stopped.
     `moving`: the VMs that migrate from or to this site, each with the other site.
     `mtu`: the largest MTU that this site allows for a new network.
+    `disks`: the data disks that this site has, among those asked for.
     """
 
     span: SpanRef | None = None
@@ -58,3 +59,4 @@ class PartState(msgspec.Struct, frozen=True):
     stopped: bool = True
     moving: dict[VmId, str] = {}
     mtu: int = 0
+    disks: tuple[str, ...] = ()

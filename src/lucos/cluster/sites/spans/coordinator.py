@@ -39,12 +39,12 @@ Parts = Mapping[str, PartState]
 
 
 async def span_of(context: Context, name: str) -> Span | None:
-    """The span record of a VE that the caller may see."""
+    """The span record of a VE that the caller may see, with the current owner and tags."""
     span = await SPANS.get(context.agent, name) if context.agent.sites.federated else None
-    if span and (owner := context.caller.confined_to):
-        part = await VES.get(context.agent, name)
-        return span if part and part.owner == owner else None
-    return span
+    if span and (part := await VES.get(context.agent, name)):
+        span = replace(span, ve=replace(span.ve, owner=part.owner, tags=part.tags))
+        return span if context.caller.confined_to in ("", part.owner) else None
+    return None if context.caller.confined_to else span
 
 
 async def site_named(context: Context, name: str) -> str:
@@ -56,11 +56,13 @@ async def site_named(context: Context, name: str) -> str:
 async def ask(context: Context, site: str, request: Request[T]) -> T:
     """Send a request to one member, which may be this site."""
     if site == context.agent.sites.name:
-        return await answer(dataclasses.replace(context, one_site=True), request)
+        caller = dataclasses.replace(context.caller, from_site=site)
+        return await answer(dataclasses.replace(context, caller=caller, one_site=True), request)
     try:
         return await call_site(context, site, request, STATE_S if isinstance(request, GetPart) else SILENCE_S)
     except LucError as error:
-        raise type(error)(f"{site}: {error.message}", hint=error.hint) from None
+        where = "" if error.message.startswith(f"the site {site} ") else f"{site}: "
+        raise type(error)(where + error.message, hint=error.hint) from None
 
 
 async def try_each(context: Context, requests: Mapping[str, Request[T]]) -> dict[str, T | LucError]:
@@ -95,16 +97,19 @@ async def act_on_each(
     return outcomes
 
 
-async def read_parts(context: Context, name: str, members: Iterable[str]) -> Parts:
+async def read_parts(context: Context, name: str, members: Iterable[str], disks: Iterable[str] = ()) -> Parts:
     """Raises unless all members answer, and agree on who owns each VM."""
-    here, requests = context.agent.sites.name, dict.fromkeys(members, GetPart(name))
+    here, requests = context.agent.sites.name, dict.fromkeys(members, GetPart(name, (*disks,)))
     if len(requests) > MEMBERS_MAX:
         raise InputError(f"a VE can span {MEMBERS_MAX} sites, not {len(requests)}", hint="divide the VE")
     try:
         parts = await ask_each(context, requests)
     except LucError as error:
         why = f"{name} needs all its sites for this, and nothing was changed: {error.message}"
-        local = f"; luc --site {here} acts on this site's VMs only" if await span_of(context, name) else ""
+        ways = (
+            f"; luc --site {here} acts on this site's VMs only; luc ve drop-site --lost gives up a lost site"
+        )
+        local = ways if await span_of(context, name) else ""
         raise type(error)(why, hint=error.hint + local) from None
     own = parts[here].span
     for site, part in parts.items():
@@ -119,6 +124,17 @@ async def read_parts(context: Context, name: str, members: Iterable[str]) -> Par
                 hint=f"luc ve add-site {name} {here}, on a host of {site}, takes this site back",
             )
     return parts
+
+
+async def repeat_in_other_parts(context: Context, name: str, request: Request[T]) -> None:
+    """For an idempotent request about a whole VE. Does nothing unless the VE spans sites."""
+    if context.one_site or (span := await span_of(context, name)) is None:
+        return
+    parts, here = await read_parts(context, name, span.members), context.agent.sites.name
+    for part in parts.values():
+        check_not_moving(part.moving)
+    context.begin_step()
+    await ask_each(context, {site: request for site, part in parts.items() if part.span and site != here})
 
 
 def owners_of(parts: Parts) -> dict[str, str]:
@@ -163,7 +179,7 @@ async def changing(
         await ask_each(context, requests)
         yield
     except LucError as error:
-        why = f"the change of {whole.name} in {listed(parts)} is unfinished: {error.in_full}"
+        why = f"the change of {whole.name} in {listed(parts)} has failed: {error.in_full}"
         raise OperationFailed(why, hint=f"luc {change} continues from here") from None
 
 

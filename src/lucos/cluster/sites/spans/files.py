@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.context import Context
 from lucos.agent.queries.trackers import explained
 from lucos.api.answers import VeRow
 from lucos.api.requests import ApplyPart, PlanPart
@@ -26,6 +26,8 @@ from lucos.cluster.sites.spans.coordinator import (
     span_of,
 )
 from lucos.cluster.sites.spans.images import Copies, check_members, copy_images
+from lucos.cluster.sites.spans.removal import roll_back
+from lucos.common.clock import now_s
 from lucos.common.errors import AlreadyExists, OperationFailed, Refused, Stale
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, ForUser
@@ -49,7 +51,7 @@ class _Draft(NamedTuple):
 
 
 async def spans_sites(context: Context, ve: VirtualEnvironment) -> bool:
-    return bool(ve.sites or await span_of(context, ve.name))
+    return bool(ve.sites or context.by_parts or await span_of(context, ve.name))
 
 
 async def plan(context: Context, ve: VirtualEnvironment) -> Proposal:
@@ -89,25 +91,37 @@ async def _carry_out(context: Context, draft: _Draft, plan: Plan, timeout_s: flo
     if draft.local:
         return await act_on_each(context, whole.name, requests)
     await copy_images(context, draft.copies)
-    async with changing(context, whole, draft.parts, SpanChange.APPLY):
-        outcomes = await act_on_each(context, whole.name, requests)
-        if all(each.ok for each in outcomes):
-            await finish(context, whole)
-        else:
-            await context.warn(whole.name, unfinished(whole.name, SpanChange.APPLY).in_full)
+    may_undo = not any(part.span for part in draft.parts.values())
+    try:
+        async with changing(context, whole, draft.parts, SpanChange.APPLY):
+            began_s, outcomes = now_s(), await act_on_each(context, whole.name, requests)
+            failed = [each for each in outcomes if not each.ok]
+            # After the caller's timeout, the hosts continue.
+            may_undo &= bool(failed) and (timeout_s is None or now_s() < began_s + timeout_s)
+            if may_undo:
+                raise OperationFailed(f"{failed[0].vm}: {failed[0].error}")
+            if failed:
+                await context.warn(whole.name, unfinished(whole.name, SpanChange.APPLY).in_full)
+            else:
+                await finish(context, whole)
+    except OperationFailed as error:
+        if may_undo:
+            error.hint = await roll_back(context, whole)
+        raise
     return outcomes
 
 
 async def _draft(context: Context, ve: VirtualEnvironment, *, dry_run: bool = False) -> _Draft:
-    context.require(Permission.GOVERN, "a VE that spans sites")
     named = {await site_named(context, site): vms for site, vms in (ve.sites or {}).items()}
     here, span = context.agent.sites.name, await span_of(context, ve.name)
+    if not (span or named):
+        raise Stale(f"{ve.name} no longer spans sites", hint="repeat the command")
     if not span and here not in named:
         hint = f"run the command on a host of {min(named)}, or add {here} to sites"
         raise Refused(f"this site, {here}, is not among the sites of {ve.name}", hint=hint)
     local = span is not None and context.one_site
     members = (here,) if local else (*(span.members if span else [here]), *named)
-    parts = await read_parts(context, ve.name, members)
+    parts = await read_parts(context, ve.name, members, (disk.name for vm in ve.vms for disk in vm.disks))
     if not span and (unasked := {site for part in parts.values() for site in part.members} - parts.keys()):
         raise Refused(f"{min(unasked)} may have VMs of {ve.name} too", hint="add that site to sites")
     owners = dict.fromkeys((vm.id for vm in ve.vms), "other sites" if local else here)
@@ -118,7 +132,7 @@ async def _draft(context: Context, ve: VirtualEnvironment, *, dry_run: bool = Fa
     owners |= owners_of(parts)
     check_divisible(ve, owners)
     known = _known(span, await VES.get(context.agent, ve.name), parts, local=local)
-    _check_disks(known, ve, owners)
+    _check_disks(known, ve, owners, parts)
     layout = LayOut(0, ve, known, min(part.mtu for part in parts.values()), dry_run)
     whole = next_revision(await _laid_out(context, layout), parts, owners)
     whole = replace(whole, span=parts[here].span) if local else whole
@@ -130,14 +144,16 @@ async def _draft(context: Context, ve: VirtualEnvironment, *, dry_run: bool = Fa
 
 
 def _check_local(span: Span, ve: VirtualEnvironment, named: Mapping[str, object]) -> None:
-    if span.pending:
+    if span.pending is SpanChange.REMOVE:
         raise unfinished(ve.name, span.pending)
     if {vm.id for vm in ve.vms} != {vm.id for vm in span.ve.vms} or named.keys() - span.members:
         why = f"the file adds or removes VMs or sites, which concerns all sites of {ve.name}"
         raise Refused(why, hint="repeat the command without --site")
 
 
-def _check_disks(known: VirtualEnvironment | None, ve: VirtualEnvironment, owners: Mapping[str, str]) -> None:
+def _check_disks(
+    known: VirtualEnvironment | None, ve: VirtualEnvironment, owners: Mapping[str, str], parts: Parts
+) -> None:
     """The other site would create an empty disk of that name."""
     sites = {disk.name: owners[vm.id] for vm in (known.vms if known else ()) for disk in vm.disks}
     for vm in ve.vms:
@@ -145,6 +161,12 @@ def _check_disks(known: VirtualEnvironment | None, ve: VirtualEnvironment, owner
             if (site := sites.get(disk.name, owners[vm.id])) != owners[vm.id]:
                 why = f"the disk {disk.name} is in {site}, and {vm.id} is in {owners[vm.id]}"
                 raise Refused(why, hint="migrate one of the two VMs first")
+            holders = [site for site, part in parts.items() if disk.name in part.disks]
+            if holders and owners[vm.id] in parts.keys() - holders:
+                why = f"the disk {disk.name} is in {holders[0]}, and {vm.id} would get an empty disk"
+                raise Refused(
+                    why, hint=f'give a new VM site = "{holders[0]}", or migrate an existing VM there'
+                )
 
 
 def _known(

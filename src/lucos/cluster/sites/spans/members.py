@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.context import Context
 from lucos.api.requests import DetachPart, GetPart
 from lucos.cluster.sites.spans.coordinator import (
     Parts,
@@ -25,7 +25,7 @@ from lucos.cluster.sites.spans.coordinator import (
 from lucos.cluster.sites.spans.images import check_members, copy_images
 from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.common.plain import listed
-from lucos.environments.records.spans import SPANS, Span, check_divisible, described, unfinished
+from lucos.environments.records.spans import Span, check_divisible, described, unfinished
 from lucos.environments.records.ves import VES
 from lucos.model import VeState
 from lucos.model.ve.span import SpanChange
@@ -44,7 +44,6 @@ async def add_member(context: Context, name: str, site: str) -> Span:
     specs = recorded | {vm.id: described(vm) for vm in part.vms}
     if span and site in span.members and not span.pending and specs == recorded:
         return span
-    context.require(Permission.GOVERN, "a VE that spans sites")
     parts = await read_parts(context, name, (*(span.members if span else [agent.sites.name]), site))
     if change := _unfinished_work(parts):
         raise unfinished(name, change)
@@ -102,6 +101,6 @@ def _unfinished_work(parts: Parts) -> SpanChange:
 
 
 async def _existing(context: Context, name: str) -> Span:
-    if span := await SPANS.get(context.agent, name):
+    if span := await span_of(context, name):
         return span
     raise UnknownObject(f"no VE called {name} spans sites", hint=f"luc info {name} shows the sites of a VE")

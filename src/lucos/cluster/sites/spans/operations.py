@@ -8,6 +8,7 @@ from functools import partial
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from lucos.access.owners import parts as owned
 from lucos.access.owners.admission import admitted
 from lucos.access.owners.ledger import accounts_of, take_names
 from lucos.access.owners.rules import rule
@@ -25,6 +26,7 @@ from lucos.cluster.sites.spans.parts import ask_tracker
 from lucos.common.errors import InputError, Refused, Stale
 from lucos.compat.host_records import refuse_older_hosts
 from lucos.environments.messages import ApplyVe
+from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.spans import SPANS, Span, check_not_moving, part_of
 from lucos.environments.records.ves import VES
 from lucos.environments.validation import checked_ve
@@ -35,18 +37,26 @@ from lucos.model.ve.span import MEMBERS_MAX, PartState, PartVm, SpanRef
 from lucos.model.vm.near import site_in
 from lucos.networks.underlay import guest_mtu, spanning_mtu
 
+_step = partial(operation, needs=Permission.OPERATE, local=True, forwarded=True)
+"""Only a coordinating agent sends a step, never a client over HTTPS."""
 
-@operation(requests.AddSite, needs=Permission.GOVERN)
+
+@operation(requests.AddSite, needs=Permission.OPERATE, owners=rule("member", ve=Scope.ve))
 async def add_site(context: Context, request: requests.AddSite) -> list[str]:
     return [*(await add_member(context, request.ve, request.member)).members]
 
 
-@operation(requests.DropSite, needs=Permission.GOVERN, always_audited=True)
+@operation(
+    requests.DropSite,
+    needs=Permission.OPERATE,
+    owners=rule("members", ve=Scope.ve, lost=None),
+    always_audited=True,
+)
 async def drop_site(context: Context, request: requests.DropSite) -> list[str]:
     return await drop_members(context, request.ve, request.members.lower().split(","), lost=request.lost)
 
 
-@operation(requests.GetPart, needs=Permission.LOOK, owners=rule(ve=Scope.ve))
+@_step(requests.GetPart, needs=Permission.LOOK, owners=rule("disks", ve=owned.own_or_free))
 async def get_part(context: Context, request: requests.GetPart) -> PartState:
     agent = context.agent
     span, part = await SPANS.get(agent, request.ve), await VES.get(agent, request.ve)
@@ -59,18 +69,18 @@ async def get_part(context: Context, request: requests.GetPart) -> PartState:
     if span:
         ref = SpanRef(span.id, span.revision)
         state = replace(state, span=ref, members=span.members, pending=span.pending, moving=span.moving)
-    return state
+    return replace(state, disks=tuple([disk for disk in request.disks if await DISKS.record(agent, disk)]))
 
 
-@operation(requests.PlanPart, needs=Permission.GOVERN, reads=True)
+@_step(requests.PlanPart, owners=rule("ve", owned.plan), reads=True)
 async def plan_part(context: Context, request: requests.PlanPart) -> Proposal:
     _span_in(context, request.ve)
     return await proposal_for(context, _own_part(context, request.ve))
 
 
-@operation(requests.RecordPart, needs=Permission.GOVERN, recorded=False)
+@_step(requests.RecordPart, owners=rule("ve pending revision vms dry_run", owned.record), recorded=False)
 async def record_part(context: Context, request: requests.RecordPart) -> list[str]:
-    agent, ve, dry_run = context.agent, request.ve, request.dry_run
+    agent, ve, dry_run = context.whole_agent, request.ve, request.dry_run
     span = replace(_span_in(context, ve), pending=request.pending)
     if not await SPANS.record(agent, ve.name):
         refuse_older_hosts(await agent.roster.hosts(), "VEs that span sites")
@@ -79,7 +89,7 @@ async def record_part(context: Context, request: requests.RecordPart) -> list[st
             spanning_mtu(agent.members())
     async with AsyncExitStack() as held:
         if not await VES.record(agent, ve.name):
-            if ve.owner in await accounts_of(agent):
+            if context.caller.confined_to or ve.owner in await accounts_of(agent):
                 await held.enter_async_context(admitted(agent, ve.owner, [ve.name], {}, dry_run=dry_run))
             elif not dry_run:
                 await take_names(agent, {ve.name})
@@ -90,7 +100,7 @@ async def record_part(context: Context, request: requests.RecordPart) -> list[st
     return []
 
 
-@operation(requests.ApplyPart, needs=Permission.GOVERN)
+@_step(requests.ApplyPart, owners=rule("ve plan timeout_s revision", owned.apply))
 async def apply_part(context: Context, request: requests.ApplyPart) -> list[Outcome]:
     name, wanted = request.ve.name, _span_in(context, request.ve)
     if (span := await SPANS.get(context.agent, name)) is None or span.revision != wanted.revision:
@@ -103,7 +113,7 @@ async def apply_part(context: Context, request: requests.ApplyPart) -> list[Outc
     return await placed(context, question, {name, f"{name}.*"}, request.timeout_s)
 
 
-@operation(requests.DetachPart, needs=Permission.GOVERN, recorded=False)
+@_step(requests.DetachPart, owners=rule("revision vms", ve=Scope.ve), recorded=False)
 async def detach_part(context: Context, request: requests.DetachPart) -> None:
     await ask_tracker(context.agent, lambda c: LeaveSpan(c, request.ve, request.revision, request.vms))
     spans_changed(context.agent)

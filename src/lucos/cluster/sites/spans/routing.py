@@ -9,25 +9,22 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.context import Context
 from lucos.api import requests
 from lucos.api.requests import Request
 from lucos.cluster.sites.spans.coordinator import (
     act_on_each,
-    ask_each,
-    changing,
-    next_revision,
     read_parts,
     span_of,
     try_each,
 )
+from lucos.cluster.sites.spans.removal import remove
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.plain import listed
 from lucos.environments.name_lookup import ve_of
-from lucos.environments.records.spans import Span, check_not_moving, unfinished
+from lucos.environments.records.spans import Span, check_not_moving
 from lucos.environments.records.ves import VES
 from lucos.model import Detail, Outcome, VirtualEnvironment
-from lucos.model.ve.span import SpanChange
 
 LOOKUP_S = 1.0
 """Consoles of local VMs must open without a quorum, so the lookup gives up on a slow registry."""
@@ -43,7 +40,7 @@ def on_all_parts(context: Context, request: Request[list[Outcome]], act: Act) ->
             return await act(target)
         each = replace(request, tags=(), **{"target" if hasattr(request, "target") else "ve": target})
         if isinstance(each, requests.Delete):
-            return await _remove(context, span, each)
+            return await remove(context, span, each)
         parts = await read_parts(context, target, span.members)
         for part in parts.values():
             check_not_moving(part.moving)
@@ -53,40 +50,13 @@ def on_all_parts(context: Context, request: Request[list[Outcome]], act: Act) ->
     return extended
 
 
-async def _remove(context: Context, span: Span, request: requests.Delete) -> list[Outcome]:
-    """Each part goes to its site's trash as an ordinary VE. This site is last, so that it can resume."""
-    context.require(Permission.GOVERN, "the removal of a VE that spans sites")
-    name, here = span.ve.name, context.agent.sites.name
-    parts = await read_parts(context, name, span.members)
-    for part in parts.values():
-        check_not_moving(part.moving)
-    whole, outcomes = next_revision(span.ve, parts, {}), list[Outcome]()
-    assert whole.span
-    attached = {site: part for site, part in parts.items() if part.members}
-    async with changing(context, whole, attached, SpanChange.REMOVE):
-        for sites in ([site for site in parts if site != here], [here]):
-            detach = requests.DetachPart(name, whole.span.revision)
-            await ask_each(
-                context, {s: replace(detach, vms=(*parts[s].vms,)) for s in sites if s in attached}
-            )
-            outcomes += await act_on_each(context, name, {site: request for site in sites if parts[site].vms})
-            if not all(each.ok for each in outcomes):
-                await context.warn(name, unfinished(name, SpanChange.REMOVE).in_full)
-                break
-    return outcomes
-
-
 async def site_of_vm(context: Context, request: Request[Any]) -> str:
     """The other site that owns the VM which the request names; "" if this site should answer."""
     name = request.name if isinstance(request, requests.Info) else getattr(request, "target", "")
     vm = getattr(request, "vm", "") or (name if isinstance(name, str) and "." in name else "")
     if context.one_site or not vm or isinstance(request, requests.Adopt):
         return ""
-    span = part = None
-    with suppress(TimeoutError, Unreachable):
-        async with asyncio.timeout(LOOKUP_S):
-            span = await span_of(context, ve_of(vm))
-            part = span and await VES.get(context.agent, span.ve.name)
+    span, part = await _span_and_part(context, ve_of(vm))
     if not (span and part):
         return ""
     vm = span.ve.vms[0].id if vm == part.name and len(span.ve.vms) == 1 else vm
@@ -111,10 +81,29 @@ async def span_facts(context: Context, name: str) -> dict[str, Detail]:
     part = await VES.get(context.agent, name)
     facts: dict[str, Detail] = {"sites": [*span.members]}
     if absent := sorted({vm.id for vm in span.ve.vms} - {vm.id for vm in (part.vms if part else ())}):
-        facts["not in this site"] = f"{listed(absent, 8)}; luc ps {name} lists all sites"
+        facts["VMs of other sites"] = listed(absent, 8)
     if span.pending:
         facts["unfinished"] = f"repeat luc {span.pending}"
     return facts
+
+
+async def warn_of_other_parts(context: Context, name: str) -> None:
+    """For a command that reaches only this site's VMs. Raises if the site has none."""
+    span, part = await _span_and_part(context, name)
+    if span and part and (absent := sorted({vm.id for vm in span.ve.vms} - {vm.id for vm in part.vms})):
+        hint = f"name one VM, such as {absent[0]}, or a part: SITE/{name}"
+        if not part.vms:
+            raise Refused(f"{name} has no VM in this site", hint=hint)
+        if not context.one_site:
+            await context.warn(name, f"this leaves out the VMs of other sites; {hint}")
+
+
+async def _span_and_part(context: Context, name: str) -> tuple[Span | None, VirtualEnvironment | None]:
+    with suppress(TimeoutError, Unreachable):
+        async with asyncio.timeout(LOOKUP_S):
+            if span := await span_of(context, name):
+                return span, await VES.get(context.agent, name)
+    return None, None
 
 
 async def check_one_site(context: Context, name: str) -> None:
