@@ -28,6 +28,7 @@ class HostRelease(msgspec.Struct, frozen=True):
     `rebooted`: whether `luc cluster upgrade` has rebooted it with this version.
     `needed`: why other hosts cannot do without it now.
     `backup_jobs`: how many backups, restores and their like its disk service runs.
+    `arrivals`: the VMs that migrate to it from reachable autonomous sites, if the request names the host.
     """
 
     node: str
@@ -43,3 +44,4 @@ class HostRelease(msgspec.Struct, frozen=True):
     rebooted: bool = False
     needed: str = ""
     backup_jobs: int = 0
+    arrivals: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET

@@ -191,7 +191,7 @@ class Snapshot(Message, frozen=True):
     the scheduler partition whose plan runs here; both may be "". `others` is the unmanaged load, already
     subtracted from the host's capacity. It includes the `strangers`: the hypervisor's other VMs. `starting`
     has the VMs whose start is pending. `booting` has the started VMs whose guests have not answered yet.
-    `recovers` is set for a while after a host restart.
+    `recovers` is set for a while after a host restart. `crossing_in`: the `incoming` VMs of other cells.
     """
 
     call_id: int
@@ -209,6 +209,7 @@ class Snapshot(Message, frozen=True):
     booting: tuple[str, ...] | UnsetType = UNSET
     recovers: bool | UnsetType = UNSET
     redundancy: Redundancy | UnsetType = UNSET
+    crossing_in: tuple[str, ...] | UnsetType = UNSET
 
     @property
     def instances(self) -> tuple[Instance, ...]:

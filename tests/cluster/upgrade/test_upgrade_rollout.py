@@ -196,6 +196,13 @@ def test_a_host_waits_for_a_vm_that_moves_however_long(hosts: Hosts) -> None:
     assert "  waiting: a.b migrates to h3" in hosts.said
 
 
+def test_a_host_waits_for_a_vm_from_another_site(hosts: Hosts) -> None:
+    hosts.all["h3"], hosts.interrupts_s = replace(hosts.all["h3"], arrivals=("lyon/shop.db",)), 5000.0
+    with pytest.raises(KeyboardInterrupt):
+        hosts.upgrade()
+    assert (hosts.done, hosts.said[-1]) == (INSTALLS[:1], "  waiting: lyon/shop.db migrates to h3")
+
+
 def test_a_host_waits_for_its_backups_unless_they_are_ignored(hosts: Hosts) -> None:
     hosts.all["h3"], hosts.interrupts_s = replace(hosts.all["h3"], backup_jobs=1), 5000.0
     with pytest.raises(KeyboardInterrupt):

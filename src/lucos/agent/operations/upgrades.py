@@ -7,10 +7,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.access.forwarding.origin import is_other_site
 from lucos.actors import Message, address
+from lucos.agent.components import AgentComponents
 from lucos.agent.guests.streams import OPENED
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
@@ -19,6 +21,7 @@ from lucos.agent.queries.trackers import member_of
 from lucos.api import requests
 from lucos.api.answers import Finding
 from lucos.api.releases import HeldPackage, HostRelease
+from lucos.cluster.sites.health import outages_of
 from lucos.cluster.tables import UPGRADE_LEADER
 from lucos.cluster.upgrade.messages import (
     INSTALLER,
@@ -34,6 +37,7 @@ from lucos.cluster.upgrade.messages import (
 from lucos.cluster.upgrade.rollout import PIECE_BYTES
 from lucos.common.errors import InputError, Refused, Unreachable
 from lucos.environments.name_lookup import unknown
+from lucos.environments.records.moves import MOVES
 from lucos.monitoring.doctor.connectivity import EXAMINE_S
 from lucos.monitoring.doctor.messages import DOCTOR, Examine, Examined
 from lucos.volumes.manager import VOLUMES_TAG
@@ -57,7 +61,18 @@ async def releases(context: Context, request: requests.Releases) -> list[HostRel
                 return replace(await _release_of(context, node), address=hosts[node])
         return HostRelease(node, hosts[node])
 
-    return await asyncio.gather(*map(ask, [request.node] if request.node else sorted(hosts)))
+    if request.node:
+        return [replace(await ask(request.node), arrivals=await arrivals_at(agent, request.node) or UNSET)]
+    return await asyncio.gather(*map(ask, sorted(hosts)))
+
+
+async def arrivals_at(agent: AgentComponents, node: str) -> tuple[str, ...]:
+    """Leaves out the migrations that wait for the end of a cut."""
+    moves = await MOVES.values(agent) if agent.sites.federated else []
+    if not (moves := [move for move in moves if move.incoming and move.host == node and not move.owner]):
+        return ()
+    reachable = agent.sites.cells.keys() - {outage.cell for outage in await outages_of(agent)}
+    return tuple(f"{move.peer}/{move.vm}" for move in moves if move.peer in reachable)
 
 
 async def _release_of(context: Context, node: str) -> HostRelease:

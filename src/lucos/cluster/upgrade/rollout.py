@@ -182,7 +182,10 @@ class Rollout:
 
     def _working(self, node: str) -> Trouble | None:
         """A running backup or migration, which a disk service restart would abort, possibly after hours."""
-        if BACKUPS not in self.ignore and self._release(node).backup_jobs:
+        host = self._release(node)
+        if host.arrivals:
+            return Trouble(f"{host.arrivals[0]} migrates to {node}", under_way=True)
+        if BACKUPS not in self.ignore and host.backup_jobs:
             text = f"{node} works on backups (--ignore {BACKUPS} does not wait for that)"
             return Trouble(text, under_way=True)
         for row in self._call(requests.Ps()):

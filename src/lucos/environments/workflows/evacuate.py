@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from lucos.actors.ports import HYPERVISOR, AbortMigration
 from lucos.environments.context import ACTION_TIMEOUT_S, TrackerContext, outcome_of
 from lucos.environments.messages import EmptyHost, Evacuate, ForgetHost, ListLosses, Surveyed
 from lucos.model import Migrate, Outcome, Plan, PlannedAction, Suspend, VirtualEnvironment, VmState
@@ -60,11 +61,16 @@ async def evacuate(ctx: TrackerContext, request: Evacuate) -> tuple[Outcome, ...
     await ctx.calls.reply(HOST, partial(SetDraining, draining=True, closing=True), ACTION_TIMEOUT_S)
     outcomes: dict[str, Outcome] = {}
     stuck: set[str] = set()  # VMs that cannot migrate, or failed to
+    aborted: set[str] = set()
     while True:
         survey = await ctx.poll()
         awake = _awake(survey, here)
         movable = awake - stuck
-        busy = _busy(survey, here)
+        # An arrival from another cell can take hours, or last through a cut. Wait for it only one round.
+        arrivals = _crossing_in(survey, here)
+        for vm in sorted(arrivals):
+            ctx.world.send(HYPERVISOR, AbortMigration(vm))
+        busy, aborted = _busy(survey, here) - (arrivals & aborted), arrivals
         movable -= busy
         if not movable or len(survey.snapshots) < 2 or ctx.world.now_s() >= until_s:
             if not busy:
@@ -91,6 +97,11 @@ async def evacuate(ctx: TrackerContext, request: Evacuate) -> tuple[Outcome, ...
         asleep = await ctx.ask_hosts(orders, dict.fromkeys(orders, here), ACTION_TIMEOUT_S, RESEND_S)
         outcomes |= {vm: outcome_of(vm, here, answer, VmState.SLEEPING) for vm, answer in asleep.items()}
     return tuple(outcomes.values())
+
+
+def _crossing_in(survey: Surveyed, here: str) -> set[str]:
+    snapshot = survey.snapshots.get(here)
+    return {*(snapshot.crossing_in or ())} if snapshot else set()
 
 
 def _busy(survey: Surveyed, here: str) -> set[str]:

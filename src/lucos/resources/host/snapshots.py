@@ -101,6 +101,7 @@ class Snapshots:
                     cause=sample.cause if sample.trouble else UNSET,
                 )
                 views.append(view)
+        crossing_in = tuple(spec.id for spec in inventory.crossing_in())
         return Snapshot(
             call_id,
             inventory.reported_node(),
@@ -109,7 +110,7 @@ class Snapshots:
             sum(flights.counts(inventory).values()),
             self._monitor.violation,
             granted,
-            tuple(sorted((*inventory.reservations, *(spec.id for spec in inventory.crossing_in())))),
+            tuple(sorted((*inventory.reservations, *crossing_in))),
             inventory.others.used,
             inventory.others.vms,
             tuple(vm for vm, flight in flights.items() if flight.brings) if flights else (),
@@ -117,4 +118,5 @@ class Snapshots:
             self._boots.booting() or UNSET,
             self._boots.recovers() or UNSET,
             redundancy=inventory.drive.redundancy,
+            crossing_in=crossing_in or UNSET,
         )
