@@ -1,6 +1,8 @@
 """Images of all sites, from one host. The image stores are real."""
 
 import os
+from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
@@ -8,13 +10,14 @@ from lucos.api import requests
 from lucos.api.diskstream import import_image
 from lucos.api.web import Role
 from lucos.cli.main import main
+from lucos.common.errors import UnknownObject
 from lucos.environments.records.ves import VES
 from support.cells.served import served_cells
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def cluster(tmp_path_factory):
     with served_cells(tmp_path_factory.mktemp("cells")) as served:
         yield served
@@ -74,3 +77,21 @@ def test_a_forwarded_launch_brings_only_an_image_that_the_caller_may_read(cluste
     luc("launch lyon/private mail", 2)
     listing = luc("image ls")
     assert ("lyon/alpine" in listing, "private" in listing) == (True, False)
+
+
+def test_a_lost_site_delays_no_listing_and_its_copied_images_outlive_it(tmp_path, monkeypatch):
+    with served_cells(tmp_path) as served:
+        call = partial(served.paris.call, answer_timeout_s=None)
+        link = served.net["paris"].sites.link
+        add(served.lyon, "debian")
+        call(requests.Launch(image="lyon/debian", name="shop"))
+        with served.lyon_cut():
+            served.run(served.net.exchange("paris"))
+            monkeypatch.setattr(link, "connect", connect := Mock(wraps=link.connect))
+            assert call(requests.SiteImages()).errors == {"lyon": "unreachable: no answer"}
+            dials = connect.call_count
+            call(requests.RemoveSite("lyon"))
+        assert call(requests.Launch(image="lyon/debian", name="blog")).state == "running"
+        with pytest.raises(UnknownObject, match="no autonomous site 'lyon'"):
+            call(requests.Launch(image="lyon/alpine", name="wiki"))
+        assert not dials

@@ -19,8 +19,9 @@ from lucos.access.trail import audited
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import TABLE, answer, check_permission, operation
 from lucos.api import requests
+from lucos.cluster.sites.health import outages_of
 from lucos.cluster.sites.shared.replication import failing_cells
-from lucos.common.errors import AlreadyExists, Forbidden, InputError, LucError, UnknownObject
+from lucos.common.errors import AlreadyExists, Forbidden, InputError, LucError, UnknownObject, Unreachable
 from lucos.environments.vefile.reader import SITE_IMAGE, images_of_sites
 
 LIST_S = 20.0
@@ -36,8 +37,15 @@ async def site_images(context: Context, request: requests.SiteImages) -> request
         signer_of(context)
     except Forbidden as error:
         return replace(found, errors=dict.fromkeys(sites.others, error.in_full))
+    if not request.names:  # a search by name, as before a removal, must find a site that has just returned
+        with suppress(Unreachable):
+            found.errors.update(
+                {it.cell: f"unreachable: {it.error}" for it in await outages_of(context.agent)}
+            )
 
     async def ask(site: str) -> bool:
+        if site in found.errors:
+            return False
         try:
             listing = await call_site(context, site, requests.Images(**request.args), LIST_S)
             found.images.extend(replace(row, name=f"{site}/{row.name}") for row in listing.images)
@@ -58,10 +66,7 @@ async def with_images(context: Context, request: requests.Request[T], site: str 
     await sites.refresh()
     sources: dict[str, str] = {}
     for source, name in (reference.split("/") for reference in sorted(references)):
-        if (source := source.lower()) not in sites.cells:
-            hint = "an image is NAME or SITE/NAME, as in luc image ls; luc image import makes one of a file"
-            raise UnknownObject(f"there is no autonomous site {source!r} for the image {name}", hint=hint)
-        if sources.setdefault(name, source) != source:
+        if sources.setdefault(name, source := source.lower()) != source:
             why = f"{sources[name]}/{name} and {source}/{name} would both be called {name}"
             raise InputError(why, hint=f"luc image pull {name} --from {source} --name OTHER renames one")
     for name, source in sources.items():
@@ -86,10 +91,16 @@ async def _references(request: requests.Request[object]) -> set[str]:
 
 
 async def _fetch(context: Context, name: str, source: str, target: str) -> None:
-    """An existing copy is used without asking its source, which may be cut off."""
+    """An existing copy is used without asking its source, which may be cut off or removed."""
+    present = None
     with suppress(UnknownObject):
-        if (await _ask(context, target, requests.ImageInfo(name))).note.startswith(f"from {source}/{name}@"):
-            return
+        present = await _ask(context, target, requests.ImageInfo(name))
+    if present and present.note.startswith(f"from {source}/{name}@"):
+        return
+    if source not in context.agent.sites.cells:
+        hint = "an image is NAME or SITE/NAME, as in luc image ls; luc image import makes one of a file"
+        raise UnknownObject(f"there is no autonomous site {source!r} for the image {name}", hint=hint)
+    if present:
         raise AlreadyExists(
             f"{target} has an image {name} that is no copy of {source}/{name}",
             hint=f"write {name} to use that image; or luc image pull {name} --from {source} --name OTHER",
