@@ -6,7 +6,7 @@ from lucos.agent.context import AgentContext
 from lucos.api.answers import Finding, Status
 from lucos.cluster.sites.copies.lag import lags_of
 from lucos.cluster.sites.directory import DIRECTORY, record_name
-from lucos.cluster.sites.link import LINK_OFFSET
+from lucos.cluster.sites.link import LINK_OFFSET, UNKNOWN_THERE
 from lucos.cluster.sites.split.record import SPLIT
 from lucos.cluster.sites.summary import OUTAGES, Outage
 from lucos.common.clock import unix_s
@@ -56,6 +56,12 @@ async def examine_sites(agent: AgentContext) -> list[Finding]:
         text = f"the site {cell} has been unreachable for {lasted(unix_s() - since_s)}: {error}"
         text += "; shared settings cannot change" * (cell == copy.primary)
         fix = f"check the uplinks and port {port}/tcp; if {cell} is permanently lost: luc site rm {cell}"
+        if error.endswith(UNKNOWN_THERE):
+            fix = (
+                f"{cell} learns of new sites from its primary; if that is lost: luc site promote in {cell}. "
+                f"If {cell} is the primary: luc cluster invite there, and here "
+                f"luc cluster join ADDRESS TOKEN --site {copy.me} --autonomous"
+            )
         found.append(finding(Status.WARNING, text, fix))
     for move in moves[:SHOWN_MAX]:
         text = f"the migration of {move.vm} {'from' if move.incoming else 'to'} {move.peer} waits for"

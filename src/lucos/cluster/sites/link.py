@@ -19,6 +19,7 @@ LINK_OFFSET = 6
 FRAME_BYTES_MAX = 64 * 1024
 MESSAGE_BYTES_MAX = 4 * 2**20
 ERROR_CHARS_MAX = 2000
+UNKNOWN_THERE = "it does not know this site, or has removed it"
 
 T = TypeVar("T")
 Handler = Callable[[str, ByteStream], Awaitable[None]]

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable
 from lucos.agent.context import AgentContext
 from lucos.agent.guests.streams import ByteStream, SocketStream
 from lucos.cluster.sites.directory import Cell, Entry, endpoint
-from lucos.cluster.sites.link import LINK_OFFSET, Handler, decode, unreachable
+from lucos.cluster.sites.link import LINK_OFFSET, UNKNOWN_THERE, Handler, decode, unreachable
 from lucos.common.errors import LucError, Refused
 from lucos.common.jsonlines import encode_line
 
@@ -118,7 +118,7 @@ class TlsLink:
             try:
                 writer.write(encode_line(self._own()))
                 if not (line := await reader.readline()).strip():
-                    raise Refused("it does not know this site, or has removed it" if line else "it hung up")
+                    raise Refused(UNKNOWN_THERE if line else "it hung up")
                 peer = await self._identify(decode(line, Entry))
                 if peer.number != cell.number:
                     raise Refused(f"that is a host of {peer.name}")
