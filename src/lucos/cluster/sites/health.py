@@ -55,7 +55,10 @@ async def examine_sites(agent: AgentContext) -> list[Finding]:
     for cell, since_s, error in ((one.cell, one.failed_s, one.error) for one in outages[:SHOWN_MAX]):
         text = f"the site {cell} has been unreachable for {lasted(unix_s() - since_s)}: {error}"
         text += "; shared settings cannot change" * (cell == copy.primary)
-        fix = f"check the uplinks and port {port}/tcp; if {cell} is permanently lost: luc site rm {cell}"
+        fix = (
+            f"check the uplinks and port {port}/tcp; if {cell} is permanently lost: "
+            f"luc site recover {cell} in each site with its standby copies, then luc site rm {cell}"
+        )
         if error.endswith(UNKNOWN_THERE):
             fix = (
                 f"{cell} learns of new sites from its primary; if that is lost: luc site promote in {cell}. "
