@@ -164,15 +164,20 @@ def recover_registry(config: Path, confirm: Callable[[], None], *, witness_retir
     from lucos.cluster import etcd
     from lucos.cluster.join import systemd
     from lucos.cluster.join.host_detection import check_root
+    from lucos.cluster.sites.split.participant import Participant
+    from lucos.cluster.sites.split.services import Services
 
     check_root("luc cluster recover")
     settings = load_config(config)
+    if (splitting := Participant(Services(settings))).held:
+        splitting.switch.check_recovery()
     confirm()
     managed = systemd.systemd_runs()
     if managed:
         systemd.stop_agent()
     try:
-        etcd.recover(settings, witness_retired=witness_retired)
+        if not splitting.held or splitting.switch.prepare_recovery():
+            etcd.recover(settings, witness_retired=witness_retired)
     finally:
         if managed:
             systemd.start(Path(settings.agent.socket))

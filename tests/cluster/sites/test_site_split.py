@@ -12,15 +12,18 @@ from msgspec.structs import replace
 
 from lucos.actors.ports import RegistryGet, RegistryPut, RegistryReply
 from lucos.actors.simulated.registry import SimulatedRegistryStore
+from lucos.agent import admin
 from lucos.agent.config import AgentConfig, Identity, Images, RegistryConfig, Security
 from lucos.cluster import pki
+from lucos.cluster.etcd import member
 from lucos.cluster.etcd.identity import IDENTITY, new_identity
 from lucos.cluster.etcd.member import client_url
 from lucos.cluster.etcd.state_file import KnownRegistry, known, remember
+from lucos.cluster.join import host_detection, systemd
 from lucos.cluster.join.roster import NAMES, Named
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.sites.directory import DIRECTORY, Directory
-from lucos.cluster.sites.split import keys, participant
+from lucos.cluster.sites.split import chunks, keys, participant, switch
 from lucos.cluster.sites.split.controller import Splitter
 from lucos.cluster.sites.split.fates import FATES
 from lucos.cluster.sites.split.participant import Participant
@@ -30,7 +33,8 @@ from lucos.cluster.sites.split.records import Blocking, image_records, result, v
 from lucos.cluster.sites.split.services import Services, seeds_of
 from lucos.cluster.tables import TABLES
 from lucos.common.atomic_files import write_durably
-from lucos.common.errors import Unreachable
+from lucos.common.errors import Busy, Refused, Unreachable
+from lucos.common.retries import Attempts
 from lucos.disks.store.storage_hosts import StorageHost
 from lucos.environments.publishing.floating_ips import ADDRESSES
 from lucos.environments.publishing.ports import PUBLISHED, Entrance, Published
@@ -38,18 +42,21 @@ from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.ves import VES
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.blobs.maintenance import garbage_collection
 from lucos.images.stores.files import FileStore
 from lucos.images.stores.registry import IMAGE_RECORDS, RegistryStore
 from lucos.model import VirtualEnvironment, VmSpec
 from lucos.model.vm.data_disk import DataDisk
+from lucos.networks.settings import HOST_NETWORKS, HostNetworks
 from lucos.registry.client import put
 from lucos.resources.ownership import HOSTS, VMS, Claim
 from lucos.storage.registry_bar import BarredConnection
 from lucos.volumes.lineage import Lineage, Volume, VolumeState, Why
 from lucos.volumes.records import VOLUMES
+from support.etcd_members import address as loopback
 
-PLACES = {f"h{n}": Place(f"127.0.0.{n}", 7411, "paris" if n == 1 else "nantes") for n in (1, 2, 3)}
-START = Split("1", "nantes", 7, {h: PLACES[h] for h in ("h2", "h3")}, {"h1": PLACES["h1"]}, "h1", "h2")
+PLACES = {f"h{n}": Place(loopback(n), 7411, "paris" if n == 1 else "nantes") for n in (1, 2, 3)}
+START = Split("1", "nantes", 7, {h: PLACES[h] for h in ("h2", "h3")}, {"h1": PLACES["h1"]}, "h1", "h2", "h3")
 CHUNK_BYTES = 4096
 
 
@@ -60,10 +67,10 @@ class Crash(BaseException):
 class Registry:
     """Admits the certificates of one CA."""
 
-    def __init__(self, config):
+    def __init__(self, config, registry_id="old"):
         self.store, self.ca = SimulatedRegistryStore(), KeyFiles(config.security).authorities()
         self.caller, self.url = Blocking(self), client_url(config.agent.listen)
-        self.set(IDENTITY, "", identity := new_identity(0))
+        self.set(IDENTITY, "", identity := replace(new_identity(0), id=registry_id))
         self.known = KnownRegistry(identity.id, {config.agent.node: self.url})
 
     def answer(self, request, _until_s):
@@ -87,7 +94,7 @@ class Host(Services):
         files = ca / "ca.pem", *pki.issue_certificate(ca, name, [address]), ca / "keyring"
         for path in (*files, ca / "ca.key"):
             (folder / path.name).write_bytes(path.read_bytes())
-        me = Identity(name, address, PLACES[name].site, seeds=("127.0.0.2:7411",), state_dir=str(folder))
+        me = Identity(name, address, PLACES[name].site, seeds=(f"{loopback(2)}:7411",), state_dir=str(folder))
         security = Security(*(str(folder / path.name) for path in files))
         images = Images(("luc:",), offer=True, port=1)
         super().__init__(AgentConfig(me, security, registry=RegistryConfig(managed=True), images=images))
@@ -115,23 +122,23 @@ class Host(Services):
     def has_voter_among(self, hosts):
         return not {*hosts} <= {*self.cluster.old[IDENTITY][""].gone}
 
-    def found_registry(self, values):
+    def found_registry(self, registry_id, values):
         assert all(self.cluster.hosts[name].participant.held for name in START.moving)
-        new = self.cluster.new = Registry(self.config)
+        new = self.cluster.new = Registry(self.config, registry_id)
         remember(self.config, new.known)
         self.cluster.effect("an empty registry")
         for key, value in values.items():
             assert result(put(new.caller, key, value))
 
-    def start_registry(self):
-        pass
+    def copy_registry(self, ca_key):
+        self.cluster.effect("a learner")
 
     def reload_disks(self):
         self.cluster.effect("a new disk service")
 
     def step(self):
         try:
-            with suppress(Unreachable):
+            with suppress(Unreachable, Busy):
                 self.participant.step()
             if self.participant.must_hold:
                 self.participant.hold()
@@ -145,15 +152,35 @@ class Host(Services):
             self.participant = Participant(self)
 
 
+class EtcdHost(Host):
+    """The site's registry is a real etcd."""
+
+    found_registry, copy_registry = Services.found_registry, Services.copy_registry
+
+    def connect(self, endpoints, security):
+        if self.cluster.old.url in endpoints or self.cluster.split.phase.undecided:
+            return super().connect(endpoints, security)
+        return Services.connect(self, endpoints, security)
+
+    def records(self):
+        with closing(Blocking(member.records(self.config))) as registry:
+            return registry.snapshot()
+
+    def cut_power(self):
+        member.service(self.config).stop()
+        self.participant.close()
+        self.participant = Participant(self)
+
+
 class Cluster:
     """`shop` runs in nantes, and `blog` in paris. The only copy of each disk is on the other side."""
 
-    def __init__(self, folder, monkeypatch):
+    def __init__(self, folder, monkeypatch, kind=Host):
         self.folder, self.cut, self.new, self.images = folder, set(), None, {}
         self.effect = lambda _what: None
         pki.create_authority(folder / "ca")
         pki.create_keyring(folder / "ca/keyring")
-        self.hosts = {name: Host(self, name) for name in PLACES}
+        self.hosts = {name: kind(self, name) for name in PLACES}
         old = self.old = Registry(self.hosts["h1"].config)
         for name, host in self.hosts.items():
             remember(host.config, old.known)
@@ -176,7 +203,7 @@ class Cluster:
         old.set(ADDRESSES, "192.0.2.9", b"")
         old.set(DIRECTORY, "", Directory("paris", "paris", {"paris": 0}))
         old.set(SPLIT, "", START)
-        for module in (keys, participant):
+        for module in (keys, participant, switch):
             monkeypatch.setattr(module, "write_durably", self._write)
 
     def _write(self, path, *content):
@@ -256,7 +283,7 @@ class Cluster:
         )
         assert not h3.authorities().signer_of(h1.certificate())
         assert seeds_of(self.hosts["h1"].config) == ()
-        assert "127.0.0.3:7411" in seeds_of(self.hosts["h2"].config)
+        assert f"{loopback(3)}:7411" in seeds_of(self.hosts["h2"].config)
 
     def check_rolled_back(self):
         assert (self.split.phase, self.new, self.old[IDENTITY][""].gone) == (Phase.ABORTED, None, ())
@@ -316,6 +343,127 @@ def test_an_abort_at_every_write_rolls_back_until_the_commit(tmp_path, monkeypat
     assert writes > 40
 
 
+@pytest.fixture
+def with_etcd(tmp_path, monkeypatch):
+    """nantes has a third host, h4."""
+    monkeypatch.setitem(PLACES, "h4", Place(loopback(4), 7411, "nantes"))
+    monkeypatch.setitem(START.moving, "h4", PLACES["h4"])
+    monkeypatch.setattr(systemd, "systemd_runs", lambda: False)
+    monkeypatch.setattr(host_detection, "check_root", lambda _: None)
+    monkeypatch.setattr("lucos.agent.config.load_config", lambda config: config)
+    with closing(Cluster(tmp_path, monkeypatch, EtcdHost)) as cluster:
+        for host in START.moving:
+            cluster.old.set(HOSTS, host, b'{"shop.db":"running"}')
+        yield cluster
+        for host in cluster.hosts.values():
+            member.service(host.config).stop()
+
+
+def recover(host):
+    admin.recover_registry(host.config, lambda: None)
+
+
+def step_until_released(*hosts, beside=()):
+    for _ in Attempts(0.1, 120.0):
+        if not any(host.participant.held for host in hosts):
+            return
+        for host in (*hosts, *beside):
+            host.step()
+    raise AssertionError("a host is still held")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lost", ["at the commit", "with a new registry", "after a write"])
+def test_the_deputy_replaces_a_lost_founder(with_etcd, lost):
+    _, founder, deputy, third = with_etcd.hosts.values()
+    with_etcd.run(until=Phase.VERIFY)
+    with pytest.raises(Refused, match="no commit"):
+        recover(deputy)
+    with_etcd.run(until=Phase.COMMITTED)
+    if lost != "at the commit":
+        founder.step()
+        third.step()
+        assert founder.participant.held
+        assert known(third.config).id == "old"
+        with pytest.raises(Refused, match="nothing to recover"):
+            recover(deputy)
+    if lost == "after a write":
+        step_until_released(founder, deputy)
+        with closing(Blocking(member.records(founder.config))) as registry:
+            result(VMS.put(registry, "shop.new", Claim()))
+    founder.cut_power()
+    with pytest.raises(Refused, match="no copy"):
+        recover(third)
+
+    recover(deputy)
+    step_until_released(third, beside=[deputy])
+    records = deputy.records()
+    assert [*values_in(records, VES)] == ["shop"]
+    assert ("shop.new" in values_in(records, VMS)) == (lost == "after a write")
+    assert [records[HOSTS.key(host)].holder for host in START.moving] == ["", "h3", "h4"]
+    assert known(third.config).id == known(deputy.config).id
+    assert deputy.files.signers()
+    assert not member.authority_key(third.config).exists()
+
+    if founder.participant.held:  # it returns after all
+        step_until_released(founder)
+        assert known(founder.config).id == known(deputy.config).id
+        assert not founder.is_member()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restarted", [False, True])
+def test_the_founder_continues_without_its_deputy(with_etcd, monkeypatch, restarted):
+    _, founder, deputy, third = with_etcd.hosts.values()
+    with_etcd.run(until=Phase.COMMITTED)
+    monkeypatch.setattr(switch, "DEPUTY_S", 0.0)
+    if restarted:  # the deputy may have replaced it meanwhile
+        founder.cut_power()
+        for _ in range(2):
+            with pytest.raises(Busy, match="h3 has not copied"):
+                founder.participant.step()
+        recover(founder)
+    step_until_released(founder, third)
+    step_until_released(deputy)
+    assert known(deputy.config).id == known(third.config).id == START.id
+
+
+def test_a_copy_that_takes_days_keeps_its_chunks_and_catches_up_before_the_lock(cluster, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(participant, "PASS_S", -1.0)
+        patch.setattr(garbage_collection, "LOST_S", -1.0)
+        cluster.rounds(6)
+        assert cluster.split.phase is Phase.COPY
+        with cluster.blobs(cluster.old, "h1") as blobs:
+            assert garbage_collection.collect(blobs).waiting_for
+    cluster.run()
+    cluster.check_split()
+
+
+def test_a_pass_from_before_the_lock_is_not_the_last(cluster, monkeypatch):
+    cluster.run(until=Phase.VOTERS)
+    cluster.hosts["h2"].step()
+    cluster.hosts["h1"].step()
+    report = cluster.old[REPORTS]["h2"]
+    with monkeypatch.context() as patch:
+        patch.setattr(participant, "PASS_S", -1.0)
+        patch.setattr(chunks, "STEP_S", 0.0)
+        cluster.hosts["h2"].step()
+    cluster.old.set(REPORTS, "h2", report)  # as the leader has read it
+    cluster.hosts["h1"].step()
+    assert cluster.split.phase is Phase.LOCK
+    cluster.add_image("shop.db+memory-2", "h1", of="memory")
+    cluster.run()
+    cluster.check_split()
+
+
+def test_the_removal_of_the_leader_rolls_the_split_back(cluster):
+    cluster.run(until=Phase.COPY)
+    result(NAMES.delete(cluster.old.caller, "h1"))
+    cluster.hosts["h3"].step()
+    assert cluster.split.why == "h1 left meanwhile"
+
+
 def test_a_checkpoint_from_after_the_first_copy_moves_too(cluster):
     cluster.run(until=Phase.LOCK)
     cluster.add_image("shop.db+memory-2", "h1", of="memory")
@@ -336,13 +484,14 @@ def test_a_cut_off_site_waits_for_the_outcome_and_a_second_try_succeeds(cluster,
     cluster.check_rolled_back()
     cluster.old.set(SPLIT, "", replace(START, id="2"))
     cluster.run(until=Phase.COMMITTED)
+    (cluster.folder / "h3/split/committed").unlink(missing_ok=True)
     cluster.cut = {"h2", "h3"}  # only the founder knows of the commit
     cluster.run()
     cluster.check_split()
 
 
 def test_an_unreadable_image_stops_the_split_before_the_lock(cluster):
-    with closing(FileStore(cluster.folder / "127.0.0.2:1")) as store:
+    with closing(FileStore(cluster.folder / f"{loopback(2)}:1")) as store:
         store.delete([entry.key for entry in store.list("chunks/")])
     cluster.rounds(6)
     assert cluster.split.phase is Phase.COPY
@@ -360,11 +509,21 @@ def test_a_vm_that_crosses_just_before_the_lock_rolls_the_split_back(cluster):
 
 def test_the_plan_names_obstacles_and_what_must_move_first(cluster):
     def plan(*placements):
-        return Plan(cluster.old.caller.snapshot(), START, placements)
+        return Plan(cluster.old.caller.snapshot(), START, placements, {"h3": 4096})
 
-    assert (plan().names, [*plan().obstacles(), *plan().delays()]) == ({"shop", "orders+disk"}, [])
+    assert (plan().names, [*plan().obstacles(), *plan().delays()]) == (
+        {"shop", "orders+disk", "192.0.2.9"},
+        [],
+    )
     (both_sides,) = plan(("blog.web", "h2")).obstacles()
     assert both_sides.text == "blog is on both sides: blog.web is on h2, and blog.db on h1"
+    assert both_sides.fix == "luc migrate blog.web h1"
+    (both_sides,) = plan(("shop.a", "h1"), ("shop.b", "h1"), ("shop.c", "h3"), ("shop.d", "h2")).obstacles()
+    assert both_sides.fix == "luc migrate shop.a h2 && luc migrate shop.b h3"
+    result(ADDRESSES.lease("h1", 10.0, "192.0.2.9").acquire(cluster.old.caller))
+    assert "its own side lacks that subnet" in next(plan().obstacles()).text
+    cluster.old.set(HOST_NETWORKS, "h3", HostNetworks(routes=("192.0.2.0/24",)))
+    assert not [*plan().obstacles(), *plan().delays()]
     cluster.set_ve("shop", other_site=True)
     cluster.set_ve("blog", durability="replicated")
     result(put(cluster.old.caller, "of-a-later-release", b""))
@@ -382,7 +541,8 @@ def test_no_write_is_confirmed_that_the_lock_or_the_bar_has_overtaken(cluster, t
     write, done = RegistryPut(1, VMS.key("shop.db"), b"", 0), RegistryReply(1, True)
     splitter = Splitter(cluster.hosts["h1"])
     assert not splitter.refusal(write, "host")
-    splitter.participant.locked = {"shop"}
+    splitter.participant.locked = {"shop", "192.0.2.9"}
+    assert splitter.refusal(ADDRESSES.lease("h1", 10.0, "192.0.2.9").request(2), "ports")
     assert splitter.checked("host", done).error == splitter.refusal(write, "host").error != ""
     assert not splitter.refusal(replace(write, key=VMS.key("shopping.db")), "host")
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import closing
 from pathlib import Path
 
 import msgspec
 
-from lucos.actors.ports import RegistryGet, RegistryPut, RegistryReply
+from lucos.actors.ports import KEYS_AT_ONCE, RecordChange, RegistryGet, RegistryPut, RegistryReply
 from lucos.actors.real.sqlite_registry import SqliteRecords
 from lucos.actors.real.threaded_registry import Connection
 from lucos.agent.config import AgentConfig
@@ -19,6 +19,7 @@ from lucos.cluster.etcd import identity, member
 from lucos.common.errors import OperationFailed, Refused, Unreachable
 
 ANSWER_TIMEOUT_S = 10.0
+SMALL_BYTES = 16 << 10
 
 
 def grow(config: AgentConfig) -> AgentConfig:
@@ -60,10 +61,19 @@ def fill(config: AgentConfig, values: Mapping[str, bytes]) -> None:
     Raises `OperationFailed` unless all are there afterwards.
     """
     with closing(member.records(config)) as new:
-        for key, value in values.items():
-            _check(new.answer(RegistryPut(1, key, value, 0), time.monotonic() + ANSWER_TIMEOUT_S))
+        for first, *others in _transactions(values):
+            also = tuple(RecordChange(key, values[key]) for key in others)
+            put = RegistryPut(1, first, values[first], 0, also=also)
+            _check(new.answer(put, time.monotonic() + ANSWER_TIMEOUT_S))
         if _values(new) != values:
             raise OperationFailed("some records were not copied to etcd", hint="run the same command again")
+
+
+def _transactions(values: Mapping[str, bytes]) -> Iterator[list[str]]:
+    """Each transaction costs an fsync, and etcd limits its size."""
+    small = [key for key, value in values.items() if len(value) <= SMALL_BYTES]
+    yield from (small[at : at + KEYS_AT_ONCE] for at in range(0, len(small), KEYS_AT_ONCE))
+    yield from ([key] for key, value in values.items() if len(value) > SMALL_BYTES)
 
 
 def _values(registry: Connection) -> dict[str, bytes]:

@@ -62,7 +62,7 @@ def holds_ca_key(config: AgentConfig) -> bool:
     return keeps(config) and not config.agent.witness
 
 
-def begin(config: AgentConfig) -> None:
+def begin(config: AgentConfig, registry_id: str = "") -> None:
     """Create the registry with this host as its only member, and wait until it answers; blocks.
 
     Idempotent. Raises `EnvironmentMissing` without etcd, `Refused` if this host uses a registry on other
@@ -80,7 +80,7 @@ def begin(config: AgentConfig) -> None:
             hint="luc cluster leave takes this host out of its cluster first",
         )
     node, address = config.agent.node, config.agent.listen
-    new = identity.new_identity(time.time())
+    new = identity.Identity(registry_id) if registry_id else identity.new_identity(time.time())
     try:
         _start(config, FIRST, {node: peer_url(address)}, {"initial-cluster-token": new.id})
         use(config, KnownRegistry(new.id, {node: client_url(address)}))

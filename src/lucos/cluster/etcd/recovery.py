@@ -12,15 +12,17 @@ from lucos.actors.ports import RegistryPut
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster
 from lucos.actors.real.etcd.registry import RECORD, unpacked
+from lucos.actors.records import Write
 from lucos.agent.config import AgentConfig
 from lucos.cluster.etcd import identity, member
 from lucos.cluster.etcd.from_sqlite import fill, refuse_running
 from lucos.cluster.etcd.health import health
-from lucos.cluster.etcd.state_file import known
+from lucos.cluster.etcd.state_file import known, state_file
 from lucos.cluster.join.roster import NAMES, Named
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import OperationFailed, Refused
 from lucos.common.retries import Attempts, retry
+from lucos.resources.ownership import HOSTS
 
 ANSWER_TIMEOUT_S = 30.0
 SAVED = "registry.saved"
@@ -43,9 +45,12 @@ def recover(config: AgentConfig, *, witness_retired: bool = False) -> None:
     # The file now has the records, so a repeated command continues from it.
     values = msgspec.msgpack.decode(saved.read_bytes(), type=dict[str, bytes])
     old = identity.decode(values.pop(identity.IDENTITY.prefix))
+    voters = known(config).members if state_file(config).exists() else {}
     member.discard(config)
     member.begin(config)
     fill(config, {key: unpacked(value) for key, value in values.items()})
+    stopped = {HOSTS.name(key) for key, note in values.items() if HOSTS.owns(key) and note}
+    _renew_long_leases(config, stopped - voters.keys())
     _name(config, old)
     saved.unlink()
 
@@ -100,12 +105,21 @@ def _copy(config: AgentConfig) -> dict[str, bytes]:
         raise OperationFailed(f"this host's member does not answer: {error}", hint=hint) from None
 
 
+def _renew_long_leases(config: AgentConfig, hosts: set[str]) -> None:
+    """The VMs of a stopped agent still run under a lease of the old registry, and must not fail over."""
+    for host in hosts:
+        _write(config, HOSTS.lease(host, max(config.lease.stopped_s, config.lease.ttl_s), host).request(1))
+
+
 def _name(config: AgentConfig, old: identity.Identity) -> None:
     """Record in the new registry's identity which registries it replaces."""
     new = identity.Identity(known(config).id, before=(*old.before, old.id))
+    _write(config, RegistryPut(1, identity.IDENTITY.prefix, new.encode(), 1))
+
+
+def _write(config: AgentConfig, request: Write) -> None:
     with closing(member.records(config)) as records:
-        put = RegistryPut(1, identity.IDENTITY.prefix, new.encode(), 1)
-        reply = records.answer(put, time.monotonic() + ANSWER_TIMEOUT_S)
+        reply = records.answer(request, time.monotonic() + ANSWER_TIMEOUT_S)
     if not reply.ok:
         raise OperationFailed(
             f"the registry refuses writes: {reply.error}", hint="repeat luc cluster recover"

@@ -51,6 +51,11 @@ class Intent(msgspec.Struct, frozen=True):
         pid = os.getpid()
         return cls(socket.gethostname(), _space(), pid, _born(pid), time.time(), node)
 
+    @classmethod
+    def hold(cls, purpose: str) -> Intent:
+        """An intent without a process. It never expires, so its creator must delete it."""
+        return cls("", "", 0, 0, time.time(), purpose)
+
     @property
     def where(self) -> str:
         """The host's name in the cluster. Earlier releases omit it, so the hostname is the fallback."""
@@ -58,6 +63,8 @@ class Intent(msgspec.Struct, frozen=True):
 
     def alive(self, node: str = "") -> bool | None:
         """Whether the process lives; None when that cannot be known here, on the host `node`."""
+        if not (self.host or self.pid):
+            return True
         if self.space != _space():
             here = (self.where, self.host) == (node, socket.gethostname())
             return False if here and not self.space.startswith(boot_id()) else None

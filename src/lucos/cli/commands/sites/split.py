@@ -101,6 +101,7 @@ def _plan_lines(plan: SplitPlan) -> Iterator[str]:
             yield f"warning: a registry on only {listed(hosts)} does not survive the loss of its voter"
     yield "Guests keep running. The site's commands, failover and floating IPs pause while its hosts switch."
     yield "Afterwards VMs fail over only within their side, and each side has a new CA."
+    yield "A VE's published ports then open only on the hosts of its side."
     for obstacle in plan.obstacles:
         yield f"blocked: {obstacle.text}"
         yield f"fix: {obstacle.fix}"

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import time
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Mapping
-from functools import cache
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import closing
+from functools import cache, partial
 from itertools import islice
 
 import msgspec
@@ -16,7 +17,7 @@ from lucos.cluster.sites.split.fates import BLOB_KINDS, Side
 from lucos.cluster.sites.split.records import image_records
 from lucos.disks.store.storage_hosts import StorageHost
 from lucos.images.blobs import Blobs
-from lucos.images.blobs.chunks import ChunkRef, check_packed
+from lucos.images.blobs.chunks import ChunkRef, check_packed, digest
 from lucos.images.blobs.maintenance.reachability import Traversal
 from lucos.images.blobs.providers import TRASH, BlobSettings
 from lucos.images.stores.base import ChunkStore, StoreAway, StoreFailed
@@ -26,6 +27,7 @@ COPIES = 2
 """On each side that has so many stores. Repair makes further copies after the split."""
 BATCH = 128
 STEP_S = 3.0
+PIECE_BYTES = 256 << 10
 
 
 class _Snapshot:
@@ -113,11 +115,7 @@ class ChunkCopy:
             return [key for key in some if counts[key] < providers.settings.replicas]
 
         def read(ref: ChunkRef) -> tuple[ChunkRef, bytes]:
-            def checked(data: bytes) -> bytes:
-                check_packed(ref, data)
-                return data
-
-            return ref, providers.read_part(ref, 0, None, checked)
+            return ref, _read(blobs, ref)
 
         if missing := lacking(keys):
             providers.store(chunks := [*blobs.threads.map(read, map(ChunkRef.of, missing))])
@@ -125,6 +123,22 @@ class ChunkCopy:
                 raise StoreAway(f"a new copy of {unread[0]} cannot be read back", hint="luc doctor --all")
             self.copied_bytes += sum(len(data) for _, data in chunks)
         self.checked += len(keys)
+
+    def store(self, data: bytes) -> tuple[str, ...]:
+        """Store data on this side, until the next garbage collection. Returns the keys for `load`."""
+        assert self._open
+        pieces = (data[at : at + PIECE_BYTES] for at in range(0, len(data), PIECE_BYTES))
+        chunks = [(ChunkRef(digest(piece), 0), piece) for piece in pieces]
+        for at in range(0, len(chunks), BATCH):
+            self._open[0].providers.store(chunks[at : at + BATCH])
+        return tuple(ref.key for ref, _ in chunks)
+
+    def load(self, side: Side, keys: Iterable[str]) -> bytes:
+        """`side` needs only the records of the stores."""
+        with closing(self):
+            self.begin(side)
+            assert self._open
+            return b"".join(map(partial(_read, self._open[0]), map(ChunkRef.of, keys)))
 
     def complete_records(self) -> dict[str, bytes]:
         """The records of the last pass, without the blobs that the pass did not reach."""
@@ -144,3 +158,11 @@ class ChunkCopy:
             self._open[0].close()
         self._open_store.cache_clear()
         self._open, self._keys, self._batch = None, None, []
+
+
+def _read(blobs: Blobs, ref: ChunkRef) -> bytes:
+    def checked(data: bytes) -> bytes:
+        check_packed(ref, data)
+        return data
+
+    return blobs.providers.read_part(ref, 0, None, checked)

@@ -112,7 +112,7 @@ class Splitter(Controller):
             agent.runtime.deliver(address(host, KEEPER), CheckVolumes(0, (name,), (volume,)), SPLITTER)
         if self.participant.waits:  # each try reads all records
             self.period_s = WAITING_S
-        if self.participant.copying:
+        if self.participant.copying and split.phase not in (Phase.LOCK, Phase.HOLD):
             self.wake()
         if self.participant.must_hold:
             await self._step_aside(split)

@@ -63,11 +63,12 @@ _NAME_IN_KEY: dict[Table[Any], Callable[[list[str]], str]] = {
     **dict.fromkeys((VES, VMS, VOLUMES, CHECKPOINTS, UNDO, TESTS), lambda parts: stem_of(parts[0])),
     **dict.fromkeys((PARKED, STATES), lambda parts: "".join(parts[1:2])),
     DISKS: lambda parts: parts[0] + OF_DISK,
+    ADDRESSES: lambda parts: parts[0],
 }
 
 
 def name_of(key: str) -> str:
-    """The VE or data disk to which a record belongs; "" for any other record."""
+    """The VE, data disk or floating IP to which a record belongs; "" for any other record."""
     found = (name(table.name(key).split("/")) for table, name in _NAME_IN_KEY.items() if table.owns(key))
     return next(found, "")
 
@@ -114,10 +115,6 @@ class Side:
             for key, value in image_records(self.records, "journals").items()
         }
 
-    @cached_property
-    def addresses(self) -> dict[str, str]:
-        return values_in(self.records, PUBLISHED).get("", Published()).addresses
-
 
 Fate = Callable[[Side, Record], bytes | None]
 
@@ -152,10 +149,6 @@ def _member(side: Side, record: Record) -> bytes | None:
     if not side.moves:
         return record.value
     return by_host(side, record) and msgspec.json.encode(replace(NAMES.value(record), progress=None))
-
-
-def _address(side: Side, record: Record) -> bytes | None:
-    return record.value if side.has_name(side.addresses.get(ADDRESSES.name(record.key), "")) else None
 
 
 def _lineage(side: Side, lineage: Lineage) -> Lineage | None:
@@ -226,7 +219,6 @@ FATES: dict[Table[Any], Fate] = {
     **dict.fromkeys((SPANS, MOVES, OFFERS, PULLS, PROTECTED, SENDER, STANDBYS, RECOVERIES), stays),
     OTHER_SITES: stays,
     NAMES: _member,
-    ADDRESSES: _address,
     IMAGE_RECORDS: _image_record,
     VOLUMES: partial(_edited, VOLUMES, _lineage),
     PUBLISHED: partial(_edited, PUBLISHED, _published),

@@ -1,4 +1,4 @@
-"""The site's new keys, staged in a folder until the commit. No private key leaves its host."""
+"""The site's new keys, staged in a folder until the commit. No host key leaves its host."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from lucos.cluster.sites.split.record import Grant, Report, Split
 from lucos.common.atomic_files import write_durably
 
 NONCE_BYTES = 12
+_SECRETS = ("keyring", "ca.key")
 
 
 class StagedKeys:
@@ -46,28 +47,42 @@ class StagedKeys:
         cell = Cell(split.site, split.number, (split.site,), self._read("ca.pem").decode(), (link_address,))
         return sign(cell, pki.read_authority(self._folder).key)
 
-    def grants(self, reports: Mapping[str, Report]) -> dict[str, Grant]:
+    def grants(self, reports: Mapping[str, Report], deputy: str) -> dict[str, Grant]:
         key, found = pki.read_authority(self._folder).key, {}
         for host, report in reports.items():
-            public, nonce = pki.read_request(report.request), os.urandom(NONCE_BYTES)
-            sealed = nonce + _cipher(key, public).encrypt(nonce, self._read("keyring"), None)
+            public = pki.read_request(report.request)
+            names = _SECRETS if host == deputy else ("keyring",)
+            sealed = {
+                name: _seal(_cipher(key.exchange(ec.ECDH(), public)), self._read(name)) for name in names
+            }
             found[host] = Grant(pki.sign_request(self._folder, public, host, report.addresses), sealed)
         return found
 
     def accept(self, entry: Entry, grant: Grant) -> None:
-        ca, sealed = entry.cell.ca.encode(), grant.sealed_keyring
+        ca = entry.cell.ca.encode()
         public = x509.load_pem_x509_certificate(ca).public_key()
         assert isinstance(public, ec.EllipticCurvePublicKey)
-        cipher = _cipher(pki.read_keys(self._read("host.key"))[0], public)
-        keyring = cipher.decrypt(sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], None)
-        for name, content in {"ca.pem": ca, "keyring": keyring, "host.pem": grant.certificate}.items():
+        cipher = _cipher(pki.read_keys(self._read("host.key"))[0].exchange(ec.ECDH(), public))
+        secrets = {name: _unseal(cipher, grant.sealed[name]) for name in grant.sealed.keys() & _SECRETS}
+        for name, content in {"ca.pem": ca, "host.pem": grant.certificate, **secrets}.items():
             write_durably(self._folder / name, content, 0o600)
 
-    def install(self, security: Security) -> None:
+    @property
+    def ca_key(self) -> bytes:
+        return self._read("ca.key")
+
+    def seal(self, data: bytes) -> bytes:
+        """Encrypt for the hosts that have the CA key."""
+        return _seal(_cipher(self.ca_key), data)
+
+    def unseal(self, sealed: bytes) -> bytes:
+        return _unseal(_cipher(self.ca_key), sealed)
+
+    def install(self, security: Security, *, with_ca_key: bool) -> None:
         """Replace all keys of the old cell."""
         ca_key = Path(security.ca).with_name("ca.key")
-        if (self._folder / "ca.key").exists():
-            write_durably(ca_key, self._read("ca.key"), 0o600)
+        if with_ca_key:
+            write_durably(ca_key, self.ca_key, 0o600)
         else:
             ca_key.unlink(missing_ok=True)
         write_durably(Path(security.keyring), self._read("keyring"), 0o600)
@@ -78,5 +93,14 @@ class StagedKeys:
         return (self._folder / name).read_bytes()
 
 
-def _cipher(own: ec.EllipticCurvePrivateKey, other: ec.EllipticCurvePublicKey) -> AESGCM:
-    return AESGCM(HKDF(SHA256(), 32, None, b"luc split keyring").derive(own.exchange(ec.ECDH(), other)))
+def _cipher(secret: bytes) -> AESGCM:
+    return AESGCM(HKDF(SHA256(), 32, None, b"luc split").derive(secret))
+
+
+def _seal(cipher: AESGCM, data: bytes) -> bytes:
+    nonce = os.urandom(NONCE_BYTES)
+    return nonce + cipher.encrypt(nonce, data, None)
+
+
+def _unseal(cipher: AESGCM, sealed: bytes) -> bytes:
+    return cipher.decrypt(sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], None)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import Iterator
 
 from msgspec.structs import replace
@@ -17,6 +16,7 @@ from lucos.agent.operations.table import operation
 from lucos.agent.queries.trackers import survey_of
 from lucos.api import requests
 from lucos.api.answers import Obstacle, SplitPlan, SplitStatus
+from lucos.cluster.etcd.identity import new_identity
 from lucos.cluster.etcd.member import authority_key
 from lucos.cluster.etcd.releases import ETCD_TAG, numbers, releases_of, too_old
 from lucos.cluster.etcd.state_file import known_voters
@@ -36,6 +36,7 @@ from lucos.cluster.sites.split.record import (
     waiting_for,
 )
 from lucos.cluster.sites.split.records import Records, image_records, snapshot_of, values_in
+from lucos.common.clock import unix_s
 from lucos.common.errors import AlreadyExists, Busy, Refused, UnknownObject
 from lucos.common.plain import listed
 from lucos.compat.host_records import refuse_older_hosts
@@ -115,8 +116,9 @@ async def _plan(agent: AgentComponents, site: str) -> tuple[Split, SplitPlan]:
     places = {m.node: Place(m.address, m.membership_port, m.site) for m in members}
     moving = {member.node: places.pop(member.node) for member in own}
     # An older etcd cannot join a newer one.
-    founder = min(own, key=lambda member: numbers(member.tags.get(ETCD_TAG, ""))).node
-    split = Split(secrets.token_hex(8), site, 0, moving, places, agent.node, founder)
+    by_age = sorted(own, key=lambda member: numbers(member.tags.get(ETCD_TAG, "")))
+    founder, deputy = by_age[0].node, by_age[1].node if len(own) > 1 else ""
+    split = Split(new_identity(unix_s()).id, site, 0, moving, places, agent.node, founder, deputy)
     obstacles = [*_host_obstacles(agent, split, survey, records)]
     if last := await SPLIT.get(agent):
         reports = await reports_of(agent, last)
@@ -130,7 +132,12 @@ async def _plan(agent: AgentComponents, site: str) -> tuple[Split, SplitPlan]:
 def _describe(
     agent: AgentComponents, split: Split, survey: Surveyed, records: Records, obstacles: list[Obstacle]
 ) -> SplitPlan:
-    plan = Plan(records, split, placements_in(survey))
+    free_mib = {
+        host: int(each.node.capacity.memory_mib) - sum(vm.spec.memory_mib for vm in each.instances)
+        for host, each in survey.snapshots.items()
+        if not (each.node.draining or each.node.closure)
+    }
+    plan = Plan(records, split, placements_in(survey), free_mib)
     side = Side(records, replace(split, names=plan.names), moves=True)
     accounts = values_in(records, ACCOUNTS)
     return SplitPlan(

@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 import shutil
 from collections.abc import Callable
-from contextlib import closing, suppress
-from functools import partial
+from contextlib import closing
+from functools import cached_property, partial
+from math import inf
 from pathlib import Path
 
 import msgspec
@@ -15,8 +16,7 @@ from msgspec.structs import replace
 from lucos.agent.disks import service_settings
 from lucos.api.errors import write_ending
 from lucos.cluster.etcd.identity import IDENTITY, Identity
-from lucos.cluster.etcd.member import client_url
-from lucos.cluster.etcd.state_file import KnownRegistry, endpoints_of, known, remember
+from lucos.cluster.etcd.state_file import endpoints_of
 from lucos.cluster.join.roster import NAMES
 from lucos.cluster.join.server import SEEDS_MAX
 from lucos.cluster.sites.directory import DIRECTORY
@@ -26,11 +26,12 @@ from lucos.cluster.sites.split.fates import Side, founding_records
 from lucos.cluster.sites.split.keys import StagedKeys
 from lucos.cluster.sites.split.plan import Placements, Plan
 from lucos.cluster.sites.split.record import REPORTS, SPLIT, Phase, Report, Split, reports_of, waiting_for
-from lucos.cluster.sites.split.records import Blocking, image_records, result
+from lucos.cluster.sites.split.records import Blocking, Records, image_records, result
 from lucos.cluster.sites.split.services import SEEDS, Services
+from lucos.cluster.sites.split.switch import RECORDS, Switch
 from lucos.common.atomic_files import sync_folder, write_durably
 from lucos.common.clock import now_s, unix_s
-from lucos.common.errors import Busy, LucError, Unreachable
+from lucos.common.errors import Busy, LucError
 from lucos.common.plain import amount, listed
 from lucos.common.retries import Attempts
 from lucos.disks.store.storage_hosts import StorageHost
@@ -38,15 +39,15 @@ from lucos.images.blobs.intents import Intent
 from lucos.images.stores.registry import IMAGE_RECORDS
 from lucos.model.host_port import at_port
 from lucos.registry.client import put
-from lucos.resources.ownership import HOSTS
 from lucos.storage.registry_bar import BAR
 
 POLL_S = 0.5
-PROBE_S = 2.0
+PASS_S = 45.0
+"""The lock needs a pass of the copy that took at most this long, and ended at most this long ago."""
 LOCKED_SHARE = 0.4
 """A split aborts if the commit has not followed the lock within this share of the long lease."""
 _GC_HOLD = "intents/split/"
-_SPLIT, _RECORDS, _COMMITTED, _REGISTRY = "split.json", "records", "committed", "registry.json"
+_SPLIT = "split.json"
 log = logging.getLogger("lucos.sites")
 
 
@@ -64,6 +65,9 @@ class Participant:
         self._keys = StagedKeys(self._folder)
         self._copy = ChunkCopy(services.open_store, self._config.agent.site)
         self._locked_s: float | None = None
+        self._pass_began_s = self._pass_ended_s = -inf
+        self._pass_is_last = False
+        self._resumed = self.held
         self.must_hold = self.waits = False
         self.uploads: list[tuple[str, str, str]] = []
         self.locked = self._saved().names if (self._folder / _SPLIT).exists() else frozenset()
@@ -77,6 +81,11 @@ class Participant:
     def copying(self) -> bool:
         """The next step should follow at once."""
         return self._copy.progressing
+
+    @cached_property
+    def switch(self) -> Switch:
+        """Only for a `held` host."""
+        return Switch(self._services, self._folder, self._saved(), resumed=self._resumed)
 
     def hold(self) -> None:
         if not self.held:
@@ -93,12 +102,15 @@ class Participant:
             except (LucError, OSError) as error:
                 if said != (said := str(error)):
                     log.warning("the split waits: %s", error)
+                    if isinstance(error, Busy):
+                        why = f"it waits for the split of {split.site}: {error}"
+                        write_ending(self._config.agent.socket, Busy(why, hint=error.hint or hint))
             if not self.held:
                 return
 
     def step(self) -> None:
         self.uploads, self.waits = [], False
-        if self.held and self._is_committed():
+        if self.held and self.switch.is_committed():
             self._switch()
             return
         with closing(self._connect()) as registry:
@@ -108,8 +120,7 @@ class Participant:
             if split is None or self._node not in split.hosts:
                 return
             if self.held and split.phase in (Phase.COMMITTED, Phase.DONE):
-                if self._node == split.founder:
-                    self._write(_COMMITTED, b"")
+                self.switch.note_commit()
             elif split.phase is not Phase.COMMITTED:
                 self._take_part(registry, split)
 
@@ -130,9 +141,14 @@ class Participant:
     def _take_part(self, registry: Blocking, split: Split) -> None:
         before = result(REPORTS.get(registry, self._node))
         report = replace(before, waiting="") if before and before.id == split.id else Report(split.id)
+        copies = split.phase in (Phase.COPY, Phase.VOTERS) and self._node in (split.founder, split.leader)
+        if copies and now_s() > self._pass_ended_s + PASS_S:  # guests keep writing while the split waits
+            report = replace(report, done=None)
         try:
             if split.phase.undecided and split.phase is not Phase.PREPARE and not self._folder.exists():
                 self._swap(registry, split, split.aborted(f"{self._node} has lost {self._folder}"))
+            elif split.phase.undecided and not result(NAMES.get(registry, split.leader)):
+                self._swap(registry, split, split.aborted(f"{split.leader} left meanwhile"))
             elif report.done is not split.phase:
                 report = replace(self._do(registry, split, report), done=split.phase)
             elif self._node == split.leader and split.phase.undecided:
@@ -161,7 +177,8 @@ class Participant:
                 self._copy_chunks(registry, split)
                 if founds:
                     reports = self._reports(registry, split)
-                    return replace(report, grants=self._keys.grants({h: reports[h] for h in split.moving}))
+                    own = {host: reports[host] for host in split.moving}
+                    return replace(report, grants=report.grants or self._keys.grants(own, split.deputy))
             case Phase.VOTERS:
                 self._leave_etcd(registry, split)
                 self._copy_chunks(registry, split)
@@ -181,7 +198,7 @@ class Participant:
                     self.must_hold = True
                     raise Busy("the agent is stopping")
             case Phase.VERIFY:
-                self._verify(registry, split)
+                return self._verify(registry, split, report)
             case Phase.DONE | Phase.ABORTED:
                 self._end(registry, split)
                 return Report(split.id)
@@ -193,13 +210,12 @@ class Participant:
         config, me = self._config, self._config.agent
         self._folder.mkdir(0o700, exist_ok=True)
         sync_folder(self._folder.parent)
-        found = {record.key: record for record in result(IMAGE_RECORDS.records(registry, "hosts/"))}
-        stores = image_records(found, "hosts").keys() & split.side_of(self._node)
+        stores = image_records(_store_records(registry), "hosts").keys() & split.side_of(self._node)
         if (address := service_settings(config).own_store) and len(stores) < COPIES:
             own = msgspec.json.encode(StorageHost(address, site=me.site))
             result(IMAGE_RECORDS.put(registry, f"hosts/{self._node}/", own))
         if self._node == split.leader:  # garbage collection deletes nothing while a writer may need it
-            intent = msgspec.json.encode(Intent("", "", 0, 0, unix_s(), f"the split of {split.site}"))
+            intent = msgspec.json.encode(Intent.hold(f"the split of {split.site}"))
             result(IMAGE_RECORDS.put(registry, _GC_HOLD, intent))
         if self._node == split.founder:
             link_address = at_port(me.listen, me.transport_port + LINK_OFFSET)
@@ -218,15 +234,21 @@ class Participant:
     def _copy_chunks(self, registry: Blocking, split: Split) -> None:
         if self._node not in (split.founder, split.leader):
             return
+        is_last = split.phase is Phase.VERIFY
         if not self._copy.running:
+            self._pass_began_s, self._pass_is_last = now_s(), is_last
             records = registry.snapshot()
-            if split.phase is not Phase.VERIFY:
+            if not is_last:
                 split = replace(split, names=Plan(records, split).names)
             self._copy.begin(Side(records, split, moves=self._node == split.founder))
         if not self._copy.advance():
             raise Busy(f"{self._copy.checked} chunks verified, {amount(self._copy.copied_bytes)} copied")
+        took_s = now_s() - self._pass_began_s
+        if not self._pass_is_last and (is_last or took_s > PASS_S):
+            raise Busy(f"copying what has changed during the last {took_s:.0f} s")
+        self._pass_ended_s = now_s()
 
-    def _verify(self, registry: Blocking, split: Split) -> None:
+    def _verify(self, registry: Blocking, split: Split, report: Report) -> Report:
         if self._node == split.leader:
             for host in split.moving:  # after an abort, each disk service rewrites its record
                 result(IMAGE_RECORDS.update(registry, f"hosts/{host}/", _leaving))
@@ -236,7 +258,15 @@ class Participant:
             directory = result(DIRECTORY.get(registry))
             assert directory
             own = founding_records(directory, split, split.entry, unix_s())
-            self._write(_RECORDS, msgspec.msgpack.encode(self._copy.complete_records() | own))
+            self._write(RECORDS, records := msgspec.msgpack.encode(self._copy.complete_records() | own))
+            if split.deputy:
+                return replace(report, records=self._copy.store(self._keys.seal(records)))
+        if self._node == split.deputy:
+            if not (keys := self._reports(registry, split)[split.founder].records):
+                raise Busy(f"{split.founder} has not saved the site's records yet")
+            side = Side(_store_records(registry), split, moves=True)
+            self._write(RECORDS, self._keys.unseal(self._copy.load(side, keys)))
+        return report
 
     def _reports(self, registry: Blocking, split: Split) -> dict[str, Report]:
         return result(reports_of(registry, split))
@@ -272,42 +302,10 @@ class Participant:
 
     # --- after the decision -------------------------------------------------------------------------------
 
-    def _is_committed(self) -> bool:
-        """The founder learns the outcome from the old registry. The others wait for the new registry."""
-        if (self._folder / _COMMITTED).exists() or (self._folder / _REGISTRY).exists():
-            return True
-        if (split := self._saved()).founder == self._node:
-            return False
-        others = sorted(split.moving.keys() - {self._node}, key=lambda host: host != split.founder)
-        members = {host: client_url(split.moving[host].address) for host in others}
-        registry = self._services.connect([*members.values()], self._keys.security)
-        registry.timeout_s = PROBE_S
-        with suppress(Unreachable), closing(registry):
-            if result(SPLIT.get(registry)) and (identity := result(IDENTITY.get(registry))):
-                self._write(_REGISTRY, msgspec.json.encode(KnownRegistry(identity.id, members)))
-                return True
-        return False
-
     def _switch(self) -> None:
-        split, path = self._saved(), self._folder / _REGISTRY
         self._copy.close()
-        self._keys.install(self._config.security)
-        if not path.exists():
-            values = msgspec.msgpack.decode((self._folder / _RECORDS).read_bytes(), type=dict[str, bytes])
-            self._services.found_registry(values)
-            with closing(self._connect()) as registry:
-                # These leases start later than the old ones, so they outlast each host's self-fencing.
-                for host in split.moving:
-                    result(HOSTS.lease(host, split.lease_s, host).acquire(registry))
-            self._write(_REGISTRY, msgspec.json.encode(known(self._config)))
-        remember(self._config, msgspec.json.decode(path.read_bytes(), type=KnownRegistry))
-        if self._node == split.founder:
-            self._services.start_registry()
-            with closing(self._connect()) as registry:
-                result(SPLIT.put(registry, "", replace(split, phase=Phase.DONE)))
-        self._write_seeds(split)
-        write_durably(self._bar, "\n".join(endpoints_of(self._config)).encode())
-        self._services.reload_disks()
+        self.switch.run()
+        self._write_seeds(self._saved())
         self._release()
 
     def _write_seeds(self, split: Split) -> None:
@@ -322,7 +320,8 @@ class Participant:
     def _release(self) -> None:
         self._bar.unlink(missing_ok=True)
         sync_folder(self._bar.parent)
-        self.must_hold = False
+        self.must_hold = self._resumed = False
+        vars(self).pop("switch", None)
 
     def _end(self, registry: Blocking, split: Split) -> None:
         if split.phase is Phase.DONE:
@@ -346,6 +345,10 @@ class Participant:
                 value = side.value_of(record)
                 if value != record.value and not result(put(registry, key, value, record.version)):
                     raise Busy(f"{key} has changed meanwhile")
+
+
+def _store_records(registry: Blocking) -> Records:
+    return {record.key: record for record in result(IMAGE_RECORDS.records(registry, "hosts/"))}
 
 
 def _with_gone(hosts: set[str], identity: Identity | None, *, gone: bool) -> Identity | None:

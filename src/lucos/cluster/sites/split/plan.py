@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from ipaddress import ip_address, ip_network
 
 from lucos.access.quotas.accounts import stem_of
 from lucos.actors.keeping import BEHIND
@@ -15,6 +16,8 @@ from lucos.cluster.sites.split.record import Phase, Split
 from lucos.cluster.sites.split.records import Records, image_records, values_in
 from lucos.cluster.tables import UPGRADE_LEADER
 from lucos.common.plain import listed
+from lucos.environments.publishing.floating_ips import ADDRESSES
+from lucos.environments.publishing.ports import PUBLISHED, Published
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.moves import MOVES
 from lucos.environments.records.ves import VES
@@ -22,11 +25,13 @@ from lucos.model import VirtualEnvironment
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.durability import REPLICATED
+from lucos.networks.settings import HOST_NETWORKS
 from lucos.resources.ownership import HOSTS, VMS, read_note
 from lucos.resources.schedulers.queue.records import VJOBS
 from lucos.volumes.lineage import said
 from lucos.volumes.records import VOLUMES
 
+COMMANDS_MAX = 20
 Placements = Iterable[tuple[str, str]]
 """Pairs of a VM and a host that has or expects the VM."""
 
@@ -34,7 +39,14 @@ Placements = Iterable[tuple[str, str]]
 class Plan:
     """A VE moves if its VMs are all in the site. For a stopped VE the disks decide, then the trash."""
 
-    def __init__(self, records: Records, split: Split, placements: Placements = ()) -> None:
+    def __init__(
+        self,
+        records: Records,
+        split: Split,
+        placements: Placements = (),
+        free_mib: Mapping[str, int] | None = None,
+    ) -> None:
+        self._free_mib = Counter(free_mib)
         self._records, self._split = records, split
         self._lineages = values_in(records, VOLUMES).values()
         self._ves, self._hosts = values_in(records, VES), values_in(records, NAMES)
@@ -54,8 +66,10 @@ class Plan:
         stopped = split.moving if split.phase is Phase.HOLD else {}
         notes = values_in(records, HOSTS).items()
         noted = [(vm, host) for host, note in notes if host in stopped for vm in read_note(note)]
+        self._vms = defaultdict[str, dict[str, str]](dict)  # by VE and VM: the host
         for vm, host in (*claimed, *noted, *placements):
             self._found[stem_of(vm)][host] = vm
+            self._vms[stem_of(vm)][vm] = host
         self._groups = self._group({*self._found, *at_rest, *in_trash})
         moving, parts = set[str](), {ve.name for ve in self._ves.values() if ve.is_part}
         for group in self._groups:
@@ -65,7 +79,9 @@ class Plan:
                 moving |= group
         own = (lineage for lineage in self._lineages if stem_of(lineage.name) in moving)
         trash = (each.image for lineage in own for each in lineage.aside if each.stored)
-        self.names = frozenset((*moving, *trash))
+        self._addresses = values_in(records, PUBLISHED).get("", Published()).addresses
+        floating = (address for address, ve in self._addresses.items() if ve in moving)
+        self.names = frozenset((*moving, *trash, *floating))
 
     def _group(self, names: set[str]) -> list[set[str]]:
         """A VE and the data disks that it has, or that its checkpoints need, go together."""
@@ -95,12 +111,46 @@ class Plan:
             )
             if inside and outside:
                 text = f"{places[inside]} is on {inside}, and {places[outside]} on {outside}"
-                fix = "luc migrate VM HOST, until all its VMs are on one side"
+                fix = self._gathering(group)
                 yield Obstacle(f"{listed(sorted(group))} is on both sides: {text}", fix)
         for ve in self._ves.values():
             yield from self._obstacles_of(ve)
+        yield from self._stranded_addresses()
         if jobs := sorted(values_in(records, VJOBS).keys() & self.names):
             yield Obstacle(f"{split.site} has the batch jobs {listed(jobs, 3)}", "wait, or luc job cancel")
+
+    def _gathering(self, group: set[str]) -> str:
+        """The commands that bring these VEs to one side with the fewest live migrations."""
+        split, ves = self._split, [self._ves[name] for name in group if name in self._ves]
+        vms = {vm: host for name in sorted(group) for vm, host in sorted(self._vms[name].items())}
+        inside, outside = ([vm for vm in vms if vms[vm] in side] for side in (split.moving, split.staying))
+        stays = len(inside) <= len(outside) or any(ve.is_part or ve.reliability.standby for ve in ves)
+        leaving, side = (inside, split.staying) if stays else (outside, split.moving)
+        servers = [host for host in side if host in self._hosts and not self._hosts[host].witness]
+        if not (leaving and servers):
+            return "wait until its VMs have started, stopped or migrated; luc disk ls shows its disks"
+        sizes_mib, commands = {vm.id: vm.memory_mib for ve in ves for vm in ve.vms}, []
+        free_mib, siblings = self._free_mib, Counter(vms.values())
+        for vm in leaving[:COMMANDS_MAX]:
+            size_mib = sizes_mib.get(vm, 0)
+            # Hosts without siblings come first, as a rule may spread the VMs.
+            *_, host = min((free_mib[h] < size_mib, siblings[h], -free_mib[h], h) for h in servers)
+            free_mib[host] -= size_mib
+            siblings[host] += 1
+            commands.append(f"luc migrate {vm} {host}")
+        return " && ".join(commands + [f"luc site split {split.site}"] * (len(leaving) > COMMANDS_MAX))
+
+    def _stranded_addresses(self) -> Iterator[Obstacle]:
+        networks = values_in(self._records, HOST_NETWORKS)
+        for address, ve in self._addresses.items():
+            side = self._split.moving if ve in self.names else self._split.staying
+            record = self._records.get(ADDRESSES.key(address))
+            if not record or record.holder in ("", *side):
+                continue
+            routes = (route for host in side if host in networks for route in networks[host].routes)
+            if (ip := ip_address(address)).version == 4 and not any(ip in ip_network(r) for r in routes):
+                text = f"{ve} publishes at {address} on {record.holder}, and its own side lacks that subnet"
+                yield Obstacle(text, f"change the address in the file of {ve}, then luc apply FILE")
 
     def _obstacles_of(self, ve: VirtualEnvironment) -> Iterator[Obstacle]:
         moves, hosts = ve.name in self.names, self._hosts
@@ -109,7 +159,7 @@ class Plan:
         edit = f"in the file of {ve.name}, then luc apply FILE"
         if moves and ve.is_part:
             text = f"{ve.name} spans autonomous sites, and has VMs in {self._split.site}"
-            yield Obstacle(text, f"luc migrate VM HOST, to hosts outside {self._split.site}")
+            yield Obstacle(text, self._gathering({ve.name}))
         if moves and ve.reliability.standby:
             text = f"{ve.name} has a standby copy in another site, which only this registry may update"
             yield Obstacle(text, f"until the split is done, name no site in durability {edit}")
@@ -154,7 +204,7 @@ class Plan:
         for host, name, _ in self.uploads():
             yield f"{host} is uploading {said(name)}"
         for key, record in records.items():
-            if record.holder and (name := name_of(key)) in self.names:
+            if record.holder and not ADDRESSES.owns(key) and (name := name_of(key)) in self.names:
                 yield f"{record.holder} is changing or backing up {name}"
         for lineage in self._lineages:
             migrates = lineage.current and len(lineage.current.hosts) > 1

@@ -30,7 +30,7 @@ class Phase(StrEnum):
     HOLD = "hold"
     """The site's agents stop with long leases, and its disk services are barred from the registry."""
     VERIFY = "verify"
-    """The last chunks are copied. The founder saves the site's records."""
+    """The last chunks are copied. The founder and the deputy save the site's records."""
     COMMITTED = "committed"
     """The site's hosts switch. The old cell keeps the locked records until all hosts have switched."""
     DONE = "done"
@@ -60,7 +60,8 @@ class Split(msgspec.Struct, frozen=True):
     """Commit and abort both swap this record. It stays afterwards, for hosts that missed the outcome.
 
     `leader` is a staying host, and advances the phases. `founder` makes the site's CA and registry.
-    `names` has the VEs, data disks and trashed images that move; it is set with `Phase.LOCK`.
+    `deputy` can replace the founder, unless the site has one host. `id` becomes the id of that registry.
+    `names` has the VEs, data disks, trashed images and floating IPs that move; it is set with `Phase.LOCK`.
     `lease_s` is the longest lease that a stopping agent takes. `why` is the cause of an abort.
     """
 
@@ -71,6 +72,7 @@ class Split(msgspec.Struct, frozen=True):
     staying: dict[str, Place]
     leader: str
     founder: str
+    deputy: str
     phase: Phase = Phase.PREPARE
     names: frozenset[str] = frozenset()
     entry: Entry | None = None
@@ -89,16 +91,17 @@ class Split(msgspec.Struct, frozen=True):
 
 
 class Grant(msgspec.Struct, frozen=True):
-    """A host's new certificate, and the new gossip keyring, which only that host can decrypt."""
+    """A host's new certificate, and secrets that only that host can decrypt. The deputy gets the CA key."""
 
     certificate: bytes
-    sealed_keyring: bytes
+    sealed: dict[str, bytes]
 
 
 class Report(msgspec.Struct, frozen=True):
     """A host has completed the phase `done`. `waiting` says what delays the host.
 
     A moving host asks for a certificate with `request` and `addresses`. The founder answers with `grants`.
+    `records` names the chunks in which the founder passes the site's records to the deputy.
     """
 
     id: str
@@ -109,6 +112,7 @@ class Report(msgspec.Struct, frozen=True):
     addresses: tuple[str, ...] = ()
     entry: Entry | None = None
     grants: dict[str, Grant] = {}
+    records: tuple[str, ...] = ()
 
 
 SPLIT = Table("split/current", Split)

@@ -8,15 +8,18 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from lucos.actors.real.etcd.client import EtcdClient
-from lucos.actors.real.etcd.registry import EtcdRecords
+from lucos.actors.real.etcd.client import EtcdClient, EtcdFailed
+from lucos.actors.real.etcd.cluster import EtcdCluster
+from lucos.actors.real.etcd.registry import RECORD, EtcdRecords
 from lucos.agent.config import AgentConfig, Security
 from lucos.agent.disks import UNIT_VARIABLE, disks_dir, reload, service_settings
 from lucos.cluster.etcd import member
 from lucos.cluster.etcd.from_sqlite import fill
-from lucos.cluster.etcd.state_file import known
+from lucos.cluster.etcd.state_file import endpoints_of, known
+from lucos.cluster.sites.split.record import SPLIT
 from lucos.cluster.sites.split.records import Blocking
 from lucos.common.child_processes import run_program
+from lucos.common.errors import Busy
 from lucos.disks.service import control
 from lucos.images.stores.base import ChunkStore
 
@@ -47,14 +50,38 @@ class Services:
         """Also while this host has the data of a member, or an outdated list of members."""
         return member.keeps(self.config) or any(host in hosts for host in known(self.config).members)
 
-    def found_registry(self, values: Mapping[str, bytes]) -> None:
+    def found_registry(self, registry_id: str, values: Mapping[str, bytes]) -> None:
         """Start a registry on this host. Discards that of an earlier try."""
-        member.discard(self.config)
-        member.begin(self.config)
+        self.discard_registry()
+        member.begin(self.config, registry_id)
         fill(self.config, values)
 
+    def copy_registry(self, ca_key: bytes) -> None:
+        """Make this host a learner of the site's registry. Raises `Busy` until it has all records."""
+        me = self.config.agent
+        cluster, url = (
+            EtcdCluster(endpoints_of(self.config), member.tls(self.config)),
+            member.peer_url(me.listen),
+        )
+        try:
+            members = cluster.members()
+            own = next((each for each in members if url in each.peer_urls), None) or cluster.add(url)
+            peers = {each.name or me.node: each.peer_urls[0] for each in (*members, own)}
+            member.become(self.config, own.id, peers, ca_key)
+            if not cluster.copy(member.client_url(me.listen), RECORD + SPLIT.prefix):
+                raise Busy("this host is copying the site's registry")
+        except EtcdFailed as error:
+            raise Busy(f"this host has no copy of the site's registry yet: {error}") from None
+
+    def is_member(self) -> bool:
+        return member.keeps(self.config)
+
     def start_registry(self) -> None:
-        member.service(self.config).start()
+        if self.is_member():
+            member.service(self.config).start()
+
+    def discard_registry(self) -> None:
+        member.discard(self.config)
 
     def reload_disks(self) -> None:
         """The successor has no connection to the old cell, and no write that began there."""
