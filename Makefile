@@ -7,7 +7,7 @@ export TMPDIR ?= /var/tmp
 # Container images set this. Each of the tests' many processes would then compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup image demo deb check test test-quick test-all test-python313 test-release test-servers-readme test-invariants fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-upgrade-command test-keys test-sites test-split test-witness test-backups histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images test-openapi test-page test-integrations test-network-boot clean
+.PHONY: help setup image demo deb check test test-quick test-all test-python313 test-release test-servers-readme test-invariants fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-upgrade-command test-keys test-sites test-split test-witness test-backups histories-servers test-kvm test-kvm-sites test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images test-openapi test-page test-integrations test-network-boot clean
 
 help:  ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile
@@ -112,6 +112,9 @@ histories-servers: deb  ## commands and faults on four stock servers, whose gues
 
 test-kvm: deb  ## the package on whole servers with KVM and AppArmor, in QEMU (as root, 30 minutes)
 	@$(BIN)/pytest -x -s tests/kvm </dev/null
+
+test-kvm-sites: deb  ## a guest migrates between two one-host sites with KVM and AppArmor (as root)
+	@$(BIN)/pytest -x -s tests/kvm/two_sites.py </dev/null
 
 test-power-cuts: deb  ## a replicated disk on two whole servers, whose power is cut (as root)
 	@$(BIN)/pytest -x -s tests/kvm/power_cuts.py </dev/null

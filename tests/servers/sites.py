@@ -21,6 +21,7 @@ from keys import SHORTEN, file_of, left_s
 
 from lucos.api import requests
 from lucos.hypervisors import watchdog
+from lucos.lab.campaign.observer import Observer
 from lucos.lab.processes import PATIENCE_S, wait_until
 from servers import Servers, figures
 from support.stock_debian import newest_package, with_package
@@ -37,6 +38,25 @@ image = "mini"
 name = "db"
 memory_mib = {memory_mib}
 workload = "{workload}"
+
+[reliability]
+restart = "on-failure"
+"""
+BUSY = '[ve]\nname = "busy"\nimage = "mini"\n[[vm]]\nname = "vm"\ncount = 2\n'
+SPANNING = """\
+[ve]
+name = "shop"
+image = "mini"
+sites = ["paris", "lyon"]
+
+[network]
+
+[[vm]]
+name = "web"
+
+[[vm]]
+name = "db"
+workload = "tick+blocks"
 
 [reliability]
 restart = "on-failure"
@@ -87,7 +107,9 @@ class Sites(Servers):
         return self.machines[host].sh(f"set -e -o pipefail; {script}")
 
     def run(self, site, name, *, command="run", memory_mib=96, workload="idle"):
-        text = VE.format(name=name, memory_mib=memory_mib, workload=workload)
+        self.run_file(site, VE.format(name=name, memory_mib=memory_mib, workload=workload), command)
+
+    def run_file(self, site, text, command="run"):
         (self.machines[site.first].root / "root/ve.luc").write_text(text)
         self.luc(site.first, command, "ve.luc")
 
@@ -261,6 +283,34 @@ class TestCutOff:
             luc.luc(site.first, "migrate", site.guest, target)
             wait(f"a tick on {target}", lambda: luc.observer.last(site.guest).host == target)
 
+    def test_it_balances_an_overloaded_host(self, luc, site):
+        if len(site.hosts) < 2:
+            pytest.skip("balancing needs two hosts")
+        vms, small = ["busy.vm1", "busy.vm2"], max({*site.hosts} - {luc.observer.last(site.guest).host})
+
+        def restart_agent(change):
+            luc.sh(small, f"{change}; systemctl restart luc-agent")
+            wait(f"the agent of {small}", lambda: luc.luc(small, "ps"))
+
+        def hosts():
+            return {host for vm, host in luc.where(site.first).items() if vm in vms}
+
+        with luc.undisturbed(f"{site.name} balanced its load"):
+            luc.run_file(site, BUSY)
+            for vm in vms:
+                luc.in_guest(site, vm, "true")
+                if luc.where(site.first)[vm] != small:
+                    luc.luc(site.first, "migrate", vm, small)
+            luc.luc(site.first, "load busy cpu:40")
+            # The machines share their cores, and each machine offers all cores.
+            restart_agent(
+                "cp -p /etc/luc/agent.toml .; printf '[host]\\ncpus = 0.5\\n' >>/etc/luc/agent.toml"
+            )
+            wait(f"a VM leaving {small}", lambda: hosts() & ({*site.hosts} - {small}))
+            wait("a plan of DVMS", lambda: "partition.solved" in luc.luc(small, "events"))
+            wait("the removal of the load", lambda: luc.luc(site.first, "rm busy --yes"))
+            restart_agent("mv agent.toml /etc/luc")
+
     def test_it_backs_up_and_restores(self, luc, site):
         with luc.undisturbed(f"{site.name} restored a backup"):
             luc.luc(site.first, "backup target add nas /srv/backups")
@@ -341,3 +391,39 @@ class TestCutOff:
                 said = as_anna(luc, site, f"luc exec {twin} 'cat /disk/site'; luc rm {twin} --yes >/dev/null")
                 assert said.split()[0] == side.name
                 luc.refused(side.first, "exec", site.twin, "true")
+
+
+def test_a_writing_guest_migrates_to_another_site_and_back(luc):
+    paris, lyon, *_ = luc.sites
+    consoles = {name: machine.root / "var/lib/luc/console" for name, machine in luc.machines.items()}
+
+    def wait_flushed_in(site):
+        def flushed():
+            last = observer.ledger.latest("shop.db")
+            return last and last.last_s > since_s and last.host in site.hosts
+
+        since_s = time.time()
+        wait(f"a flush in {site.name}", flushed)
+
+    def migrate(source, target):
+        began_s = time.time()
+        said = luc.luc(source.first, "migrate shop.db", target.name).strip().splitlines()[-1]
+        wait_flushed_in(target)
+        figures.append(f"{said}; at most {observer.tick_gap_s('shop.db', began_s):.1f} s between ticks")
+        wait("a ping to db", lambda: luc.in_guest(paris, "shop.web", "ping -c 1 -W 2 db"))
+        wait("a large ping from db", lambda: luc.in_guest(target, "shop.db", "ping -c 1 -W 2 -s 3000 web"))
+
+    with luc.undisturbed("a VE spanned two sites"), closing(Observer(consoles, ["shop.db"])) as observer:
+        for site in (paris, lyon):
+            luc.sh(site.first, f"echo {luc.token} | luc site login")
+        luc.run_file(paris, SPANNING)
+        wait_flushed_in(paris)
+        boot = observer.last("shop.db").boot
+        migrate(paris, lyon)
+        migrate(lyon, paris)
+        assert observer.last("shop.db").boot == boot
+
+        luc.luc(paris.first, "reset shop.db --yes")  # the guest reads all its blocks when it boots
+        wait("the next boot", lambda: len(observer.ledger.sessions["shop.db"]) == 2)
+        assert observer.ran_twice == observer.ledger.damaged == observer.ledger.setbacks() == []
+        luc.luc(paris.first, "rm shop --yes")
