@@ -58,3 +58,8 @@ def test_how_long_it_takes_is_told_while_it_can_be_known() -> None:
     assert copying(41, 100.0, 20.0).left_s == pytest.approx((MEMORY_MIB - 4100) / 80)
     assert copying(41, 100.0, 90.0).left_s is None
     assert copying(41, 100.0, 20.0).done_pct == pytest.approx(50.0, abs=0.1)
+
+
+def test_only_a_guest_that_outpaces_a_working_link_writes_too_fast() -> None:
+    assert str(MigrationProgress(1.0, 100.0, 100.0, 0.0, 1)) == "0 %, 0 MiB/s"
+    assert "writes too fast" in str(copying(41, 100.0, 90.0))

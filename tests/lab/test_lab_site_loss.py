@@ -77,7 +77,7 @@ def test_a_guest_restarts_in_another_site_with_its_disks_as_of_one_instant(tmp_p
         luc("h2", "image", "clone", "mini", f"{name}-base")
         luc("h2", "run", str(file))
         luc("h2", "kill", f"{name}.web", "--yes")
-        luc("h1", "site", "protect", name, "--from", "s2")
+        luc("h2", "site", "protect", name)
         assert poll(lambda: copied_after(0.0), 8.0, PATIENCE_S)
         guest("h2", f"setsid sh -c '{WRITER}' </dev/null >/dev/null 2>&1 & sleep 3")
         written, written_s = numbers("h2"), time.time()
@@ -90,11 +90,17 @@ def test_a_guest_restarts_in_another_site_with_its_disks_as_of_one_instant(tmp_p
         root, data = numbers("h1")
         assert written[1] <= data <= root <= data + 1
 
+        luc("h1", "site", "rm", "s2", "--yes")
         lab_revive(name, "h2")
         assert poll(lambda: "stopped here" in luc("h2", "info", name, check=False), 8.0, PATIENCE_S)
+        assert "vm.resume" not in luc("h2", "events")
         luc("h1", "start", f"{name}.web")
         luc("h1", "kill", name, "--yes")
         luc("h2", "start", f"{name}.db")
         assert numbers("h2")[1] > data
+
+        luc(
+            "h1", "site", "recover", "s2", "--ve", name, "--as", f"{name}b", "--before", "2100-01-01", "--yes"
+        )
     finally:
         lab_down(name)

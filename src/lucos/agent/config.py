@@ -144,6 +144,7 @@ class Images(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `port`: TCP port for disks, images and migrations.
     `address`: the address at which other hosts read images from this host; empty: `listen`.
     `fetch_mibps`: this host's rate limit for fetching kept disks whole in the background; 0: off.
+    `standby_mbps`: the limit in Mbit/s for all standby copies that this host sends together; 0: no limit.
     """
 
     stores: tuple[str, ...] = ()
@@ -152,6 +153,7 @@ class Images(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     port: int = DISKS_PORT
     address: str = ""
     fetch_mibps: Annotated[int, msgspec.Meta(ge=0, le=100_000)] = 32
+    standby_mbps: Annotated[int, msgspec.Meta(ge=0, le=400_000)] = 0
 
 
 class Relay(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

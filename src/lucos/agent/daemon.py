@@ -72,6 +72,7 @@ from lucos.cluster.pki import read_keyring
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.cluster.renewal.renewer import Renewer
 from lucos.cluster.sites.admission import Admissions
+from lucos.cluster.sites.copies.boot_gate import BootGate
 from lucos.cluster.sites.crossing import link_crossings
 from lucos.cluster.sites.networks.controller import SiteNetworks
 from lucos.cluster.sites.service import Sites
@@ -296,7 +297,8 @@ class Agent:
         runtime.spawn(RULES, lambda world: RulesWatcher(world, me.site))
         runtime.spawn(HOST, lambda world: Host(world, self._host_settings()))
         runtime.spawn(SCHEDULER, lambda world: make_scheduler(world, self.config.scheduler))
-        runtime.spawn(ENVIRONMENTS, lambda world: Environments(world, self.config.volumes))
+        self._controllers.start(gate := BootGate(self))
+        runtime.spawn(ENVIRONMENTS, lambda world: Environments(world, self.config.volumes, gate.hold))
         runtime.spawn(NEAR, NearTracker)
         runtime.spawn(RECONCILER, partial(Reconciler, in_turn=True, clock=time.time))
         self._controllers.start(*self._host_controllers())

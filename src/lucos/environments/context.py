@@ -54,11 +54,16 @@ class _Hosts:
     attended: tuple[str, ...] = ()
 
 
+BootHold = Callable[[VirtualEnvironment], str]
+"""Says why a VE must not boot without a command; empty if it may."""
+
+
 class TrackerContext:
     """The shared state of one environments tracker, which forwards membership changes to it."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, boot_hold: BootHold | None = None) -> None:
         self.world = world
+        self.boot_hold = boot_hold
         self.calls = Calls(world)
         self.placer = Placer(world, self.calls)
         self.locks = Locks(world, self.calls)

@@ -45,11 +45,12 @@ def with_owner(
 
 
 def owned_as(now: VirtualEnvironment | None, earlier: VirtualEnvironment) -> VirtualEnvironment:
-    """A restored VE record with the current owner, tags, `after` and [backup], which are not rolled back."""
+    """A restored VE record. The owner, tags, `after`, [backup] and the standby site are not rolled back."""
     if now is None:
         return earlier
     tags = earlier.tags if now.tags is None else now.tags
     source = with_schedule_of(now.source, earlier.source)
+    earlier = replace(earlier, reliability=replace(earlier.reliability, standby=now.reliability.standby))
     earlier = replace(earlier, span=now.span, network=now.network if now.span else earlier.network)
     return replace(earlier, owner=now.owner or earlier.owner, tags=tags, after=now.after, source=source)
 

@@ -31,7 +31,7 @@ from lucos.environments.cluster_rules.messages import (
     PlanRules,
     RulesPlanned,
 )
-from lucos.environments.context import TrackerContext
+from lucos.environments.context import BootHold, TrackerContext
 from lucos.environments.drive_relief import DriveRelief
 from lucos.environments.handover import ApplyMove, BootArrival, apply_move, boot_arrival
 from lucos.environments.messages import (
@@ -160,9 +160,11 @@ class _StillAtWork(Reminder, frozen=True):
 
 
 class Environments(Actor):
-    def __init__(self, world: World, volumes: VolumeSettings | None = None) -> None:
+    def __init__(
+        self, world: World, volumes: VolumeSettings | None = None, boot_hold: BootHold | None = None
+    ) -> None:
         super().__init__(world)
-        self._ctx = TrackerContext(world)
+        self._ctx = TrackerContext(world, boot_hold)
         self._expiry = Expiry(self._ctx, volumes or VolumeSettings())
         self._relief = DriveRelief(self._ctx)
         self._at_work: dict[_StillAtWork, Timer] = {}

@@ -103,10 +103,11 @@ class MigrationProgress(msgspec.Struct, frozen=True):
     dirty_mibps: float = 0.0
 
     def __str__(self) -> str:
-        end = "slowing the guest down, which writes too fast"
+        text = f"{self.done_pct:.0f} %, {self.rate_mibps:.0f} MiB/s"
         if self.left_s is not None:
-            end = f"{self.left_s:.0f} s left"
-        return f"{self.done_pct:.0f} %, {self.rate_mibps:.0f} MiB/s, {end}"
+            return f"{text}, {self.left_s:.0f} s left"
+        # The rate is 0 before its first measurement, and while the link stalls.
+        return f"{text}, slowing the guest down, which writes too fast" if self.rate_mibps > 0 else text
 
     @property
     def done_pct(self) -> float:

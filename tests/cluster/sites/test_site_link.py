@@ -52,7 +52,7 @@ async def test_streams_carry_bytes_errors_and_the_peer(tmp_path):
         await stream.close()
         await net.exchange()
         with pytest.raises(Unreachable, match="has removed it"):
-            await nice.open("lyon", "echo")
+            await nice.call("lyon", "echo", "", str)
 
 
 @in_loop

@@ -1,16 +1,22 @@
 """lyon has a standby copy of a VE of paris. Disks are simulated; the lab test has real ones."""
 
+import asyncio
 import json
+from datetime import datetime
 
 import pytest
 from msgspec.structs import replace
 
+from lucos.access.records import ACCESS
 from lucos.api import requests
+from lucos.backups.environments.restore import CreateVe
 from lucos.cli.main import main
-from lucos.cluster.sites.copies import controller, recovery, transfer
+from lucos.cluster.sites.copies import boot_gate, controller, holder, recovery, transfer
 from lucos.cluster.sites.copies.records import PROTECTED, RECOVERIES, STANDBYS
 from lucos.cluster.sites.health import examine_sites
 from lucos.common.errors import OperationFailed
+from lucos.environments import tracker
+from lucos.environments.tracker import Environments
 from lucos.monitoring.alerts.alerter import Alerter
 from lucos.monitoring.alerts.messages import AskAlerts
 from lucos.storage.copies.protocol import Copy
@@ -50,7 +56,7 @@ class Story:
         self.run(copies.settle())
         return next((each.arrived for each in self.run(STANDBYS.values(self.net["lyon"]))), None)
 
-    async def send(self, _agent, stream, sources):
+    async def send(self, _agent, stream, sources, _throttle):
         await stream.write(" ".join(source.reference for source in sources).encode())
         await stream.read()
 
@@ -64,6 +70,39 @@ class Story:
             copies.append(Copy(slot.image, "", agent.cell.storage.store.add(slot.image, data).number, 0, 0))
         return copies
 
+    async def clone(self, agent, references):
+        self.slots |= references.keys()
+        store = agent.cell.storage.store
+        return [Copy(to, "", store.add(to, store.get(it).data).number, 0, 0) for to, it in references.items()]
+
+    def standby(self):
+        return self.run(STANDBYS.get(self.net["lyon"], "0/shop"))
+
+    def recover(self, options="", *, fails=False):
+        with self.cells.lyon_cut():
+            return self.luc(f"site recover paris --yes {options}", at="lyon", fails=fails)
+
+    def power_cycle(self, monkeypatch):
+        """Returns a function that gives paris a minute, and says whether its VM has booted."""
+        cluster, gate = self.net["paris"].luc, boot_gate.BootGate(self.net["paris"])
+        monkeypatch.setattr("lucos.simulator.cluster.Environments", lambda *it: Environments(*it, gate.hold))
+        cluster.fleet.settings = replace(cluster.fleet.settings, disks_stay=True)
+        cluster.crash_host("h1")
+        cluster.repair_host("h1")
+
+        def runs():
+            cluster.simulation.run(cluster.simulation.now_s + 60)
+            return any(it.state == "running" for it in cluster.fleet.host("h1").domains.values())
+
+        async def boots():
+            await gate.step()
+            booted = runs()
+            await asyncio.gather(*gate._stops.values())
+            return booted or runs()
+
+        assert not runs()
+        return lambda: self.run(boots())
+
     async def discard(self, _agent, slots):
         self.slots -= slots
 
@@ -75,7 +114,7 @@ def story(tmp_path_factory, capfd, monkeypatch):
     with served_cells(folder := tmp_path_factory.mktemp("dr")) as cells:
         cells.lyon.call(requests.SiteLogin(cells.token))
         story = Story(cells, folder, capfd)
-        for name in ("send", "receive", "discard"):
+        for name in ("send", "receive", "clone", "discard"):
             monkeypatch.setattr(transfer, name, getattr(story, name))
         yield story
 
@@ -101,7 +140,8 @@ def test_a_lost_site_is_recovered_and_stops_its_ve_only_for_an_admins_signature(
         assert "Are all its hosts off?" in story.luc("site recover paris", at="lyon", fails=True)
         assert not story.states("lyon")
         assert "missing writes: at least" in story.luc("site recover paris --yes", at="lyon")
-    assert (story.states("lyon"), story.slots) == ({"shop.db": "running"}, set())
+    assert story.states("lyon") == {"shop.db": "running"}
+    assert "recovered already" in story.recover(fails=True)
 
     signed = story.run(RECOVERIES.get(lyon, "0/shop"))
     story.run(RECOVERIES.update(lyon, "0/shop", lambda _: replace(signed, time_s=signed.time_s + 1)))
@@ -112,6 +152,8 @@ def test_a_lost_site_is_recovered_and_stops_its_ve_only_for_an_admins_signature(
     story.period()
     assert story.states("paris") == {"shop.db": "stopped"}
     assert "recovered in lyon, and stopped here" in story.luc("info shop")
+    assert "would run twice" in story.luc(f"run {story.file()}", fails=True)
+    assert "and runs it" in story.luc("site protect shop", fails=True)
     story.luc("rm shop --yes")
     story.period()
     assert story.run(PROTECTED.values(paris)) == story.run(RECOVERIES.values(lyon)) == []
@@ -119,20 +161,23 @@ def test_a_lost_site_is_recovered_and_stops_its_ve_only_for_an_admins_signature(
 
 def test_changes_during_a_cut_wait_for_approval_and_keep_the_old_copy(story):
     with story.cells.lyon_cut():
-        assert "site protect shop --from paris" in story.luc(f"run {story.file(more='')}")
+        assert "site protect shop in paris" in story.luc(f"run {story.file(more='')}")
+    assert "own site" in story.luc("site protect shop --from paris", at="lyon", fails=True)
     assert story.period() is None
-    story.luc("site protect shop --from paris", at="lyon")
+    story.luc("site protect shop")
     first = story.period()
     with story.cells.lyon_cut():
         story.luc(f"apply {story.file()} --yes")
     assert story.period() == first
     assert "have changed since an admin approved" in story.luc("info shop")
-    story.luc("site protect shop --from paris", at="lyon")
+    story.luc("site protect shop")
     for command in ("suspend shop", "resume shop", "stop shop"):
         story.luc(command)
         assert story.period().disks.keys() == {"shop.db", "data+disk"}
     assert story.period().ve.off == ("shop.db",)
     story.luc(f"apply {story.file('')} --yes")
+    assert story.period()
+    story.luc("site protect shop --from paris --undo --yes", at="lyon")
     assert (story.period(), story.slots) == (None, set())
     assert not any(each["note"] for each in story.luc("checkpoint ls shop --format json"))
 
@@ -163,3 +208,85 @@ def test_settings_that_cannot_work_are_refused(story):
     ):
         assert why in story.luc(f"run {story.file(ve, more)}", fails=True)
     assert not story.states("paris")
+
+
+@pytest.mark.parametrize(("restart", "removed"), [("never", True), ("always", False)])
+def test_a_returning_site_boots_no_recovered_vm(story, monkeypatch, restart, removed):
+    file = story.file(more=f'[reliability]\nrestart = "{restart}"')
+    story.luc(f"run {file}")
+    story.period()
+    assert story.power_cycle(monkeypatch)()
+    assert "may not know" not in story.recover()
+    with story.cells.lyon_cut():
+        assert story.power_cycle(monkeypatch)()
+    if removed:
+        story.run(story.net["lyon"].sites.remove(0))
+    assert not story.power_cycle(monkeypatch)()
+    assert "recovered in lyon, and stopped here" in story.luc("info shop")
+    story.luc("start shop")
+    assert story.states("paris") == {"shop.db": "running"}
+
+
+def test_only_a_signature_holds_boots_for_long_even_if_revoked(story, monkeypatch):
+    paris, lyon = story.net.values()
+    story.luc(f"run {story.file()}")
+    story.period()
+    story.run(STANDBYS.update(lyon, "0/shop", lambda it: replace(it, admin_keys=())))
+    assert "may not know your token" in story.recover()
+    story.run(ACCESS.delete(paris))
+    monkeypatch.setattr(boot_gate, "UNKNOWN_SIGNER_S", 0.0)
+    boots = story.power_cycle(monkeypatch)
+    assert [boots(), boots()] == [False, False]
+    story.run(RECOVERIES.update(lyon, "0/shop", lambda it: replace(it, time_s=it.time_s + 1)))
+    assert boots()
+
+
+def test_a_failed_recovery_stops_nothing(story, monkeypatch):
+    async def fail(*_):
+        raise OperationFailed("the store is full")
+
+    story.luc(f"run {story.file()}")
+    first = story.period()
+    monkeypatch.setitem(tracker._CONVERSATIONS, CreateVe, fail)
+    assert "the store is full" in story.recover(fails=True)
+    assert story.period() != first
+    assert story.states("paris") == {"shop.db": "running"}
+
+
+def test_daily_copies_outlast_updates_and_a_release(story, monkeypatch):
+    lyon = story.net["lyon"]
+    story.luc(f"run {story.file(more='')}")
+    with monkeypatch.context() as days:
+        days.setattr(holder, "DAY_S", 0.0)
+        good = [story.period() for _ in range(holder.DAILY_MAX + 1)][-1]
+    daily, theft = story.standby().daily, datetime.now().isoformat()
+    story.period()
+    story.luc("rm shop --yes")
+    story.period()
+    story.run(recovery.expire(lyon))
+    assert (story.standby().daily, len(story.slots)) == (daily, holder.DAILY_MAX + 1)
+    monkeypatch.setattr(holder, "ENDED_KEPT_S", 0.0)
+    story.run(lyon.sites.remove(0))
+    story.run(recovery.expire(lyon))
+    assert "no longer copied: shop" in story.recover(fails=True)
+    assert "is no time" in story.recover("--before noon", fails=True)
+    assert "no daily copy is that old" in story.recover("--before 2020-01-01", fails=True)
+    assert story.recover(f"--before {theft} --format json")[0]["data_s"] == good.time_s
+    story.run(recovery.expire(lyon))
+    assert (story.standby(), story.slots) == (None, set())
+
+
+def test_the_copy_outlasts_a_checkpoint_restore_and_waits_for_its_successor(story):
+    story.run(story.net.join("nantes"))
+    story.run(story.net.exchange())
+    story.luc(f"run {story.file('')}")
+    story.luc("checkpoint create shop")
+    story.luc(f"apply {story.file()} --yes")
+    first = story.period()
+    story.luc("checkpoint restore shop 1 --yes")
+    assert story.period() != first
+    story.luc(f"apply {story.file(TO_LYON.replace('lyon', 'nantes'))} --yes")
+    story.period()
+    assert not story.standby().ended_s
+    story.period()
+    assert story.standby().ended_s

@@ -1,16 +1,21 @@
 """Both ends of a copy, with real stores."""
 
+import asyncio
 import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from unittest.mock import AsyncMock
 
 import pytest
 
+from lucos.cluster.sites.copies import transfer
 from lucos.common.errors import Refused, Unreachable
+from lucos.disks.mirrors.transfer import Throttle
 from lucos.storage.copies import jobs, protocol, receiver, sender
 from lucos.storage.copies.protocol import Hashes, Slot, Source
 from lucos.storage.library import SENDING, Library
+from support.cells import in_loop
 
 CHUNK = 4096
 SLOT = Slot("test+copy")
@@ -110,3 +115,32 @@ def test_the_pin_of_a_killed_sender_is_released(pair):
     (folder / pair.blob).touch()
     pair.source.collect()
     assert not pair.source.blobs.records.keys("pins/")
+
+
+def test_a_clone_outlasts_its_slot(pair):
+    expected, job = pair.source.open("disk").read(0, 2**30), jobs.Clone({"daily+copy": pair.copy().reference})
+    (clone,) = jobs.run_job(pair.target, job, -1, max)
+    jobs.run_job(pair.target, jobs.Discard([SLOT.image]), -1, max)
+    pair.target.collect()
+    assert pair.target.open(clone.reference).read(0, 2**30) == expected
+    assert pair.target.catalogue.get(clone.image).about == {"firmware": "uefi", "of": "copy"}
+
+
+@in_loop
+async def test_concurrent_copies_share_one_rate_limit(monkeypatch):
+    async def worker(_config, _job, _progress, descriptor):
+        os.write(descriptor, bytes(1000))
+
+    async def sleep(pause_s):
+        pauses_s.append(pause_s)
+        await both.wait()
+        done.set()
+
+    async def read():
+        await done.wait()
+
+    pauses_s, both, done, throttle = [], asyncio.Barrier(2), asyncio.Event(), Throttle(1.0)
+    monkeypatch.setattr(transfer, "run_copy_job", worker)
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    await asyncio.gather(*(transfer.send(AsyncMock(), AsyncMock(read=read), [], throttle) for _ in range(2)))
+    assert [round(pause_s, -3) for pause_s in pauses_s] == [1000, 2000]

@@ -17,6 +17,7 @@ from lucos.api.backups import (
     TargetRow,
 )
 from lucos.api.requests.base import Request
+from lucos.model import VirtualEnvironment
 from lucos.model.names import VeName
 from lucos.model.tags import Tag, Tags
 from lucos.model.ve.backup import Keep, Schedule, TargetName
@@ -153,17 +154,26 @@ class RestoreLuc(Request[list[str]], frozen=True):
 
 
 class ProtectVe(Request[None], frozen=True):
-    """Approve a standby copy of a VE of the autonomous `site`, as the VE is now. `undo`: delete the copy."""
+    """Approve the standby copy of a VE, as the VE is now. `undo`: delete the copies of a VE of `site`."""
 
     ve: VeName
-    site: str
+    site: str = ""
     undo: bool = False
+
+
+class HoldStandby(Request[None], frozen=True):
+    """A step of `protectve`: let the site that forwards this request send the disks of `ve`."""
+
+    ve: VirtualEnvironment
+    standby_id: Annotated[str, Meta(max_length=64)]
+    largest_disk_bytes: Annotated[int, Meta(ge=0, le=2**60)]
 
 
 class RecoverSite(Request[list[RecoveryRow]], frozen=True):
     """Start a lost site's VEs, or one `ve`, from their standby copies. Without `site_is_off`, only check.
 
-    `name`, `network` and `rules` are as in `restorebackup`.
+    `name`, `network` and `rules` are as in `restorebackup`. With the Unix time `before_s`, use the newest
+    daily copies that arrived before then.
     """
 
     site: str
@@ -172,3 +182,4 @@ class RecoverSite(Request[list[RecoveryRow]], frozen=True):
     network: bool = True
     rules: bool = True
     site_is_off: bool = False
+    before_s: float | None = None

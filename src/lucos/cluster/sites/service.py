@@ -33,6 +33,8 @@ POLL_S = 30.0
 CALL_S = 10.0
 REQUEST_S = 120.0
 STREAMS_PER_CELL_MAX = 128
+_REMOVED = "#"
+"""On the link, the name of a removed cell is this prefix and its number."""
 
 T = TypeVar("T")
 
@@ -51,7 +53,7 @@ class Sites:
 
     `on_contact` runs on one host after each periodic exchange with a cell. `on_admit` runs on the host that
     admits a cell. Its result goes to the new cell's `on_joined` of the same key, which returns text for the
-    user. Both run again when a join is resumed.
+    user. Both run again when a join is resumed. A removed cell may use only the services `open_to_removed`.
     """
 
     def __init__(self, agent: AgentContext, link: Link | None = None) -> None:
@@ -67,6 +69,8 @@ class Sites:
         self.on_contact: list[Callable[[str], Awaitable[None]]] = []
         self.on_admit: dict[str, Callable[[Cell], Awaitable[bytes]]] = {}
         self.on_joined: dict[str, Callable[[bytes], Awaitable[str]]] = {}
+        self.open_to_removed: set[str] = set()
+        self._removed: dict[int, Entry] = {}
         self._unsaved: dict[str, Entry] = {}
         self._handlers: dict[str, Handler] = {}
         self._streams = defaultdict[str, set[FramedStream]](set)
@@ -84,6 +88,9 @@ class Sites:
     @property
     def others(self) -> list[str]:
         return sorted(self.cells.keys() - {self.name})
+
+    def number_of(self, peer: str) -> int:
+        return int(peer.removeprefix(_REMOVED)) if peer.startswith(_REMOVED) else self.cells[peer].number
 
     def cell_of(self, site: str) -> Cell:
         """A cell lists its own sites, so its list cannot override the name of a cell or a local site."""
@@ -109,12 +116,14 @@ class Sites:
             if read > self._applied:  # else a later read has overtaken this one
                 self._applied = read
                 pairs = [_decoded(entry.key, entry.value) for entry in entries]
+                gone = {*copy.removed} - {*copy.numbers.values()}
+                self._removed = {cell.number: entry for cell, entry in pairs if cell.number in gone}
                 pairs = [(cell, entry) for cell, entry in pairs if copy.numbers.get(cell.name) == cell.number]
                 self.cells = {cell.name: cell for cell, _ in pairs}
                 self.entries = {cell.name: entry for cell, entry in pairs}
                 self.directory, self.name, self._version = copy, copy.me, record.version
             for removed in self._streams.keys() - self.cells.keys():
-                for stream in [*self._streams.pop(removed, ())]:
+                for stream in () if removed.startswith(_REMOVED) else [*self._streams.pop(removed, ())]:
                     await stream.close()
         if self.federated:
             await self.listen()
@@ -156,7 +165,7 @@ class Sites:
         if number not in self.directory.removed:
             await self._change(lambda copy: copy.without(number, name))
             if number not in self.directory.numbers.values():
-                for table in (ENTRIES, SUMMARIES, CONFIRMED, OUTAGES):
+                for table in (SUMMARIES, CONFIRMED, OUTAGES):
                     await table.delete(self._agent, record_name(number))
 
     async def _store(self, entry: Entry) -> None:
@@ -173,7 +182,9 @@ class Sites:
         await self.refresh()
 
     async def _identify(self, entry: Entry) -> Cell:
-        name = entry.cell.name
+        name, number = (cell := entry.cell).name, cell.number
+        if number in self._removed:
+            return replace(newest(self._removed[number], entry).cell, name=f"{_REMOVED}{number}")
         if name == self.name or (known := self.entries.get(name)) is None:
             raise Refused(f"{name} is not another site of this cluster")
         if (current := newest(known, entry)) is not known:
@@ -262,7 +273,10 @@ class Sites:
         try:
             async with asyncio.timeout(CALL_S):
                 service = (await stream.read()).decode(errors="replace")
-            if peer not in self.cells:
+            if peer.startswith(_REMOVED):
+                if service not in self.open_to_removed:
+                    raise unreachable(self.name, "it does not know this site, or has removed it")
+            elif peer not in self.cells:
                 raise Refused(f"{self.name} does not know the site {peer}, or has removed it")
             if service not in self._handlers:
                 why = f"the site {self.name} has no service {service!r}"

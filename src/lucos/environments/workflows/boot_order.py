@@ -119,9 +119,13 @@ async def _read_chain(ctx: TrackerContext, ve: VirtualEnvironment) -> Ves:
     return ves
 
 
-async def held_back(ctx: TrackerContext, ve: VirtualEnvironment, survey: Surveyed) -> tuple[Outcome, ...]:
-    """One outcome that says for what the VE waits; none if its VMs may start."""
-    if not ve.after or not Guests(survey).is_down(ve):
+async def held_back(
+    ctx: TrackerContext, ve: VirtualEnvironment, survey: Surveyed, *, ordered: bool = True
+) -> tuple[Outcome, ...]:
+    """One outcome that says for what the VE waits; none if its VMs may start. `ordered`: obey `after`."""
+    if ctx.boot_hold and (why := ctx.boot_hold(ve)):
+        return (Outcome(ve.name, False, WAITING, error=f"{why}; luc start {ve.name} does not wait"),)
+    if not (ordered and ve.after and Guests(survey).is_down(ve)):
         return ()
     reasons = []
     for first in _predecessors(ve, await _read_chain(ctx, ve)):

@@ -90,7 +90,7 @@ async def switch(ctx: TrackerContext, request: SwitchVe) -> tuple[Outcome, ...]:
             ve = await _record_goal(ctx, ve, request.event, here, survey)
         elif ve.state not in _WANTED:
             raise Refused(f"{ve.name} is {ve.state}")
-        elif (request.lost or here) and not ve.sleep and (waits := await held_back(ctx, ve, survey)):
+        elif waits := await held_back(ctx, ve, survey, ordered=bool(request.lost or here) and not ve.sleep):
             return (*endings, *waits)
         if ve.is_part:  # a VM between two sites must not hold up the others
             given = await _given_away(ctx, ve)

@@ -37,6 +37,12 @@ class Discard(msgspec.Struct, frozen=True, tag=True):
     slots: Sequence[str]
 
 
+class Clone(msgspec.Struct, frozen=True, tag=True):
+    """Create slots from the copies with these references. `references` is keyed by the new slot."""
+
+    references: dict[str, str]
+
+
 class Publish(msgspec.Struct, frozen=True, tag=True):
     """Make a copy an ordinary `image`, or with `as_version` that image's next version."""
 
@@ -47,7 +53,7 @@ class Publish(msgspec.Struct, frozen=True, tag=True):
     as_version: bool = False
 
 
-Job = Send | Receive | Discard | Publish
+Job = Send | Receive | Discard | Clone | Publish
 
 
 def run_job(images: Library, job: Job, descriptor: int, progress: Progress) -> list[Copy]:
@@ -62,6 +68,9 @@ def run_job(images: Library, job: Job, descriptor: int, progress: Progress) -> l
                 with suppress(UnknownObject):
                     images.catalogue.remove(slot)
             return []
+        case Clone():
+            clones = (Publish(reference, slot, "", "") for slot, reference in job.references.items())
+            return [_publish(images, each, as_slot=True) for each in clones]
         case Publish():
             return [_publish(images, job)]
 
@@ -93,15 +102,16 @@ def _converse(
             raise
 
 
-def _publish(images: Library, job: Publish) -> Copy:
+def _publish(images: Library, job: Publish, *, as_slot: bool = False) -> Copy:
     blobs, nvram = images.blobs, Nvram(images.blobs)
     with blobs.keeping():
         slot, copy = images.catalogue.resolve(job.reference)
-        about = {key: value for key, value in slot.about.items() if key != "of"}
+        about = {key: value for key, value in slot.about.items() if as_slot or key != "of"}
         if job.as_version:
             version = images.add_version(images.catalogue.get(job.image), copy, about, job.note)
         else:
-            images.check_free(job.image)
+            if not as_slot:
+                images.check_free(job.image)
             version = blobs.branch(copy, job.note)
         if files := nvram.of(job.reference, copy):
             nvram.adopt(files, version)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from datetime import datetime
 from typing import Annotated
 
 import typer
@@ -13,26 +14,26 @@ from lucos.api.answers import RecoveryRow
 from lucos.cli.commands.vms.lifecycle import act
 from lucos.cli.options import Format, Output, Socket, Yes, confirm, examples
 from lucos.cli.output.render import say, show
-from lucos.common.errors import OperationFailed
+from lucos.common.errors import InputError, OperationFailed
 from lucos.common.plain import lasted, listed, one_line
 
 app = typer.Typer()
 
 
-@app.command(epilog=examples("luc site protect shop --from paris"))
+@app.command(epilog=examples("luc site protect shop", "luc site protect shop --from paris --undo"))
 def protect(
-    ve: Annotated[str, typer.Argument(help="A VE whose durability names this site.")],
-    site: Annotated[str, typer.Option("--from", help="The autonomous site that runs the VE.")],
-    undo: Annotated[bool, typer.Option("--undo", help="Delete this site's copy.")] = False,
+    ve: Annotated[str, typer.Argument(help="A VE whose durability names a standby site.")],
+    site: Annotated[str, typer.Option("--from", help="With --undo: the VE's own site.")] = "",
+    undo: Annotated[bool, typer.Option("--undo", help="Delete this site's copies.")] = False,
     yes: Yes = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Approve a standby copy of another site's VE, if luc run or luc apply could not."""
-    if undo:
+    """Approve the standby copy of a VE of this site, if luc run or luc apply could not."""
+    if undo and site:
         confirm(f"delete the standby copy of {site}/{ve}?", yes)
     act(requests.ProtectVe(ve, site, undo), "changing the standby copy", False, socket)
-    show(None, output, lambda: [f"{'deleted' if undo else 'approved'} the standby copy of {site}/{ve}"])
+    show(None, output, lambda: [f"{'deleted' if undo else 'approved'} the standby copy of {ve}"])
 
 
 @app.command(epilog=examples("luc site recover paris", "luc site recover paris --ve shop --as shop2"))
@@ -40,6 +41,7 @@ def recover(
     site: Annotated[str, typer.Argument(help="The lost autonomous site.")],
     ve: Annotated[str, typer.Option(help="Recover only this VE.")] = "",
     name: Annotated[str, typer.Option("--as", help="Another name for that VE.")] = "",
+    before: Annotated[str, typer.Option(help="Use daily copies from before this local time.")] = "",
     no_network: Annotated[bool, typer.Option("--no-network", help="Omit ports, LANs and uplinks.")] = False,
     no_rules: Annotated[bool, typer.Option("--no-rules", help="Omit the placement rules.")] = False,
     yes: Yes = False,
@@ -48,6 +50,10 @@ def recover(
 ) -> None:
     """Start the VEs of a lost site here, from their standby copies. That site must be off."""
     request = requests.RecoverSite(site, ve, name, not no_network, not no_rules)
+    try:
+        request = replace(request, before_s=datetime.fromisoformat(before).timestamp() if before else None)
+    except (ValueError, OverflowError):
+        raise InputError(f"{before!r} is no time", hint="write it as in 2026-01-31T21:04") from None
     rows = act(request, f"checking that {site} does not answer", False, socket)
     if not all(row.error for row in rows):
         for row in () if yes else rows:

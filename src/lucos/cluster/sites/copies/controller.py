@@ -12,19 +12,20 @@ from types import NoneType
 
 from lucos.agent.components import AgentComponents
 from lucos.agent.controllers.controller import Controller
-from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.cluster.etcd.member import authority_key
 from lucos.cluster.sites.copies import holder, images, messages, origin, recovery, transfer
-from lucos.cluster.sites.copies.records import PROTECTED, SENDER, Protected, Recovery
+from lucos.cluster.sites.copies.records import PROTECTED, SENDER, Protected
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError, Unreachable
 from lucos.common.plain import one_line
+from lucos.disks.mirrors.transfer import Throttle
 from lucos.environments.records.ves import VES
 from lucos.model.vm.durability import standby_of
 
 PERIOD_S = 10.0
 LEASE_S = 25.0
 RETRY_S = 30.0
+EXPIRY_S = 3600.0
 UPDATES_MAX = 4
 """Concurrent updates. First copies have the same limit of their own, as they may take days."""
 ERROR_CHARS_MAX = 500
@@ -39,16 +40,17 @@ class SiteCopies(Controller):
     def __init__(self, agent: AgentComponents) -> None:
         super().__init__()
         self._agent, sites = agent, agent.sites
-        caller = Caller("standby", permissions=frozenset(Permission))
-        self._context = Context(agent, caller, lambda _: asyncio.sleep(0))
+        self._context = origin.own_context(agent)
+        self._throttle = Throttle(agent.config.images.standby_mbps * 1e6 / 8)
+        self._expiry_due_s = 0.0
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._failed_s: dict[str, float] = {}
         self._turns = {first: asyncio.Semaphore(UPDATES_MAX) for first in (False, True)}
         transfer.serve(sites, images.SERVICE, images.Fetch, partial(images.send_offered, agent))
         transfer.serve(sites, messages.UPDATE, messages.Update, partial(holder.receive, agent))
-        sites.answer(messages.DESCRIBE, str, partial(origin.describe, agent))
         sites.answer(messages.RELEASE, messages.Release, partial(holder.release, agent))
         sites.answer(messages.RECOVERED, NoneType, partial(holder.recoveries, agent))
+        sites.open_to_removed.add(messages.RECOVERED)
         sites.answer(messages.PROBE, str, lambda _, cell: recovery.answers(sites, cell))
 
     @property
@@ -61,6 +63,9 @@ class SiteCopies(Controller):
             by_site[record.site].append(record)
         self._tasks = {key: task for key, task in self._tasks.items() if not task.done()}
         self._failed_s = {key: at_s for key, at_s in self._failed_s.items() if now_s() < at_s + RETRY_S}
+        if now_s() >= self._expiry_due_s:
+            self._expiry_due_s = now_s() + EXPIRY_S
+            self.spawn(self._expire())
         if by_site and not (await SENDER.lease(agent.node, LEASE_S).acquire(agent, create="")).ok:
             for task in self._tasks.values():
                 task.cancel()
@@ -81,23 +86,28 @@ class SiteCopies(Controller):
         if key not in self._tasks:
             self._tasks[key] = self.spawn(run())
 
+    async def _expire(self) -> None:
+        with suppress(Unreachable):
+            await recovery.expire(self._agent)
+
     async def _visit(self, site: str, records: list[Protected]) -> None:
         agent, context, failure, recovered = self._agent, self._context, None, {}
         try:
-            recovered = {
-                it.id: it for it in await agent.sites.call(site, messages.RECOVERED, None, list[Recovery])
-            }
+            recovered = await origin.recoveries_in(agent, site)
         except LucError as error:
             failure = error
         for record in records:
             ve = await VES.get(agent, record.ve)
             wanted = standby_of(ve.reliability.standby if ve else "")
             if ve and record.id in recovered and not record.superseded:
-                stop = partial(origin.supersede, context, record, ve, recovered[record.id])
+                stop = partial(origin.supersede, context, record, recovered[record.id])
                 self._start(f"{record.name}/stop", partial(self._attempt, record, stop))
             elif failure and site in agent.sites.cells:  # a release could hide a recovery
                 await self._note(record, failure)
             elif wanted.site != site:
+                successor = await PROTECTED.get(agent, f"{record.ve}/{wanted.site}") if wanted.site else None
+                if wanted.site and not (successor and successor.copied_s):
+                    continue  # this is the only copy
                 self._start(
                     record.name, partial(self._attempt, record, partial(origin.release, context, record))
                 )
@@ -114,7 +124,7 @@ class SiteCopies(Controller):
         async with self._turns[not record.copied_s]:
             ve, now = await VES.get(self._agent, record.ve), await PROTECTED.get(self._agent, record.name)
             if ve and now == record and standby_of(ve.reliability.standby).site == record.site:
-                await origin.update(self._context, record, ve)
+                await origin.update(self._context, record, ve, self._throttle)
 
     async def _attempt(self, record: Protected, work: Callable[[], Awaitable[None]]) -> None:
         try:

@@ -11,7 +11,6 @@ from lucos.agent.context import AgentContext
 from lucos.api.answers import SiteRow, Verdict
 from lucos.cluster.sites.copies.messages import protect_command
 from lucos.cluster.sites.copies.records import PROTECTED, Protected, Standby
-from lucos.cluster.sites.directory import DIRECTORY
 from lucos.common.clock import unix_s
 from lucos.common.plain import lasted, listed
 from lucos.model import VirtualEnvironment
@@ -35,8 +34,8 @@ async def lags_of(agent: AgentContext, ves: Iterable[VirtualEnvironment]) -> lis
     """Raises `Unreachable`. Asks the registry only if a VE names another site."""
     if not (wanted := [ve for ve in ves if ve.reliability.standby]):
         return []
-    records, directory = {it.name: it for it in await PROTECTED.values(agent)}, await DIRECTORY.get(agent)
-    return [_lag(ve, records, directory.me if directory else "SITE") for ve in wanted]
+    records = {it.name: it for it in await PROTECTED.values(agent)}
+    return [_lag(ve, records) for ve in wanted]
 
 
 async def standby_facts(agent: AgentContext, ve: VirtualEnvironment) -> dict[str, str]:
@@ -45,12 +44,10 @@ async def standby_facts(agent: AgentContext, ve: VirtualEnvironment) -> dict[str
     return {}
 
 
-def _lag(ve: VirtualEnvironment, records: dict[str, Protected], here: str) -> Lag:
+def _lag(ve: VirtualEnvironment, records: dict[str, Protected]) -> Lag:
     name, (site, every_s) = ve.name, standby_of(ve.reliability.standby)
     if (record := records.get(f"{name}/{site}")) is None:
-        return Lag(
-            name, site, None, f"no admin has approved a copy in {site}", protect_command(here, site, name)
-        )
+        return Lag(name, site, None, f"no admin has approved a copy in {site}", protect_command(name))
     if record.superseded:
         text = f"recovered in {site}, and {'RUNS HERE TOO' if ve.on else 'stopped here with its disks'}"
         return Lag(name, site, None, text, f"save the data that {site} lacks, then: luc rm {name}")
@@ -84,7 +81,7 @@ def with_lags(
 
 def aged(row: SiteRow, held: Iterable[Standby]) -> SiteRow:
     """Another cell's row, with the lag as of now. For an unreachable cell, this cell's copies say more."""
-    times_s = [it.arrived.time_s for it in held if it.arrived and it.site == row.registry]
+    times_s = [it.arrived.time_s for it in held if it.arrived and not it.ended_s and it.site == row.registry]
     if row.error and times_s:
         return replace(row, lag_s=round(max(unix_s() - min(times_s), 0.0), 1))
     return row if row.lag_s is None else replace(row, lag_s=round(row.lag_s + (row.age_s or 0.0), 1))

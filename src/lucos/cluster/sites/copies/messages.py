@@ -6,19 +6,18 @@ from typing import Annotated
 
 import msgspec
 
+from lucos.api.auth.signing import Proof
 from lucos.backups.environments.contents import IMAGE, kept_volumes, needed_images
+from lucos.common.errors import Busy
 from lucos.model import VirtualEnvironment
 from lucos.model.names import VeName
 
-DESCRIBE, UPDATE, RELEASE = "standby.describe", "standby.update", "standby.release"
+UPDATE, RELEASE = "standby.update", "standby.release"
 RECOVERED, PROBE = "standby.recovered", "standby.probe"
 PURPOSE = "site recovery"
+ADMIN_KEYS_MAX = 64
 
-
-class Described(msgspec.Struct, frozen=True):
-    id: Annotated[str, msgspec.Meta(max_length=64)]
-    ve: VirtualEnvironment
-    largest_disk_bytes: int
+_Key = Annotated[bytes, msgspec.Meta(max_length=32)]
 
 
 class Update(msgspec.Struct, frozen=True):
@@ -31,6 +30,7 @@ class Update(msgspec.Struct, frozen=True):
     disks: tuple[str, ...]
     off: frozenset[str]
     age_s: Annotated[float, msgspec.Meta(ge=0, le=1e9)]
+    admin_keys: Annotated[tuple[_Key, ...], msgspec.Meta(max_length=ADMIN_KEYS_MAX)]
 
 
 class Release(msgspec.Struct, frozen=True):
@@ -50,5 +50,14 @@ def signed_bytes(origin: str, holder: str, ve: str, standby_id: str, time_s: flo
     return msgspec.json.encode((origin, holder, ve, standby_id, time_s))
 
 
-def protect_command(origin: str, holder: str, ve: str) -> str:
-    return f"luc --site {holder} site protect {ve} --from {origin}"
+def is_signed_by(keys: tuple[bytes, ...], proof: Proof, signed: bytes) -> bool:
+    return any(proof.matches(key, PURPOSE, signed) for key in keys)
+
+
+def protect_command(ve: str) -> str:
+    return f"luc site protect {ve}"
+
+
+def unfinished(origin: str, holder: str, ve: str) -> Busy:
+    hint = f"if it was interrupted: luc --site {holder} site protect {ve} --from {origin} --undo"
+    return Busy(f"the recovery of {ve} in {holder} has not finished", hint=hint)

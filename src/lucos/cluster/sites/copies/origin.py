@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import secrets
+import asyncio
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -12,20 +12,22 @@ from msgspec.structs import replace
 from lucos.access.records import ACCESS, Access
 from lucos.access.signatures import verify
 from lucos.agent.components import AgentComponents
-from lucos.agent.operations.context import Context
+from lucos.agent.operations.context import Caller, Context, Permission
 from lucos.agent.operations.trackers import managed
 from lucos.api.web import Role
-from lucos.backups.environments.contents import IMAGE, as_new, needed_images
+from lucos.backups.environments.contents import IMAGE, needed_images
 from lucos.backups.operations.run import volume_versions
 from lucos.cluster.sites.copies import messages, transfer
-from lucos.cluster.sites.copies.messages import Described, Release, Update, layout_of
+from lucos.cluster.sites.copies.messages import Release, Update, layout_of
 from lucos.cluster.sites.copies.records import PROTECTED, Protected, Recovery
 from lucos.cluster.sites.service import REQUEST_S
 from lucos.common.clock import unix_s
 from lucos.common.errors import Forbidden, LucError, OperationFailed, Refused, UnknownObject
+from lucos.disks.mirrors.transfer import Throttle
 from lucos.environments.messages import CheckpointVe, ManageVms, RemoveCheckpoint
 from lucos.environments.records import checkpoints
 from lucos.environments.records.ves import VES
+from lucos.environments.workflows.terminate import has_ended
 from lucos.model import VeCheckpoint, VeState, VirtualEnvironment
 from lucos.model.vm.durability import standby_of
 from lucos.storage.copies.protocol import Source
@@ -33,17 +35,12 @@ from lucos.storage.copies.protocol import Source
 CLOCK_SKEW_S = 3600.0
 
 
-async def describe(agent: AgentComponents, peer: str, name: str) -> Described:
-    """The VE's own record is the permission for the peer to read it."""
-    ve = await VES.get(agent, name)
-    if not ve or standby_of(ve.reliability.standby).site != peer:
-        hint = f'write durability = "every 5 min to {peer}" in [ve], and apply the file'
-        raise Refused(f"{agent.sites.name} has no VE {name} that names {peer}", hint=hint)
-    sizes_bytes = [*(await agent.image_sizes([it.removeprefix(IMAGE) for it in layout_of(ve)])).values()]
-    sizes_bytes += [gib << 30 for vm in ve.vms for gib in (vm.disk_gib, *(it.size_gib for it in vm.disks))]
-    new = Protected(name, peer, secrets.token_hex(16), unix_s())
-    record = await PROTECTED.update(agent, new.name, lambda old: old if old and not old.superseded else new)
-    return Described((record or new).id, as_new(ve), max(sizes_bytes, default=0))
+def own_context(agent: AgentComponents) -> Context:
+    return Context(agent, Caller("standby", permissions=frozenset(Permission)), lambda _: asyncio.sleep(0))
+
+
+async def recoveries_in(agent: AgentComponents, site: str) -> dict[str, Recovery]:
+    return {it.id: it for it in await agent.sites.call(site, messages.RECOVERED, None, list[Recovery])}
 
 
 async def amend(agent: AgentComponents, record: Protected, **fields: Any) -> None:
@@ -52,7 +49,7 @@ async def amend(agent: AgentComponents, record: Protected, **fields: Any) -> Non
     )
 
 
-async def update(context: Context, record: Protected, ve: VirtualEnvironment) -> None:
+async def update(context: Context, record: Protected, ve: VirtualEnvironment, throttle: Throttle) -> None:
     """The last delivered checkpoint stays, as the base of the next delta."""
     agent = context.agent
     checkpoint, time_s = await _checkpoint(context, record, ve)
@@ -62,11 +59,12 @@ async def update(context: Context, record: Protected, ve: VirtualEnvironment) ->
         with suppress(UnknownObject):  # the holder refuses the update, unless this is a CD
             await agent.check_image(image)
             disks[IMAGE + image] = image
+    keys = _admin_keys(await ACCESS.get(agent) or Access())
     age_s = max(unix_s() - time_s, 0.0)
-    request = Update(ve.name, record.id, ve.owner, layout_of(ve), (*disks,), frozenset(ve.off), age_s)
+    request = Update(ve.name, record.id, ve.owner, layout_of(ve), (*disks,), frozenset(ve.off), age_s, keys)
     async with transfer.connected(agent.sites, record.site, messages.UPDATE, request) as stream:
-        await transfer.send(agent, stream, [*map(Source, disks.values())])
-    await amend(agent, record, checkpoint=checkpoint.number, copied_s=time_s, error="")
+        await transfer.send(agent, stream, [*map(Source, disks.values())], throttle)
+    await amend(agent, record, checkpoint=checkpoint.number, copied_s=time_s, error="", admin_keys=keys)
     await _remove_checkpoints(context, record, {checkpoint.number})
 
 
@@ -79,10 +77,20 @@ async def release(context: Context, record: Protected) -> None:
     await PROTECTED.update(agent, record.name, lambda now: None if now and now.id == record.id else now)
 
 
-async def supersede(context: Context, record: Protected, ve: VirtualEnvironment, recovery: Recovery) -> None:
-    """Stop the VE once, and keep its disks. The holder's certificate alone stops no VM."""
-    agent, manual = context.agent, f"if {ve.name} runs there: luc stop {ve.name}"
-    signed = messages.signed_bytes(agent.sites.name, record.site, ve.name, record.id, recovery.time_s)
+def _admin_keys(access: Access) -> tuple[bytes, ...]:
+    keys = [user.public_key for user in access.users.values() if user.role == Role.GOVERN]
+    for digest, token in access.tokens.items():
+        if unix_s() < token.expires_s and access.in_force(token).role == Role.GOVERN:
+            keys.append(access.token_keys.get(digest, b""))
+    return (*filter(None, keys),)[: messages.ADMIN_KEYS_MAX]
+
+
+def signed_part(agent: AgentComponents, record: Protected, recovery: Recovery) -> bytes:
+    return messages.signed_bytes(agent.sites.name, record.site, record.ve, record.id, recovery.time_s)
+
+
+async def check_signature(agent: AgentComponents, record: Protected, recovery: Recovery) -> None:
+    signed = signed_part(agent, record, recovery)
     # The session may have expired since the recovery, but not before the last copy.
     time_s = max(recovery.time_s, max(record.since_s, record.copied_s) - CLOCK_SKEW_S)
     try:
@@ -92,14 +100,20 @@ async def supersede(context: Context, record: Protected, ve: VirtualEnvironment,
             raise Forbidden(f"{user} is no admin")
     except Refused as error:
         why = f"{record.site} reports a recovery without a valid signature: {error.message}"
-        raise Refused(why, hint=manual) from None
-    if ve.state is not VeState.STOPPED:
-        for outcome in await managed(context, partial(ManageVms, verb="shutdown", target=ve.name), {ve.name}):
-            if not outcome.ok:
-                why = (
-                    f"{record.site} has recovered {ve.name}, and {outcome.vm} does not stop: {outcome.error}"
-                )
-                raise OperationFailed(why, hint=manual)
+        raise Refused(why, hint=f"if {record.ve} runs there: luc stop {record.ve}") from None
+
+
+async def supersede(context: Context, record: Protected, recovery: Recovery) -> None:
+    """Stop the VE once, and keep its disks. The holder's certificate alone stops no VM."""
+    agent, name = context.agent, record.ve
+    await check_signature(agent, record, recovery)
+    if not recovery.finished:
+        raise messages.unfinished(agent.sites.name, record.site, name)
+    if (ve := await VES.get(agent, name)) and ve.state is not VeState.STOPPED:
+        for outcome in await managed(context, partial(ManageVms, verb="finish", target=name), {name}):
+            if not has_ended(outcome):
+                why = f"{record.site} has recovered {name}, and {outcome.vm} does not stop: {outcome.error}"
+                raise OperationFailed(why, hint=f"luc stop {name}")
     await amend(agent, record, superseded=True, error="")
 
 

@@ -6,12 +6,14 @@ import asyncio
 import re
 from contextlib import suppress
 from functools import partial
+from hashlib import blake2b
 
 from msgspec.structs import replace
 
 from lucos.access.owners.ledger import accounts_of
 from lucos.access.owners.quotas import give
 from lucos.access.site_login import signer_of
+from lucos.agent.components import AgentComponents
 from lucos.agent.image_worker import run_copy_job
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import check_name
@@ -23,20 +25,20 @@ from lucos.backups.environments import contents
 from lucos.backups.environments.contents import IMAGE
 from lucos.backups.environments.restore import CheckNewVe, CreateVe
 from lucos.cluster.sites.copies import holder, messages
-from lucos.cluster.sites.copies.records import RECOVERIES, Arrived, Recovery, Standby
+from lucos.cluster.sites.copies.records import RECOVERIES, STANDBYS, Arrived, Recovery, Standby
 from lucos.cluster.sites.service import Sites
 from lucos.cluster.sites.summary import State, last_known
 from lucos.common.clock import rng, unix_s
-from lucos.common.errors import AlreadyExists, InputError, LucError, Refused, Unreachable
-from lucos.common.plain import listed
+from lucos.common.errors import AlreadyExists, Busy, InputError, LucError, Refused, UnknownObject, Unreachable
+from lucos.common.plain import lasted, listed
 from lucos.environments.records.disk_claims import DISKS
-from lucos.environments.records.ves import VES
-from lucos.model import VeState, VirtualEnvironment
+from lucos.model import VirtualEnvironment
 from lucos.model.names import VE_NAME_RULE, is_ve_name
 from lucos.storage.copies.jobs import Publish
 
 PROBERS_MAX = 8
 PROBE_S = 30.0
+PROBE_PAUSE_S = 2.0
 
 
 @operation(requests.RecoverSite, needs=Permission.GOVERN, always_audited=True)
@@ -54,23 +56,85 @@ async def recover_site(context: Context, request: requests.RecoverSite) -> list[
     others = {row.name for row in state.summary.ves} if state.summary and not request.ve else set()
     if not request.site_is_off and (others := others - {each.ve.name for each in standbys}):
         await context.warn(site, f"this site has no standby copy of {listed(sorted(others))}")
-    for standby in _in_boot_order(standbys):
-        row = RecoveryRow(standby.ve.name)
-        if arrived := standby.arrived:
-            row = replace(row, data_s=arrived.time_s, missing_s=max(state.heard_s - arrived.time_s, 0.0))
-        try:
-            await _recover(context, request, standby)
-        except LucError as error:
-            row = replace(row, error=error.in_full)
-        rows.append(row)
+    standbys = await _chosen(context, request, standbys)
+    returned = asyncio.create_task(_await_return(agent.sites, site))
+    try:
+        for standby in _in_boot_order(standbys):
+            row = RecoveryRow(standby.ve.name)
+            try:
+                arrived = _copy_of(standby, request.before_s)
+                row = replace(row, data_s=arrived.time_s, missing_s=max(state.heard_s - arrived.time_s, 0.0))
+                if returned.done():
+                    raise Refused(f"{site} answers again, and boots this VE itself", hint="luc site ls")
+                await _recover(context, request, standby, arrived)
+            except LucError as error:
+                row = replace(row, error=error.in_full)
+            rows.append(row)
+    finally:
+        returned.cancel()
     return rows
+
+
+async def _chosen(context: Context, request: requests.RecoverSite, standbys: list[Standby]) -> list[Standby]:
+    """Omits the copies that have ended, unless the request asks for them."""
+    chosen, omitted, site = [], [], request.site
+    for it in standbys:
+        later = request.before_s is not None and it.ended_s > request.before_s
+        if request.ve or not it.ended_s or (later and not await _is_recovered(context.agent, it)):
+            chosen.append(it)
+        else:
+            omitted.append(it.ve.name)
+    why, hint = f"recovered already, or no longer copied: {listed(omitted)}", "--ve NAME recovers such a VE"
+    if not chosen:
+        raise Refused(why, hint=hint)
+    if not request.site_is_off:
+        if omitted:
+            await context.warn(site, f"{why}; {hint}")
+        proof = signer_of(context).sign(messages.PURPOSE, b"")
+        if not all(messages.is_signed_by(it.admin_keys, proof, b"") for it in chosen if it.arrived):
+            why = f"{site} may not know your token or password, and may boot these VEs if it returns"
+            await context.warn(site, f"{why}; log in with one from before the loss")
+    return chosen
+
+
+def _copy_of(standby: Standby, before_s: float | None) -> Arrived:
+    hint = "luc backup restore may have one"
+    if not standby.arrived:
+        raise Refused("no complete copy has arrived", hint=hint)
+    if before_s is None:
+        return standby.arrived
+    if earlier := [it for it in standby.daily if it.received_s < before_s]:
+        return earlier[-1]
+    ages = ", ".join(lasted(max(unix_s() - it.received_s, 0.0)) for it in standby.daily)
+    raise Refused(f"no daily copy is that old (their ages: {ages or 'none'})", hint=hint)
+
+
+async def _is_recovered(agent: AgentComponents, standby: Standby) -> bool:
+    recovery = await RECOVERIES.get(agent, standby.name)
+    return bool(recovery and recovery.finished)
+
+
+async def expire(agent: AgentComponents) -> None:
+    """Delete the copies that ended long ago. Those of a lost or removed site wait for their recovery."""
+    for it in await STANDBYS.values(agent):
+        due = it.ended_s and unix_s() > it.ended_s + holder.ENDED_KEPT_S
+        if due and (await _is_recovered(agent, it) or await answers(agent.sites, it.site)):
+            with suppress(Busy):
+                await holder.delete(agent, it)
+
+
+async def _await_return(sites: Sites, site: str) -> None:
+    while True:
+        await asyncio.sleep(PROBE_PAUSE_S)
+        if await answers(sites, site):
+            return
 
 
 async def answers(sites: Sites, cell: str) -> bool:
     """Whether any host of the cell accepts a connection. That needs no quorum."""
     try:
         await (await sites.open(cell, messages.PROBE)).close()
-    except Unreachable:
+    except (Unreachable, UnknownObject):
         return False
     return True
 
@@ -100,17 +164,18 @@ def _in_boot_order(standbys: list[Standby]) -> list[Standby]:
     return ordered
 
 
-async def _recover(context: Context, request: requests.RecoverSite, standby: Standby) -> None:
+async def _recover(
+    context: Context, request: requests.RecoverSite, standby: Standby, arrived: Arrived
+) -> None:
     agent = context.agent
-    if (earlier := await RECOVERIES.get(agent, standby.name)) and await _exists(context, earlier.name):
+    earlier = await RECOVERIES.get(agent, standby.name)
+    if earlier and not earlier.finished and await holder.has_finished(agent, earlier):
         # The name may be another VE's by now, so the copy stays.
         delete = f"luc site protect {standby.ve.name} --from {standby.site} --undo"
         why = f"an interrupted recovery seems to have created {earlier.name}"
         if request.name in ("", earlier.name):
             raise AlreadyExists(why, hint=f"luc start {earlier.name}; then {delete} deletes the copy")
-    if not standby.arrived:
-        raise Refused("no complete copy has arrived", hint="luc backup restore may have one")
-    ve, sources, images = await _prepared(context, request, standby, standby.arrived)
+    ve, sources, images = await _prepared(context, request, standby, arrived)
     await check_name(context, ve.name)
     await managed(context, partial(CheckNewVe, ve=ve), {ve.name})
     if not request.site_is_off:
@@ -122,28 +187,29 @@ async def _recover(context: Context, request: requests.RecoverSite, standby: Sta
     signed = messages.signed_bytes(standby.site, agent.sites.name, standby.ve.name, standby.id, time_s)
     recovery = Recovery(standby.id, ve.name, time_s, signer_of(context).sign(messages.PURPOSE, signed))
     await RECOVERIES.update(agent, standby.name, lambda _: recovery)
-    await managed(context, partial(CreateVe, ve=ve, sources=sources), {ve.name, f"{ve.name}.*"})
     try:
-        await holder.delete(agent, standby)
+        await managed(context, partial(CreateVe, ve=ve, sources=sources), {ve.name, f"{ve.name}.*"})
+    except LucError as error:
+        if not isinstance(error, Unreachable) and not await holder.has_finished(agent, recovery):
+            await RECOVERIES.update(agent, standby.name, lambda now: earlier if now == recovery else now)
+        raise
+    try:
+        await RECOVERIES.update(agent, standby.name, lambda _: replace(recovery, finished=True))
+        await holder.end(agent, standby)
         if ve.owner and await accounts_of(agent, ve.owner):
             await give(context, requests.Give(name=ve.name, owner=ve.owner))
     except LucError as error:
         await context.warn(ve.name, f"{ve.name} is recovered, but {error.in_full}")
 
 
-async def _exists(context: Context, name: str) -> bool:
-    ve = await VES.get(context.agent, name)
-    return bool(ve and ve.state is not VeState.TERMINATED)
-
-
 async def _prepared(
     context: Context, request: requests.RecoverSite, standby: Standby, arrived: Arrived
 ) -> tuple[VirtualEnvironment, dict[str, str], dict[str, str]]:
     """The VE to create, and the versions for its volumes and for its new images."""
-    ve, disks = arrived.ve, {disk: f"{slot}@{number}" for disk, (slot, number) in arrived.disks.items()}
+    ve, disks = arrived.ve, arrived.references
     sources = {volume: disks[volume] for volume in contents.kept_volumes(ve) if volume in disks}
     # An image of the same name in this site may have other data.
-    suffix = re.sub("[^0-9a-f]", "", standby.id)[:6]
+    suffix = blake2b(f"{standby.id} {disks}".encode(), digest_size=3).hexdigest()
     names = {
         image: f"{re.sub('[@.+]', '-', image)[:100]}-{suffix}{number}" if IMAGE + image in disks else ""
         for number, image in enumerate(contents.needed_images(ve, sources))

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import TypeVar
 
@@ -20,6 +21,7 @@ from lucos.cluster.sites.link import MESSAGE_BYTES_MAX, decode
 from lucos.cluster.sites.service import REQUEST_S, Sites
 from lucos.common.errors import LucError, Unreachable
 from lucos.common.jsonlines import encode_line
+from lucos.disks.mirrors.transfer import Throttle
 from lucos.storage.copies import jobs
 from lucos.storage.copies.protocol import Copy, Slot, Source, malformed
 
@@ -60,10 +62,10 @@ async def connected(
 
 
 async def send(
-    agent: AgentContext, stream: ByteStream, sources: Sequence[Source], progress: CopyProgress | None = None
+    agent: AgentContext, stream: ByteStream, sources: Sequence[Source], throttle: Throttle | None = None
 ) -> list[Copy]:
     """Returns once the receiver has finished the stream, as a handler does by returning."""
-    return await _relay(agent, stream, jobs.Send(sources), progress)
+    return await _relay(agent, stream, jobs.Send(sources), None, throttle)
 
 
 async def receive(
@@ -73,13 +75,21 @@ async def receive(
     return await _relay(agent, stream, jobs.Receive(slots), progress)
 
 
+async def clone(agent: AgentContext, references: Mapping[str, str]) -> list[Copy]:
+    return await run_copy_job(agent.config, jobs.Clone({**references}))
+
+
 async def discard(agent: AgentContext, slots: Collection[str]) -> None:
     if slots:
         await run_copy_job(agent.config, jobs.Discard([*slots]))
 
 
 async def _relay(
-    agent: AgentContext, stream: ByteStream, job: jobs.Job, progress: CopyProgress | None
+    agent: AgentContext,
+    stream: ByteStream,
+    job: jobs.Job,
+    progress: CopyProgress | None,
+    throttle: Throttle | None = None,
 ) -> list[Copy]:
     loop, (near, far) = asyncio.get_running_loop(), socket.socketpair()
     near.setblocking(False)
@@ -99,7 +109,8 @@ async def _relay(
         with suppress(OSError, Unreachable):  # `inward` reports a lost connection
             while data := await loop.sock_recv(near, READ_BYTES):
                 await stream.write(data)
-                await asyncio.sleep(0)  # a copy must not starve the agent
+                # Also without a limit, a copy must not starve the agent.
+                await asyncio.sleep(throttle.due_s(len(data)) - time.monotonic() if throttle else 0)
 
     reading, writing = tasks = asyncio.create_task(inward()), asyncio.create_task(outward())
     with near:
