@@ -15,7 +15,7 @@ from lucos.lab import lab_down, lab_kill, lab_revive, lab_shell_argv, lab_up
 from lucos.lab.host import STORE
 from lucos.storage.library import Library
 
-pytestmark = pytest.mark.lab
+pytestmark = [pytest.mark.lab, pytest.mark.slow]
 
 PATIENCE_S = 150.0
 FILE = """[ve]

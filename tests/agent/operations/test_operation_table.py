@@ -29,6 +29,7 @@ INTERNAL = {
     "load": ("experiment run", "experiments/**/*.py"),
     "store": ("image", "storage/*.py"),
     "screen": ("screen", "api/client.py"),
+    "holdstandby": ("apply", "cluster/sites/copies/*.py"),
     "depart": ("leave", "cluster/**/*.py"),
     **dict.fromkeys(
         ("sitestoupgrade", "showpackage", "stagepackage", "passpackage"), ("upgrade", "cluster/upgrade/*.py")

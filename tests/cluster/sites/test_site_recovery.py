@@ -135,9 +135,12 @@ def test_a_lost_site_is_recovered_and_stops_its_ve_only_for_an_admins_signature(
     assert story.period() != first
     assert len(story.luc("checkpoint ls shop --format json")) == 1
 
+    assert "this host is in paris" in story.luc("site recover paris", fails=True)
+    assert "on a host of lyon" in story.luc("--site lyon site recover paris", fails=True)
     assert "paris answers lyon" in story.luc("site recover paris --yes", at="lyon", fails=True)
     with story.cells.lyon_cut():
         assert "Are all its hosts off?" in story.luc("site recover paris", at="lyon", fails=True)
+        assert "its own uplink" in story.luc("site recover paris", at="lyon", fails=True)
         assert not story.states("lyon")
         assert "missing writes: at least" in story.luc("site recover paris --yes", at="lyon")
     assert story.states("lyon") == {"shop.db": "running"}
@@ -220,7 +223,7 @@ def test_a_returning_site_boots_no_recovered_vm(story, monkeypatch, restart, rem
     with story.cells.lyon_cut():
         assert story.power_cycle(monkeypatch)()
     if removed:
-        story.run(story.net["lyon"].sites.remove(0))
+        story.run(story.net["lyon"].sites.remove(0, "paris"))
     assert not story.power_cycle(monkeypatch)()
     assert "recovered in lyon, and stopped here" in story.luc("info shop")
     story.luc("start shop")
@@ -266,7 +269,7 @@ def test_daily_copies_outlast_updates_and_a_release(story, monkeypatch):
     story.run(recovery.expire(lyon))
     assert (story.standby().daily, len(story.slots)) == (daily, holder.DAILY_MAX + 1)
     monkeypatch.setattr(holder, "ENDED_KEPT_S", 0.0)
-    story.run(lyon.sites.remove(0))
+    story.run(lyon.sites.remove(0, "paris"))
     story.run(recovery.expire(lyon))
     assert "no longer copied: shop" in story.recover(fails=True)
     assert "is no time" in story.recover("--before noon", fails=True)

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from lucos.agent.context import AgentContext
 from lucos.api.answers import SiteRow, Verdict
+from lucos.backups.environments.contents import kept_volumes
 from lucos.cluster.sites.copies.messages import protect_command
 from lucos.cluster.sites.copies.records import PROTECTED, Protected, Standby
 from lucos.common.clock import unix_s
@@ -70,7 +71,8 @@ def with_lags(
     """A cell's own rows. The sites of a cell with several sites keep their verdicts on failover."""
     if not lags:
         return [*rows]
-    exposed = {ve.name for ve in ves if any(vm.leased for vm in ve.on)} - {lag.ve for lag in lags}
+    exposed = {ve.name for ve in ves if kept_volumes(ve) or any(vm.leased for vm in ve.on)}
+    exposed -= {lag.ve for lag in lags}
     faults = [f"{lag.ve}: {lag.text}" for lag in lags if lag.fix or lag.lag_s is None]
     faults += [f"no other site has a copy of {listed(sorted(exposed), 3)}"] * bool(exposed)
     by_hand = f"needs luc site recover in {listed(sorted({lag.site for lag in lags}), 3)}"

@@ -29,7 +29,16 @@ from lucos.cluster.sites.copies.records import RECOVERIES, STANDBYS, Arrived, Re
 from lucos.cluster.sites.service import Sites
 from lucos.cluster.sites.summary import State, last_known
 from lucos.common.clock import rng, unix_s
-from lucos.common.errors import AlreadyExists, Busy, InputError, LucError, Refused, UnknownObject, Unreachable
+from lucos.common.errors import (
+    AlreadyExists,
+    Busy,
+    Forbidden,
+    InputError,
+    LucError,
+    Refused,
+    UnknownObject,
+    Unreachable,
+)
 from lucos.common.plain import lasted, listed
 from lucos.environments.records.disk_claims import DISKS
 from lucos.model import VirtualEnvironment
@@ -47,15 +56,21 @@ async def recover_site(context: Context, request: requests.RecoverSite) -> list[
     if request.name and not (request.ve and is_ve_name(request.name)):
         raise InputError("--as needs --ve, and a valid name", hint=f"use {VE_NAME_RULE}")
     await agent.sites.refresh()
+    if site == (here := agent.sites.name):
+        raise InputError(f"this host is in {site}", hint="run the command in the site that has the copies")
     standbys = await holder.standbys_of(agent, site, request.ve)
+    if context.caller.from_site:
+        raise Forbidden("a forwarded request cannot sign a recovery", hint=f"run it on a host of {here}")
     signer_of(context)
-    cell = agent.sites.cells.get(site)
-    if cell and any(cell.number == standby.cell_number for standby in standbys):
-        await _check_silent(agent.sites, site)
+    if site in agent.sites.cells and not await check_silent(agent.sites, site) and not request.site_is_off:
+        await context.warn(
+            site, f"{here} reaches no other site: if its own uplink is down, {site} still runs"
+        )
     state, rows = (await last_known(agent, [site])).get(site, State()), []
     others = {row.name for row in state.summary.ves} if state.summary and not request.ve else set()
     if not request.site_is_off and (others := others - {each.ve.name for each in standbys}):
-        await context.warn(site, f"this site has no standby copy of {listed(sorted(others))}")
+        spanning = f"for a VE that spans sites: luc ve drop-site VE {site} --lost"
+        await context.warn(site, f"this site has no standby copy of {listed(sorted(others))}; {spanning}")
     standbys = await _chosen(context, request, standbys)
     returned = asyncio.create_task(_await_return(agent.sites, site))
     try:
@@ -139,20 +154,24 @@ async def answers(sites: Sites, cell: str) -> bool:
     return True
 
 
-async def _check_silent(sites: Sites, site: str) -> None:
-    async def reaches(prober: str) -> bool:
+async def check_silent(sites: Sites, site: str) -> bool:
+    """Raises `Refused` if the site answers. Returns whether a third site has confirmed the silence."""
+
+    async def reaches(prober: str) -> bool | None:
         if prober == sites.name:
             return await answers(sites, site)
         with suppress(LucError):
             return await sites.call(prober, messages.PROBE, site, bool, PROBE_S)
-        return False
+        return None
 
     others = [name for name in sites.others if name != site]
     probers = [sites.name, *rng().sample(others, min(len(others), PROBERS_MAX))]
-    for prober, reached in zip(probers, await asyncio.gather(*map(reaches, probers)), strict=True):
+    results = await asyncio.gather(*map(reaches, probers))
+    for prober, reached in zip(probers, results, strict=True):
         if reached:
             why = f"{site} answers {prober}, so its VMs would run twice"
             raise Refused(why, hint=f"switch all hosts of {site} off; if they are stolen: luc site rm {site}")
+    return False in results[1:]
 
 
 def _in_boot_order(standbys: list[Standby]) -> list[Standby]:
