@@ -183,3 +183,7 @@ class RecoverSite(Request[list[RecoveryRow]], frozen=True):
     rules: bool = True
     site_is_off: bool = False
     before_s: float | None = None
+
+    @property
+    def subject(self) -> str:
+        return f"{self.site}/{self.ve}".rstrip("/")
