@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -52,9 +53,11 @@ def name():
 def test_a_guest_restarts_in_another_site_with_its_disks_as_of_one_instant(tmp_path, name):
     (file := tmp_path / "ve.luc").write_text(FILE.format(name=name))
 
-    def luc(host, *words, check=True):
+    def luc(host, *words, check=True, stdin=""):
         argv = [*lab_shell_argv(name, host), "-c", '"$@"', "-", sys.executable, "-m", "lucos.cli", *words]
-        done = subprocess.run(argv, capture_output=True, text=True, check=False, timeout=PATIENCE_S)
+        done = subprocess.run(
+            argv, input=stdin, capture_output=True, text=True, check=False, timeout=PATIENCE_S
+        )
         print(time.strftime("%X"), host, *words, "\n", done.stdout, done.stderr, flush=True)
         assert not (check and done.returncode)
         return done.stdout + done.stderr * bool(done.returncode)
@@ -77,6 +80,10 @@ def test_a_guest_restarts_in_another_site_with_its_disks_as_of_one_instant(tmp_p
         luc("h2", "image", "clone", "mini", f"{name}-base")
         luc("h2", "run", str(file))
         luc("h2", "kill", f"{name}.web", "--yes")
+        token = re.findall(r"luc_[\w-]+", luc("h1", "token", "create", "dr", "--role", "admin"))[0]
+        assert poll(
+            lambda: "logged in to" in luc("h2", "site", "login", check=False, stdin=token), 3.0, PATIENCE_S
+        )
         luc("h2", "site", "protect", name)
         assert poll(lambda: copied_after(0.0), 8.0, PATIENCE_S)
         guest("h2", f"setsid sh -c '{WRITER}' </dev/null >/dev/null 2>&1 & sleep 3")
