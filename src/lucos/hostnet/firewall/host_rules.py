@@ -22,7 +22,9 @@ from lucos.networks.settings import LINK_LOCAL
 
 VXLAN_PORT = 4789
 TUNNEL = "lucwg"
-HOST_PORTS = range(7410, 7416)
+CELL_PORTS = range(7410, 7416)
+HOST_PORTS = range(7410, 7417)
+"""The last port is the link between autonomous sites."""
 
 # Adding before deleting makes the deletion succeed also when there is no table yet.
 NO_RULES = "table inet luc\ndelete table inet luc\n"
