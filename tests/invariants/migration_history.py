@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from site_history import SETTLE_S, SITES, SiteHistory
 
 from lucos.api import requests
+from lucos.cluster.sites.service import REQUEST_S
 from lucos.cluster.sites.spans.parts import ask_tracker
 from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import SPANS, Span
@@ -126,6 +127,8 @@ class MigrationHistory(SiteHistory):
     async def heal_all(self):
         await super().heal_all()
         await asyncio.gather(*self.migrations)
+        if any([await MOVES.values(self.agent(site)) for site in SITES]):
+            await self.wait(REQUEST_S)  # unlike TCP, the simulated link never repeats the answer to an offer
         await self.check_settled(SITES)
 
     async def check_settled(self, sites):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import closing
+from functools import partial
 from unittest.mock import MagicMock
 
 import pytest
@@ -17,23 +18,33 @@ from lucos.actors.crossing import Machine
 from lucos.agent.operations.context import Caller, Context
 from lucos.agent.operations.vms import migrate
 from lucos.api import requests
+from lucos.backups.environments.records import SCHEDULES, TARGETS, TagSchedule, TargetAccess, TargetRecord
 from lucos.cluster.join.roster import REMOVED, Removal
-from lucos.cluster.sites.handover.messages import OFFER, Accepted, Offer
+from lucos.cluster.sites.handover.automatic import round_trip_s
+from lucos.cluster.sites.handover.messages import OFFER, Accepted, ArrivalBroken, Offer
 from lucos.cluster.sites.health import examine_sites
+from lucos.cluster.sites.spans.parts import ask_tracker
 from lucos.common.errors import LucError
+from lucos.environments.messages import CheckpointVe, RestoreVe, SwitchVe
+from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import SPANS
 from lucos.environments.records.ves import VES
 from lucos.environments.vefile.reader import parse_ve
+from lucos.hypervisors.simulated.checkpoints import Checkpoints
 from lucos.hypervisors.simulated.crossings import Crossings
 from lucos.model import DataDisk
+from lucos.model.ve.backup import Schedule
 from lucos.networks.traffic import NEAR, REPORT_S, Flow, TrafficReport
+from lucos.resources.messages import HANDOVER
 from lucos.simulator.federation import Federation
 from lucos.simulator.invariants.cluster import InvariantViolated
-from lucos.volumes.records import key_of
+from lucos.volumes.records import VOLUMES, key_of
 
 pytestmark = pytest.mark.slow
+
+UNREPLICATED = SHOP.replace('name = "db"', 'name = "db"\ndurability = "host"')
 
 
 @pytest.mark.sample(1)
@@ -114,11 +125,7 @@ def test_other_hosts_finish_for_two_dead_hosts():
 )
 def test_a_command_interrupts_the_transfer(order, site):
     async def story(history):
-        paris = history.agent("paris")
-        moving = asyncio.create_task(paris.call(requests.Migrate("shop.db", "lyon/h5")))
-        while "lyon/h5" not in {row.migrating_to for row in await paris.call(requests.Ps())}:
-            assert not moving.done(), moving.result()
-            await asyncio.sleep(0.05)
+        moving = await start_transfer(history)
         assert await history.type("paris", order)
         assert not (await moving).ok
         assert history.site_of("shop.db") == site
@@ -174,7 +181,124 @@ def test_a_vm_without_a_replica_fails_over_with_the_data_that_it_brought():
         assert all(brought.values())
         assert history.site_of("shop.db") == "lyon"
 
-    play(story, SHOP.replace('name = "db"', 'name = "db"\ndurability = "host"'))
+    play(story, UNREPLICATED)
+
+
+def test_a_vm_waits_for_a_host_that_dies_before_the_first_upload(monkeypatch):
+    async def story(history):
+        with monkeypatch.context() as patch:
+            patch.setattr(Checkpoints, "keep", MagicMock(side_effect=LucError("the store is full")))
+            assert (await history.agent("paris").call(requests.Migrate("shop.db", "lyon/h5"))).ok
+            await history.wait(10.0)
+            history.calm_s["lyon"] = 1e9
+            history.luc.crash_host("h5")
+            await history.wait(60.0)
+            assert not history.site_of("shop.db")
+            assert "came from paris" in "".join(history.lines)
+            history.luc.repair_host("h5")
+            await history.wait(60.0)
+            assert history.site_of("shop.db") == "lyon"
+        await history.wait(80.0)
+        assert not any(each.current.came_from for each in await VOLUMES.values(history.agent("lyon")))
+
+    play(story, UNREPLICATED)
+
+
+def test_a_checkpoint_restores_the_data_disk_of_a_vm_that_has_returned():
+    async def story(history):
+        paris = history.agent("paris")
+        await ask_tracker(paris, partial(CheckpointVe, ve="shop"))
+        assert (await paris.call(requests.Migrate("shop.db", "lyon"))).ok
+        assert (await history.agent("lyon").call(requests.Migrate("shop.db", "paris"))).ok
+        history.calm_s["paris"], history.check_writes = 1e9, lambda: None
+        history.volumes[0].allow(history.flushed)
+        await ask_tracker(paris, partial(RestoreVe, ve="shop"))
+        assert "@" in (await VOLUMES.get(paris, "data+disk/")).current.origin
+        assert (await DISKS.get(paris, "data")).vm == "shop.db"
+
+    play(story)
+
+
+def test_a_vm_leaves_only_for_a_site_that_continues_its_backups():
+    async def schedule(agent):
+        await VES.update(agent, "shop", lambda ve: replace(ve, tags=("prod",)))
+        await SCHEDULES.put(agent, "/prod", TagSchedule("prod", Schedule()))
+
+    async def add_target(agent):
+        await TARGETS.put(agent, "nas", TargetRecord("nas", TargetAccess("/nonexistent", "")))
+
+    async def story(history):
+        paris = history.agent("paris")
+        await schedule(paris), await add_target(paris)
+        for step in (schedule, add_target):
+            with pytest.raises(LucError, match="on a schedule, and lyon would not"):
+                await paris.call(requests.Migrate("shop.db", "lyon"))
+            await step(history.agent("lyon"))
+        assert (await paris.call(requests.Migrate("shop.db", "lyon"))).ok
+
+    play(story)
+
+
+async def checkpointed(agent):
+    await ask_tracker(agent, partial(CheckpointVe, ve="shop"))
+    return [vm.id for vm in (await CHECKPOINTS.values(agent))[-1].ve.vms]
+
+
+async def start_transfer(history, host="h5"):
+    paris = history.agent("paris")
+    moving = asyncio.create_task(paris.call(requests.Migrate("shop.db", f"lyon/{host}")))
+    while f"lyon/{host}" not in {row.migrating_to for row in await paris.call(requests.Ps())}:
+        assert not moving.done(), moving.result()
+        await asyncio.sleep(0.05)
+    return moving
+
+
+def test_a_transfer_allows_checkpoints_but_no_pause_of_the_target():
+    async def story(history):
+        history.luc.fleet.host("h5").receiving.capacity_mibps = 5.0
+        assert (await history.agent("paris").call(requests.Migrate("shop.web", "lyon/h4"))).ok
+        moving = await start_transfer(history)
+        assert await checkpointed(history.agent("paris")) == ["shop.db"]
+        with pytest.raises(LucError, match="is migrating"):
+            await ask_tracker(history.agent("lyon"), partial(SwitchVe, ve="shop", event="pause"))
+        assert (await moving).ok
+
+    play(story)
+
+
+def test_a_vm_in_doubt_does_not_hold_up_the_checkpoints_of_others():
+    async def story(history):
+        await cut_at_the_commit(history)
+        assert await checkpointed(history.agent("paris")) == ["shop.web"]
+
+    play(story)
+
+
+def test_a_cut_transfer_frees_both_sites_and_resumes_on_the_same_host():
+    async def story(history):
+        paris, lyon, target = history.agent("paris"), history.agent("lyon"), history.luc.fleet.host("h6")
+        moving = await start_transfer(history, "h6")
+        history.cut(SITES["lyon"])
+        assert not (await moving).ok
+        key = target.domains["shop.db"].crossing.key
+        history.agents["h6"].deliver(HANDOVER, ArrivalBroken("shop.db", key, "paris"), "hypervisor")
+        await history.wait(40.0)
+        assert not target.domains
+        assert [(await SPANS.get(agent, "shop")).moving for agent in (paris, lyon)] == [{}, {}]
+        assert not (await VOLUMES.get(lyon, "data+disk/")).leftovers("another VE")
+        history.luc.heal()
+        await history.wait(40.0)
+        assert (await paris.call(requests.Migrate("shop.db", "lyon"))).node == "lyon/h6"
+
+    play(story)
+
+
+def test_the_site_link_measures_the_round_trip():
+    async def story(history):
+        rtt_s = await round_trip_s(history.agent("paris").sites, "lyon")
+        assert 1000 * rtt_s == pytest.approx(history.luc.platform.between_rtt_ms, rel=0.3)
+
+    play(story)
 
 
 def test_the_name_of_a_departed_vm_is_free_once_the_site_has_left_the_ve():

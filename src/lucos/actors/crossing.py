@@ -2,7 +2,8 @@
 
 The target boots the VM with an `Arrival`, and the source gets a `SendVm`. Both hosts then hold the VM, also
 after an agent restart or a power cut: the port refuses every action except `Kill`. Only `ContinueVm` lets the
-target's guest run, or the source's guest resume after a complete transfer.
+target's guest run, or the source's guest resume after a complete transfer. The source takes checkpoints
+until it starts to send memory.
 
 A held VM is sampled as `migrating`, and at the target also as `incoming`. A `Kill` is reported as
 `migration-failed` at the target, and as `left` at the source of a complete transfer. After a broken transfer
@@ -75,11 +76,13 @@ class Arrival(msgspec.Struct, frozen=True):
     """Makes a `Boot` wait for the memory and the disks that `cell` sends once, with the secret `key`.
 
     The disks may start with any content. Only the chunks that differ are sent.
+    `leftovers` names, by volume, a detached disk of this host that probably has many of the chunks.
     """
 
     key: str
     cell: str
     machine: Machine
+    leftovers: dict[str, str] = {}
 
 
 class DescribeVm(Message, frozen=True):
@@ -133,6 +136,11 @@ class Crossing(msgspec.Struct):
     source: str = ""
     begun: bool = False
     complete: bool = False
+    leftovers: dict[str, str] = {}
+
+    @property
+    def sends_only_disks(self) -> bool:
+        return not (self.source or self.begun)
 
     def check_release(self, request: ContinueVm) -> None:
         if request.key != self.key:

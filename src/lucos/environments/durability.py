@@ -54,6 +54,14 @@ def may_roll_back(ve: VirtualEnvironment, vm: VmSpec) -> bool:
     return vm.leased and (asked or ve.reliability.restart_from is RestartFrom.IMAGE)
 
 
+def fails_over_from_store(ve: VirtualEnvironment, vm: VmSpec, lineages: Mapping[str, Lineage]) -> bool:
+    """Like `may_roll_back`, but false while the store lacks data that the VM brought from another site."""
+    from_image = ve.reliability.restart_from is RestartFrom.IMAGE
+    names = (name for name in volumes_of([vm]) if name in lineages and not (from_image and name == vm.id))
+    volumes = (lineages[name].current for name in names)
+    return may_roll_back(ve, vm) and not any(volume and volume.came_from for volume in volumes)
+
+
 def holder(vm: VmSpec, lineages: Mapping[str, Lineage], absent: Container[str]) -> str:
     """The host on which a VM that runs nowhere starts with the least to copy; "" if all are alike."""
     unsaved_bytes = Counter[str]()
@@ -91,6 +99,8 @@ def out_of_reach(vm: VmSpec, lineages: Mapping[str, Lineage], absent: Container[
         risk = "; it had no replica in sync" if volume.replicated else ""
         if volume.replicated and volume.replica:
             risk = f"; its replica is on {volume.replica}, which does not answer"
+        if site := volume.came_from:
+            risk += f"; this site's store lacks the data that came from {site}, whose trash keeps a copy"
         data = f"the newest data of {said(name)}"
         if volume.state is VolumeState.LOST:
             return f"{data} was on {listed(volume.removed) or 'a host that is gone'}{risk}"

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from lucos.environments.durability import copies_of, may_roll_back
+from lucos.environments.durability import copies_of, fails_over_from_store
 from lucos.environments.machine_state import cold
 from lucos.environments.messages import Surveyed
 from lucos.model import Configuration, Constraint, Resources, VmState
@@ -46,7 +46,7 @@ def exposure_of(survey: Surveyed, lineages: Mapping[str, Lineage], keepers: tupl
         vm.id: copies_of(vm, lineages)
         for ve in survey.ves
         for vm in ve.vms
-        if vm.leased and not may_roll_back(ve, vm)
+        if vm.leased and not fails_over_from_store(ve, vm, lineages)
     }
     return Exposure(
         write_problem(replace(problem, constraints=(*others, *at_boot))).decode(),

@@ -7,27 +7,26 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from lucos.actors import Reminder, address
+from lucos.actors import Reminder
 from lucos.actors.crossing import Arrival
-from lucos.actors.ports import Checkpoint
 from lucos.common.errors import Refused, from_wire
 from lucos.environments.context import ACTION_TIMEOUT_S, TrackerContext
-from lucos.environments.durability import may_roll_back
+from lucos.environments.durability import volumes_of
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.records import disk_claims
-from lucos.environments.records.checkpoints import leave_out
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.moves import MOVES, Move, Owner
-from lucos.environments.records.spans import SPANS
+from lucos.environments.records.spans import SPANS, Span
 from lucos.environments.records.ves import read
 from lucos.environments.workflows.parts import add_vm, drop_vm
 from lucos.environments.workflows.remove import retire
 from lucos.model import Boot, Outcome, VeState, VmSpec
 from lucos.resources import ownership
-from lucos.resources.messages import HOST, Execute
+from lucos.resources.messages import Execute
 from lucos.volumes.handover import Handover
 from lucos.volumes.lineage import Lineage, Why
 from lucos.volumes.records import change
+from lucos.volumes.transfers import notify
 
 
 class BootArrival(Reminder, frozen=True):
@@ -78,25 +77,27 @@ async def apply_move(ctx: TrackerContext, request: ApplyMove) -> tuple[Outcome, 
             return ()
         listed = any(vm.id == move.vm for vm in part.vms)
         if move.owner is Owner.HERE:
-            await add_vm(ctx, spec := span.spec(move.vm), running=True)
-            if may_roll_back(part, spec) and not (listed or spec.fresh):
-                # Its failover uses the store, which has only the VM's image so far.
-                ctx.world.send(address(move.host, HOST), Checkpoint(0, move.vm))
+            spec, arrived = span.spec(move.vm), partial(Lineage.with_current, came_from=move.peer)
+            for volume in () if listed else volumes_of([spec]):  # first: a listed VM can fail over
+                notify(ctx.world, await change(ctx.calls, volume, arrived))
+            await add_vm(ctx, spec, running=True)
         elif listed != move.incoming:
             aborted = move.incoming and move.peer in span.members
-            await _give_up(ctx, move, span.spec(move.vm), Why.RM if aborted else Why.REPLACED)
+            await _give_up(ctx, move, span, Why.RM if aborted else Why.REPLACED)
     return ()
 
 
-async def _give_up(ctx: TrackerContext, move: Move, spec: VmSpec, why: Why) -> None:
+async def _give_up(ctx: TrackerContext, move: Move, span: Span, why: Why) -> None:
+    spec = span.spec(move.vm)
     disks = [d for d in spec.disks if (record := await DISKS.get(ctx.calls, d.name)) and record.vm == spec.id]
     volumes = [spec.id, *(disk.kept for disk in disks)]
     await change(ctx.calls, spec.id, partial(replace, handover=Handover(move.key, move.peer, given=True)))
-    for volume in () if move.incoming else volumes:
-        await change(ctx.calls, volume, _departing)
+    for volume in volumes:
+        await change(ctx.calls, volume, partial(Lineage.with_current, span=span.id))
+        if not move.incoming:
+            await change(ctx.calls, volume, _departing)
     await retire(ctx, volumes, why)
     for disk in disks:
-        await leave_out(ctx.calls, disk.kept)
         await DISKS.delete(ctx.calls, disk.name)
     with suppress(ownership.StillOwned):  # then the host releases its record
         await ownership.free(ctx.calls, spec.id)

@@ -302,8 +302,8 @@ class Disks:
         """This and the next two calls are those of `DiskCrossings`."""
         self._ask(protocol.SendDisks(disks, path))
 
-    def receive_disks(self, disks: dict[str, str], path: str) -> None:
-        self._ask(protocol.ReceiveDisks(disks, path))
+    def receive_disks(self, disks: dict[str, str], path: str, leftovers: dict[str, str]) -> None:
+        self._ask(protocol.ReceiveDisks(disks, path, leftovers))
 
     def backlog(self, path: str, *, finish: bool = False) -> Backlog:
         return self._ask(protocol.DiskBacklog(path, finish))

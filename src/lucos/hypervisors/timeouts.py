@@ -129,7 +129,8 @@ class MigrationProgress(msgspec.Struct, frozen=True):
 class Pace:
     """Checks one migration for stalls about once a second. `limit_s` is its overall timeout (0: none)."""
 
-    def __init__(self, now_s: float, limit_s: float = 0.0) -> None:
+    def __init__(self, now_s: float, limit_s: float = 0.0, too_busy_hint: str = "") -> None:
+        self._hint = too_busy_hint or "raise [hypervisor] bandwidth_mibps, or allow post_copy on both hosts"
         self._until_s = now_s + limit_s if limit_s else inf
         self._limit_s = limit_s
         self._moved_s = now_s
@@ -149,7 +150,7 @@ class Pace:
             raise OperationFailed(
                 f"the guest writes {progress.dirty_mibps:.0f} MiB/s to its memory,"
                 f" and {progress.rate_mibps:.0f} MiB/s get through",
-                hint="raise [hypervisor] bandwidth_mibps, or allow post_copy on both hosts",
+                hint=self._hint,
             )
 
     @property

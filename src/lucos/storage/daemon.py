@@ -146,7 +146,7 @@ def serve(settings: ServiceSettings, ended: Event, predecessor: int = 0) -> None
         elif offered:
             handlers |= store_handlers(offered)
         durability, tasks = Durability(disks, blobs), ImageTasks(blobs, disks.replication)
-        uploads, crossings = Uploads(disks, blobs), DiskCrossings(disks.mirror)
+        uploads, crossings = Uploads(disks, blobs), DiskCrossings(disks.mirror, disks.borrowed)
         inventory = Inventory(settings.folder, disks, blobs, counter, fetch.status if fetch else None)
         memories = stack.enter_context(closing(Memories(settings.folder.with_name("memories"), blobs, peers)))
         backups = stack.enter_context(

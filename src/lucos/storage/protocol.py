@@ -269,10 +269,11 @@ class SendDisks(Request[None]):
 
 @request("receive_disks")
 class ReceiveDisks(Request[None]):
-    """The other end of `SendDisks`."""
+    """The other end of `SendDisks`. `leftovers` is as in `Arrival`."""
 
     disks: dict[str, str]
     path: str
+    leftovers: dict[str, str]
 
 
 @request("disk_backlog")

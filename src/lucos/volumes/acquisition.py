@@ -137,6 +137,7 @@ class Acquisition:
             replica=volume.replica if way.former else "",
             version=volume.version if goes_on else 0,
             origin=volume.origin if goes_on else source,
+            came_from=volume.came_from if goes_on and not way.force else "",
             begun=True,
             fresh=self._is_fresh(name),
             leased=spec.leased,
@@ -329,6 +330,8 @@ class Acquisition:
         lacks = "its newest writes"
         if source != LAST:
             lacks = f"all that was written since {source}"
+        elif before.came_from:
+            lacks = f"the data that came from {before.came_from}, and all later writes"
         else:
             with suppress(Unreachable):
                 image = (await look_up(self._calls, [name])).images[name]

@@ -44,10 +44,12 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `heir`: the disk name reserved for the replica, once a start has tried to promote it.
     `spare`: the disk uploaded last. Its host caches it for the next start, while there is free space.
     `unsaved_bytes`: the approximate amount not yet uploaded at the last report.
+    `came_from`: the site that its VM migrated from, until this site's store has the data that arrived.
 
     In the trash: `why` is the reason, `undo` the key of the undo record, and `kept_s` the time spent there.
     `stored`: the volume has an image. `warned`: an event has announced its expiry.
     `wanted`: a command has recently waited to recover it. `departed`: its VM migrated to another site.
+    `span`: the id of the spanning VE whose next migration to this site may reuse the volume's blocks.
     """
 
     id: str
@@ -68,6 +70,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     spare: str = ""
     asleep: bool = False
     unsaved_bytes: int = 0
+    came_from: str = ""
     why: Why | None = None
     undo: str = ""
     kept_s: float = 0.0
@@ -75,6 +78,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     warned: bool = False
     wanted: bool = False
     departed: bool = False
+    span: str = ""
 
     @property
     def image(self) -> str:
@@ -150,6 +154,12 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
             return None
         deleted = (volume for volume in self.aside if volume.state is VolumeState.DELETED)
         return next((volume for volume in deleted if volume.disk == self.current.spare), None)
+
+    def leftovers(self, span: str) -> dict[str, str]:
+        """By host: the best disk that an earlier stay or an aborted arrival has left in the trash."""
+        kept = (v for v in self.aside if v.span == span and v.hosts and v.state is not VolumeState.DELETED)
+        best_last = sorted(kept, key=lambda v: (v.departed, v.departed or v.unsaved_bytes.bit_length()))
+        return {volume.hosts[-1]: volume.disk for volume in best_last}
 
     def find(self, volume_id: str) -> Volume | None:
         return next((volume for volume in self.volumes if volume.id == volume_id), None)
@@ -227,7 +237,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         lineage = self.fork(why, self.name, undo, held=held) if self.current else self.add(VolumeState.STORED)
         assert lineage.current
         changes = {"origin": source, "begun": False, "asleep": False, "removed": (), "version": 0}
-        volume = lineage.current.off_hosts("revert", **changes)
+        volume = lineage.current.off_hosts("revert", came_from="", **changes)
         return lineage.put(volume).queue(Verb.REVERT, self.name, source)
 
     def with_heir(self) -> Lineage:
@@ -250,6 +260,10 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         volume = volume.off_hosts("open", disk=heir, hosts=(node,), removed=(), begun=True, asleep=False)
         return lineage.put(volume.after("close", unsaved_bytes=unsaved_bytes))
 
+    def with_current(self, **fields: Any) -> Lineage:
+        """Change fields of the current volume, unless that is missing or fresh."""
+        return self.put(replace(self.current, **fields)) if self.current and not self.current.fresh else self
+
     def without_version(self) -> Lineage:
         """Invalidate cached copies before the image changes, so that none is used during a store outage."""
         return self.put(replace(self.current, version=0, spare="")) if self.current else self
@@ -271,6 +285,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         if self.current or volume.removed:  # keep the trash entry for the disk on a removed host
             return self.revert(volume.image, why)
         back = volume.off_hosts("recover", why=None, undo="", stored=False, begun=True, departed=False)
+        back = replace(back, span="")
         others = tuple(each for each in self.aside if each.id != volume.id)
         return replace(self, current=back, aside=others).queue(Verb.RENAME, self.name, volume.image)
 
@@ -278,6 +293,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         """Record that a volume's disk is fully uploaded. Its hosts may then drop the disk."""
         spare = disk if volume.is_closed else ""
         safe = volume.off_hosts("store", version=version, stored=bool(volume.why), removed=(), spare=spare)
+        safe = replace(safe, came_from="")
         return self.put(safe).add(VolumeState.DELETED, disk=disk, hosts=volume.hosts, why=Why.REPLACED)
 
     def delete(self, volume: Volume) -> Lineage:

@@ -25,7 +25,7 @@ from lucos.actors.keeping import (
     LocalDisk,
     StoreDisk,
 )
-from lucos.actors.ports import HYPERVISOR, DomainChanged, Performed, Subscribe
+from lucos.actors.ports import HYPERVISOR, Checkpoint, DomainChanged, Performed, Subscribe
 from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
@@ -36,6 +36,7 @@ from lucos.resources.messages import (
     HOST,
     KEEPER,
     DriveMeasured,
+    Executed,
     PrepareVolumes,
     Purpose,
     VolumesChanged,
@@ -95,6 +96,7 @@ class VolumeManager(Actor):
         self._due: set[str] = set()
         self._doubts: dict[str, tuple[object, float]] = {}  # disk -> how it was, since when
         self._storing: dict[str, str] = {}  # disk -> image
+        self._arrivals: dict[str, dict[str, str]] = {}  # VM whose first upload runs -> its volumes' ids
         self._aborted: set[str] = set()  # disks in `_storing` whose upload this actor aborted
         self._wanted: set[str] = set()  # ids of volumes in the trash that must be uploaded
         self._evacuating: set[str] = set()  # disks that an evacuation must upload
@@ -350,6 +352,11 @@ class VolumeManager(Actor):
             wanted |= self._full
         elif volume and not volume.why:
             wanted |= not self._rest_s.get(disk.disk, inf)
+        if volume and volume.came_from and not volume.why and _needs_first_upload(disk):
+            self._due.add(name)
+            if disk.vm not in self._arrivals:
+                perform(self._store_arrival(disk.vm))
+            self._arrivals[disk.vm][name] = volume.id
         task = duty(lineage, node, disk, lasting=lasting, wanted=wanted)
         if task is not Duty.STORE:
             self._again_s.pop(disk.disk, None)
@@ -388,6 +395,22 @@ class VolumeManager(Actor):
         if answer is None or not answer.ok:
             raise OperationFailed(answer.error if answer else "its disk service does not answer")
         self._poll_in(0.0)
+
+    async def _store_arrival(self, vm: str) -> None:
+        """Upload the disks of a VM that came from another site. A later scan repeats a failed upload."""
+        ids = self._arrivals[vm] = {}
+
+        def step(lineage: Lineage) -> Lineage:
+            same = lineage.current and lineage.current.id == ids[lineage.name]
+            return lineage.with_current(came_from="") if same else lineage
+
+        answer: Executed | None = await self._calls.reply(HOST, partial(Checkpoint, vm=vm), STORE_S)
+        if answer and answer.ok:
+            with suppress(LucError):
+                for name in sorted(ids.keys() & {vm, *(image.partition("@")[0] for image in answer.images)}):
+                    await change(self._calls, name, step)
+        await self._calls.pause(SOON_S if answer and answer.ok else QUIET_S)
+        del self._arrivals[vm]
 
     async def _store(self, name: str, volume: Volume, disk: str, image: str) -> None:
         node = self.world.node
@@ -439,6 +462,10 @@ def _state(disk: LocalDisk) -> object:
     return replace(
         disk, progress="", at_risk="", unsaved_bytes=disk.unsaved_bytes.bit_length(), local_bytes=0
     )
+
+
+def _needs_first_upload(disk: LocalDisk) -> bool:
+    return bool(disk.vm) and not (disk.replicated or disk.asleep or disk.left or disk.arriving)
 
 
 def _is_changing(disk: LocalDisk) -> bool:

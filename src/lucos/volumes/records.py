@@ -69,6 +69,15 @@ async def change(
     return after
 
 
+async def given_away(calls: Calls, vms: Collection[str]) -> dict[str, str]:
+    """The VMs that another site owns, each with a text for users."""
+    return {
+        vm: f"it belongs to the site {lineage.handover.site}, which has yet to confirm that; see luc doctor"
+        for vm, lineage in (await read_named(calls, vms)).items()
+        if lineage.handover and lineage.handover.given
+    }
+
+
 async def clear_tombstones(calls: Calls, ve: str) -> None:
     """Let this site create VMs with the names of VMs that migrated away. No VM of the VE may be migrating."""
     for name, lineage in (await read_lineages(calls, f"{ve}.")).items():

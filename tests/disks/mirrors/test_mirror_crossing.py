@@ -3,12 +3,12 @@
 import random
 import socket
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from types import SimpleNamespace
 
 import pytest
 
-from lucos.common.errors import OperationFailed, Refused, Unreachable
+from lucos.common.errors import OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.disks.migration import crossing
 from lucos.disks.migration.crossing import DiskCrossings
 from lucos.disks.mirrors import Mirror
@@ -39,9 +39,9 @@ def disk(tmp_path, monkeypatch):
 
 
 @contextmanager
-def copying(source, target):
+def copying(source, target, borrowed=None):
     """Relays as the two agents do, and counts the bytes."""
-    service, sizes = DiskCrossings({"a": source, "b": target}.__getitem__), []
+    service, sizes = DiskCrossings({"a": source, "b": target}.__getitem__, borrowed), []
 
     def relay(near, far):
         with suppress(OSError):
@@ -62,7 +62,7 @@ def copying(source, target):
         listener = sockets.enter_context(socket.create_server(path, family=socket.AF_UNIX))
         sent = threads.submit(service.send, {"ve.a": "a"}, path)
         near = sockets.enter_context(listener.accept()[0])
-        received = threads.submit(service.receive, {"ve.a": "b"}, path)
+        received = threads.submit(service.receive, {"ve.a": "b"}, path, {"ve.a": "old"} if borrowed else {})
         far = sockets.enter_context(listener.accept()[0])
         threads.submit(relay, near, far), threads.submit(relay, far, near)
         try:
@@ -98,6 +98,26 @@ def test_writes_discards_and_commits_during_the_copy_arrive(disk, seed):
                 source.write(offset, memoryview(dice.randbytes(size_bytes)))
             else:
                 source.zero(offset, size_bytes)
+        copy.finish()
+    assert read(target) == read(source)
+
+
+def test_the_chunks_of_an_aborted_copy_do_not_cross_again(disk):
+    source, old, target = disk("a", IMAGE[::-1]), disk("old"), disk("b")
+    old.write(0, memoryview(IMAGE[::-1][: 62 * CHUNK]))
+    old.commit()
+    old.write(CHUNK, memoryview(b"stale"))
+    with copying(source, target, lambda _: nullcontext(old)) as copy:
+        assert copy.finish() < 5 * CHUNK
+    assert read(target) == read(source)
+
+
+def test_a_copy_does_without_a_deleted_leftover(disk):
+    def deleted(name):
+        raise UnknownObject(name)
+
+    source, target = disk("a", IMAGE[::-1]), disk("b")
+    with copying(source, target, deleted) as copy:
         copy.finish()
     assert read(target) == read(source)
 

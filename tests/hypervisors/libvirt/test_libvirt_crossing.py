@@ -15,6 +15,7 @@ from test_libvirt import LibvirtDriver, runner  # noqa: F401
 
 from lucos.actors.crossing import Arrival, ContinueVm, DescribeVm, SendVm
 from lucos.actors.keeping import Attachment
+from lucos.actors.ports import Checkpoint, Hold
 from lucos.agent.guests.streams import SocketStream
 from lucos.cluster.sites.link import FramedStream
 from lucos.common.errors import LucError, Unreachable
@@ -51,6 +52,8 @@ class Cells(LibvirtDriver):
     def __init__(self, hosts, folder):
         super().__init__(hosts, folder)
         self.client, self.serving, self.passing_bytes = Client(self), [], 2**60
+        self.connected = asyncio.Event()
+        self.connected.set()
         (folder / "console").mkdir()
         for host in OTHER:
             (folder / host).mkdir()
@@ -64,6 +67,7 @@ class Cells(LibvirtDriver):
         self.adapters[host].crossings.connect = partial(self.connect, host)
 
     async def connect(self, source, request, opening):
+        await self.connected.wait()
         near, far = [Wire(*await asyncio.open_connection(sock=end)) for end in socket.socketpair()]
         near.driver = far.driver = self
 
@@ -138,6 +142,8 @@ def test_a_writing_guest_runs_only_where_the_decision_says(play, monkeypatch):
         assert (await client.describe(spec)).ok  # hot-plugged, so at an unusual address
         await cells.console_shows(lambda: "flushed late" in cells.console(), "the data disk")
 
+        broken = []
+        cells.adapters["h2"].crossings.on_broken = lambda _vm, crossing: broken.append(crossing.key)
         await cells.expect(spec, "h1", "cut")
         assert "awaits no such migration" in (await cells.send("h1", "wrong")).error
         assert (await client.ask(ContinueVm, VM, "wrong")).ok
@@ -149,8 +155,17 @@ def test_a_writing_guest_runs_only_where_the_decision_says(play, monkeypatch):
         assert not (await client.ask(ContinueVm, VM, "cut", host="h2")).ok
         await cells.decide("h1", "cut")
 
-        await cells.transfer(spec, "h1", "aborted")
+        await cells.expect(spec, "h1", "aborted")
+        cells.connected.clear()
+        sending = asyncio.create_task(cells.send("h1", "aborted"))
+        await cells.until(lambda: VM in cells.adapters["h1"].crossings.holds.by_vm, "the transfer")
+        assert (await client.ask(Hold, VM, 7, 600.0, True)).ok
+        cells.connected.set()
+        assert (await client.ask(Checkpoint, VM, "", 7, True)).ok
+        assert (await sending).ok
+        assert "between sites" in (await client.ask(Checkpoint, VM)).error
         await cells.decide("h1", "aborted")
+        assert broken == ["cut"]
         await cells.more_flushes()
 
         await cells.transfer(spec, "h1", "there")

@@ -6,10 +6,12 @@ import asyncio
 
 import msgspec
 
-from lucos.actors.crossing import SendVm
+from lucos.actors.crossing import Crossing, SendVm
+from lucos.actors.ports import HYPERVISOR
 from lucos.agent.context import AgentContext
 from lucos.agent.guests.streams import ByteStream
 from lucos.agent.queries.trackers import member_of
+from lucos.cluster.sites.handover.messages import ArrivalBroken
 from lucos.cluster.sites.link import LINK_OFFSET, decode
 from lucos.cluster.sites.service import CALL_S, Sites
 from lucos.common.errors import UnknownObject
@@ -17,6 +19,7 @@ from lucos.hypervisors.adapters import Hypervisor
 from lucos.hypervisors.libvirt.adapter import LibvirtHypervisor
 from lucos.hypervisors.libvirt.crossing.crossings import Opening
 from lucos.model.host_port import at_port
+from lucos.resources.messages import HANDOVER
 
 STREAM, LOCATE = "crossing.stream", "crossing.locate"
 
@@ -42,8 +45,11 @@ def link_crossings(agent: AgentContext, sites: Sites, hypervisor: Hypervisor) ->
             opening = decode(await stream.read(), Opening)
         await crossings.accept(peer, opening, stream)
 
+    def broken(vm: str, crossing: Crossing) -> None:
+        agent.runtime.deliver(HANDOVER, ArrivalBroken(vm, crossing.key, crossing.source), HYPERVISOR)
+
     sites.answer(LOCATE, str, locate)
     if isinstance(hypervisor, LibvirtHypervisor):
         crossings = hypervisor.crossings
-        crossings.connect = connect
+        crossings.connect, crossings.on_broken = connect, broken
         sites.serve(STREAM, accept)

@@ -8,9 +8,9 @@ from __future__ import annotations
 import logging
 import shutil
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from threading import Event, Lock
@@ -631,6 +631,13 @@ class GuestDisks:
             mirror = self._opened(disk)
             self.replication.end(disk)
             return mirror
+
+    @contextmanager
+    def borrowed(self, disk: str) -> Iterator[Mirror]:
+        """Keep a stopped disk open for reading."""
+        with self.locks.held(disk):
+            self.check_over(self.folder(disk))
+            yield self.at_rest(disk)
 
     # --- Within -----------------------------------------------------------------------------------------
 

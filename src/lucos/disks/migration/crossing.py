@@ -10,14 +10,14 @@ import os
 import socket
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from math import inf
 from threading import Event, Lock
 from typing import Annotated
 
 import msgspec
 
-from lucos.common.errors import OperationFailed, Refused, Unreachable
+from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.disks.guest.nvram import places
 from lucos.disks.migration.frames import HEADER, body_bytes, content, frame, malformed
 from lucos.disks.mirrors import Mirror
@@ -194,8 +194,10 @@ class _Sender:
 class DiskCrossings:
     """`disks` maps volumes to the names of their disks here. `path` is the agent's socket for a transfer."""
 
-    def __init__(self, mirror: Callable[[str], Mirror]) -> None:
-        self._mirror = mirror
+    def __init__(
+        self, mirror: Callable[[str], Mirror], borrowed: Callable[[str], AbstractContextManager[Mirror]]
+    ) -> None:
+        self._mirror, self._borrowed = mirror, borrowed
         self._senders: dict[str, _Sender] = {}
 
     def send(self, disks: dict[str, str], path: str) -> None:
@@ -221,7 +223,7 @@ class DiskCrossings:
             sender.paused.set()
         return sender.backlog
 
-    def receive(self, disks: dict[str, str], path: str) -> None:
+    def receive(self, disks: dict[str, str], path: str, leftovers: dict[str, str]) -> None:
         """Return after the last flush."""
         mirrors, unflushed_bytes = self._mirrors(disks), 0
         with _connected(path) as peer:
@@ -235,6 +237,10 @@ class DiskCrossings:
                         if last:
                             return
                     case _Compare(volume=volume) if volume in mirrors:
+                        if volume in leftovers:
+                            _check_space(mirrors[volume])
+                            self._prefill(mirrors[volume], leftovers[volume], request.first)
+                            _flush(mirrors)
                         peer.send(_hashes(mirrors[volume], request))
                     case _Write(volume=volume, offset=offset, data=data) if volume in mirrors:
                         _write(mirrors[volume], offset, data)
@@ -244,6 +250,18 @@ class DiskCrossings:
                             _flush(mirrors)
                     case _:
                         raise malformed("the VM has no such disk")
+
+    def _prefill(self, mirror: Mirror, leftover: str, first: int) -> None:
+        """Copy a batch of chunks from an old disk. After a failure, the source only sends more."""
+        with suppress(LucError, OSError), self._borrowed(leftover) as old:
+            local = old.local
+            if local.chunk_bytes != mirror.local.chunk_bytes or first >= local.chunks:
+                return
+            hashes = (each.known_hashes(first, BATCH_CHUNKS) for each in (old, mirror))
+            for chunk, (known, present) in enumerate(zip(*hashes, strict=False), first):
+                if known is None or known != present:
+                    offset = chunk * local.chunk_bytes
+                    _write(mirror, offset, old.read_surely(offset, local.size(chunk)))
 
     def _mirrors(self, disks: Mapping[str, str]) -> dict[str, Mirror]:
         return {volume: self._mirror(disk) for volume, disk in disks.items()}

@@ -236,6 +236,9 @@ class Primary:
             return "no host of another site takes its replica"
         if not self.mirror.whole:
             return "it is still coming from its former host"
+        for each in self._replicas:
+            if each.awaited and monotonic() - each.heard_s < PATIENCE_S:
+                return f"after a migration, the old disk on {each.node} is becoming its replica"
         troubles = [f"{each.node} {_failure(each.error)}" for each in self._replicas if not each.in_step]
         return "; ".join(filter(None, dict.fromkeys((*troubles, self._trouble)))) or "it has no replica yet"
 

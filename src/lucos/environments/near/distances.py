@@ -18,9 +18,13 @@ ASK_S = 0.7
 
 
 class Sites:
-    """The sites of some hosts, each at the median of its hosts' coordinates. Names are in small letters."""
+    """The sites of some hosts, each at the median of its hosts' coordinates. Names are in small letters.
 
-    def __init__(self, members: Iterable[Member]) -> None:
+    Other cells have no coordinates. `cells_s` has the round trip from this cell to each of them.
+    """
+
+    def __init__(self, members: Iterable[Member], cells_s: Mapping[str, float] | None = None) -> None:
+        self._cells_s = cells_s or {}
         self.of = {member.node: member for member in members}
         places: dict[str, list[Coordinate]] = {}
         for member in self.of.values():
@@ -34,6 +38,8 @@ class Sites:
     def rtt_s(self, a: str, b: str) -> float:
         if a == b:
             return 0.0
+        if a in self._cells_s or b in self._cells_s:  # between two other cells: by way of this cell
+            return max(APART_MIN_S, self._cells_s.get(a, 0.0) + self._cells_s.get(b, 0.0))
         if a not in self._at or b not in self._at:
             return UNKNOWN_S
         return max(APART_MIN_S, distance_s(self._at[a], self._at[b]))

@@ -82,6 +82,7 @@ class Follower:
         self._entries: dict[str, tuple[UsersSeen, float]] = {}  # the last report of each host, and when
         self._measured_s: dict[str, dict[str, float]] = {}  # by address and host
         self._cells: dict[str, SiteUsers] = {}  # the VE's other cells that answer
+        self._cells_s: dict[str, float] = {}
         self._poll_s = 0.0
         self._search = _Retry()
         self._polling = self._moving = False
@@ -135,7 +136,7 @@ class Follower:
         for cell, users in self._cells.items():
             others.append(_any_host_of(cell))
             self._count(cell, users.uses, span_s)
-        self._sites = Sites((*view.of.values(), *others)) if others else view
+        self._sites = Sites((*view.of.values(), *others), self._cells_s) if others else view
         demand, self._demand = self._demand, {}
         servers = {port: (vms, self._sites_of(vms)) for port, vms in self._served().items()}
         # With round-robin balancing, each VM serves a share of all users.
@@ -231,7 +232,7 @@ class Follower:
         found: RemoteUsersFound | None = None
         if self._ve.is_part and any(vm.near_to and not site_in(vm.near_to) for vm in self._ve.on):
             found = await self._ctx.calls.reply(HANDOVER, partial(FindRemoteUsers, ve=self._ve.name), POLL_S)
-        self._cells = found.cells if found else {}
+        self._cells, self._cells_s = (found.cells, found.rtt_s) if found else ({}, {})
         for cell, users in self._cells.items():
             for each in users.rtt_s.keys() & self._measured_s.keys():
                 self._measured_s[each][_any_host_of(cell).node] = users.rtt_s[each]

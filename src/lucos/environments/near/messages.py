@@ -82,8 +82,11 @@ class FindRemoteUsers(Reminder, frozen=True):
 
 
 class RemoteUsersFound(Reminder, frozen=True):
+    """`rtt_s` has the round trip from this host to each cell."""
+
     call_id: int
     cells: dict[str, SiteUsers]
+    rtt_s: dict[str, Seconds] = {}
 
 
 class ExplainNear(Message, frozen=True):

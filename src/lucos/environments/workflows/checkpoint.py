@@ -41,7 +41,7 @@ from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.resources.host.orders import SILENCE_S
 from lucos.resources.messages import HOST, Executed
-from lucos.volumes.records import change_image, finish_tasks, read_named
+from lucos.volumes.records import change_image, finish_tasks, given_away, read_named
 from lucos.volumes.transfers import check
 
 # How long guests stay frozen without word from the coordinator, and how long it waits for word from a host.
@@ -69,6 +69,9 @@ async def make_checkpoint(ctx: TrackerContext, request: CheckpointVe) -> tuple[O
         number, hold = next_number(found), ctx.calls.number()
         survey = await ctx.survey(name)
         ve = resolve_ve(survey, name)
+        if ve.is_part:
+            given = await given_away(ctx.calls, [vm.id for vm in ve.vms])
+            ve = replace(ve, vms=tuple(vm for vm in ve.vms if vm.id not in given))
         if not (ve.on or (request.time_s and ve.off)):
             raise Refused(f"{name} has no VMs that run", hint=f"luc start {name}")
         check_no_checkpoint(survey, name)

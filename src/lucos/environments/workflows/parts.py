@@ -206,9 +206,8 @@ async def add_vm(ctx: TrackerContext, spec: VmSpec, *, running: bool) -> None:
         elif running and part.state is VeState.STOPPED:
             stopping = tuple(vm.id for vm in part.vms if vm.id not in part.off)
             part = replace(part, state=VeState.RUNNING, settled=True, stopping=stopping)
-        # A new life: no failover may use a checkpoint from an earlier stay of the VM.
         off = part.off if running else (*part.off, spec.id)
-        return replace(part, vms=(*part.vms, spec), off=off, life=ctx.calls.number())
+        return replace(part, vms=(*part.vms, spec), off=off)
 
     if spec.disks and (part := await read(ctx.calls, spec.ve)):
         for disk in spec.disks:

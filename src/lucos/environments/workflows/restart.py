@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from lucos.actors.ports import LAST, LEFT
 from lucos.common.errors import LucError, Refused
 from lucos.environments.context import TrackerContext, check_answers
-from lucos.environments.durability import holder, may_roll_back, out_of_reach, volumes_of
+from lucos.environments.durability import fails_over_from_store, holder, out_of_reach, volumes_of
 from lucos.environments.machine_state import cold, for_drivers, on_any_driver, with_board, with_machine_of
 from lucos.environments.messages import Surveyed, SwitchVe
 from lucos.environments.name_lookup import without
@@ -173,7 +173,7 @@ class Restarter:
         started = self._request.event == "start"
         for vm in specs:
             why, gone = out_of_reach(vm, self._lineages, absent), vm.id in self._request.lost
-            if gone if started else (gone or why) and may_roll_back(self._ve, vm):
+            if gone if started else (gone or why) and fails_over_from_store(self._ve, vm, self._lineages):
                 self.behind.add(vm.id)
             elif why:
                 unreached[vm.id] = why

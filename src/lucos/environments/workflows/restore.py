@@ -48,7 +48,7 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         ending = {vm: node for vm, node in locations(survey).items() if ve_of(vm) == name}
         check_still(survey, name)
         await check_rollback(ctx.calls, before, checkpoint.ve)
-        versions = await _versions(ctx, checkpoint)
+        versions = await _versions(ctx, checkpoint, before)
         disks = await read_disks(ctx) if has_disks(checkpoint.ve) else {}
         ve = owned_as(before, _as_it_was(checkpoint, versions, disks, life=ctx.calls.number()))
         # Saved memory can resume only with the volume that it was saved with.
@@ -109,17 +109,25 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
     return (*outcomes, *(Outcome(vm, True, VmState.READY, image=versions.get(vm, "")) for vm in ve.off))
 
 
-async def _versions(ctx: TrackerContext, checkpoint: VeCheckpoint) -> dict[str, str]:
+async def _versions(
+    ctx: TrackerContext, checkpoint: VeCheckpoint, ve: VirtualEnvironment | None
+) -> dict[str, str]:
     """The checkpoint's versions in the store, without those of data disks that were deleted since."""
     versions = await located(ctx.calls, checkpoint)
     for name in checkpoint.disks:
         if name not in versions and not name.endswith(OF_DISK):
             why = f"checkpoint {checkpoint.number} is not whole any more: {said(name)} was deleted"
             raise Refused(why, hint=f"luc checkpoint ls {checkpoint.ve.name} shows the others")
+    attached = {disk.kept for vm in ve.vms for disk in vm.disks} if ve and ve.span else set()
+    returned = {  # from another site, each as a new volume
+        name
+        for name, lineage in (await read_named(ctx.calls, attached & checkpoint.volumes.keys())).items()
+        if (volume := lineage.find(checkpoint.volumes[name])) and volume.departed
+    }
     return {
         n: version
         for n, version in versions.items()
-        if version == checkpoint.disks[n] or not n.endswith(OF_DISK)
+        if version == checkpoint.disks[n] or n in returned or not n.endswith(OF_DISK)
     }
 
 

@@ -29,6 +29,7 @@ from lucos.environments.name_lookup import (
 )
 from lucos.environments.records.disk_claims import claim_unowned
 from lucos.environments.records.locks import COPY_S
+from lucos.environments.records.spans import SPANS, check_not_moving
 from lucos.environments.records.ves import amend, overwrite, read
 from lucos.environments.workflows.boot_order import held_back
 from lucos.environments.workflows.checkpoint import make_checkpoint
@@ -57,7 +58,7 @@ from lucos.model.migration_cost import LARGE_MIB
 from lucos.resources.host.admission import NO_SLEEP
 from lucos.resources.messages import HOST, Execute, Executed
 from lucos.resources.plan_execution import nodes_of
-from lucos.volumes.records import read_named, with_replicas
+from lucos.volumes.records import given_away, read_named, with_replicas
 
 _WANTED = {
     VeState.WAITING: VmState.RUNNING,
@@ -93,7 +94,7 @@ async def switch(ctx: TrackerContext, request: SwitchVe) -> tuple[Outcome, ...]:
         elif waits := await held_back(ctx, ve, survey, ordered=bool(request.lost or here) and not ve.sleep):
             return (*endings, *waits)
         if ve.is_part:  # a VM between two sites must not hold up the others
-            given = await _given_away(ctx, ve)
+            given = await given_away(ctx.calls, [vm.id for vm in ve.vms])
             here = {vm.id: here[vm.id] for vm in ve.vms if vm.id in here and vm.id not in given}
             endings += tuple(
                 Outcome(vm, False, WAITING, error=given[vm]) for vm in request.restart if vm in given
@@ -133,15 +134,6 @@ async def switch(ctx: TrackerContext, request: SwitchVe) -> tuple[Outcome, ...]:
     if done and ve.state is VeState.SLEEPING and all(vm.id in here for vm in ve.on):
         return await _keep(ctx, ve.name, outcomes)
     return (*outcomes, *endings)
-
-
-async def _given_away(ctx: TrackerContext, ve: VirtualEnvironment) -> dict[str, str]:
-    """The VMs that the part lists although another site owns them, each with a text for users."""
-    return {
-        vm: f"it belongs to the site {lineage.handover.site}, which has yet to confirm that; see luc doctor"
-        for vm, lineage in (await read_named(ctx.calls, [vm.id for vm in ve.vms])).items()
-        if lineage.handover and lineage.handover.given
-    }
 
 
 async def _start_large_resumes(
@@ -200,6 +192,8 @@ async def _record_goal(
     ctx: TrackerContext, ve: VirtualEnvironment, event: str, here: Mapping[str, Instance], survey: Surveyed
 ) -> VirtualEnvironment:
     goal = after_ve_event(ve.state, event)
+    if ve.is_part and goal is not VeState.RUNNING and (span := await SPANS.get(ctx.calls, ve.name)):
+        check_not_moving(span.moving)
     _check_whole(ve, here, survey, waking=goal is VeState.RUNNING)
     sleep = ctx.calls.number() if goal is VeState.SLEEPING else ve.sleep
     ve = replace(ve, state=goal, settled=False, sleep=sleep)

@@ -213,6 +213,12 @@ class Adapter(ABC, Generic[M]):
     def _is_crossing(self, _vm: str) -> bool:
         return False
 
+    def _sends_only_disks(self, _vm: str) -> bool:
+        return False
+
+    def _in_checkpoint(self, vm: str) -> bool:
+        return vm in self._checkpointing or bool(self._checkpoints.holder(vm))
+
     def _no_crossing(self, vm: str) -> Refused:
         return Refused(f"{vm}: the hypervisor of {self._config.node} cannot migrate live between sites")
 
@@ -382,6 +388,7 @@ class Adapter(ABC, Generic[M]):
         interrupts = what in ("kill", "reset")
         busy = self._checkpointing if what == "checkpoint" else self._busy
         uploading = vm in self._checkpointing and what in _AFTER_CHECKPOINT
+        beside = what == "checkpoint" and self._sends_only_disks(vm)  # which may take days
         started_s = time.monotonic()
 
         def reply(error: LucError | None, done: _Done = _Done()) -> None:  # noqa: B008 - immutable
@@ -419,9 +426,9 @@ class Adapter(ABC, Generic[M]):
             reply(Refused("too many calls are under way on this hypervisor", hint="try again later"))
         elif interrupts:
             self._spawn(run())
-        elif self._is_crossing(vm):
+        elif self._is_crossing(vm) and not beside:
             reply(held_error(vm))
-        elif vm in self._busy or uploading or self._checkpoints.holder(vm) not in (0, hold):
+        elif (vm in self._busy and not beside) or uploading or self._checkpoints.holder(vm) not in (0, hold):
             reply(Refused(f"{vm} is busy: {self._busy.get(vm, 'checkpoint')}", hint="wait for it to end"))
         else:
             busy[vm] = what
@@ -474,6 +481,8 @@ class Adapter(ABC, Generic[M]):
         try:
             if self._is_crossing(request.vm):
                 raise held_error(request.vm)
+            if self._in_checkpoint(request.vm):
+                raise Refused(f"{request.vm} is busy: checkpoint", hint="wait for it to end")
             answer = VmDescribed(request.call_id, True, machine=await self._machine_of(request.vm))
         except LucError as error:
             answer = VmDescribed(request.call_id, False, error.in_full, error.kind)

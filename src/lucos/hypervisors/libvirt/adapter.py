@@ -55,7 +55,9 @@ class LibvirtHypervisor(Adapter[Domains]):
         parts = self.disks, self._checkpoints, config.disks_socket, self._commands
         self._spec_changes = Hotplug(self._call, self._ask, *parts)
         self._changes = Changes()
-        self.crossings = Crossings(config, self._call, self.disks, self._publish, self._migrations.waiting)
+        self.crossings = Crossings(
+            config, self._call, self.disks, self._publish, self._migrations.waiting, self._in_checkpoint
+        )
         self._connection: Connection | None = None
 
     # --- The connection -----------------------------------------------------------------------------
@@ -196,6 +198,9 @@ class LibvirtHypervisor(Adapter[Domains]):
 
     def _is_crossing(self, vm: str) -> bool:
         return vm in self.crossings.holds.by_vm
+
+    def _sends_only_disks(self, vm: str) -> bool:
+        return self._is_crossing(vm) and self.crossings.holds.by_vm[vm].sends_only_disks
 
     async def _abort(self, vm: str) -> None:
         await self.crossings.abort(vm)

@@ -52,7 +52,7 @@ class Checkpoints:
         domain = host.domain(vm)
         held = self._holds.get(domain)
         if held is None or held.number != number:
-            domain = host.idle_domain(vm, uploaded=True)
+            domain = host.idle_domain(vm, uploaded=True, checkpoint=True)
             domain.busy = "checkpoint"
             held = self._holds[domain] = _Hold(number)
         if still and held.since_s < 0.0:
@@ -91,7 +91,7 @@ class Checkpoints:
         `done` gets the fields of `Performed`.
         """
         now_s = self._simulation.now_s
-        domain = host.domain(vm) if number else host.idle_domain(vm, uploaded=True)
+        domain = host.domain(vm) if number else host.idle_domain(vm, uploaded=True, checkpoint=True)
         instant = Instant(now_s, now_s)
         if number:
             held = self._holds.get(domain)

@@ -56,7 +56,7 @@ class Crossings:
         self.abort(host, request.vm)
         domain.crossing, domain.incoming = None, False
         host.changed(domain)
-        if not domain.cold:
+        if crossing.begun and not domain.cold:
             self._guests.enter(domain, RUNNING)
             if crossing.source:
                 host.notify(domain, "arrived", crossing.source)
@@ -91,6 +91,10 @@ class Crossings:
                 tell(f"{left_s:.0f} s left")
                 yield from passing(min(left_s, STEP_S))
                 left_s -= STEP_S
+            while leaving.busy or leaving.uploading:
+                tell("waiting for its checkpoint")
+                yield from passing(STEP_S)
+            crossing.begun = True
             self._guests.enter(leaving, VmState.PAUSED)
             yield from passing(self._settings.switch_s)
             self._copy(leaving, arriving)

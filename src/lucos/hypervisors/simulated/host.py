@@ -315,10 +315,10 @@ class Host:
             raise UnknownObject(f"{vm} is not on {self.name}", hint="luc ps shows where VMs are")
         return domain
 
-    def idle_domain(self, vm: str, *, uploaded: bool = False) -> Domain:
+    def idle_domain(self, vm: str, *, uploaded: bool = False, checkpoint: bool = False) -> Domain:
         """Like `domain`, but raises `Refused` during an action, or until a checkpoint is `uploaded`."""
         domain = self.domain(vm)
-        if domain.crossing:
+        if domain.crossing and not (checkpoint and domain.crossing.sends_only_disks):
             raise held_error(vm)
         if busy := domain.busy or ("checkpoint" if uploaded and domain.uploading else ""):
             raise Refused(f"{vm} on {self.name} is busy: {busy}", hint="wait for it to end")

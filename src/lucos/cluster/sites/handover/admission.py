@@ -6,6 +6,8 @@ import secrets
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 
+from msgspec.structs import replace
+
 from lucos.access.owners.admission import admitted
 from lucos.access.owners.stock import images_in, sizes_of
 from lucos.access.quotas.accounts import ACCOUNTS
@@ -14,10 +16,13 @@ from lucos.actors.crossing import DescribeVm, VmDescribed
 from lucos.actors.ports import HYPERVISOR
 from lucos.agent.components import AgentComponents
 from lucos.agent.queries.trackers import SURVEY_TIMEOUT_S, survey_of
+from lucos.backups.control import registry as backups
+from lucos.backups.environments.schedules import duties
 from lucos.cluster.sites.handover.messages import Offer
 from lucos.cluster.sites.handover.protocol import unfinished
 from lucos.common.errors import Busy, Refused, UnknownObject, from_wire
 from lucos.environments.context import ACTION_TIMEOUT_S
+from lucos.environments.durability import has_kept_disks, volumes_of
 from lucos.environments.name_lookup import known_vms, unknown, ve_of
 from lucos.environments.near.relocation import BUSY_MAX
 from lucos.environments.records.moves import MOVES
@@ -28,6 +33,7 @@ from lucos.model.migration_cost import MoveCost
 from lucos.model.vm.features import lacked_feature
 from lucos.resources.messages import HOST, MigrateToSite, Snapshot, TakeSnapshot
 from lucos.resources.repair_problem import POLICY, holding
+from lucos.volumes.records import VOLUMES
 
 HOSTS_TRIED_MAX = 3
 
@@ -59,8 +65,18 @@ async def offer_for(agent: AgentComponents, request: MigrateToSite, peer: str) -
     if answer.machine is None:
         raise from_wire(answer.kind, answer.error)
     place, load = (request.site.lower(), request.host), (instance.demand.cpu_pct, instance.disk_mib)
-    key = secrets.token_hex(16)
-    return Offer(vm, key, span.id, span.revision, answer.machine, *place, *load, request.overbook)
+    key, backed_up = secrets.token_hex(16), await _is_backed_up(agent, spec)
+    return Offer(vm, key, span.id, span.revision, answer.machine, *place, *load, request.overbook, backed_up)
+
+
+async def _is_backed_up(agent: AgentComponents, spec: VmSpec) -> bool:
+    """Whether a schedule of this site would back the VM up. Each site has its own targets and schedules."""
+    part = await VES.get(agent, spec.ve)
+    if not (part and has_kept_disks(spec)):
+        return False
+    targets = [each.record for each in await backups.targets(agent)]
+    found = duties([replace(part, vms=(spec,))], targets, await backups.tag_schedules(agent), ())
+    return any(duty.state.name == part.name and not duty.state.error for duty in found)
 
 
 async def hosts_for(agent: AgentComponents, peer: str, offer: Offer) -> list[str]:
@@ -69,6 +85,9 @@ async def hosts_for(agent: AgentComponents, peer: str, offer: Offer) -> list[str
     spec = offer.machine.fit(span.spec(offer.vm))
     if move := await MOVES.get(agent, spec.id):
         raise unfinished(move)
+    if offer.backed_up and not await _is_backed_up(agent, spec):
+        hint = f"in {here}, run luc backup target add, and luc backup schedule add for a tag's schedule"
+        raise Refused(f"{peer} backs up {spec.id} on a schedule, and {here} would not", hint=hint)
     for image in sorted(images_in([spec])):
         try:
             await agent.check_image(image)
@@ -91,11 +110,23 @@ async def hosts_for(agent: AgentComponents, peer: str, offer: Offer) -> list[str
     if not takers:
         raise Busy(f"the hosts of {offer.site} are busy with other migrations")
 
-    def rank(name: str) -> tuple[int, int, float]:
+    leftovers = await leftovers_of(agent, spec, span.id)
+
+    def rank(name: str) -> tuple[int, bool, int, float]:
         fellows = sum(each.spec.ve == spec.ve for each in hosts[name].instances) if spec.constraints else 0
-        return fellows, hosts[name].busy, -_free(hosts[name]).cpu_pct
+        return fellows, name not in leftovers, hosts[name].busy, -_free(hosts[name]).cpu_pct
 
     return sorted(takers, key=rank)[:HOSTS_TRIED_MAX]
+
+
+async def leftovers_of(agent: AgentComponents, spec: VmSpec, span_id: str) -> dict[str, dict[str, str]]:
+    """The `Arrival.leftovers` of each host that has any."""
+    found: dict[str, dict[str, str]] = {}
+    for volume in volumes_of([spec]):
+        if lineage := await VOLUMES.get(agent, f"{volume}/"):
+            for host, disk in lineage.leftovers(span_id).items():
+                found.setdefault(host, {})[volume] = disk
+    return found
 
 
 def _free(host: Snapshot) -> Resources:

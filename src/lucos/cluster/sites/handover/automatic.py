@@ -6,15 +6,19 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from itertools import pairwise
 
 import msgspec
 
 from lucos.actors import address
 from lucos.agent.components import AgentComponents
+from lucos.agent.guests.streams import ByteStream
 from lucos.agent.queries.nearness import follower_of
 from lucos.cluster.sites.handover.admission import own_snapshot
+from lucos.cluster.sites.link import unreachable
+from lucos.cluster.sites.service import CALL_S, Sites
 from lucos.common.backoff import Backoff
-from lucos.common.clock import rng
+from lucos.common.clock import now_s, rng
 from lucos.common.errors import LucError, Unreachable
 from lucos.environments.near.messages import (
     FindRemoteUsers,
@@ -33,7 +37,8 @@ from lucos.resources.load.demand import IDLE_CPU_PCT
 from lucos.resources.messages import HANDOVER, MigrateToSite, Snapshot
 from lucos.resources.repair_problem import holding
 
-USERS = "handover.users"
+USERS, ECHO = "handover.users", "handover.echo"
+ECHOES = 3
 PATIENCE_S = 30.0
 """A peak of load that ends within this time sends no VM over the WAN."""
 OFFERS_MAX = 8
@@ -90,6 +95,12 @@ class UsersQuery(msgspec.Struct, frozen=True):
 
 async def remote_users(agent: AgentComponents, request: FindRemoteUsers, sender: str) -> None:
     found: dict[str, SiteUsers] = {}
+    rtt_s: dict[str, float] = {}
+
+    async def measure(site: str) -> None:
+        with suppress(LucError, TimeoutError):
+            async with asyncio.timeout(CALL_S):
+                rtt_s[site] = await round_trip_s(agent.sites, site)
 
     async def ask(site: str, query: UsersQuery) -> None:
         with suppress(LucError):
@@ -98,8 +109,29 @@ async def remote_users(agent: AgentComponents, request: FindRemoteUsers, sender:
     with suppress(LucError):
         if span := await SPANS.get(agent, request.ve):
             query = UsersQuery(request.ve, span.id)
-            await asyncio.gather(*(ask(site, query) for site in span.members if site != agent.sites.name))
-    agent.runtime.deliver(sender, RemoteUsersFound(request.call_id, found), HANDOVER)
+            others = [site for site in span.members if site != agent.sites.name]
+            await asyncio.gather(*(ask(site, query) for site in others), *map(measure, others))
+    agent.runtime.deliver(sender, RemoteUsersFound(request.call_id, found, rtt_s), HANDOVER)
+
+
+async def round_trip_s(sites: Sites, site: str) -> float:
+    stream, times_s = await sites.open(site, ECHO), [now_s()]
+    try:
+        for _ in range(ECHOES):
+            await stream.write(b".")
+            if not await stream.read():
+                raise unreachable(site, "it hung up")
+            times_s.append(now_s())
+    finally:
+        await stream.close()
+    return min(later - earlier for earlier, later in pairwise(times_s))
+
+
+async def echo(_peer: str, stream: ByteStream) -> None:
+    async with asyncio.timeout(CALL_S):
+        for _ in range(ECHOES):
+            await stream.read()
+            await stream.write(b".")
 
 
 async def own_users(agent: AgentComponents, peer: str, query: UsersQuery) -> SiteUsers:

@@ -15,6 +15,7 @@ from lucos.actors.crossing import Arrival, ContinueVm, SendVm
 from lucos.actors.ports import HYPERVISOR, Performed
 from lucos.agent.components import AgentComponents
 from lucos.agent.guests.streams import ByteStream
+from lucos.cluster.sites.handover.admission import leftovers_of
 from lucos.cluster.sites.handover.messages import IS_OPEN, OFFER, TELL, Accepted, Decision, Inquiry, Offer
 from lucos.cluster.sites.link import read_message
 from lucos.cluster.sites.service import CALL_S, REQUEST_S
@@ -76,7 +77,7 @@ class AgentCell:
 
     async def is_peer_lost(self, move: Move) -> bool:
         span = await SPANS.get(self._agent, ve_of(move.vm))
-        return span is not None and move.peer not in span.members
+        return move.peer not in span.members if span else move.applied
 
     async def tell(self, move: Move, given: bool) -> None:
         await self._tell(move.peer, Decision(move.vm, move.key, given, wait=move.owner is not None))
@@ -123,7 +124,9 @@ class TargetCell(AgentCell):
     async def boot_held(self, move: Move) -> None:
         offer = self._offer
         span = await begin_move(self._agent, move.vm, offer.span_id, offer.revision, move.peer)
-        spec, arrival = offer.machine.fit(span.spec(move.vm)), Arrival(move.key, move.peer, offer.machine)
+        spec = offer.machine.fit(span.spec(move.vm))
+        leftovers = await leftovers_of(self._agent, spec, span.id)
+        arrival = Arrival(move.key, move.peer, offer.machine, leftovers.get(move.host, {}))
         await ask_tracker(self._agent, lambda c: BootArrival(c, spec, arrival, offer.overbook))
 
 

@@ -17,7 +17,15 @@ from lucos.cluster.etcd.member import authority_key
 from lucos.cluster.join.roster import REMOVED
 from lucos.cluster.sites.handover import protocol
 from lucos.cluster.sites.handover.admission import hosts_for, offer_for, quota_for
-from lucos.cluster.sites.handover.automatic import USERS, Overflow, UsersQuery, own_users, remote_users
+from lucos.cluster.sites.handover.automatic import (
+    ECHO,
+    USERS,
+    Overflow,
+    UsersQuery,
+    echo,
+    own_users,
+    remote_users,
+)
 from lucos.cluster.sites.handover.cells import AgentCell, SourceCell, TargetCell
 from lucos.cluster.sites.handover.messages import (
     IS_OPEN,
@@ -25,6 +33,7 @@ from lucos.cluster.sites.handover.messages import (
     TELL,
     Accepted,
     AdmitOffer,
+    ArrivalBroken,
     Decision,
     Inquiry,
     Offer,
@@ -83,6 +92,7 @@ class SiteHandover(Controller):
         agent.sites.answer(TELL, Decision, self._told)
         agent.sites.answer(IS_OPEN, Inquiry, lambda _, it: protocol.is_open(AgentCell(agent, it.vm), it.key))
         agent.sites.answer(USERS, UsersQuery, partial(own_users, agent))
+        agent.sites.serve(ECHO, echo)
 
     def start(self) -> None:
         super().start()
@@ -119,6 +129,8 @@ class SiteHandover(Controller):
                 pass
             case MigrateToSite() | AdmitOffer() | SettleMove():
                 self.spawn(self._answer(message, sender))
+            case ArrivalBroken():
+                self._once(message, partial(self._abandon, message))
             case FindRemoteUsers():
                 self.spawn(remote_users(self._agent, message, sender))
             case SiteFull() if self._agent.sites.federated:
@@ -214,6 +226,10 @@ class SiteHandover(Controller):
         except LucError as error:
             return error.message
         return ""
+
+    async def _abandon(self, arrival: ArrivalBroken) -> None:
+        """The source cannot commit, so a cut need not keep the VM's memory and the VE reserved."""
+        await protocol.learn(AgentCell(self._agent, arrival.vm), arrival.peer, arrival.key, False)
 
     # --- resumption ---------------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from lucos.actors import Message
+from lucos.actors import Message, Reminder
 from lucos.actors.crossing import Machine
 from lucos.environments.records.moves import Move
 from lucos.model.safe_strings import VmId
@@ -18,7 +18,10 @@ _Key = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 
 
 class Offer(msgspec.Struct, frozen=True):
-    """Answered by `Accepted`. An empty `host` is any host of `site`. `overbook` is as in `Execute`."""
+    """Answered by `Accepted`. An empty `host` is any host of `site`. `overbook` is as in `Execute`.
+
+    `backed_up`: the source makes scheduled backups of the VM.
+    """
 
     vm: VmId
     key: _Key
@@ -30,6 +33,7 @@ class Offer(msgspec.Struct, frozen=True):
     cpu_pct: Annotated[float, Meta(ge=0, le=1e6)]
     disk_mib: Annotated[int, Meta(ge=0, le=2**40)]
     overbook: bool
+    backed_up: bool = False
 
 
 class Accepted(msgspec.Struct, frozen=True):
@@ -56,6 +60,14 @@ class AdmitOffer(Message, frozen=True):
     call_id: int
     peer: str
     offer: Offer
+
+
+class ArrivalBroken(Reminder, frozen=True):
+    """From this host's hypervisor: the only transfer of an arrival has ended before it was complete."""
+
+    vm: str
+    key: str
+    peer: str
 
 
 class SettleMove(Message, frozen=True):

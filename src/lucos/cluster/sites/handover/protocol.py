@@ -93,6 +93,7 @@ async def depart(cell: Source, move: Move) -> None:
         await cell.offer(move)
     except LucError:  # the target has no data, so the VM need not wait for the target
         await cell.change_handover(partial(aborted, move.key))
+        await cell.unlock(move)
         await _close(cell, move)
         raise
     await cell.send(move)
@@ -139,6 +140,8 @@ async def settle(cell: Cell, key: str, role: Role) -> bool:
         return True
     if not move.applied:
         await _apply(cell, move, role)
+    if role is not Role.FOR_SILENT:
+        await cell.unlock(move)  # local changes must not wait for the peer
     if not await _may_close(cell, move) or role is Role.FOR_SILENT:
         return False
     await _close(cell, move)
@@ -187,7 +190,6 @@ async def _may_close(cell: Cell, move: Move) -> bool:
 
 
 async def _close(cell: Cell, move: Move) -> None:
-    await cell.unlock(move)
     await cell.change_move(lambda now: None if now and now.key == move.key else now)
 
 

@@ -26,6 +26,7 @@ from lucos.hypervisors.timeouts import Step
 from lucos.model import Platform, VmState
 
 _ABORTED = "the migration was aborted"
+_POLL_S = 0.25
 
 T = TypeVar("T")
 
@@ -57,11 +58,14 @@ class Crossings:
         disks: Disks,
         publish: Callable[[DomainChanged], None],
         steps: dict[str, Step],
+        in_checkpoint: Callable[[str], bool],
     ) -> None:
         self._settings, self._call, self._disks = settings, call, disks
-        self._publish, self._steps = publish, steps
+        self._publish, self._steps, self._in_checkpoint = publish, steps, in_checkpoint
         self.holds = Holds(settings.saved_dir)
         self.connect: Callable[[SendVm, Opening], Awaitable[Stream]] = _no_link
+        self.on_broken: Callable[[str, Crossing], None] = lambda _vm, _crossing: None
+        """Hears of an arrival that can never be complete, so that its source cannot commit."""
         self._running: dict[str, _Running] = {}
         self._disk_streams: dict[str, asyncio.Future[Stream]] = {}
         self._killed: dict[str, Crossing] = {}  # until libvirt reports the end
@@ -80,7 +84,14 @@ class Crossings:
     async def _send(self, request: SendVm, platform: Platform) -> float:
         vm, crossing = request.vm, Crossing(request.key)
 
+        def tell(step: Step) -> None:
+            self._steps[vm] = step
+            if self._in_checkpoint(vm):  # its upload counts as progress
+                del self._steps[vm]
+
         async def begin() -> None:
+            while self._in_checkpoint(vm):
+                await asyncio.sleep(_POLL_S)
             crossing.begun = True
             await self.holds.save(vm)
 
@@ -94,7 +105,7 @@ class Crossings:
             await heartbeat(memory)  # the target is ready for the second stream
             disks = await self.connect(request, Opening(vm, request.key, "disks"))
             stack.push_async_callback(disks.close)
-            paused_ms = await transfer.send(memory, disks, begin, partial(self._steps.__setitem__, vm))
+            paused_ms = await transfer.send(memory, disks, begin, tell)
         await self._complete(vm, crossing)
         return paused_ms
 
@@ -112,7 +123,7 @@ class Crossings:
         await self._call(vm, lambda _: self._disks.backlog(""))  # an older disk service refuses
         self.holds.machines[vm] = machine
         try:
-            await self.holds.add(vm, Crossing(arrival.key, arrival.cell))
+            await self.holds.add(vm, Crossing(arrival.key, arrival.cell, leftovers=arrival.leftovers))
             await boot()
         except Exception:
             await self.holds.drop(vm)
@@ -147,9 +158,13 @@ class Crossings:
         try:
             await self.holds.save(vm)
             with closing(await self._transfer(vm)) as transfer:
-                await transfer.receive(memory, disks, partial(self._complete, vm, crossing))
+                await transfer.receive(
+                    memory, disks, crossing.leftovers, partial(self._complete, vm, crossing)
+                )
         finally:
             del self._disk_streams[vm]
+            if not crossing.complete:
+                self.on_broken(vm, crossing)
 
     # --- Both -------------------------------------------------------------------------------------------
 

@@ -36,6 +36,7 @@ SILENCES_MAX = 4
 _POLL_S = 0.25
 _READ_BYTES = 1 << 20
 _ALIVE, _COMPLETE = b".", b"!"
+_TOO_BUSY = "try again when the guest is idle, or raise [hypervisor] bandwidth_mibps if that limits the rate"
 
 T = TypeVar("T")
 
@@ -140,7 +141,7 @@ class Transfer:
             if user := known_user(self._settings.disks_dir):
                 reserve(path, user)
             await self._ask(partial(qemu.start_sending, socket=self._memory_path))
-            self._pace = Pace(time.monotonic(), self._settings.migration_timeout_s)
+            self._pace = Pace(time.monotonic(), self._settings.migration_timeout_s, _TOO_BUSY)
             connection, _ = await self._loop.sock_accept(listener)
         async with _reading(connection) as reader:
             while data := await reader.read(_READ_BYTES):
@@ -159,7 +160,11 @@ class Transfer:
     # --- The target -------------------------------------------------------------------------------------
 
     async def receive(
-        self, memory: Stream, disks: Awaitable[Stream], complete: Callable[[], Awaitable[None]]
+        self,
+        memory: Stream,
+        disks: Awaitable[Stream],
+        leftovers: dict[str, str],
+        complete: Callable[[], Awaitable[None]],
     ) -> None:
         """`complete` runs when everything has arrived, before the source hears of it."""
 
@@ -169,7 +174,7 @@ class Transfer:
                 await asyncio.sleep(HEARTBEAT_S)
 
         async def receive_disks() -> None:
-            await self._relay_disks(await disks, self._disks.receive_disks)
+            await self._relay_disks(await disks, partial(self._disks.receive_disks, leftovers=leftovers))
 
         await together(self._receive_memory(memory), receive_disks(), beside=beat())
         await complete()
