@@ -293,6 +293,18 @@ def test_a_cut_transfer_frees_both_sites_and_resumes_on_the_same_host():
     play(story)
 
 
+def test_a_refusal_names_the_next_step():
+    async def story(history):
+        paris = history.agent("paris")
+        with pytest.raises(LucError, match="h5 is neither a site nor a host of paris"):
+            await paris.call(requests.Migrate("shop.db", "h5"))
+        assert await history.type("paris", requests.Stop("shop.db"))
+        with pytest.raises(LucError, match="is stopped"):
+            await paris.call(requests.Migrate("shop.db", "lyon"))
+
+    play(story)
+
+
 def test_the_site_link_measures_the_round_trip():
     async def story(history):
         rtt_s = await round_trip_s(history.agent("paris").sites, "lyon")

@@ -90,6 +90,11 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.why in (Why.RM, Why.RESTORE)
 
     @property
+    def is_unexpected(self) -> bool:
+        """Whether users should hear that the volume is in the trash."""
+        return not (self.undoable or self.departed)
+
+    @property
     def is_closed(self) -> bool:
         """Whether its VM has ended, and one host has all of its disk."""
         return (

@@ -26,7 +26,7 @@ from lucos.actors.keeping import (
     StoreDisk,
 )
 from lucos.actors.ports import HYPERVISOR, Checkpoint, DomainChanged, Performed, Subscribe
-from lucos.common.errors import LucError, OperationFailed, Refused
+from lucos.common.errors import ErrorKind, LucError, OperationFailed, Refused
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.redundancy import is_temporary
@@ -326,7 +326,7 @@ class VolumeManager(Actor):
             was = before.find(volume.id)
             known = was and was.state is volume.state and node in was.hosts
             new = volume.state is VolumeState.ASIDE and not known
-            if new and not volume.undoable:
+            if new and volume.is_unexpected:
                 text = (
                     f"{said(name)} on {node} is in the trash; luc trash restore disk {volume.id} brings "
                     "it back"
@@ -409,6 +409,9 @@ class VolumeManager(Actor):
             with suppress(LucError):
                 for name in sorted(ids.keys() & {vm, *(image.partition("@")[0] for image in answer.images)}):
                     await change(self._calls, name, step)
+        elif answer and answer.kind is not ErrorKind.REFUSED:
+            text = f"{said(vm)} is only on {self.world.node}: {answer.error}"
+            self.world.emit(EventKind.VOLUME_UNSAVED, vm, text)
         await self._calls.pause(SOON_S if answer and answer.ok else QUIET_S)
         del self._arrivals[vm]
 

@@ -11,13 +11,23 @@ from lucos.model.vm.redundancy import AT_RISK
 from lucos.volumes.lineage import Lineage, Volume, Why, said
 
 UNTRACKED = "unknown: a host of an earlier release had it last"
-REASONS = {
+_REASONS = {
     Why.RM: "removed",
     Why.RESTORE: "before luc checkpoint restore",
     Why.LOST: "its VM continued without it",
     Why.REPLACED: "replaced by other data",
     Why.ORPHAN: "no VM has it",
 }
+
+
+def trash_reason(volume: Volume) -> str:
+    if volume.why and volume.span:
+        return (
+            "its VM migrated to another site"
+            if volume.departed
+            else "an aborted migration; may be incomplete"
+        )
+    return _REASONS[volume.why] if volume.why else ""
 
 
 def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str], risk: str = "") -> str:

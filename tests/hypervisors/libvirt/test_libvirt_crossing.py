@@ -5,6 +5,7 @@
 import asyncio
 import shutil
 import socket
+from collections import Counter
 from contextlib import suppress
 from functools import partial
 from uuid import uuid4
@@ -40,6 +41,7 @@ class Wire(SocketStream):
     """Falls silent when the driver's `passing_bytes` are used up."""
 
     async def write(self, data):
+        self.driver.sent_bytes[self.name] += len(data)
         self.driver.passing_bytes -= len(data)
         if self.driver.passing_bytes < 0:
             await asyncio.Future()
@@ -52,7 +54,7 @@ class Cells(LibvirtDriver):
     def __init__(self, hosts, folder):
         super().__init__(hosts, folder)
         self.client, self.serving, self.passing_bytes = Client(self), [], 2**60
-        self.connected = asyncio.Event()
+        self.connected, self.sent_bytes = asyncio.Event(), Counter()
         self.connected.set()
         (folder / "console").mkdir()
         for host in OTHER:
@@ -70,6 +72,7 @@ class Cells(LibvirtDriver):
         await self.connected.wait()
         near, far = [Wire(*await asyncio.open_connection(sock=end)) for end in socket.socketpair()]
         near.driver = far.driver = self
+        near.name = far.name = opening.key, opening.stream
 
         async def serve(stream):
             try:
@@ -90,8 +93,8 @@ class Cells(LibvirtDriver):
         described = await self.client.ask(DescribeVm, VM, host=source)
         assert described.ok, described
         machine, target = described.machine, OTHER[source]
-        arrival = Arrival(key, source, machine)
         leftovers = (await self.client.disks(target)).values()
+        arrival = Arrival(key, source, machine, {it.volume: it.disk for it in leftovers if it.volume == VM})
         volumes = {it.volume: Attachment(str(uuid4()), it.disk) for it in leftovers if it.volume != VM}
         options = {"spec": machine.fit(spec), "arrival": arrival, "volumes": volumes}
         await self.client.done(Boot(VM, target), target, **options)
@@ -142,6 +145,7 @@ def test_a_writing_guest_runs_only_where_the_decision_says(play, monkeypatch):
         assert (await client.describe(spec)).ok  # hot-plugged, so at an unusual address
         await cells.console_shows(lambda: "flushed late" in cells.console(), "the data disk")
 
+        await client.ran("dd if=/dev/urandom of=/disk/noise bs=1M count=4; sync")
         broken = []
         cells.adapters["h2"].crossings.on_broken = lambda _vm, crossing: broken.append(crossing.key)
         await cells.expect(spec, "h1", "cut")
@@ -166,6 +170,7 @@ def test_a_writing_guest_runs_only_where_the_decision_says(play, monkeypatch):
         assert "between sites" in (await client.ask(Checkpoint, VM)).error
         await cells.decide("h1", "aborted")
         assert broken == ["cut"]
+        assert cells.sent_bytes["cut", "disks"] - cells.sent_bytes["aborted", "disks"] > 3 << 20
         await cells.more_flushes()
 
         await cells.transfer(spec, "h1", "there")

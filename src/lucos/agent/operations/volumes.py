@@ -37,7 +37,7 @@ from lucos.model.tags import has_tags
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.monitoring.data_at_risk import ClusterRedundancy
 from lucos.volumes.lineage import Lineage, Volume
-from lucos.volumes.safety import REASONS, UNTRACKED, safety
+from lucos.volumes.safety import UNTRACKED, safety, trash_reason
 
 
 class VolumeRows:
@@ -79,7 +79,7 @@ class VolumeRows:
             hosts=volume.hosts,
             unsaved_mib=(disk or volume).unsaved_bytes / 2**20,
             safety=safety(volume, disk, self._absent, risk),
-            why=REASONS[volume.why] if volume.why else "",
+            why=trash_reason(volume),
             fetched=disk.fetched if disk else "",
         )
 

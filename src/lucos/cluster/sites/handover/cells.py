@@ -111,7 +111,10 @@ class AgentCell:
         part = await VES.get(self._agent, ve_of(move.vm))
         if move.incoming and part and any(vm.id == move.vm for vm in part.vms):
             return  # the peer has offered a VM that this cell owns
-        order = partial(Execute, action=Kill(move.vm, move.host), cause=f"the site {move.peer} has it")
+        cause = (
+            f"this copy is not needed: the VM {'stays in' if move.incoming else 'migrated to'} {move.peer}"
+        )
+        order = partial(Execute, action=Kill(move.vm, move.host), cause=cause)
         with suppress(UnknownObject):
             await performed(self._agent, HOST, order)
 

@@ -8,6 +8,7 @@ from lucos.agent.operations.trackers import with_progress
 from lucos.cluster.sites.handover.controller import ask_handover
 from lucos.cluster.sites.spans.members import add_member
 from lucos.common.errors import Refused, UnknownObject
+from lucos.common.plain import listed
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import host_of, instances_of, resolve_ve, ve_of
 from lucos.environments.records.spans import check_movable
@@ -15,6 +16,7 @@ from lucos.model import Outcome, VmState
 from lucos.resources.messages import MigrateToSite
 
 SILENCE_S = 30.0
+_RUNNING_ONLY = "only a running VM migrates between sites"
 
 
 async def destination_of(context: Context, survey: Surveyed, vm: str, name: str) -> tuple[str, str]:
@@ -27,7 +29,10 @@ async def destination_of(context: Context, survey: Surveyed, vm: str, name: str)
     except UnknownObject:
         if slash:
             raise
-        return "", name
+        if name in context.agent.present() or await context.agent.roster.knows(name):
+            return "", name
+        hint = f"write SITE/HOST for a host of another site; the sites are {listed(sorted(sites.cells), 8)}"
+        raise UnknownObject(f"{name} is neither a site nor a host of {sites.name}", hint=hint) from None
     if not slash and await context.agent.roster.knows(name):
         return "", name
     if cell.name != sites.name:
@@ -41,9 +46,11 @@ async def destination_of(context: Context, survey: Surveyed, vm: str, name: str)
 
 
 async def migrate_to_site(context: Context, survey: Surveyed, vm: str, site: str, host: str) -> list[Outcome]:
+    if vm in resolve_ve(survey, ve_of(vm)).off:
+        raise Refused(f"{vm} is stopped", hint=f"{_RUNNING_ONLY}: luc start {vm}")
     source, instance = host_of(survey, vm), instances_of(survey)[vm]
     if instance.state is not VmState.RUNNING:
-        raise Refused(f"{vm} is {instance.state}", hint="only a running VM migrates between sites")
+        raise Refused(f"{vm} is {instance.state}", hint=_RUNNING_ONLY)
     # Refuse before the VE gets another site.
     Machine.of(instance.spec)
     check_movable(resolve_ve(survey, ve_of(vm)), vm)

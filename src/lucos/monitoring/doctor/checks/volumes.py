@@ -54,7 +54,9 @@ def judge_volumes(
     losers = []
     for lineage in lineages:
         name, volume = lineage.name, lineage.current
-        losers += [each.id for each in lineage.aside if each.state is VolumeState.ASIDE and not each.undoable]
+        losers += [
+            each.id for each in lineage.aside if each.state is VolumeState.ASIDE and each.is_unexpected
+        ]
         if volume is None or volume.fresh:
             continue
         if volume.state is VolumeState.LOST and not volume.replicated:
@@ -68,6 +70,9 @@ def judge_volumes(
         elif host and (why := reports[host].failed.get(name)):
             text = f"{said(name)} is only on {host}, which cannot store it now: {why}"
             yield Finding(host, CHECK, Status.WARNING, text, "luc disk ls")
+        elif host and volume.came_from and not volume.replicated:
+            text = f"{said(name)} came from {volume.came_from}, and is only on {host} until its first upload"
+            yield Finding(host, CHECK, Status.WARNING, text, "luc events shows the upload")
     if losers:
         text = f"{counted(len(losers), 'disk')} with data that no VM has: {listed(losers, 3)}"
         fix = "keep each with luc trash restore disk ID --as NAME, or delete it with luc trash rm ID"
