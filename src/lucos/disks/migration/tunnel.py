@@ -36,6 +36,14 @@ _ADDRESS_BYTES_MAX = 107
 log = logging.getLogger(__name__)
 
 
+def meeting_name(vm: str, uuid: str, folder: Path = MEETING) -> str:
+    """A unique socket name: the VM may migrate back while its previous tunnel is still closing."""
+    name = f"{secrets.token_hex(2)}.tunnelmigrate.dest.{vm}"
+    if len(os.fsencode(folder / name)) <= _ADDRESS_BYTES_MAX:
+        return name
+    return f"{secrets.token_hex(2)}.libvirt-{uuid}"  # hosts on 0.1.0 lack the AppArmor rule for this name
+
+
 class Way(msgspec.Struct, frozen=True):
     """A migration's local sockets: one to the destination's libvirtd, and one for the guest's memory."""
 
@@ -71,11 +79,7 @@ class Tunnel:
 
         The tunnel closes when libvirtd disconnects. Raises `Unreachable` or `Refused`.
         """
-        # A unique name: the VM may migrate back while its previous tunnel is still closing.
-        meeting = f"{secrets.token_hex(2)}.tunnelmigrate.dest.{vm}"
-        if len(os.fsencode(self._meeting / meeting)) > _ADDRESS_BYTES_MAX:
-            # Only a fallback: hosts on 0.1.0 lack the AppArmor rule for this name.
-            meeting = f"{secrets.token_hex(2)}.libvirt-{disk}"
+        meeting = meeting_name(vm, disk, self._meeting)
         dialler = self._disks.reach(address)
         with closing(_connect(dialler)) as connection:
             self._disks.send(disk, address, meeting)

@@ -20,7 +20,7 @@ from typing import Any, Protocol, TypeVar
 
 from lucos.common.errors import LucError, OperationFailed, Unreachable
 from lucos.disks.migration.frames import HEADER, body_bytes, content, frame
-from lucos.disks.migration.tunnel import MEETING
+from lucos.disks.migration.tunnel import MEETING, meeting_name
 from lucos.disks.mirrors.transfer import Throttle
 from lucos.disks.service.qemu_user import known_user, reserve
 from lucos.hypervisors.disk_client import Disks, names_of
@@ -85,7 +85,7 @@ class Transfer:
         self._call = call
         self._volumes = {volume: disk for disk, (volume, _) in names_of(uuid, spec).items()}
         self._disks_path = str(settings.disks_socket.with_name("leaving") / secrets.token_hex(8))
-        self._memory_path = str(MEETING / f"{secrets.token_hex(2)}.libvirt-{uuid}")
+        self._memory_path = str(MEETING / meeting_name(spec.id, uuid, settings.seen_from_here(str(MEETING))))
         self._loop = asyncio.get_running_loop()
         self._threads = ThreadPoolExecutor(4, "crossing")
         self._throttle = Throttle(settings.bandwidth_mibps * 2**20)
