@@ -106,6 +106,7 @@ test-sites: deb  ## autonomous sites of 3, 3 and 1 stock servers are cut off in 
 
 test-split: deb  ## four stock servers of 0.3.0 are upgraded and split while guests write, then cut (as root)
 	@$(BIN)/pytest -q -x tests/servers/release/site_split.py </dev/null
+	@$(BIN)/pytest -q -x tests/servers/release/split_founder_loss.py </dev/null
 
 histories-servers: deb  ## commands and faults on four stock servers, whose guests lose nothing (as root); HISTORIES=20, SEED=N
 	@$(BIN)/python tests/servers/histories.py --histories $(or $(HISTORIES),20) --seed $(or $(SEED),1) $(if $(ONLY),--only $(ONLY))
