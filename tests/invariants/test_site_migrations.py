@@ -244,10 +244,10 @@ async def checkpointed(agent):
     return [vm.id for vm in (await CHECKPOINTS.values(agent))[-1].ve.vms]
 
 
-async def start_transfer(history, host="h5"):
+async def start_transfer(history, target="lyon/h5"):
     paris = history.agent("paris")
-    moving = asyncio.create_task(paris.call(requests.Migrate("shop.db", f"lyon/{host}")))
-    while f"lyon/{host}" not in {row.migrating_to for row in await paris.call(requests.Ps())}:
+    moving = asyncio.create_task(paris.call(requests.Migrate("shop.db", target)))
+    while target not in {row.migrating_to for row in await paris.call(requests.Ps())}:
         assert not moving.done(), moving.result()
         await asyncio.sleep(0.05)
     return moving
@@ -277,7 +277,7 @@ def test_a_vm_in_doubt_does_not_hold_up_the_checkpoints_of_others():
 def test_a_cut_transfer_frees_both_sites_and_resumes_on_the_same_host():
     async def story(history):
         paris, lyon, target = history.agent("paris"), history.agent("lyon"), history.luc.fleet.host("h6")
-        moving = await start_transfer(history, "h6")
+        moving = await start_transfer(history, "lyon/h6")
         history.cut(SITES["lyon"])
         assert not (await moving).ok
         key = target.domains["shop.db"].crossing.key
@@ -289,6 +289,21 @@ def test_a_cut_transfer_frees_both_sites_and_resumes_on_the_same_host():
         history.luc.heal()
         await history.wait(40.0)
         assert (await paris.call(requests.Migrate("shop.db", "lyon"))).node == "lyon/h6"
+
+    play(story)
+
+
+def test_a_power_cut_during_an_arrival_does_not_keep_other_vms_down():
+    async def story(history):
+        assert (await history.agent("paris").call(requests.Migrate("shop.web", "nice"))).ok
+        moving = await start_transfer(history, "nice/h7")
+        history.calm_s["nice"] = 1e9
+        history.luc.crash_host("h7")
+        await history.wait(2.0)
+        history.luc.repair_host("h7")
+        assert not (await moving).ok
+        await history.wait(60.0)
+        assert history.site_of("shop.web") == "nice"
 
     play(story)
 

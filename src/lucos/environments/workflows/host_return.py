@@ -107,7 +107,10 @@ async def wake(ctx: TrackerContext, request: WakeVms) -> tuple[Outcome, ...]:
         off = known if ve.state in (VeState.STOPPED, VeState.TERMINATED) else {*ve.off, *ve.ending}
         gone |= {vm: f"it was stopped while {here} was unreachable" for vm in suspended if vm in off}
         if gone:
-            return await _end(ctx, gone)
+            ended = await _end(ctx, gone)
+            if suspended.keys() - gone.keys():  # the caller asks again, for the other VMs
+                raise Refused(f"{here} has yet to resume VMs of {name}")
+            return ended
         if ve.state not in (VeState.RUNNING, VeState.PAUSED):
             return ()
         if any(view.frozen for view in suspended.values()):
