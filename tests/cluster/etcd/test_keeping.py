@@ -18,6 +18,7 @@ from lucos.actors.real.etcd.cluster import EtcdCluster
 from lucos.actors.real.etcd.registry import EtcdRecords
 from lucos.agent.config import RegistryConfig
 from lucos.cluster import etcd
+from lucos.cluster.etcd.health import voters_answering
 from lucos.cluster.etcd.identity import Identity
 from lucos.cluster.etcd.member import client_url, tls
 from lucos.cluster.etcd.member import records as records_of
@@ -278,6 +279,17 @@ def test_one_host_goes_on_when_most_that_kept_the_registry_are_gone(tmp_path: Pa
             other.join(h1)
         await until(lambda: len(h1.keeper.endpoints) == 3, "three members")
         await h1.put("ve/web", b"1")
+        names = {host.config.agent.listen: host.config.agent.node for host in (h1, h2, h3)}
+        one_endpoint = replace(h1.config.registry, managed=False, etcd=(h1.keeper.endpoints[0],))
+        external = replace(h1.config, registry=one_endpoint)
+        for config in (h1.config, external):
+            assert sorted(await asyncio.to_thread(voters_answering, config, names, 30.0)) == [
+                "h1",
+                "h2",
+                "h3",
+            ]
+        names.popitem()
+        assert await asyncio.to_thread(voters_answering, external, names, 30.0) == {}
         h4.join(h1)
         with pytest.raises(Refused, match="works"):
             await asyncio.to_thread(etcd.recover, h1.config)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from ssl import Purpose
@@ -110,6 +110,24 @@ def judge(kind: str, members: Sequence[MemberHealth], copy: str = "", witness: s
         left = sorted({copy, *(member.host for member in voters if member.version)} - {"", witness})
         problems.append(Problem(text, _recovery_advice(kind, left or ["another voter"] * bool(witness))))
     return Health(kind, works, survival([member.host for member in voters]), tuple(members), tuple(problems))
+
+
+def voters_answering(config: AgentConfig, hosts: Mapping[str, str], timeout_s: float) -> dict[str, bool]:
+    """Whether each voter answers, by its host. `hosts` maps addresses to names. Blocks, and never raises.
+
+    Empty for an external etcd, unless each voter has the address of a different host.
+    """
+    if config.registry.managed:
+        return {one.host: not one.error for one in health(config, timeout_s).members if not one.learning}
+    urls = [*config.registry.etcd]
+    try:
+        secure = any(url.startswith("https:") for url in urls)
+        tls = certificates(config).context(Purpose.SERVER_AUTH) if secure else None
+        voters = [one for one in survey(EtcdCluster(urls, tls, timeout_s), {}) if not one.member.learns]
+    except (LucError, EtcdFailed):
+        return {}
+    found = {hosts.get(_host(one.member.peer_urls[0]), ""): one.seat.answers for one in voters}
+    return found if "" not in found and len(found) == len(voters) else {}
 
 
 def missing_members(config: AgentConfig, hosts: Collection[Member], timeout_s: float = 3.0) -> list[Problem]:

@@ -21,7 +21,7 @@ from lucos.agent.context import AgentContext
 from lucos.agent.controllers.controller import Controller
 from lucos.agent.queries.listings import node_rows, ve_rows, vm_rows
 from lucos.agent.queries.trackers import HEALTH_S, lineages_of, survey_of
-from lucos.cluster.etcd import health
+from lucos.cluster.etcd.health import voters_answering
 from lucos.cluster.etcd.member import authority_key
 from lucos.cluster.etcd.state_file import known_voters
 from lucos.cluster.sites.copies.lag import lags_of, with_lags
@@ -92,11 +92,11 @@ async def summarise(
     from lucos.environments.exposure import exposure_of
 
     survey, voters, voting = await survey_of(agent), known_voters(agent.config), set[str]()
-    if voters and not rows_only:
-        members = (await asyncio.to_thread(health, agent.config, HEALTH_S)).members
-        voters = tuple(member.host for member in members if not member.learning)
-        voting = {member.host for member in members if not (member.error or member.learning)}
     hosts = node_rows(survey, agent.members())
+    if (voters or agent.config.registry.etcd) and not rows_only:
+        names = {host.address: host.name for host in hosts}
+        answering = await asyncio.to_thread(voters_answering, agent.config, names, HEALTH_S)
+        voters, voting = (*sorted(answering),), {host for host in answering if answering[host]}
     if any(host.status != "alive" for host in hosts) and (copy := await DIRECTORY.get(agent)):
         # Gossip remembers the hosts of a site that was split off.
         others = copy.numbers.keys() - {copy.me}

@@ -9,7 +9,7 @@ from lucos.cluster.member_plan import majority
 from lucos.common.plain import listed
 from lucos.model.vm.exposure import Exposure
 
-UNCHECKED = Verdict(None, "the cluster does not manage its registry, so its voters are unknown")
+UNCHECKED = Verdict(None, "the cluster does not manage its registry, and cannot locate its voters")
 
 
 def site_rows(
