@@ -28,7 +28,16 @@ def test_views_switch_to_another_site(visit, tmp_path_factory):
             cluster.run(cluster.net.exchange())
             go(page, "#/sites")
             expect(page.get_by_role("row", name="lyon")).to_contain_text("unreachable")
+            expect(page.get_by_role("row", name="lyon")).to_contain_text("no other site can restart")
             check(page, "sites")
+            go(page, "#/overview")
+            page.reload()
+            expect(page.get_by_role("table", name="Last known VMs")).to_contain_text("shop.shop")
+            check(page, "site-unreachable")
+            page.get_by_role("link", name="Back to paris").click()
+            expect(page.get_by_role("list", name="Other sites")).to_contain_text("unreachable")
+            expect(page.get_by_text("1 thing to look at")).to_be_visible()
+            check(page, "other-sites")
         page.close()
 
 

@@ -89,9 +89,13 @@ class Remove(Request[None], frozen=True):
 
 
 class SiteLs(Request[list[answers.SiteRow]], frozen=True):
-    """The sites, and what each survives. `cached`: do not ask other autonomous sites."""
+    """The sites, and what each survives. `cached`: do not ask other autonomous sites.
+
+    `others`: list only other autonomous sites.
+    """
 
     cached: bool = False
+    others: bool = False
 
 
 class SiteJoin(Request[list[str]], frozen=True):

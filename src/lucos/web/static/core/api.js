@@ -67,8 +67,10 @@ async function send(path, sending) {
   }
 }
 
-/** The list of sites must load while the shown site is unreachable. @param {string} op */
-const pathOf = (op) => `${otherSite && op !== "sitels" ? `/sites/${otherSite}` : ""}/v1/${op}`;
+/** These lists must load while the shown site is unreachable. */
+const ASKED_HERE = ["sitels", "sitevms"];
+/** @param {string} op */
+const pathOf = (op) => `${otherSite && !ASKED_HERE.includes(op) ? `/sites/${otherSite}` : ""}/v1/${op}`;
 
 /** Reads, and joins the pages of a list. @type {Call} */
 export async function get(op, args = {}, { signal, onWarnings } = {}) {

@@ -12,6 +12,7 @@ import {
   mib,
   Note,
   number,
+  otherSite,
   overview,
   Page,
   percent,
@@ -21,6 +22,7 @@ import {
 } from "../kit.js";
 import { hostLink, link } from "./parts/cells.js";
 import { Moves } from "./parts/moves.js";
+import { isTroubled, LastKnownVms, OtherSites, useOtherSites } from "./parts/other-sites.js";
 import { LoadPlots } from "./parts/plots.js";
 import { SiteMap } from "./parts/site-map.js";
 import { VmTable } from "./parts/vm-table.js";
@@ -32,10 +34,11 @@ export default function Overview({ query }) {
   const { site } = query;
   const whole = useStore(overview);
   const ofSite = useQuery("overview", site ? { site } : null, { everyMs: 1000 });
+  const others = useOtherSites();
 
   /** @param {Luc.LucOverview} data */
   function content(data) {
-    const news = html`<${Concerns} data=${data} /><${Moves} />`;
+    const news = html`<${Concerns} data=${data} /><${OtherSites} rows=${others} /><${Moves} />`;
     if (!seesAll())
       return html`<${VmTable} query=${query} />
         <div class="columns">${news}</div>`;
@@ -50,18 +53,20 @@ export default function Overview({ query }) {
   return html`<${Page}
     title="Overview"
     crumb=${site && ["All sites", "#/overview"]}
-    actions=${whole.data && !whole.error && verdict(whole.data)}
+    actions=${whole.data && !whole.error && verdict(whole.data, others)}
   >
     <${Loaded} query=${site ? ofSite : whole}>${content}<//>
+    ${otherSite && whole.error && !whole.data && html`<${LastKnownVms} />`}
   <//>`;
 }
 
-/** @param {Luc.LucOverview} data */
-function verdict({ complete, concerns_total, age_s }) {
+/** @param {Luc.LucOverview} data @param {Luc.SiteRow[]} others */
+function verdict({ complete, concerns_total, age_s }, others) {
+  const total = concerns_total + others.filter(isTroubled).length;
   if (!complete) return html`<span class="state busy">Asking the hosts…</span>`;
   return html`${age_s > OLD_S && html`<small>as of ${duration(age_s)} ago</small>`}
-    <span class="state ${concerns_total ? "warn" : "ok"}"
-      >${concerns_total ? `${count(concerns_total, "thing")} to look at` : "All is well"}</span
+    <span class="state ${total ? "warn" : "ok"}"
+      >${total ? `${count(total, "thing")} to look at` : "All is well"}</span
     >`;
 }
 

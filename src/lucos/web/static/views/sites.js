@@ -13,6 +13,7 @@ import {
   useQuery,
   useStore,
 } from "../kit.js";
+import { stateOf } from "./parts/other-sites.js";
 
 /** @typedef {Partial<Luc.SiteRow> & {name: string, registry: string}} Row */
 
@@ -30,14 +31,9 @@ const verdict = (title, field) => ({
   title,
   wide: true,
   cell: ({ [field]: found }) =>
-    html`<span title=${found?.why}
-      >${found?.survives == null ? "unknown" : found.survives ? "survives" : "fails"}</span
-    >`,
+    html`<div>${found?.survives == null ? "unknown" : found.survives ? "survives" : "fails"}</div>
+      <small>${found?.why}</small>`,
 });
-
-/** @param {Row} row */
-const stateOf = (row) =>
-  row.age_s == null && !row.error ? "unknown" : row.hosts_up && !row.error ? "up" : "unreachable";
 
 /** @type {import("../kit.js").Column<Row>[]} */
 const COLUMNS = [
