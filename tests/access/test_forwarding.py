@@ -7,6 +7,7 @@ import os
 import socket
 import ssl
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPSConnection
@@ -15,6 +16,7 @@ import pytest
 
 from lucos.access import audit, gate
 from lucos.access.forwarding import origin, protocol
+from lucos.access.owners.meter import sample
 from lucos.agent.catalog import TABLE
 from lucos.agent.guests.streams import OPENED
 from lucos.api import requests
@@ -88,6 +90,9 @@ def test_root_logs_in_and_pauses_only_the_ve_of_lyon(cluster, luc):
         ("--site lyon host stop-agent --yes", 5, "only on a host"),
         ("--site lyon user add bob", 5, "without --site"),
         ("ve show lyon/blog", 2, "luc --site lyon ve ls"),
+        ("pause lyon/blog", 2, "at the site lyon: no VM or VE is called blog"),
+        ("ps lyon", 2, "luc --site lyon ps"),
+        ("ps --site lyon", 2, "luc --site SITE ps"),
         ("rm lyon/shop", 2, "at the site lyon"),
     ],
 )
@@ -115,6 +120,18 @@ def test_the_text_of_users_gets_no_site(monkeypatch, capfd):
 def test_listings_start_no_loss_analysis(luc, monkeypatch):
     monkeypatch.delattr("lucos.cluster.sites.exchange.site_rows")
     assert [row["age_s"] for row in luc("ps --format json") if row["ve"] == "lyon/shop"] == [0]
+
+
+def test_usage_covers_a_site_without_https_and_a_bill_is_never_partial(cluster, luc):
+    for agent in cluster.net.values():
+        cluster.run(sample(agent, int(time.time())))
+        assert agent.site_controllers["metering"].enabled
+    assert {row["ve"] for row in luc("usage --format json")} >= {"shop", "lyon/shop"}
+    assert "lyon/" not in luc("--site paris usage") + luc("--site lyon usage")
+    with cluster.lyon_cut():
+        assert "the hours of lyon are missing" in luc("usage")
+        assert '"shop"' not in luc("usage --csv", 4)
+        assert '"shop"' in luc("usage --csv --local")
 
 
 def test_an_agent_without_forwarding_sees_an_unknown_operation():
@@ -193,7 +210,7 @@ def test_a_cut_ends_events_and_leaves_the_last_known_state(cluster, luc, monkeyp
                 following.result()
             assert ended.wait(PATIENCE_S)
             assert "lyon is unreachable" in luc("pause lyon/shop", 4)
-            for text in (luc("ps"), luc("host ls")):
+            for text in (luc("ps"), luc("host ls"), luc("ve ls")):
                 assert all(part in text for part in ("lyon/", "LAST SEEN", "lyon does not answer"))
     assert "LAST SEEN" not in luc("ps")
 
@@ -218,6 +235,11 @@ def test_https_callers_keep_their_roles_and_own_ves(cluster, luc):
     add_image(cluster.net["lyon"].config, "mini", tags=["shared"])
     assert http(anna, "/sites/lyon/v1/launch", image="mini", name="wiki", memory_mib=64)["owner"] == "anna"
     assert [row["ve"] for row in http(anna, "/v1/sitevms")] == ["lyon/wiki"]
+    assert [row["name"] for row in http(anna, "/v1/siteves")] == ["lyon/wiki"]
+    assert "did you mean lyon/wiki?" in luc("pause wiki", 2)
+    assert "SITE/debian" in luc("image show lyon/debian", 2)
+    cluster.run(sample(cluster.net["lyon"], int(time.time()) + 60))
+    assert [row["ve"] for row in http(anna, "/v1/usage")] == ["lyon/wiki"]
     assert [row["ve"] for row in http(viewer, "/sites/lyon/v1/ps")] == ["shop", "wiki"]
     assert http(anna, "/sites/lyon/v1/pause", target="shop") == 404
     assert http(viewer, "/sites/lyon/v1/pause", target="shop") == http(anna, "/v1/sitenodes") == 403
@@ -230,7 +252,7 @@ def test_https_callers_keep_their_roles_and_own_ves(cluster, luc):
     luc("user add anna --role operator")
     luc("quota set anna")
     namesake = cluster.paris.call(requests.CreateToken("namesake", user="anna")).secret
-    assert http(namesake, "/v1/sitevms") == []
+    assert http(namesake, "/v1/sitevms") == http(namesake, "/v1/siteves") == []
 
 
 @pytest.mark.slow

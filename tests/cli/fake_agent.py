@@ -118,6 +118,7 @@ ANSWERS: dict[str, Any] = {
     "doctor": [],
     "exposure": {"cluster": ""},
     "sitevms": [],
+    "siteves": [],
     "siteimages": {"images": [], "errors": {}},
     "sitenodes": [],
 }

@@ -52,19 +52,19 @@ def offers() -> list[Offer]:
 
 
 class UsageMeter(Controller):
-    """Samples the running VMs for usage reports, on one of the hosts that serve HTTPS."""
+    """Samples the running VMs for usage reports, on one of the hosts where `wanted` is true."""
 
     name = "metering"
     period_s = initial_delay_s = 60.0
     lease = METER.key()
 
-    def __init__(self, agent: AgentContext, serves_web: Callable[[], bool]) -> None:
+    def __init__(self, agent: AgentContext, wanted: Callable[[], bool]) -> None:
         super().__init__()
-        self._agent, self._serves_web = agent, serves_web
+        self._agent, self._wanted = agent, wanted
 
     @property
     def enabled(self) -> bool:
-        return self._serves_web()
+        return self._wanted()
 
     async def step(self) -> None:
         from lucos.access.owners.meter import sample

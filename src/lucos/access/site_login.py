@@ -31,11 +31,14 @@ def signer_of(context: Context) -> Signer:
         return caller.signer
     if caller.from_site:
         why = f"{_NEEDED}, and a forwarded request cannot sign"
-        raise Forbidden(why, hint="repeat the command without --site")
+        raise Forbidden(
+            why, hint=f"repeat the command without --site, on a host of {context.agent.sites.name}"
+        )
     if caller.token:
         raise Forbidden(
             f"{_NEEDED}, and sessions from OpenID Connect or from before an upgrade cannot sign",
-            hint="log in with a password or a token (luc token create), or log in at a host of that site",
+            hint=f"log in with a password or a token, such as {FIRST_TOKEN}; "
+            "to manage another site's VMs by single sign-on, open the web UI of that site",
         )
     if signer := _kept_login(context.agent):
         return signer

@@ -609,3 +609,12 @@ class SplitStatus(msgspec.Struct, frozen=True):
     phase: str = ""
     waiting: tuple[str, ...] = ()
     why: str = ""
+
+
+class SiteVeRow(VeRow, frozen=True):
+    """A VE of another autonomous site. `name` starts with `SITE/`.
+
+    `age_s`: the age of this last known state; 0 if the site has just answered.
+    """
+
+    age_s: float = 0.0

@@ -255,7 +255,10 @@ def main(arguments: list[str] | None = None) -> None:
         message = format_message()
         if "-timeout" in message:
             message = message.replace("valid float range", "number of seconds")
-        code = _complain(message, f"{path} --help shows how it is used", 2)
+        hint = f"{path} --help shows how it is used"
+        if getattr(error, "option_name", "") == "--site" and message.startswith("No such option"):
+            hint = f"--site goes before the command: luc --site SITE{path.removeprefix('luc')}"
+        code = _complain(message, hint, 2)
     sys.exit(code if isinstance(code, int) else 0)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from lucos.common.errors import InputError, LucError
+from lucos.common.errors import InputError, LucError, UnknownObject
 
 _SITE = r"[A-Za-z0-9][\w.-]*"
 _QUALIFIED = re.compile(rf"([^/:]*@)?({_SITE})/([^/:]+(?::.*)?)", re.DOTALL)
@@ -62,6 +62,16 @@ def add_site_choice(command: Any, path: str) -> None:
     invoke = command.invoke
     asks_agent = path.startswith(_WITHOUT_SOCKET) or any(each.name == "socket" for each in command.params)
 
+    def invoke_with_hint(context: Any) -> Any:
+        try:
+            return invoke(context)
+        except UnknownObject as error:
+            if asks_agent and not path.startswith(_LOCAL):
+                from lucos.cli.site_hints import point_to_site
+
+                point_to_site(error, context.params.get("socket") or "")
+            raise
+
     def invoke_at_site(context: Any) -> Any:
         site = context.find_root().params.get("site")
         if asks_agent and not path.startswith(_LOCAL):
@@ -72,14 +82,14 @@ def add_site_choice(command: Any, path: str) -> None:
                 f"luc {path} cannot be sent to a site", hint="leave out the --site before the command"
             )
         if site is None:
-            return invoke(context)
+            return invoke_with_hint(context)
         if not re.fullmatch(_SITE, site):
             raise InputError(f"{site!r} is not the name of a site", hint="luc site ls lists the sites")
         from lucos.api.client import Client
 
         Client.default_site = site
         try:
-            return invoke(context)
+            return invoke_with_hint(context)
         except LucError as error:
             error.hint = with_site(error.hint)
             error.message = with_site(error.message)

@@ -29,8 +29,8 @@ class CellAgent(SimulatedAgent):
         self.config = replace(self.config, agent=replace(me, socket=str(self.socket)), security=security)
         self.site_controllers = {
             controller.name: controller
-            for controller in cluster_controllers(self, BackupRunner(self), lambda: True)
-            if ".sites." in type(controller).__module__ or controller.name == "site-gateway"
+            for controller in cluster_controllers(self, BackupRunner(self), lambda: False)
+            if ".sites." in type(controller).__module__ or controller.name in ("site-gateway", "metering")
         }
         self.api = Api(self, self.socket)
 

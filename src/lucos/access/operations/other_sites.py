@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 
 from msgspec.structs import asdict, replace
@@ -12,7 +13,7 @@ from lucos.access.quotas.accounts import ACCOUNTS
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.api import requests
-from lucos.api.answers import SiteNodeRow, SiteVmRow
+from lucos.api.answers import SiteNodeRow, SiteVeRow, SiteVmRow
 from lucos.cluster.sites.exchange import CALLS_MAX, EXCHANGE, Query, Report
 from lucos.cluster.sites.spans.coordinator import span_of
 from lucos.cluster.sites.summary import State, Summary, last_known, unpack
@@ -28,22 +29,40 @@ _SUBJECT = "sites"
 
 @operation(requests.SiteVms, needs=Permission.LOOK, owners=Owners.FILTERED)
 async def site_vms(context: Context, request: requests.SiteVms) -> list[SiteVmRow]:
-    owner, span = context.caller.confined_to, None
+    span = None
     if request.ve:
         with suppress(TimeoutError, Unreachable):
             span = await asyncio.wait_for(span_of(context, request.ve), REGISTRY_S)
         if span is None:
             return []
-    account = await ACCOUNTS.get(context.agent, owner) if owner and context.agent.sites.others else None
+    may_see = await _visibility(context)
     return [
         SiteVmRow(**asdict(replace(row, id=f"{site}/{row.id}", ve=f"{site}/{row.ve}")), age_s=age_s)
         for site, summary, age_s in await _summaries(context, span.members if span else ())
         for row in summary.vms
-        if (not owner or (account and (row.owner, summary.accounts.get(row.ve)) == (owner, account.since_s)))
+        if may_see(row.owner, summary.accounts.get(row.ve))
         and (request.stopped or row.state != "stopped")
         and request.ve in ("", row.ve)
         and has_tags(row.tags, request.tags)
     ]
+
+
+@operation(requests.SiteVes, needs=Permission.LOOK, owners=Owners.FILTERED)
+async def site_ves(context: Context, request: requests.SiteVes) -> list[SiteVeRow]:
+    may_see = await _visibility(context)
+    return [
+        SiteVeRow(**asdict(replace(row, name=f"{site}/{row.name}")), age_s=age_s)
+        for site, summary, age_s in await _summaries(context)
+        for row in summary.ves
+        if may_see(row.owner, summary.accounts.get(row.name)) and has_tags(row.tags, request.tags)
+    ]
+
+
+async def _visibility(context: Context) -> Callable[[str, float | None], bool]:
+    """Whether the caller may see a VE, given its owner and the `since_s` of the account that holds the VE."""
+    me = context.caller.confined_to
+    account = await ACCOUNTS.get(context.agent, me) if me and context.agent.sites.others else None
+    return lambda owner, since_s: not me or bool(account and (owner, since_s) == (me, account.since_s))
 
 
 @operation(requests.SiteNodes, needs=Permission.LOOK)

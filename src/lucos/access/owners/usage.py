@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import csv
 import io
+import re
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
+from lucos.access.forwarding.calls import call_site
 from lucos.access.owners.ledger import accounts_of
 from lucos.access.owners.rules import Owners
 from lucos.access.quotas.hours import USAGE
@@ -14,12 +17,44 @@ from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
-from lucos.common.plain import one_line
+from lucos.cluster.sites.exchange import CALLS_MAX
+from lucos.common.errors import LucError
+from lucos.common.plain import listed, one_line
 from lucos.model.ve.owners import UsageRow
+
+ANSWER_S = 20.0
+_MONTH = re.compile(r"\d{4}-\d\d")
 
 
 @operation(requests.Usage, needs=Permission.LOOK, owners=Owners.FILTERED)
 async def usage(context: Context, request: requests.Usage) -> list[UsageRow]:
+    rows, errors = await _of_all_sites(context, request)
+    for why in sorted({error.in_full for error in errors.values()}):
+        sites = listed(sorted(site for site in errors if errors[site].in_full == why), 10)
+        await context.warn("sites", f"the hours of {sites} are missing: {why}")
+    return rows
+
+
+async def _of_all_sites(
+    context: Context, request: requests.Usage
+) -> tuple[list[UsageRow], dict[str, LucError]]:
+    rows, errors = await _of_this_site(context, request), dict[str, LucError]()
+    calls = asyncio.Semaphore(CALLS_MAX)
+
+    async def ask(site: str) -> None:
+        try:
+            async with calls:
+                found = await call_site(context, site, request, ANSWER_S)
+            rows.extend(replace(row, ve=f"{site}/{row.ve}") for row in found if _MONTH.fullmatch(row.month))
+        except LucError as error:
+            errors[site] = error
+
+    if not (request.local or context.caller.from_site):
+        await asyncio.gather(*map(ask, context.agent.sites.others))
+    return sorted(rows, key=lambda row: (row.month, row.owner, row.ve)), errors
+
+
+async def _of_this_site(context: Context, request: requests.Usage) -> list[UsageRow]:
     months = await documents_of(context.agent, USAGE, request.month)
     lines = sorted((each.month, line) for each in months for line in each.lines)
     if owner := context.caller.confined_to:
@@ -39,7 +74,12 @@ async def usage_csv(context: Context, request: requests.UsageCsv) -> str:
     text = io.StringIO()
     writer = csv.writer(text, quoting=csv.QUOTE_NONNUMERIC)
     writer.writerow(UsageRow.__struct_fields__)
-    rows = await usage(context, requests.Usage(month=request.month, owner=request.owner))
+    rows, errors = await _of_all_sites(context, requests.Usage(request.month, request.owner, request.local))
+    if errors:
+        error = errors[min(errors)]
+        error.message = f"the hours of {listed(sorted(errors), 10)} are missing: {error.message}"
+        error.hint = f"{error.hint}; --local leaves out other sites".removeprefix("; ")
+        raise error
     for month, owner, ve, *hours in map(astuple, rows):
         writer.writerow([month, _as_text(owner), _as_text(ve), *hours])
     return text.getvalue()

@@ -24,7 +24,7 @@ def cluster_controllers(
     """In start order. The daemon adds the controllers that need a real host's devices and services."""
     return [
         Alerter(agent),
-        UsageMeter(agent, serves_web),
+        UsageMeter(agent, lambda: serves_web() or agent.sites.federated),
         backups,
         agent.renewer,
         UpgradeTracker(agent),

@@ -70,14 +70,19 @@ class Give(Request[None], frozen=True):
 
 
 class Usage(Request[list[UsageRow]], frozen=True):
-    """The hours used in a `month`, or in all that are kept."""
+    """The hours used in a `month`, or in all that are kept.
+
+    `local`: leave out other autonomous sites, whose VEs appear as `SITE/VE`. Warns of a missing site.
+    """
 
     month: Month = ""
     owner: str = ""
+    local: bool = False
 
 
 class UsageCsv(Request[str], frozen=True):
-    """As `usage`, as the text of a CSV file."""
+    """As `usage`, as the text of a CSV file. Fails if a site is missing."""
 
     month: Month = ""
     owner: str = ""
+    local: bool = False

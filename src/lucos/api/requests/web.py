@@ -6,7 +6,7 @@ from typing import Annotated, ClassVar
 
 from msgspec import Meta
 
-from lucos.api.answers import SiteNodeRow, SiteVmRow
+from lucos.api.answers import SiteNodeRow, SiteVeRow, SiteVmRow
 from lucos.api.auth.sessions import KeyBytes, OidcSettings, PasswordHash, SiteSession
 from lucos.api.requests.base import Command, Request
 from lucos.api.web import (
@@ -151,6 +151,12 @@ class SiteVms(Request[list[SiteVmRow]], frozen=True):
     stopped: bool = False
     tags: Tags = ()
     ve: str = ""
+
+
+class SiteVes(Request[list[SiteVeRow]], frozen=True):
+    """As `ves`, for all other autonomous sites, without disk space. Warns of sites that do not answer."""
+
+    tags: Tags = ()
 
 
 class SiteNodes(Request[list[SiteNodeRow]], frozen=True):

@@ -66,10 +66,15 @@ def host_show(name: Node, output: Output = Format.TABLE, socket: Socket = "") ->
 
 
 @ve.command("ls", epilog=examples("luc ve ls", "luc ve ls --tag prod"))
-def ve_ls(tag: Tagged = None, output: Output = Format.TABLE, socket: Socket = "") -> None:
+def ve_ls(
+    tag: Tagged = None, local: Local = False, output: Output = Format.TABLE, socket: Socket = ""
+) -> None:
     """List virtual environments, their running VMs, and the disk space of their stopped VMs."""
     rows = Client(socket).call(requests.Ves(tags_of(tag)))
-    show_rows(rows, VE_COLUMNS, output, empty="no VE; luc run FILE starts one")
+    if not local:
+        others = rows_of_other_sites(Client(socket), requests.SiteVes(tags_of(tag)), warn)
+        rows.extend(others)
+    show_rows(rows, (*VE_COLUMNS, LAST_SEEN), output, empty="no VE; luc run FILE starts one")
 
 
 @ve.command("show", epilog=examples("luc ve show shop"))

@@ -10,11 +10,13 @@ import typer
 
 from lucos.api import Client, requests
 from lucos.cli.commands.vms.lifecycle import act
-from lucos.cli.options import Format, Output, Socket, examples, group, memory_option
-from lucos.cli.output.render import Column, rows_for_people, say, show, show_rows
+from lucos.cli.options import Format, Local, Output, Socket, examples, group, memory_option
+from lucos.cli.output.render import Column, rows_for_people, say, show, show_rows, warn
 from lucos.common.errors import InputError
 from lucos.common.plain import one_line
 from lucos.model.ve.owners import QuotaRow
+
+USAGE_S = 240.0
 
 app = typer.Typer()
 quota = group("Quotas of owners: CPUs, memory, disk, ports and LANs.", "luc quota ls")
@@ -122,12 +124,15 @@ def usage(
     month: Annotated[str, typer.Option(help="Only this month, as 2026-01.", show_default=False)] = "",
     owner: Annotated[str, typer.Option(help="Only this owner.", show_default=False)] = "",
     csv: Annotated[bool, typer.Option("--csv", help="Print CSV, for a spreadsheet.")] = False,
+    local: Local = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
     """Show the hours that VMs have run, by month, owner and VE."""
+    client = Client(socket)
+    local = local or bool(client.site)
     if csv:
-        sys.stdout.write(Client(socket).call(requests.UsageCsv(month, owner)))
+        sys.stdout.write(client.call(requests.UsageCsv(month, owner, local), answer_timeout_s=USAGE_S))
         return
-    rows = Client(socket).call(requests.Usage(month, owner))
+    rows = client.call(requests.Usage(month, owner, local), on_event=warn, answer_timeout_s=USAGE_S)
     show_rows(rows, _USAGE, output, empty="no hours; they are counted after luc web enable")

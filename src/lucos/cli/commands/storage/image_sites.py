@@ -25,7 +25,10 @@ def remove_in_all_sites(name: str, yes: bool) -> None:
         )
     with ImageClient() as images:
         if (agent := images.agent_at("")) is None:
-            raise Unreachable("--all-sites needs an agent, and none answers", hint="luc doctor says more")
+            raise Unreachable(
+                "--all-sites needs an agent, and none answers",
+                hint="run the command on a host, or in luc lab shell; luc doctor checks the agent",
+            )
         others = images.of_other_sites(requests.SiteImages(names=(name,)))
         copies = {(site := row.name.partition("/")[0]): f"{site}/{name}" for row in others.images}
         if images.call(requests.Images(names=(name,))).images:
