@@ -62,11 +62,11 @@ def add_site_choice(command: Any, path: str) -> None:
     invoke = command.invoke
     asks_agent = path.startswith(_WITHOUT_SOCKET) or any(each.name == "socket" for each in command.params)
 
-    def invoke_with_hint(context: Any) -> Any:
+    def invoke_with_hint(context: Any, site: str | None) -> Any:
         try:
             return invoke(context)
         except UnknownObject as error:
-            if asks_agent and not path.startswith(_LOCAL):
+            if site or "socket" in context.params:  # image commands may use a private store
                 from lucos.cli.site_hints import point_to_site
 
                 point_to_site(error, context.params.get("socket") or "")
@@ -82,14 +82,14 @@ def add_site_choice(command: Any, path: str) -> None:
                 f"luc {path} cannot be sent to a site", hint="leave out the --site before the command"
             )
         if site is None:
-            return invoke_with_hint(context)
+            return invoke_with_hint(context, site)
         if not re.fullmatch(_SITE, site):
             raise InputError(f"{site!r} is not the name of a site", hint="luc site ls lists the sites")
         from lucos.api.client import Client
 
         Client.default_site = site
         try:
-            return invoke_with_hint(context)
+            return invoke_with_hint(context, site)
         except LucError as error:
             error.hint = with_site(error.hint)
             error.message = with_site(error.message)
