@@ -251,7 +251,9 @@ class Agent:
         self._installer = Installer(self)
         self._backups = BackupRunner(self)
         self._web = WebService(self)
-        self._recorder = Recorder(self, state_dir / "loads.msgpack", lambda: self._web.configured)
+        self._recorder = Recorder(
+            self, state_dir / "loads.msgpack", lambda: self._web.configured or self.sites.federated
+        )
         self.overview = OverviewService(self)
         self._api = Api(self, Path(config.agent.socket))
 
