@@ -27,7 +27,8 @@ operation/ owner-holds platform/ platforms published
 queue-history/ queue/head
 queue/vjob/ registry renewal shared/copy shared/lease
 sites/cell/
-sites/confirmed/ sites/directory sites/exchanger sites/offer/ sites/outage/
+sites/confirmed/ sites/directory sites/exchanger sites/lost-part/
+sites/offer/ sites/outage/
 sites/protected/ sites/pull/ sites/recovery/
 sites/standby-sender sites/standby/ sites/summary/
 span/

@@ -16,6 +16,7 @@ from lucos.cluster.renewal.record import RENEWAL
 from lucos.cluster.sites.copies.records import OFFERS, PROTECTED, PULLS, RECOVERIES, SENDER, STANDBYS
 from lucos.cluster.sites.directory import DIRECTORY, ENTRIES
 from lucos.cluster.sites.shared.store import SHARED_COPY, SHARED_LEASE
+from lucos.cluster.sites.spans.records import LOSSES
 from lucos.cluster.sites.split.record import REPORTS, SPLIT
 from lucos.cluster.sites.summary import CONFIRMED, EXCHANGER, OUTAGES, SUMMARIES
 from lucos.compat.older_hosts import UPGRADED
@@ -99,6 +100,7 @@ TABLES: tuple[Table[Any], ...] = (
     SENDER,
     STANDBYS,
     RECOVERIES,
+    LOSSES,
     SHARED_COPY,
     SHARED_LEASE,
     DIRECTORY,

@@ -80,7 +80,7 @@ async def apply_move(ctx: TrackerContext, request: ApplyMove) -> tuple[Outcome, 
             spec, arrived = span.spec(move.vm), partial(Lineage.with_current, came_from=move.peer)
             for volume in () if listed else volumes_of([spec]):  # first: a listed VM can fail over
                 notify(ctx.world, await change(ctx.calls, volume, arrived))
-            await add_vm(ctx, spec, running=True)
+            await add_vm(ctx, spec)
         elif listed != move.incoming:
             aborted = move.incoming and move.peer in span.members
             await _give_up(ctx, move, span, Why.RM if aborted else Why.REPLACED)

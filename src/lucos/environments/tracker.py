@@ -80,13 +80,10 @@ from lucos.environments.workflows.evacuate import empty_host, evacuate, forget_h
 from lucos.environments.workflows.fleets.deploy import deploy
 from lucos.environments.workflows.host_return import wake
 from lucos.environments.workflows.parts import (
-    AddVm,
-    DropVm,
     LaidOut,
     LayOut,
     LeaveSpan,
     RecordSpan,
-    change_vms,
     lay_out,
     leave_span,
     record_span,
@@ -104,7 +101,6 @@ from lucos.volumes.settings import VolumeSettings
 Conversation = Callable[[TrackerContext, Any], Coroutine[Any, Any, Any]]
 # The handler of each request. Its result, or the `LucError` that it raises, becomes the answer.
 _CONVERSATIONS: dict[type[Message], Conversation] = {
-    AddVm: change_vms,
     AdoptVm: adopt,
     ApplyMove: apply_move,
     ApplyRules: apply_rules,
@@ -117,7 +113,6 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     CreateVe: create_ve,
     DiscardVe: discard_ve,
     DeployFleet: deploy,
-    DropVm: change_vms,
     EmptyHost: empty_host,
     Evacuate: evacuate,
     FollowRules: follow,

@@ -18,10 +18,13 @@ from lucos.api.web import Role
 from lucos.backups.operations.restore import restore
 from lucos.cli.main import main
 from lucos.cluster.sites.spans import coordinator, files
-from lucos.cluster.sites.spans.parts import add_vm, drop_vm
+from lucos.cluster.sites.spans.lost_parts import SERVICE
+from lucos.cluster.sites.spans.records import LOSSES
 from lucos.common.errors import AlreadyExists, Forbidden, Refused, UnknownObject
+from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.spans import SPANS, begin_move, end_move, shared_with
 from lucos.environments.records.ves import VES
+from lucos.environments.workflows.remove import only
 from lucos.model.vefile import VeFile
 from support.cells.served import served_cells
 from support.web.owners import add_image
@@ -65,8 +68,12 @@ class Story:
         """Move the records of a VM from paris to lyon."""
         self.luc(f"stop {vm}")
         self.begin_move(vm)
-        self.run(drop_vm(self.net["paris"], vm))
-        self.run(add_vm(self.net["lyon"], self.span("lyon").spec(vm), running=False))
+        (paris, lyon), spec = self.net.values(), self.span().spec(vm)
+        for disk in spec.disks:
+            self.run(DISKS.put(lyon, disk.name, self.run(DISKS.get(paris, disk.name))))
+            self.run(DISKS.delete(paris, disk.name))
+        self.run(VES.update(paris, "shop", lambda ve: only(ve, {each.id for each in ve.vms} - {vm})))
+        self.run(VES.update(lyon, "shop", lambda ve: replace(ve, vms=(*ve.vms, spec), off=(*ve.off, vm))))
         for agent in self.net.values():
             self.run(end_move(agent, vm))
 
@@ -208,6 +215,16 @@ def test_a_lost_site_is_dropped_and_returns_only_without_duplicates(story):
         assert "--lost" in story.luc("ve drop-site shop lyon", fails=True)
         story.luc("ve drop-site shop lyon --lost")
         story.luc(f"apply {story.file('', web='', db='')} --yes")
+        paris = story.net["paris"]
+        (signed,) = story.run(LOSSES.values(paris))
+    story.run(story.net.exchange())
+    assert story.vms() == {"paris/web": "running", "paris/db": "running", "lyon/db": "stopped"}
+    story.luc("start lyon/shop")
+    story.run(paris.sites.call("lyon", SERVICE, signed, bool))
+    unsigned = replace(signed, loss=replace(signed.loss, time_s=signed.loss.time_s + 1))
+    with pytest.raises(Refused):
+        story.run(paris.sites.call("lyon", SERVICE, unsigned, bool))
+    assert story.vms()["lyon/db"] == "running"
     assert "paris has dropped lyon" in story.luc("stop shop", at="lyon", fails=True)
     assert "one name or address" in story.luc("ve add-site shop lyon", fails=True)
     story.luc("rm lyon/shop.db --yes")
@@ -377,3 +394,14 @@ def test_of_two_concurrent_changes_only_one_creates_a_vm(story, monkeypatch):
     monkeypatch.setattr(files, "act_on_each", overtaken)
     assert "another command" in story.luc(f"apply {story.file(web='', db='', new='')} --yes", fails=True)
     assert story.vms().keys() == {"paris/web", "lyon/db", "lyon/new"}
+
+
+@pytest.mark.slow
+def test_a_removed_site_is_dropped_during_a_move(story):
+    story.luc(f"run {story.file()}")
+    story.begin_move("shop.web")
+    assert "drop-site shop lyon --lost" in story.luc("stop shop", fails=True)
+    story.luc("site rm lyon --yes")
+    assert "--lost" in story.luc("stop shop", fails=True)
+    story.luc("ve drop-site shop lyon --lost")
+    assert story.span().members == ("paris",)

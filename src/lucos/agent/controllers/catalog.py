@@ -14,6 +14,7 @@ from lucos.cluster.sites.exchange import SiteExchange
 from lucos.cluster.sites.handover.controller import SiteHandover
 from lucos.cluster.sites.service import DirectoryWatcher
 from lucos.cluster.sites.shared.controller import SettingsSync
+from lucos.cluster.sites.spans.lost_parts import LostParts
 from lucos.compat.older_hosts import UpgradeTracker
 from lucos.monitoring.alerts.alerter import Alerter
 
@@ -34,4 +35,5 @@ def cluster_controllers(
         SiteExchange(agent, agent.sites),
         SettingsSync(agent),
         SiteHandover(agent),
+        LostParts(agent),
     ]

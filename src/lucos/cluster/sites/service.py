@@ -82,6 +82,11 @@ class Sites:
         return bool(self.name)
 
     @property
+    def maybe_federated(self) -> bool:
+        """Also true if the registry has not answered since the agent's start."""
+        return self.federated or not (self._reads or self.has_registry)
+
+    @property
     def primary(self) -> str:
         return self.directory.primary
 

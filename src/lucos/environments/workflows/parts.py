@@ -26,7 +26,6 @@ from lucos.environments.ownership import with_owner
 from lucos.environments.placement import with_rules
 from lucos.environments.publishing.ports import publish, unpublish
 from lucos.environments.records import disk_claims
-from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.spans import SPANS, Span, check_not_moving, described, part_of
 from lucos.environments.records.undo_log import drop_undo, park_checkpoints, read_undos
 from lucos.environments.records.ves import Gone, amend, create, read
@@ -57,7 +56,7 @@ class LaidOut(Reminder, frozen=True):
 class RecordSpan(Reminder, frozen=True):
     """Store a span record, if the part is still at `revision` and owns exactly `vms` (None: any).
 
-    Creates an empty part if there is none. Answered by `Managed`, as are the following requests.
+    Creates an empty part if there is none. Answered by `Managed`, as is `LeaveSpan`.
     """
 
     call_id: int
@@ -74,17 +73,6 @@ class LeaveSpan(Reminder, frozen=True):
     ve: str
     revision: str
     vms: tuple[str, ...]
-
-
-class AddVm(Reminder, frozen=True):
-    call_id: int
-    spec: VmSpec
-    running: bool
-
-
-class DropVm(Reminder, frozen=True):
-    call_id: int
-    vm: str
 
 
 async def lay_out(ctx: TrackerContext, request: LayOut) -> VirtualEnvironment:
@@ -195,19 +183,18 @@ async def leave_span(ctx: TrackerContext, request: LeaveSpan) -> tuple[Outcome, 
     return ()
 
 
-async def add_vm(ctx: TrackerContext, spec: VmSpec, *, running: bool) -> None:
+async def add_vm(ctx: TrackerContext, spec: VmSpec) -> None:
     """Record an arrived VM and its data disks. Idempotent. The caller holds the VE's lock."""
 
     def added(part: VirtualEnvironment) -> VirtualEnvironment:
         if any(vm.id == spec.id for vm in part.vms):
             return part
         if not part.vms:
-            part = replace(part, state=VeState.RUNNING if running else VeState.STOPPED, settled=True, sleep=0)
-        elif running and part.state is VeState.STOPPED:
+            part = replace(part, state=VeState.RUNNING, settled=True, sleep=0)
+        elif part.state is VeState.STOPPED:
             stopping = tuple(vm.id for vm in part.vms if vm.id not in part.off)
             part = replace(part, state=VeState.RUNNING, settled=True, stopping=stopping)
-        off = part.off if running else (*part.off, spec.id)
-        return replace(part, vms=(*part.vms, spec), off=off)
+        return replace(part, vms=(*part.vms, spec))
 
     if spec.disks and (part := await read(ctx.calls, spec.ve)):
         for disk in spec.disks:
@@ -217,24 +204,10 @@ async def add_vm(ctx: TrackerContext, spec: VmSpec, *, running: bool) -> None:
 
 
 async def drop_vm(ctx: TrackerContext, vm: str) -> None:
-    """Forget a departed VM and its data disks. Idempotent. The caller holds the VE's lock."""
+    """Forget a departed VM. Idempotent. The caller holds the VE's lock."""
 
     def dropped(part: VirtualEnvironment) -> VirtualEnvironment | None:
         return only(part, {each.id for each in part.vms} - {vm})
 
-    def forgotten(record: DiskRecord | None) -> DiskRecord | None:
-        return None if record and record.vm == vm else record
-
-    if part := await read(ctx.calls, ve_of(vm)):
-        for disk in (disk for each in part.vms if each.id == vm for disk in each.disks):
-            await DISKS.update(ctx.calls, disk.name, forgotten)
-        await amend(ctx.calls, part.name, dropped)
-
-
-async def change_vms(ctx: TrackerContext, request: AddVm | DropVm) -> tuple[Outcome, ...]:
-    async with ctx.lock(request.spec.ve if isinstance(request, AddVm) else ve_of(request.vm)):
-        if isinstance(request, AddVm):
-            await add_vm(ctx, request.spec, running=request.running)
-        else:
-            await drop_vm(ctx, request.vm)
-    return ()
+    with suppress(Gone):
+        await amend(ctx.calls, ve_of(vm), dropped)

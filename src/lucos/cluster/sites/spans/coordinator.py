@@ -40,7 +40,9 @@ Parts = Mapping[str, PartState]
 
 async def span_of(context: Context, name: str) -> Span | None:
     """The span record of a VE that the caller may see, with the current owner and tags."""
-    span = await SPANS.get(context.agent, name) if context.agent.sites.federated else None
+    span = await SPANS.get(context.agent, name) if context.agent.sites.maybe_federated else None
+    if span and not context.agent.sites.federated:
+        await context.agent.sites.refresh()
     if span and (part := await VES.get(context.agent, name)):
         span = replace(span, ve=replace(span.ve, owner=part.owner, tags=part.tags))
         return span if context.caller.confined_to in ("", part.owner) else None

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from lucos.agent.operations.context import Context
 from lucos.api.requests import DetachPart, GetPart
+from lucos.cluster.sites.copies.recovery import check_silent
 from lucos.cluster.sites.spans.coordinator import (
     Parts,
     ask,
@@ -23,6 +24,7 @@ from lucos.cluster.sites.spans.coordinator import (
     try_each,
 )
 from lucos.cluster.sites.spans.images import check_members, copy_images
+from lucos.cluster.sites.spans.lost_parts import declare_lost
 from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.common.plain import listed
 from lucos.environments.records.spans import Span, check_divisible, described, unfinished
@@ -83,6 +85,9 @@ async def drop_members(context: Context, name: str, sites: Collection[str], *, l
             if not lost:
                 hint = f"if {site} is off permanently, --lost gives up its VMs"
                 raise Refused(f"{site} may still run VMs of {name}: {part.message}", hint=hint)
+            if site in context.agent.sites.cells:
+                await check_silent(context.agent.sites, site)
+                await declare_lost(context, span, site)
         elif part.span and part.span.id == span.id and here in part.members:
             if part.vms:
                 hint = "luc migrate moves a VM to another site, and luc rm deletes a VM"

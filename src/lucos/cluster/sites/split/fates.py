@@ -22,6 +22,7 @@ from lucos.cluster.renewal.record import RENEWAL
 from lucos.cluster.sites.copies.records import OFFERS, PROTECTED, PULLS, RECOVERIES, SENDER, STANDBYS
 from lucos.cluster.sites.directory import DIRECTORY, ENTRIES, Directory, Entry, record_name
 from lucos.cluster.sites.shared.store import SHARED_COPY, SHARED_LEASE
+from lucos.cluster.sites.spans.records import LOSSES
 from lucos.cluster.sites.split.record import REPORTS, SPLIT, Split
 from lucos.cluster.sites.split.records import Records, image_records, values_in
 from lucos.cluster.sites.summary import CONFIRMED, EXCHANGER, OUTAGES, SUMMARIES
@@ -217,6 +218,7 @@ FATES: dict[Table[Any], Fate] = {
     **dict.fromkeys((USAGE, OPERATION_RECORDS, HOLDS, HEAD, VJOBS, ENDED, SESSIONS, INVITATIONS), stays),
     # Agreements with other cells name the old cell. The plan keeps their VEs out of the site.
     **dict.fromkeys((SPANS, MOVES, OFFERS, PULLS, PROTECTED, SENDER, STANDBYS, RECOVERIES), stays),
+    LOSSES: stays,
     OTHER_SITES: stays,
     NAMES: _member,
     IMAGE_RECORDS: _image_record,
