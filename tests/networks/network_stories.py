@@ -20,10 +20,10 @@ def spec(vm: str, number: int) -> VmSpec:
 class Story:
     """Hosts h1.. on two sites, 20 ms apart. A `crowd` is larger than any host's view."""
 
-    def __init__(self, nodes: int = 3, seed: int = 1, *, crowd: bool = False) -> None:
+    def __init__(self, nodes: int = 3, seed: int = 1, *, crowd: bool = False, sites: int = 2, **more) -> None:
         overlay = "oracle" if crowd else "full"
         room = Resources(800.0, 4096.0)
-        self.luc = SimulatedCluster.small(seed, nodes, sites=2, capacity=room, overlay=overlay)
+        self.luc = SimulatedCluster.small(seed, nodes, sites=sites, capacity=room, overlay=overlay, **more)
         if crowd:
             self.pass_time(5.0)
         else:

@@ -16,7 +16,7 @@ from lucos.environments.messages import ForgetHost
 from lucos.model import Boot, Kill, Migrate
 from lucos.networks.messages import NETWORKS, PORTS, Compare, Enter, Entered, Entrance, Exit, TakePorts
 from lucos.networks.tracker import AWAY_S, COMPARE_S, EXPECTED_S, VISIT_S
-from lucos.overlay import successor_order
+from lucos.overlay import MembershipSettings, successor_order
 from lucos.resources.messages import ENVIRONMENTS
 
 
@@ -319,3 +319,22 @@ def test_a_host_that_was_cut_off_catches_up_at_once():
     story.luc.heal()
     story.pass_time(2.0)
     story.assert_exact()
+
+
+def test_vms_find_each_other_after_one_more_host_has_made_all_views_partial():
+    views = MembershipSettings(view_max=8, successors=2)
+    story = Story(views.whole_max + 1, sites=1, membership=views)
+    story.luc.crash_host("h8")
+    story.pass_time(45.0)
+    story.luc.repair_host("h8")
+    story.pass_time(5.0)
+    for number in range(1, 9):
+        story.boot(f"shop.a{number}", f"h{number}")
+    story.pass_time(1.0)
+    story.assert_exact()
+
+
+@pytest.mark.parametrize(("hosts", "whole"), [(50, True), (112, True), (113, False)])
+def test_the_oracle_gives_all_hosts_the_kind_of_view_that_gossip_gives(hosts, whole):
+    nodes = Story(hosts, crowd=True, sites=1).luc.simulation.nodes
+    assert {node.actor(NETWORKS)._whole for node in nodes.values()} == {whole}

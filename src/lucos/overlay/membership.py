@@ -114,6 +114,7 @@ class Membership(Actor):
         return self._table.successors()
 
     def receive(self, message: Message, sender: str) -> None:
+        was_bounded = self._table.bounded
         if self._me.status is Status.LEFT:
             self._after_leaving(message, sender)
         elif isinstance(message, (SwimPing, SwimPingRequest, SwimAck, SwimGossip)):
@@ -122,7 +123,7 @@ class Membership(Actor):
             self._step("begin" if self._was_stalled(message.due_s) else message.step)
         else:
             self._receive_rare(message, sender)
-        if self._table.changes:
+        if self._table.changes or self._table.bounded != was_bounded:
             if any(change.after in (Status.DEAD, Status.LEFT) for change in self._table.changes):
                 # It may have been a neighbour on the ring: another must take its place.
                 self._finder.hurry()

@@ -23,8 +23,8 @@ class Watch(Message, frozen=True):
 class MembersChanged(Message, frozen=True):
     """`members` is this host's view: itself first, departed hosts included.
 
-    `changed` is empty the first time, and when only coordinates have moved. `whole` says whether the view
-    holds all hosts of the cluster.
+    `changed` is empty the first time, and when only coordinates or `whole` have changed. `whole` says whether
+    the view holds all hosts of the cluster.
     """
 
     members: tuple[Member, ...]

@@ -75,3 +75,8 @@ class MembershipSettings(msgspec.Struct, frozen=True):
                 "successors and as many predecessors",
                 hint=f"at least {4 * self.successors}",
             )
+
+    @property
+    def whole_max(self) -> int:
+        """The size of the largest cluster whose views hold all hosts."""
+        return self.view_max - self.view_max // 8

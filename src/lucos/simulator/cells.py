@@ -39,7 +39,7 @@ class SimulatedCell:
             key = CLUSTER_RULES.prefix
             self.registry.records[key] = Record(key, msgspec.json.encode(platform.rules), 1)
 
-    def use_oracle(self, places: dict[str, Coordinate], view_min: int) -> None:
+    def use_oracle(self, places: dict[str, Coordinate], whole_max: int) -> None:
         simulation = self._simulation
 
         def tell(node: str, delay_s: float, message: Message) -> None:
@@ -60,7 +60,7 @@ class SimulatedCell:
             tell,
             simulation.seed,
             simulation.network,
-            whole=len(members) <= view_min,
+            whole=len(members) <= whole_max,
         )
 
 

@@ -122,7 +122,7 @@ class SimulatedCluster:
         places = coordinates_of(platform) if overlay == "oracle" else None
         for cell in self.cells:
             if places:
-                cell.use_oracle(places, self.scheduler.view_min)
+                cell.use_oracle(places, max(self._membership.whole_max, self.scheduler.view_min))
             if environments and cell.registry.quorum:
                 self.simulation.follow(cell.storage.disks.upkeep())
         self.registry, self.oracle = self.cells[0].registry, self.cells[0].oracle

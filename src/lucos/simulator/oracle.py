@@ -77,7 +77,7 @@ class OraclePlatform:
         self._tell = tell
         self._down: dict[str, Status] = {}
         self._cut_off: dict[str, None] = {}
-        self._whole = whole
+        self.whole = whole
         self._views: dict[str, list[str]] = {}
         self._attended: dict[str, tuple[str, ...]] = {}
         self._order = Ring(members)
@@ -108,7 +108,7 @@ class OraclePlatform:
         view.update(dict.fromkeys(self._by_place.nearest(node, NEAREST)))
         chance = Random(f"view/{node}")
         view.update(dict.fromkeys(chance.choice(self._ring) for _ in range(RANDOM)))
-        view.update(dict.fromkeys(self._ring if self._whole else ()))
+        view.update(dict.fromkeys(self._ring if self.whole else ()))
         view.pop(node, None)
         return self._views.setdefault(node, list(view))
 
@@ -263,5 +263,4 @@ class OracleMembership(Actor):
             self.world.send(watcher, answer)
 
     def _told(self, change: tuple[Change, ...] = ()) -> MembersChanged:
-        whole = len(self._view) + 1 >= len(self._platform.members)
-        return MembersChanged(tuple(self.members.values()), change, whole)
+        return MembersChanged(tuple(self.members.values()), change, self._platform.whole)

@@ -36,7 +36,7 @@ class MemberTable:
         self._position = ring_position(me.node)
         self._settings = settings
         # Below this size, every host is added. A trim goes down to it, to free several slots at once.
-        self._floor = settings.view_max - settings.view_max // 8
+        self._floor = settings.whole_max
         self._departed_s: dict[str, float] = {}
         self.changes: list[Change] = []
         self._near_s = 0.0

@@ -21,16 +21,18 @@ class Subscriptions:
         self._finder = finder
         self._attended: dict[str, tuple[str, ...]] = {}
         self._told: dict[str, Coordinate] = {}
+        self._told_bounded = False
 
     def watch(self, watcher: str) -> None:
         self._identity.add_watcher(watcher)
         self._world.send(watcher, self._view())
 
     def publish(self) -> None:
-        """Send pending membership changes to the subscribers."""
+        """Send pending membership changes to the subscribers, or a switch between whole and partial views."""
+        switched, self._told_bounded = self._told_bounded != self._table.bounded, self._table.bounded
         changes = self._table.take_changes()
         watchers = dict.fromkeys([*self._identity.watchers, *self._attended])
-        if changes and watchers:
+        if (changes or switched) and watchers:
             message = self._view(changes)
             for watcher in watchers:
                 self._world.send(watcher, message)
