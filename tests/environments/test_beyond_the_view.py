@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from ipaddress import IPv4Network
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from lucos.environments.messages import ENVIRONMENTS, ApplyVe, PlanVe, Survey, S
 from lucos.model import Constraint, Network, Publish, Restart, VmState
 from lucos.overlay import MEMBERSHIP, Membership, MembershipSettings, successor_order
 from lucos.resources.messages import TakeSnapshot
+from lucos.resources.ownership import VMS
 
 HOSTS = 150
 
@@ -216,8 +218,10 @@ def test_vms_of_a_lost_host_are_started_again_by_reconcilers_that_did_not_know_i
     reconciler = successor_order(crowd.luc.names, "kept")[0]
     home = next(name for name in crowd.strangers(reconciler) if name not in map(crowd.where, vms))
     assert crowd.move("kept.a", home).outcomes[0].ok
-    crowd.luc.fleet.crash_host(home)
-    crowd.until(lambda: crowd.where("kept.a") not in ("", home), 25.0)
+    with patch.object(crowd.luc.registry, "answer", wraps=crowd.luc.registry.answer) as answer:
+        crowd.luc.fleet.crash_host(home)
+        crowd.until(lambda: crowd.where("kept.a") not in ("", home), 25.0)
+    assert VMS.prefix not in {getattr(call.args[1], "prefix", "") for call in answer.call_args_list}
     assert all(crowd.where(vm) for vm in vms)
 
 

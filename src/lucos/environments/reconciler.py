@@ -12,6 +12,7 @@ ring. It spreads the VMs, whereas independent trackers would all choose the empt
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from functools import partial
 from math import inf
 
@@ -32,7 +33,7 @@ from lucos.actors.ports import (
     Warm,
 )
 from lucos.common.backoff import Backoff
-from lucos.common.errors import RegistryFailed
+from lucos.common.errors import LucError, RegistryFailed
 from lucos.compat.smbios_uuids import record_uuids
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import (
@@ -59,7 +60,8 @@ from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup, MembersChanged,
 from lucos.overlay.ring import POSITIONS, Ring, ring_distance, ring_position
 from lucos.registry.client import TIMEOUT_S, read_each, read_keys
 from lucos.registry.encoding import failure
-from lucos.resources.ownership import HOSTS, VMS, Claim, naming
+from lucos.resources.claim_index import read_claims
+from lucos.resources.ownership import HOSTS, VMS, Claim
 from lucos.volumes.messages import TendVolumes
 from lucos.volumes.records import VOLUMES
 
@@ -200,10 +202,9 @@ class Reconciler(Actor):
             VES.name(record.key): VmEnded() for record in listed if record.holder == node
         }
         if died:
-            claims = _records((await read_each(self._calls, [VMS.prefix]))[VMS.prefix])
-            concerned |= {
-                ve_of(vm): HostLost(node) for vm, c in naming(node, claims).items() if node in c.nodes
-            }
+            with suppress(LucError):  # the reconcilers also read the leases periodically
+                claims, _ = await read_claims(self._calls, node)
+                concerned |= {ve_of(vm): HostLost(node) for vm, c in claims.items() if node in c.nodes}
         for ve, news in concerned.items():
             perform(self._tell(ve, news))
 

@@ -178,10 +178,13 @@ async def read_each(
     return await calls.replies(questions, TIMEOUT_S)
 
 
-def in_batches(prefixes: Sequence[str], *, exact: bool = False) -> list[Callable[[int], RegistryGet]]:
+def in_batches(
+    prefixes: Sequence[str], *, exact: bool = False, keys_only: bool = False
+) -> list[Callable[[int], RegistryGet]]:
     """The fewest requests that read all these prefixes."""
+    get = partial(RegistryGet, exact=exact, keys_only=keys_only)
     return [
-        partial(RegistryGet, prefix=prefixes[at], exact=exact, also=(*prefixes[at + 1 : at + KEYS_AT_ONCE],))
+        partial(get, prefix=prefixes[at], also=(*prefixes[at + 1 : at + KEYS_AT_ONCE],))
         for at in range(0, len(prefixes), KEYS_AT_ONCE)
     ]
 

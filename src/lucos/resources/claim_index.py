@@ -83,13 +83,9 @@ class ClaimIndex:
         """The ownership records that name this host, by VM."""
         calls, here, now_s = self._calls, self._world.node, self._world.now_s()
         await success(self._store)
-        (index, _), host = await self._read(), await HOSTS.record(calls, here)
-        if host and index.host_version == host.version:
-            records = await together([partial(VMS.record, calls, vm) for vm in index.vms], READS_AT_ONCE)
-            found = naming(here, filter(None, records))
-        else:
-            found = naming(here, await VMS.records(calls))
-            self._host_version = host.version if host else 0
+        found, rebuilt_version = await read_claims(calls, here)
+        if rebuilt_version is not None:
+            self._host_version = rebuilt_version
         self._used_s |= dict.fromkeys(found, self._world.now_s())
         self._drop({vm for vm, used_s in self._used_s.items() if used_s < now_s - KEPT_S})
         if self._host_version or self._dropped:
@@ -132,7 +128,7 @@ class ClaimIndex:
 
         async def attempt() -> bool:
             last, self._last = self._last, None
-            before, version = last or await self._read()
+            before, version = last or await _read(self._calls, self._world.node)
             self._used_s = dict.fromkeys({*before.vms} - dropped, self._world.now_s()) | self._used_s
             after = Claimed(tuple(sorted(self._used_s)), host_version or before.host_version)
             if written := await CLAIMED.put(self._calls, self._world.node, after, version):
@@ -142,14 +138,27 @@ class ClaimIndex:
         if not await retry_conflicts(attempt):
             raise RegistryFailed(f"registry: others kept changing {CLAIMED.key(self._world.node)}")
 
-    async def _read(self) -> tuple[Claimed, int]:
-        """The index and its version. A damaged index counts as incomplete."""
-        if (record := await CLAIMED.record(self._calls, self._world.node)) is None:
-            return Claimed(), 0
-        try:
-            return CLAIMED.value(record), record.version
-        except DamagedRecord:
-            return Claimed(), record.version
+
+async def read_claims(calls: Calls, node: str) -> tuple[dict[str, Claim], int | None]:
+    """The ownership records that name a host, by VM.
+
+    An incomplete index costs a read of all records. The second result is then the host record's version.
+    """
+    (index, _), host = await _read(calls, node), await HOSTS.record(calls, node)
+    if host and index.host_version == host.version:
+        records = await together([partial(VMS.record, calls, vm) for vm in index.vms], READS_AT_ONCE)
+        return naming(node, filter(None, records)), None
+    return naming(node, await VMS.records(calls)), host.version if host else 0
+
+
+async def _read(calls: Calls, node: str) -> tuple[Claimed, int]:
+    """The index and its version. A damaged index counts as incomplete."""
+    if (record := await CLAIMED.record(calls, node)) is None:
+        return Claimed(), 0
+    try:
+        return CLAIMED.value(record), record.version
+    except DamagedRecord:
+        return Claimed(), record.version
 
 
 def _counted(index: Claimed | None) -> Claimed | None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Annotated, Protocol
@@ -17,7 +16,6 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.actors import Message, node_of
-from lucos.actors.ports import RegistryGet
 from lucos.agent.context import AgentContext
 from lucos.agent.controllers.controller import Controller
 from lucos.api.answers import Finding, Status
@@ -36,7 +34,7 @@ from lucos.model.host_port import at_port
 from lucos.networks.encryption import Keys
 from lucos.networks.messages import NETWORKS
 from lucos.networks.spanning import PRESENCE, SITE_NETWORKS, ListedHost, LocalNetworks, Presence
-from lucos.registry.client import ask
+from lucos.registry.client import ask, in_batches
 
 HOSTS, UPDATE = "networks.hosts", "networks.update"
 PERIOD_S = 10.0
@@ -127,10 +125,11 @@ class SiteNetworks(Controller):
             self.period_s = PERIOD_S
 
     async def _read_grants(self, local: LocalNetworks) -> dict[int, Grant]:
-        if not local.ves:
-            return {}
-        reply = await ask(self._agent, partial(RegistryGet, prefix=SPANS.prefix, keys_only=True))
-        versions, grants = {SPANS.name(record.key): record.version for record in reply.records}, {}
+        names = {*local.ves.values(), *(grant.ve for grant in self._known.grants.values())} - {""}
+        versions, grants = dict[str, int](), {}
+        for batch in in_batches([*map(SPANS.key, sorted(names))], exact=True, keys_only=True):
+            reply = await ask(self._agent, batch)
+            versions |= {SPANS.name(record.key): record.version for record in reply.records}
         for number, ve in local.ves.items():
             grant = self._known.grants.get(number)
             if (name := ve or (grant.ve if grant else "")) not in versions:
