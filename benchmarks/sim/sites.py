@@ -71,6 +71,9 @@ def show_scale(console: Console, counts: list[int], hosts: int, duration_s: floa
         cost = f"{summary['cpu_s']:.0f} CPU s, {summary['peak_rss_mb']:.0f} MB, faults {summary['faults']}"
         console.print(f"{sites} sites, {summary['hosts']} hosts, {summary['vms']} VMs: {cost}")
         loads.append([*summary["sites"].values()])
+        verdict(
+            console, f"no actor or controller failed {summary['actors_failed']}", not summary["actors_failed"]
+        )
     for rate in ("requests_per_s", "messages_per_host_per_s"):
         for what, combine in (("mean", mean), ("busiest site", max)):
             few, many = (combine([site[rate] for site in load]) for load in loads)

@@ -314,13 +314,17 @@ class Networks(Actor):
         if self._whole:
             self._vm_hosts.heard(node_of(sender), belief.known.keys() - belief.ingress, self.world.now_s())
             self._vm_hosts.prune(self._quiet_since_s(), self.world.now_s())
+        own = {network: [link.mac] for network, link in self._host_addresses.links.items()}
+        for link in self._here.values():
+            own.setdefault(link.network, []).append(link.mac)
         for network, macs in belief.known.items():
+            if not (macs or network in own):
+                continue
             if self._whole and not macs and network in self._ingress and network in belief.ingress:
                 continue
-            here = self._attached(network)
             believed = macs, belief.silent.get(network, ())
-            if believed != (tuple(sorted(i.mac for i in here.interfaces)), here.silent):
-                self.world.send(sender, here)
+            if believed != (tuple(sorted(own.get(network, ()))), self._host_addresses.silent(network)):
+                self.world.send(sender, self._attached(network))
 
     def _round_s(self) -> float:
         return COMPARE_S * max(1.0, (len(self._hosts) - 1) / MANY_OTHERS)
@@ -399,23 +403,29 @@ class Networks(Actor):
     def _compare(self, nodes: list[str], networks: set[int]) -> None:
         """Ask `nodes` to correct what this host believes about their VMs."""
         only = {network: self._with_vms(network) for network in networks & self._ingress} if nodes else {}
+        ordered = sorted(networks)
+        inherited = {(entry.host, network) for network in ordered for entry in self._inherited.of(network)}
         for node in nodes if networks else ():
-            asked = (network for network in sorted(networks) if network not in only or node in only[network])
+            asked = [n for n in ordered if n not in only or node in only[n]] if only else ordered
             if not (known := {network: self._locations.macs(node, network) for network in asked}):
                 continue
-            for network in known:
-                if any(entry.host == self._hosts.get(node) for entry in self._inherited.of(network)):
+            for network in known if inherited else ():
+                if (self._hosts.get(node), network) in inherited:
                     known[network] = ("",)  # never right, so the host answers also if it has no VM left
             silent = {
                 network: reported for network in known if (reported := self._locations.silent(node, network))
             }
-            ingress = tuple(network for network in known if network in only)
+            ingress = tuple(network for network in known if network in only) if only else ()
             self.world.send(address(node, NETWORKS), Compare(known, silent, ingress))
 
     # --- other cells --------------------------------------------------------------------------------------
 
     def _foreign_changed(self, foreign: ForeignNetworks) -> None:
+        still_none = self._federated and foreign == self._foreign == ForeignNetworks()
         self._foreign, self._federated, self._reported = foreign, True, None
+        if still_none and not self._listening:
+            self._report()
+            return
         self._inherited.exclude(foreign.hosts)
         for number, network in foreign.networks.items():
             # An unreachable host cannot withdraw its report of a VM that has left this cell.

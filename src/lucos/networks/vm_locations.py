@@ -47,8 +47,8 @@ class VmLocations:
 
     def macs(self, node: str, network: int) -> tuple[str, ...]:
         """The sorted MAC addresses that `node` reports."""
-        claims = self._claims.get(network, {})
-        return tuple(mac for mac in self.by_host(network).get(node, ()) if mac in claims)
+        report = self.by_host(network).get(node, ())
+        return report[: len(report) - len(self.silent(node, network))] if self._silent else report
 
     def with_vms(self, network: int) -> set[str]:
         """The hosts that report more than their own interface."""

@@ -1,12 +1,16 @@
-"""What a simulated agent has in place of key files, a disk service and a state folder."""
+"""What a simulated agent has in place of key files, WireGuard, a disk service and a state folder."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
 from lucos.agent.controllers.controller import Controller
 from lucos.api.answers import KeyState
+from lucos.networks.encryption import KEY_BYTES, Endpoint, Keys
 
 
 class NoKeys(Controller):
@@ -26,6 +30,21 @@ class NoKeys(Controller):
 
     async def state(self) -> KeyState:
         return KeyState(0.0, 0.0)
+
+
+class SimulatedTunnels:
+    """Real keys without a WireGuard device."""
+
+    def __init__(self, me: Endpoint) -> None:
+        key = X25519PrivateKey.generate()
+        pair = key.private_bytes_raw(), key.public_key().public_bytes_raw()
+        self.keys = Keys(me, *pair, os.urandom(KEY_BYTES), 0)
+
+    def wake(self) -> None:
+        pass
+
+    async def handshakes(self) -> dict[bytes, float]:
+        return {}
 
 
 @dataclass

@@ -155,12 +155,15 @@ class SimulatedAgent:
         """Let this agent work inside `other.run`."""
         self._selector = other._selector
 
-    async def run_controllers(self) -> None:
-        """Run the daemon's cluster controllers until cancelled. Scenarios do not call this."""
+    def start_cluster_controllers(self) -> None:
         backups = BackupRunner(self)  # type: ignore[arg-type]
         self.register_port(BACKUPS, backups.receive)
-        self.controllers.start(self.keeper, self.exclusion)
         self.controllers.start(*cluster_controllers(self, backups, lambda: True))  # type: ignore[arg-type]
+
+    async def run_controllers(self) -> None:
+        """Run the controllers of the cluster, of etcd members and of host removals until cancelled."""
+        self.controllers.start(self.keeper, self.exclusion)
+        self.start_cluster_controllers()
         try:
             await asyncio.Event().wait()
         finally:

@@ -1,4 +1,4 @@
-"""Joins the cells of a simulated cluster, and runs the real site controllers on every host."""
+"""Joins the cells of a simulated cluster, and runs the daemon's cluster controllers on every host."""
 
 from __future__ import annotations
 
@@ -16,13 +16,12 @@ from msgspec.structs import replace
 from lucos.agent.config import Security
 from lucos.cluster import pki
 from lucos.cluster.sites import admission
-from lucos.cluster.sites.exchange import SiteExchange
-from lucos.cluster.sites.handover.controller import SiteHandover
-from lucos.cluster.sites.service import DirectoryWatcher
-from lucos.cluster.sites.shared.controller import SettingsSync
+from lucos.cluster.sites.networks.controller import SiteNetworks
 from lucos.common.errors import OperationFailed
 from lucos.model.events import EventKind
+from lucos.networks.encryption import Endpoint
 from lucos.overlay import Member
+from lucos.simulator.adapters import SimulatedTunnels
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.site_link import SimulatedLink
@@ -39,6 +38,7 @@ class _SiteAgent(SimulatedAgent):
     def __init__(self, cluster: SimulatedCluster, node: str, folder: Path, addresses: dict[str, str]) -> None:
         super().__init__(cluster, node)
         self._addresses, quorum, own = addresses, self.cell.registry.quorum, folder / "hosts" / node
+        own.mkdir(parents=True, exist_ok=True)
         keys = folder / "cells" / self.cell.name if quorum and node in quorum.voters else own
         security = Security(*(str(keys / name) for name in ("ca.pem", "host.pem", "host.key", "keyring")))
         me = replace(self.config.agent, listen=addresses[node], site=cluster.fleet.host(node).site)
@@ -62,6 +62,8 @@ class Federation:
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self.agents: dict[str, SimulatedAgent] = {}
+        self.tunnels: dict[str, SimulatedTunnels] = {}
+        self.networks: dict[str, SiteNetworks] = {}
         self._cluster = cluster
         self._addresses = {name: str(_ADDRESSES[number]) for number, name in enumerate(cluster.names, 1)}
         self._links: dict[str, SimulatedLink] = {}
@@ -94,12 +96,11 @@ class Federation:
         agent.share_loop(self._loop_owner)
         link = SimulatedLink(self._cluster.simulation.nodes[name], agent.cell.name, self._links)
         agent.sites.link = self._links[self._addresses[name]] = link
-        agent.controllers.start(
-            DirectoryWatcher(agent, agent.sites),
-            SiteExchange(agent, agent.sites),
-            SettingsSync(agent),
-            SiteHandover(agent),
-        )
+        if name not in self.tunnels:
+            self.tunnels[name] = SimulatedTunnels(Endpoint(name, self._addresses[name], 7410))
+        self.networks[name] = SiteNetworks(agent, agent.sites, self.tunnels[name])
+        agent.controllers.start(self.networks[name])
+        agent.start_cluster_controllers()
         self.agents[name] = agent
         return agent
 

@@ -10,7 +10,7 @@ from lucos.actors.simulated import SimulatedNode
 from lucos.agent.guests.streams import ByteStream
 from lucos.cluster.sites.directory import Cell, endpoint
 from lucos.cluster.sites.link import Handler, unreachable
-from lucos.cluster.sites.tls_link import CONNECT_S, NEXT_ADDRESS_S
+from lucos.cluster.sites.tls_link import CONNECT_S, NEXT_ADDRESS_S, SILENT_MAX_S
 
 HANDSHAKE_ROUND_TRIPS = 3
 """TCP, the exchange of directory entries, and TLS 1.3."""
@@ -59,7 +59,7 @@ class SimulatedLink:
 
 
 class _Stream:
-    """One end of a connection. It stays silent once a write has met a cut or a dead peer."""
+    """One end of a connection. After a write has met a cut or a dead peer, it is silent and then breaks."""
 
     other: _Stream
 
@@ -77,7 +77,10 @@ class _Stream:
         return data
 
     async def write(self, data: bytes) -> None:
-        self._silent |= not self._connected()
+        if not (self._silent or self._connected()):
+            self._silent = True
+            for end in (self, self.other):
+                asyncio.get_running_loop().call_later(SILENT_MAX_S, end._incoming.put_nowait, (0.0, b""))
         if not self._silent:
             simulation, there = self._node.simulation, self.other._node
             simulation.messages_sent += 1

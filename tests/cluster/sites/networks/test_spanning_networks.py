@@ -4,14 +4,12 @@ import asyncio
 import os
 from contextlib import closing
 from functools import partial, wraps
-from pathlib import Path
 
 import pytest
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from msgspec.structs import replace
 
 from lucos.actors.links import Arrange
-from lucos.cluster.sites.networks.controller import HOSTS, UPDATE, Listing, SiteNetworks
+from lucos.cluster.sites.networks.controller import HOSTS, UPDATE, Listing
 from lucos.cluster.sites.networks.hooks import spans_changed
 from lucos.cluster.sites.networks.peers import Update
 from lucos.common.clock import now_s
@@ -20,7 +18,6 @@ from lucos.environments.addresses.ve_networks import with_addresses
 from lucos.environments.records.spans import SPANS, Span, part_of
 from lucos.environments.records.ves import VES
 from lucos.model import Boot, Kill, Migrate, Network, Resources, VirtualEnvironment, VmSpec, mac_of
-from lucos.networks.encryption import Endpoint, Keys
 from lucos.networks.messages import NETWORKS, PORTS, Departed, Entrance, Prepare, TakePorts
 from lucos.networks.spanning import HostReport
 from lucos.resources.messages import HOST, Execute
@@ -35,15 +32,6 @@ SHOP = with_addresses(VirtualEnvironment("shop", VMS, network=Network("10.1.0.0/
 SPAN = Span("1", ("paris", "lyon"), SHOP)
 
 
-class Tunnels:
-    def __init__(self, agent):
-        key, me = X25519PrivateKey.generate(), Endpoint(agent.node, agent.config.agent.listen, 7410)
-        self.keys = Keys(me, key.private_bytes_raw(), key.public_key().public_bytes_raw(), os.urandom(32), 0)
-
-    def wake(self):
-        pass
-
-
 class Story(Federation):
     def __init__(self):
         room = Resources(800.0, 4096.0)
@@ -51,7 +39,7 @@ class Story(Federation):
         sites = tuple(SitePlan(site, autonomous=True) for site in SITES)
         platform = Platform(sites, hosts, between_rtt_ms=100.0, registry="voters")
         self.luc = SimulatedCluster(1, platform, overlay="oracle")
-        self.tunnels, self.controllers, self.arranged, self.calls = {}, {}, {}, []
+        self.arranged, self.calls = {}, []
         self.luc.simulation.observers.append(self._observe)
         super().__init__(self.luc)
         self.names = {address: name for name, address in self._addresses.items()}
@@ -62,16 +50,13 @@ class Story(Federation):
 
     def _start(self, name):
         agent = super()._start(name)
-        Path(agent.config.agent.socket).parent.mkdir(parents=True, exist_ok=True)
-        tunnels, connect = self.tunnels.setdefault(name, Tunnels(agent)), agent.sites.open
+        connect = agent.sites.open
 
         def counted(cell, service, address=""):
             self.calls += [(name, service)] * (service in (HOSTS, UPDATE))
             return connect(cell, service, address)
 
         agent.sites.open = counted
-        self.controllers[name] = SiteNetworks(agent, agent.sites, tunnels)
-        agent.controllers.start(self.controllers[name])
         return agent
 
     async def share(self, span, *hosts):
@@ -156,7 +141,7 @@ async def test_a_hand_over_switches_without_a_round_trip(story):
 @simulated
 async def test_a_foreign_host_reports_only_what_the_span_record_permits(story):
     await story.do("h3", Boot(C, "h3"))
-    lyon, paris = story.controllers["h5"]._peers, story._addresses["h2"]
+    lyon, paris = story.networks["h5"]._peers, story._addresses["h2"]
     host = lyon.known.listed["paris"][paris]
 
     async def send(update, sender="h5"):
