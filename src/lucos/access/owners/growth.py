@@ -22,7 +22,7 @@ from lucos.access.quotas.amounts import Amount, Amounts, of_disk, of_vms
 from lucos.access.quotas.fields import check_earlier, check_fields, check_ve
 from lucos.agent.operations.arguments.selection import selected
 from lucos.agent.operations.arguments.ve_files import fleet_from, launched, ve_from, vjobs_from
-from lucos.agent.operations.context import Context
+from lucos.agent.operations.context import Context, drop_event
 from lucos.agent.queries.trackers import SURVEY_TIMEOUT_S, documents_of, explained
 from lucos.agent.storage.image_checks import update_images, with_memory
 from lucos.api import requests
@@ -87,7 +87,7 @@ def check_plan(plan: Plan, ve: str) -> None:
 
 def _silent(scope: Scope) -> Context:
     """A context that drops events, because the handler parses the file again and repeats the warnings."""
-    return dataclasses.replace(scope.context, emit=lambda _: asyncio.sleep(0))
+    return dataclasses.replace(scope.context, emit=drop_event)
 
 
 def _record_of(scope: Scope, ve: str) -> VirtualEnvironment | None:

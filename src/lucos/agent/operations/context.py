@@ -64,6 +64,10 @@ class Receipt:
     failed: bool = False
 
 
+async def drop_event(_event: Event) -> None:
+    """The `emit` of work that no client follows."""
+
+
 @dataclass(frozen=True)
 class Context:
     """Per-request state. `emit` sends progress events to the client. `id` is the operation id, if any."""

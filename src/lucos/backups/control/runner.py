@@ -19,7 +19,7 @@ from lucos.actors import Message, UnderWay
 from lucos.agent import catalog
 from lucos.agent.components import AgentComponents
 from lucos.agent.controllers.controller import Controller
-from lucos.agent.operations.context import Caller, Context, Permission
+from lucos.agent.operations.context import Caller, Context, Permission, drop_event
 from lucos.agent.operations.journal import Run
 from lucos.api import requests
 from lucos.api.backups import OF_CLUSTER
@@ -53,10 +53,6 @@ _SCHEDULE = Caller("schedule", permissions=frozenset(Permission))
 log = logging.getLogger("lucos.agent")
 
 
-async def _ignore_event(_event: Event) -> None:
-    pass
-
-
 class BackupRunner(Controller):
     name = "backup-schedules"
     period_s = initial_delay_s = POLL_S
@@ -64,7 +60,7 @@ class BackupRunner(Controller):
     def __init__(self, agent: AgentComponents) -> None:
         super().__init__()
         self._agent = agent
-        self._context = Context(agent, _SCHEDULE, _ignore_event)
+        self._context = Context(agent, _SCHEDULE, drop_event)
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  # by target and VE, or by kind and id
         self._had_targets = False
         self._defect: Exception | None = None

@@ -18,7 +18,7 @@ from lucos.agent.context import AgentContext
 from lucos.agent.controllers.controller import Controller
 from lucos.agent.guests.streams import ByteStream
 from lucos.cluster.sites.directory import DIRECTORY, ENTRIES, Cell, Directory, Entry, newest, record_name
-from lucos.cluster.sites.link import FramedStream, Handler, Link, read_message, unreachable
+from lucos.cluster.sites.link import UNKNOWN_THERE, FramedStream, Handler, Link, read_message, unreachable
 from lucos.cluster.sites.own_entry import SITES, change_directory
 from lucos.cluster.sites.summary import CONFIRMED, OUTAGES, SUMMARIES
 from lucos.cluster.sites.tls_link import TlsLink
@@ -280,7 +280,7 @@ class Sites:
                 service = (await stream.read()).decode(errors="replace")
             if peer.startswith(_REMOVED):
                 if service not in self.open_to_removed:
-                    raise unreachable(self.name, "it does not know this site, or has removed it")
+                    raise unreachable(self.name, UNKNOWN_THERE)
             elif peer not in self.cells:
                 raise Refused(f"{self.name} does not know the site {peer}, or has removed it")
             if service not in self._handlers:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -12,7 +11,7 @@ from msgspec.structs import replace
 from lucos.access.records import ACCESS, Access
 from lucos.access.signatures import verify
 from lucos.agent.components import AgentComponents
-from lucos.agent.operations.context import Caller, Context, Permission
+from lucos.agent.operations.context import Caller, Context, Permission, drop_event
 from lucos.agent.operations.trackers import managed
 from lucos.api.web import Role
 from lucos.backups.environments.contents import IMAGE, needed_images
@@ -36,7 +35,7 @@ CLOCK_SKEW_S = 3600.0
 
 
 def own_context(agent: AgentComponents) -> Context:
-    return Context(agent, Caller("standby", permissions=frozenset(Permission)), lambda _: asyncio.sleep(0))
+    return Context(agent, Caller("standby", permissions=frozenset(Permission)), drop_event)
 
 
 async def recoveries_in(agent: AgentComponents, site: str) -> dict[str, Recovery]:

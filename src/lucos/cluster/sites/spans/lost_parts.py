@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import suppress
 
 import msgspec
@@ -12,7 +11,7 @@ from lucos.access.signatures import verify
 from lucos.access.site_login import signer_of
 from lucos.agent.components import AgentComponents
 from lucos.agent.controllers.controller import Controller
-from lucos.agent.operations.context import Caller, Context, Permission
+from lucos.agent.operations.context import Caller, Context, Permission, drop_event
 from lucos.api.requests import Stop
 from lucos.api.web import Role
 from lucos.cluster.sites.shared.replica import BACKDATED_MAX_S
@@ -71,7 +70,7 @@ class LostParts(Controller):
         if role != Role.GOVERN:
             raise Forbidden(f"{user} is no admin")
         if (part := await VES.get(agent, loss.ve)) and part.on:
-            context = Context(agent, Caller(user, None, frozenset(Permission)), lambda _: asyncio.sleep(0))
+            context = Context(agent, Caller(user, None, frozenset(Permission)), drop_event)
             if not all(each.ok for each in await ask(context, loss.site, Stop(loss.ve))):
                 return False
         if span.moving:  # a VM may still arrive
