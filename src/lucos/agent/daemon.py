@@ -220,7 +220,7 @@ class Agent:
         )
         self._links = LinuxLinks(
             lambda to, message: self.runtime.deliver(to, message, LINKS),
-            _host_ports(config),
+            lambda: {*_host_ports(config), *self.sites.ports},
             Queues(config.network.link_mbps, complain),
             self._encryption.cover,
         )

@@ -265,14 +265,14 @@ class LinuxLinks:
     def __init__(
         self,
         deliver: Deliver,
-        ports: Iterable[int] = HOST_PORTS,
+        ports: Callable[[], Iterable[int]] = lambda: HOST_PORTS,
         queues: Queues | None = None,
         cover: Callable[[Iterable[str]], Awaitable[None]] | None = None,
     ) -> None:
         self._queues = queues
         self._cover = cover
         self._deliver = deliver
-        self._ports = tuple(ports)
+        self._ports = ports
         self._forwarding = Forwarding(_OURS)
         self._udp_flows = UdpFlows()
         self._have: Entries | None = None
@@ -353,7 +353,7 @@ class LinuxLinks:
                 ipv4 = bool(request.passing or any(segment.gateway for segment in segments))
                 ipv6 = IPV6.exists() and any(port.ipv6 for port in request.passing)
                 closed = await self._forwarding.closed(ipv4=ipv4, ipv6=ipv6)
-                self._tables = partial(tables_of, request, self._hosts, self._ports, closed)
+                self._tables = partial(tables_of, request, self._hosts, (*self._ports(),), closed)
                 await self._protect(self._tables(self._denied))
                 if self._queues:
                     await self._queues.arrange(request.rates)
@@ -397,7 +397,7 @@ class LinuxLinks:
         with suppress(LucError):
             programs = listeners((await run("ss", "-H", "-lnp", f"--{request.protocol}"))[0], request.ports)
         if request.protocol == UDP:  # VXLAN and WireGuard listen only once they are needed
-            programs |= {port: "LUC OS" for port in (*self._ports, VXLAN_PORT) if port in request.ports}
+            programs |= {port: "LUC OS" for port in (*self._ports(), VXLAN_PORT) if port in request.ports}
         self._deliver(sender, Listeners(request.call_id, programs))
 
     async def _know_names(self, names: dict[str, str]) -> None:

@@ -29,7 +29,7 @@ from shutil import which
 from lucos.common.atomic_files import write_durably
 from lucos.common.child_processes import run_program
 from lucos.common.errors import EnvironmentMissing, OperationFailed
-from lucos.hostnet.firewall.host_rules import CELL_PORTS, TUNNEL, VXLAN_PORT
+from lucos.hostnet.firewall.host_rules import HOST_PORTS, TUNNEL, VXLAN_PORT
 from lucos.hostnet.lan_bridges import ip
 from lucos.hostnet.programs import read, run
 from lucos.model.host_port import at_port
@@ -180,7 +180,7 @@ class WireGuard:
         if plan.relay:
             rules[7413] = f"iif lo from {self._address} lookup {_TUNNEL_ROUTES}"
             rules[7414] = f"to {plan.relay[0]} {tcp} {plan.relay[1]} lookup main"
-            rules[7415] = f"{tcp} {self._port}-{self._port + len(CELL_PORTS) - 1} lookup {_TUNNEL_ROUTES}"
+            rules[7415] = f"{tcp} {self._port}-{self._port + len(HOST_PORTS) - 1} lookup {_TUNNEL_ROUTES}"
         return rules if plan != Plan() else {}
 
     def _reachable(self, addresses: Sequence[str]) -> list[str]:

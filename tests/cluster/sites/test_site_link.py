@@ -6,9 +6,10 @@ import os
 import pytest
 from msgspec.structs import replace
 
+from lucos.api.requests import EnableWeb
 from lucos.cluster.sites.link import MESSAGE_BYTES_MAX
 from lucos.cluster.sites.summary import last_known
-from lucos.common.errors import Forbidden, Refused, Unreachable
+from lucos.common.errors import Forbidden, InputError, Refused, Unreachable
 from support.cells import cells, in_loop
 
 
@@ -104,3 +105,7 @@ async def test_one_cell_opens_no_port(tmp_path):
         await net["paris"].sites.refresh()
         with pytest.raises(ConnectionRefusedError):
             await asyncio.open_connection(net["paris"].config.agent.listen, 7416)
+        assert net["paris"].sites.ports == ()
+        await net.join("lyon")
+        with pytest.raises(InputError, match="among each other"):
+            await net["paris"].call(EnableWeb(port=7416))

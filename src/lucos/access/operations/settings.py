@@ -43,7 +43,7 @@ async def enable_web(context: Context, request: requests.EnableWeb) -> WebState:
             "the cluster's own certificates have no domain", hint="give --certificate and --key, too"
         )
     settings = WebSettings(request.port, request.all_addresses, request.certificate, request.key, domain)
-    if settings.port in HOST_PORTS:
+    if settings.port in (*HOST_PORTS, *context.agent.sites.ports):
         raise InputError(f"hosts use the port {settings.port} among each other", hint="choose another --port")
     if settings.certificate or settings.key:
         if not (settings.certificate.startswith("/") and settings.key.startswith("/")):

@@ -18,7 +18,15 @@ from lucos.agent.context import AgentContext
 from lucos.agent.controllers.controller import Controller
 from lucos.agent.guests.streams import ByteStream
 from lucos.cluster.sites.directory import DIRECTORY, ENTRIES, Cell, Directory, Entry, newest, record_name
-from lucos.cluster.sites.link import UNKNOWN_THERE, FramedStream, Handler, Link, read_message, unreachable
+from lucos.cluster.sites.link import (
+    LINK_OFFSET,
+    UNKNOWN_THERE,
+    FramedStream,
+    Handler,
+    Link,
+    read_message,
+    unreachable,
+)
 from lucos.cluster.sites.own_entry import SITES, change_directory
 from lucos.cluster.sites.summary import CONFIRMED, OUTAGES, SUMMARIES
 from lucos.cluster.sites.tls_link import TlsLink
@@ -80,6 +88,11 @@ class Sites:
     @property
     def federated(self) -> bool:
         return bool(self.name)
+
+    @property
+    def ports(self) -> tuple[int, ...]:
+        """The port of the site link, which a cluster of one cell leaves to its users."""
+        return (self._agent.config.agent.transport_port + LINK_OFFSET,) if self.federated else ()
 
     @property
     def maybe_federated(self) -> bool:

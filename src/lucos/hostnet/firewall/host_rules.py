@@ -22,9 +22,7 @@ from lucos.networks.settings import LINK_LOCAL
 
 VXLAN_PORT = 4789
 TUNNEL = "lucwg"
-CELL_PORTS = range(7410, 7416)
-HOST_PORTS = range(7410, 7417)
-"""The last port is the link between autonomous sites."""
+HOST_PORTS = range(7410, 7416)
 
 # Adding before deleting makes the deletion succeed also when there is no table yet.
 NO_RULES = "table inet luc\ndelete table inet luc\n"
