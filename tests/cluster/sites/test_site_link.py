@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -109,3 +110,14 @@ async def test_one_cell_opens_no_port(tmp_path):
         await net.join("lyon")
         with pytest.raises(InputError, match="among each other"):
             await net["paris"].call(EnableWeb(port=7416))
+
+
+@in_loop
+async def test_a_cancelled_exchange_contacts_no_site(tmp_path, monkeypatch):
+    async with cells(tmp_path, "paris", "lyon") as net:
+        exchange = net["paris"].site_controllers["site-exchange"]
+        monkeypatch.setattr(exchange, "record_ranges", AsyncMock(side_effect=asyncio.CancelledError))
+        monkeypatch.setattr(exchange, "_visit", visit := AsyncMock())
+        with pytest.raises(asyncio.CancelledError):
+            await exchange.step()
+        visit.assert_not_called()

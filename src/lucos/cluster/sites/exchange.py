@@ -197,18 +197,23 @@ class SiteExchange(Controller):
 
     async def step(self) -> None:
         sites = self._sites
-        # Each cell starts after its own name, which spreads the requests evenly.
-        last = self._last or sites.name
-        self._visits = {cell: task for cell, task in self._visits.items() if not task.done()}
         try:
             await publish(self._agent, sites.cells[sites.name])
             await sites.refresh()
             await self.record_ranges()
-        finally:
-            for cell in sorted(sites.others, key=lambda name: name <= last)[:CELLS_PER_PERIOD]:
-                self._last = cell
-                if cell not in self._visits:
-                    self._visits[cell] = self.spawn(self._visit(cell))
+        except Exception:  # not after a cancellation, which these tasks would outlive
+            self._start_visits()
+            raise
+        self._start_visits()
+
+    def _start_visits(self) -> None:
+        # Each cell starts after its own name, which spreads the requests evenly.
+        last = self._last or self._sites.name
+        self._visits = {cell: task for cell, task in self._visits.items() if not task.done()}
+        for cell in sorted(self._sites.others, key=lambda name: name <= last)[:CELLS_PER_PERIOD]:
+            self._last = cell
+            if cell not in self._visits:
+                self._visits[cell] = self.spawn(self._visit(cell))
 
     async def record_ranges(self) -> None:
         """Once for each change of the directory."""
