@@ -83,3 +83,7 @@ def test_the_network_follows_a_reboot_with_new_keys_and_a_migration():
     sh("luc migrate chat.ben s1")
     until(PING, " 0% packet loss")
     until(on("h2", "busybox nc -w2 10.77.2.2 80 </dev/null"), "chat.ben")
+
+    sh("luc reset chat.ben --yes")
+    until(PING, " 0% packet loss")
+    assert "vm.crashed" not in sh("luc events")

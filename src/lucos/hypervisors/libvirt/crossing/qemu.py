@@ -81,8 +81,8 @@ def confirm_sent(domains: Domains, vm: str) -> float:
 
 
 def start_receiving(domains: Domains, vm: str, socket: str) -> None:
-    # The network must not learn the guest's new place before the decision.
-    _ask(domains, vm, "migrate-set-parameters", **{"announce-rounds": 0})
+    # QEMU queues its announcements while the guest is paused, so the network learns nothing early.
+    # Never set announce-rounds to 0: that frees a timer of virtio-net, and the next reset crashes QEMU.
     _ask(domains, vm, "migrate-incoming", uri=f"unix:{socket}")
 
 
