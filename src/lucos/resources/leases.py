@@ -101,7 +101,7 @@ class Leases:
         self._awaiting_lease: list[_Done] = []
         self._lost = False
         self._seen = False  # whether the inventory has been read
-        # After an agent restart or a lost lease, records may name this host for VMs that are gone.
+        # After an agent restart, a lost lease or a failed write, records may name this host for absent VMs.
         self._unread = True
         self._reading = False
         self._index = ClaimIndex(world, calls)
@@ -143,6 +143,7 @@ class Leases:
 
         def claim(before: Claim | None) -> Claim:
             if before is not None and before.nodes not in ((), (here,)):
+                self.check(vm)  # the target of an interrupted migration may never remove itself
                 raise Refused(f"{vm} may still run on {' or '.join(before.nodes)}; luc ps shows where")
             joined = (before or Claim()).joined(here)
             return msgspec.structs.replace(joined, epoch=joined.epoch + 1)
@@ -232,15 +233,18 @@ class Leases:
             then(Refused(f"{self._world.node} has not read its VMs yet"))
             return
         renewed = self._beating and self.lasts  # one that nobody renews may end before the first beat
-        if not self._beating:
-            self._beating = True
-            self._world.after(self._settings.ttl_s / 4, Beat())
+        self._start_beats()
         if renewed:
             then(None)
             return
         self._awaiting_lease.append(then)
         if len(self._awaiting_lease) == 1:
             self._renew(self._got_lease)
+
+    def _start_beats(self) -> None:
+        if not self._beating:
+            self._beating = True
+            self._world.after(self._settings.ttl_s / 4, Beat())
 
     def _got_lease(self, error: LucError | None) -> None:
         waiting, self._awaiting_lease = self._awaiting_lease, []
@@ -363,7 +367,10 @@ class Leases:
                 error = Refused(f"{self._world.node} has lost its lease; luc doctor there says why")
             if error is None:
                 self._held.add(vm)
+                self._start_beats()  # they stop during a slow write, if the host has no other leased VM
                 self._guard()
+            elif isinstance(error, RegistryFailed):
+                self._unread = True
             then(error)
 
         self._leaving.pop(vm, None)
