@@ -47,6 +47,7 @@ def tree(work: Path, sh: Callable[..., str]) -> None:
     (work / "own/etc/fstab").write_text("LABEL=root / ext4 defaults 0 1\n")
     sh("""mmdebstrap --variant=apt --essential-hook='cp -r own/etc "$1"' \
         --include=cloud-init,dbus,e2fsprogs,efibootmgr,iproute2,iputils-ping,kmod,linux-image-amd64 \
+        --include=cloud-guest-utils,dnsmasq-base,keepalived \
         --include=netplan.io,openssh-server,qemu-guest-agent,systemd-resolved,systemd-sysv,tpm2-tools,udev \
         --customize-hook='chroot "$1" systemctl enable systemd-networkd' bookworm made""")
 
