@@ -24,12 +24,12 @@ def seed_files(spec: VmSpec) -> dict[str, str]:
     if settings is None:
         return {}
     # The id is stable, so cloud-init does not set the VM up again at each start.
-    meta = {"instance-id": spec.id, "local-hostname": host_name(spec.id.partition(".")[2])}
+    meta = {"instance-id": spec.instance_id, "local-hostname": host_name(spec.id.partition(".")[2])}
     config: dict[str, Any] = {"user": settings.user} if settings.user else {}
     if settings.user == "root":  # otherwise a root login only prints a request to use another account
         config["disable_root"] = False
     if settings.host_seed:
-        key = host_key(settings.host_seed, spec.id)
+        key = host_key(settings.host_seed, spec.instance_id)
         config["ssh_keys"] = {"ed25519_private": key.private, "ed25519_public": key.public}
     if link:
         config["manage_etc_hosts"] = False

@@ -11,7 +11,7 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
-from lucos.model import VirtualEnvironment
+from lucos.model import VirtualEnvironment, VmSpec
 
 
 class HostKey(NamedTuple):
@@ -22,7 +22,7 @@ class HostKey(NamedTuple):
 
 
 def host_key(seed: str, vm: str) -> HostKey:
-    """Derive the key of a VM (`VE.name`) from its VE's seed."""
+    """Derive the key of a VM from its VE's seed and its instance id."""
     secret = hmac.digest(seed.encode(), f"ssh host key of {vm}".encode(), hashlib.sha256)
     key = Ed25519PrivateKey.from_private_bytes(secret)
     return HostKey(
@@ -41,3 +41,9 @@ def with_host_seed(ve: VirtualEnvironment) -> VirtualEnvironment:
         for vm in ve.vms
     )
     return msgspec.structs.replace(ve, vms=tuple(vms))
+
+
+def with_pinned_identity(vm: VmSpec) -> VmSpec:
+    """The VM with an instance id and a host key that no longer depend on its name."""
+    pinned = vm.cloud_init and msgspec.structs.replace(vm.cloud_init, identity=vm.instance_id)
+    return msgspec.structs.replace(vm, cloud_init=pinned)

@@ -83,12 +83,23 @@ class CloudInit(msgspec.Struct, frozen=True, omit_defaults=True):
     """The settings for cloud-init. `ssh_keys` open the account `user`; "" is the image's default account.
 
     `lucos.hypervisors.ssh_host_keys` derives the VMs' ssh host keys from `host_seed`.
+    `identity`: the instance id, which also selects the host key; "" means the VM's id. It survives a rename.
+    `copied`: the disk comes from another VM, so the guest needs a new machine id.
+    `clone_of`: the instances whose once-only user data does not run again in this guest.
     """
 
     user_data: str = ""
     ssh_keys: tuple[str, ...] = ()
     user: str = ""
     host_seed: str = ""
+    identity: str = ""
+    copied: bool = False
+    clone_of: tuple[str, ...] = ()
+
+    @property
+    def as_in_file(self) -> CloudInit:
+        """The settings without the values that the cluster assigns."""
+        return CloudInit(self.user_data, self.ssh_keys, self.user)
 
 
 class Adopted(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -157,6 +168,10 @@ class VmSpec(msgspec.Struct, frozen=True):
     def near_to(self) -> str:
         """The value of the VM's `near` rule; "" if it has none."""
         return "" if self.near is msgspec.UNSET else self.near
+
+    @property
+    def instance_id(self) -> str:
+        return (self.cloud_init.identity if self.cloud_init else "") or self.id
 
     @property
     def links(self) -> tuple[LanLink, ...]:

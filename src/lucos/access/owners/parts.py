@@ -93,7 +93,7 @@ def _as_in_file(whole: VirtualEnvironment) -> VirtualEnvironment:
 
     def spec(vm: VmSpec) -> VmSpec:
         vm = replace(vm, lan=vm.lan and link(vm.lan), cards=tuple(map(link, vm.cards)), interface=None)
-        cloud_init = vm.cloud_init and replace(vm.cloud_init, host_seed="")
+        cloud_init = vm.cloud_init and vm.cloud_init.as_in_file
         return replace(vm, uuid="", image_hardware=UNSET, cloud_init=cloud_init)
 
     network = whole.network and replace(whole.network, number=0, subnet="", subnet6="", mtu=Network().mtu)

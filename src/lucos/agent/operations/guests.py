@@ -169,6 +169,5 @@ async def login(context: Context, request: requests.Login) -> Login:
     cloud_init = next((spec.cloud_init for spec in ve.vms if spec.id == vm), None) if ve else None
     if cloud_init is None:
         return Login(vm)
-    return Login(
-        vm, cloud_init.user, host_key(cloud_init.host_seed, vm).public if cloud_init.host_seed else ""
-    )
+    seed = cloud_init.host_seed
+    return Login(vm, cloud_init.user, seed and host_key(seed, cloud_init.identity or vm).public)

@@ -120,7 +120,7 @@ def copy_of(
             id=ids[vm.id],
             ve=name,
             uuid="",
-            cloud_init=cloud_init,
+            cloud_init=cloud_init and replace(cloud_init, identity="", clone_of=()),
             constraints=(),
             cards=tuple(LanLink("") for _ in vm.cards),
             disks=tuple(replace(disk, name=disks[disk.name], serial=disk.seen_as) for disk in vm.disks),

@@ -21,7 +21,7 @@ from lucos.environments.context import TrackerContext
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve
 from lucos.environments.records.ves import VES
-from lucos.model import Interface, Network, Row, VirtualEnvironment, mac_of
+from lucos.model import Interface, Network, Row, VirtualEnvironment, VmSpec, mac_of
 from lucos.model.names import host_name
 from lucos.model.ve.allow_rules import within
 from lucos.networks.allotments import cell_of, next_number, numbers_of
@@ -172,8 +172,19 @@ def _with_seed_of(known: VirtualEnvironment, ve: VirtualEnvironment) -> VirtualE
     if seed is None:
         return ve  # no recorded VM uses cloud-init
 
-    vms = (replace(vm, cloud_init=vm.cloud_init and replace(vm.cloud_init, host_seed=seed)) for vm in ve.vms)
-    return replace(ve, vms=tuple(vms))
+    recorded, taken = {vm.id: vm.cloud_init for vm in known.vms}, {vm.instance_id for vm in known.vms}
+
+    def with_identity(vm: VmSpec) -> VmSpec:
+        if (asked := vm.cloud_init) is None:
+            return vm
+        had = recorded.get(vm.id) or replace(asked, host_seed=seed)
+        while vm.id not in recorded and (had.identity or vm.id) in taken:  # by a renamed VM
+            had = replace(had, identity=f"{had.identity or vm.id}.new")
+        return replace(
+            vm, cloud_init=replace(had, user_data=asked.user_data, ssh_keys=asked.ssh_keys, user=asked.user)
+        )
+
+    return replace(ve, vms=tuple(map(with_identity, ve.vms)))
 
 
 async def give_addresses(

@@ -138,7 +138,7 @@ def clone_script(template: VmSpec, spec: VmSpec) -> str:
     return (
         _RESEED.format(seed=secrets.token_hex(32), boot=uuid4())
         + f"date -s @{time.time():.0f} >/dev/null || :\n"  # the clock stood still since the checkpoint
-        + identity_script(spec, seed and host_key(seed, spec.id).private, uuid4().hex)
+        + identity_script(spec, seed and host_key(seed, spec.instance_id).private, uuid4().hex)
         + (_nic(template.interface, spec.interface) if template.interface and spec.interface else "")
         + _HOOK.format(join(words_of(spec)))
     )
