@@ -9,7 +9,7 @@ import yaml
 from belongings import export, own_name
 from page_lab import PageLab
 from playwright.sync_api import expect
-from visitor import Visitor, button, check
+from visitor import Visitor, act, button, check, go
 
 from lucos.api import requests
 from lucos.api.passwords import hashed
@@ -18,6 +18,7 @@ from lucos.environments.vefile.reader import parse_ve
 from lucos.lab.loads import wait_booted
 from lucos.lab.processes import run
 from support.command_lines import accepted
+from support.images.publisher import with_mirror
 
 PASSWORD = 'c0rrect "h0rse": #\\ \'ü'
 
@@ -51,6 +52,7 @@ def test_a_new_user_without_an_image_gets_to_a_shell(lab: PageLab, visit: Visito
         page.get_by_label("Disk image or ISO file").set_input_files(cloud)
         check(page, "first-image")
         button(page, "Upload").click()
+        expect(page.get_by_label("Image", exact=True)).to_have_value(f"{name}-linux")
         page.get_by_label("Name", exact=True).fill(name)
         page.get_by_label("Memory in GiB").fill("0.125")
         check(page, "new-vm")
@@ -90,3 +92,26 @@ def test_a_new_user_without_an_image_gets_to_a_shell(lab: PageLab, visit: Visito
         assert yaml.safe_load(ve.vms[0].cloud_init.user_data)["password"] == PASSWORD
         page.close()
     lab.call(requests.RemoveUser(name))
+
+
+@pytest.mark.slow
+def test_the_first_vm_comes_from_the_catalogue(visit, tmp_path_factory, monkeypatch):
+    with with_mirror(tmp_path_factory.mktemp("luc"), monkeypatch) as cluster:
+        cluster.enable()
+        page = visit(cluster, "#/new")
+        expect(page.get_by_label("Image", exact=True)).to_have_value("debian:13")
+        for label, value in {"Name": "web", "Memory in GiB": "0.125", "First password": PASSWORD}.items():
+            page.get_by_label(label, exact=True).first.fill(value)
+        check(page, "new-vm-catalogue")
+        button(page, "Create VM").click()
+        page.wait_for_url("**/console/web.web")
+        assert cluster.start_of(cluster.call(requests.Info("web.web")).spec.image) == b"June"
+        go(page, "#/images")
+        act(
+            page,
+            "Add source",
+            fields={"Name and release": "base:1", "URL of the image": cluster.publisher.url},
+        )
+        expect(page.get_by_role("row", name="base:1")).to_be_visible()
+        check(page, "catalogue")
+        page.close()

@@ -31,7 +31,7 @@ from support.web_luc import WebLuc
 
 # Written out, so that a new operation reaches this role only on purpose.
 OF_LOOK = """
-    sitenodes siteves sitevms siteimages
+    sitenodes siteves sitevms siteimages sources
     backups checkpoints diffimages disks events exposure findimage history imageinfo images imageversions info
     keys losses near nodes operations orphans ping planprune ps queue readevents releases schedules
     showoperation showrules targets ves waitoperation whoami alerts receivers metrics scrapetargets
@@ -39,7 +39,7 @@ OF_LOOK = """
 """.split()  # noqa: SIM905
 # No backups: a target holds the backups of all owners, and of other clusters, by VE name.
 OF_OPERATE = """
-    siteves sitevms siteimages addsite dropsite
+    siteves sitevms siteimages addsite dropsite sources fetchimage
     apply attachdisk cancel canceloperation cdrom checkpoint checkpoints cloneimage connect console createdisk
     delete deletedisk deleteimage deploy detachdisk diffimages discard disks download events exec exportimage
     findimage forget history imageinfo images imageversions importimage info kill launch load login near

@@ -24,9 +24,9 @@ from lucos.agent.operations.context import Caller, Context
 from lucos.agent.operations.journal import Run
 from lucos.agent.operations.records import repeated
 from lucos.agent.operations.table import check_permission
+from lucos.agent.storage.requested_images import with_images
 from lucos.api.protocol import REQUEST_BYTES_MAX, Envelope, op_at, open_envelope
 from lucos.api.requests import Request
-from lucos.cluster.sites.copies.site_images import with_images
 from lucos.cluster.sites.spans.routing import site_of_vm
 from lucos.common.errors import Busy, InputError, LucError, Refused, UnknownObject
 from lucos.common.jsonlines import Failure, defect, encode_line

@@ -12,6 +12,7 @@ import os
 import signal
 import socket
 import sys
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from functools import partial
@@ -25,12 +26,16 @@ from lucos.api import requests
 from lucos.api.diskstream import DiskStream, IncomingDisk
 from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.common.jsonlines import LINE_BYTES_MAX, Failure, encode_line
+from lucos.common.plain import amount
 from lucos.images.formats.writer import blocks_of
 from lucos.model import Event
+from lucos.model.events import EventKind
+from lucos.model.image_source import ImageSource
 from lucos.model.ready import ready
 from lucos.storage.copies.jobs import Job, run_job
 from lucos.storage.copies.protocol import Copy
 from lucos.storage.image_operations import ImageOperations, StreamedSource
+from lucos.storage.source_fetch import fetch_source
 
 if TYPE_CHECKING:
     from lucos.api.requests import Request
@@ -38,7 +43,8 @@ if TYPE_CHECKING:
 STOP_S = 10.0
 """Grace period between SIGTERM and SIGKILL. A kill harms the store no more than a power cut."""
 CLIENT_SILENCE_S = 86_400.0
-_COPY_JOB = "copy job"
+PROGRESS_S = 1.0
+_COPY_JOB, _DOWNLOAD = "copy job", "download"
 
 T = TypeVar("T")
 CopyProgress = Callable[[int, int], Awaitable[None]]
@@ -81,6 +87,13 @@ async def run_copy_job(
 ) -> list[Copy]:
     task = Task(config, "", _COPY_JOB, msgspec.json.encode(job), connection)
     return await _run(task, list[Copy], None, progress)
+
+
+async def run_fetch(
+    config: AgentConfig, source: ImageSource, emit: Callable[[Event], Awaitable[None]]
+) -> requests.FetchedImage:
+    task = Task(config, "", _DOWNLOAD, msgspec.json.encode(source))
+    return await _run(task, requests.FetchedImage, emit, None)
 
 
 async def _run(
@@ -156,10 +169,25 @@ def _carry(operations: ImageOperations, request: Request[Any], descriptor: int) 
         return None
 
 
+def _download(operations: ImageOperations, host: str, source: ImageSource) -> requests.FetchedImage:
+    due_s = 0.0
+
+    def progress(step: str, done_bytes: int, total_bytes: int) -> None:
+        nonlocal due_s
+        if (now_s := time.monotonic()) >= due_s:
+            due_s = now_s + PROGRESS_S
+            text = f"{step} {source.name}: {amount(done_bytes)} of {amount(total_bytes)}"
+            operations.emit(Event(time.time(), host, EventKind.VM_PROGRESS, source.image, text))
+
+    return fetch_source(operations.images, source, progress)
+
+
 def _work(operations: ImageOperations, task: Task) -> object:
     def progress(done_bytes: int, total_bytes: int) -> None:
         _report(Report(progress_bytes=(done_bytes, total_bytes)))
 
+    if task.op == _DOWNLOAD:
+        return _download(operations, task.config.agent.node, msgspec.json.decode(task.args, type=ImageSource))
     if task.op == _COPY_JOB:
         return run_job(operations.images, msgspec.json.decode(task.args, type=Job), task.connection, progress)
     request = msgspec.json.decode(task.args, type=requests.REQUESTS[task.op])

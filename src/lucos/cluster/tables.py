@@ -40,6 +40,7 @@ from lucos.resources.claim_index import CLAIMED
 from lucos.resources.cpu_models import PLATFORM_SET, PLATFORMS
 from lucos.resources.ownership import HOSTS, VMS
 from lucos.resources.schedulers.queue.records import ENDED, HEAD, VJOBS
+from lucos.storage.source_records import IMAGE_SOURCES
 from lucos.volumes.records import VOLUMES
 
 UPGRADE_LEADER = Table("upgrade", bytes)
@@ -81,6 +82,7 @@ TABLES: tuple[Table[Any], ...] = (
     SPANS,
     MOVES,
     IMAGE_RECORDS,
+    IMAGE_SOURCES,
     HOST_NETWORKS,
     PRESENCE,
     OTHER_SITES,

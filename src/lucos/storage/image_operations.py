@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import singledispatchmethod
 from itertools import islice
 from typing import Any, TypeVar
@@ -31,7 +31,6 @@ from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.blobs.pins import orphans
 from lucos.images.formats.qemu import Progress
 from lucos.images.salvage import DiskExport
-from lucos.images.stores.base import StoreFull
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.tags import changed_tags, checked_tags, has_tags
@@ -106,13 +105,9 @@ class ImageOperations:
     def import_disks(
         self, request: requests.ImportImage, disks: Sequence[Source], progress: Progress = lambda *_: None
     ) -> list[ImageVersion]:
-        """After `check_import`. If the store fills up, the space that the import took is freed."""
-        try:
+        """After `check_import`."""
+        with self.images.collecting_if_full():
             return self._import(request, disks, progress)
-        except StoreFull:
-            with suppress(LucError):
-                self.images.collect()
-            raise
 
     def _import(
         self, request: requests.ImportImage, disks: Sequence[Source], progress: Progress

@@ -21,7 +21,7 @@ from typing import Protocol
 import msgspec
 
 from lucos.actors.private import private_folder
-from lucos.common.errors import AlreadyExists, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.compat.gc_hold import check_hold
 from lucos.disks.guest.generations import Generations
 from lucos.disks.mirrors import Mirror
@@ -32,6 +32,7 @@ from lucos.images.blobs.catalogue import Catalogue, Named, Reference
 from lucos.images.blobs.maintenance.garbage_collection import Collected, collect
 from lucos.images.boot_detection import CD, examine
 from lucos.images.formats.qemu import Progress
+from lucos.images.stores.base import StoreFull
 from lucos.images.stores.files import FileStore
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import TRASH_SUFFIX
@@ -328,6 +329,16 @@ class Library:
             with suppress(Refused, UnknownObject):  # in use, or just forgotten
                 Mirror.delete(folder, self.blobs)
         return collect(self.blobs)
+
+    @contextmanager
+    def collecting_if_full(self) -> Iterator[None]:
+        """If the store fills up, free the space that the failed import took."""
+        try:
+            yield
+        except StoreFull:
+            with suppress(LucError):
+                self.collect()
+            raise
 
     def release_dead_senders(self) -> None:
         for marker in self.state_dir.glob(f"{SENDING}/*"):

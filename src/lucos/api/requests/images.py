@@ -174,3 +174,49 @@ class ReleaseOrphans(Request[int], frozen=True):
     """Release these `pins` and their data, if they are still orphans. Returns the number released."""
 
     pins: tuple[str, ...]
+
+
+class SourceRow(msgspec.Struct, frozen=True):
+    """A source of the catalogue, which is stored as `image`."""
+
+    name: str
+    image: str
+    url: str
+    checksums: str
+    built_in: bool
+
+
+class FetchedImage(msgspec.Struct, frozen=True):
+    """`changed`: this request downloaded the version."""
+
+    image: str
+    version: int
+    changed: bool = True
+
+
+class Sources(Request[list[SourceRow]], frozen=True):
+    """The catalogue of images that hosts download by name, such as `debian:13`."""
+
+
+class AddSource(Request[SourceRow], frozen=True):
+    """Add or replace a source. Without `url`, restore the built-in source.
+
+    `checksums`: the https URL of a checksum list, its name beside `url`, or the checksum.
+    """
+
+    name: str
+    url: Annotated[str, msgspec.Meta(max_length=1000)] = ""
+    checksums: Annotated[str, msgspec.Meta(max_length=1000)] = ""
+
+
+class RemoveSource(Request[None], frozen=True):
+    """Remove a source from the catalogue. A downloaded image stays."""
+
+    name: str
+
+
+class FetchImage(Request[FetchedImage], frozen=True):
+    """Download and verify a source, unless it is stored. `update`: also if the publisher has a new build."""
+
+    name: str
+    update: bool = False

@@ -42,6 +42,7 @@ from lucos.model import (
     Vjob,
     VmSpec,
 )
+from lucos.model.image_source import image_of
 from lucos.model.names import NAME_MAX, VE_NAME_RULE, VeName, VmName, host_name, is_ve_name
 from lucos.model.ready import ready
 from lucos.model.safe_strings import LanName, Uuid
@@ -78,12 +79,12 @@ Cd = Annotated[
         examples=["debian-iso"],
     ),
 ]
-SITE_IMAGE = rf"{_WORD}/{_WORD}"
+REMOTE_IMAGE = rf"{_WORD}[/:]{_WORD}"
 _AnyImage = Annotated[
     str,
     msgspec.Meta(
-        pattern=rf"^{_WORD}([@/]{_WORD})?\Z",
-        description="an image: NAME, NAME@VERSION or NAME@TAG, or SITE/NAME",
+        pattern=rf"^{_WORD}([@/:]{_WORD})?\Z",
+        description="an image: NAME, NAME@VERSION or NAME@TAG, SITE/NAME, or a source such as debian:13",
         examples=["mini"],
     ),
 ]
@@ -198,18 +199,18 @@ def pack(path: Path, reading: ReadOptions) -> tuple[str, VeFile]:
     return content.ve.name, VeFile(text, file, dict(reading.texts), reading.for_all)
 
 
-def images_of_sites(file: VeFile) -> set[str]:
-    """The `SITE/NAME` references. The agent fetches these images before it parses the file."""
+def remote_images(file: VeFile) -> dict[str, str]:
+    """The `SITE/NAME` and `NAME:RELEASE` references, each with its VE. The agent fetches them first."""
     content, _ = _decode(file.text, file.name)
     images = [
         *(group.image or content.ve.image for group in content.vm),
         *(disk.image for disk in content.disk),
     ]
-    return {image for image in images if image and "/" in image}
+    return {image: content.ve.name for image in images if image and image != local_image(image)}
 
 
-def _in_this_site(image: str | None) -> str:
-    return (image or "").rpartition("/")[2]
+def local_image(image: str | None) -> str:
+    return image_of(image) if image and ":" in image else (image or "").rpartition("/")[2]
 
 
 def load_vjob(path: Path, name: str = "", reading: ReadOptions | None = None) -> Vjob:
@@ -327,7 +328,7 @@ def _described(
             VmSpec(
                 id=full,
                 ve=content.ve.name,
-                image=_in_this_site(group.image or content.ve.image),
+                image=local_image(group.image or content.ve.image),
                 constraints=binding.get(full, ()),
                 leased=content.reliability.restart is not Restart.NEVER,
                 heartbeat_s=content.reliability.heartbeat_s,
@@ -473,7 +474,7 @@ def _data_disks(content: _File, ids: Collection[str], places: Places) -> dict[st
             raise places.error(f"two disks are named {table.name}", "disk", index, "name")
         names.add(table.name)
         mine = found.setdefault(vm, [])
-        mine.append(DataDisk(table.name, table.size_gib or 0, _in_this_site(table.image)))
+        mine.append(DataDisk(table.name, table.size_gib or 0, local_image(table.image)))
         if len(mine) > DISKS_MAX:
             raise places.error(f"{table.vm} has more than {DISKS_MAX} data disks", "disk", index)
     return found

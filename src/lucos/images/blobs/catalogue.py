@@ -17,6 +17,7 @@ from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refu
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.headers import Version
 from lucos.images.stores.base import NoObject
+from lucos.model.image_source import BUILT_IN
 from lucos.model.ready import ready
 from lucos.model.vm.data_disk import OF_DISK
 
@@ -92,12 +93,17 @@ class Catalogue:
         """The hint for an unknown image name."""
         if name == "mini":
             return "luc image build mini makes it"
+        for source in BUILT_IN.values():
+            if name == source.image:
+                return f"luc image fetch {source.name} downloads it"
         if self.has(name + OF_DISK):
             return f"the image of the data disk {name} is {name}{OF_DISK}"
         names = [image.name for image in self.all() if "of" not in image.about]
         more = f" and {len(names) - NAMED_MAX} more: luc image ls" if len(names) > NAMED_MAX else ""
         present = ", ".join(names[:NAMED_MAX]) + more
-        return f"images present: {present}" if names else "there is none yet: luc image import FILE makes one"
+        if names:
+            return f"images present: {present}"
+        return "there is none yet: luc image import FILE makes one; luc image source ls lists downloads"
 
     def has(self, name: str) -> bool:
         return bool(self._records.has([f"names/{name}"]))

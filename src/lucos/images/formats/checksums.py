@@ -20,13 +20,17 @@ _LINE = re.compile(
 _BLOCK_BYTES = 4 * 1024 * 1024
 
 
+def is_checksum(text: str) -> bool:
+    return len(text) in _ALGORITHMS and bool(re.fullmatch(f"{_HEX}+", text))
+
+
 def find_checksum(text: str, source: str) -> str:
     """The strongest checksum that a list has for the file that came from `source`, a path or an address.
 
     "" if it has none.
     """
     alone = text.strip().lower()
-    found = {len(alone): alone} if re.fullmatch(f"{_HEX}+", alone) else {}
+    found = {len(alone): alone} if is_checksum(alone) else {}
     for before, name, other_name, after in _LINE.findall(text):
         listed = posixpath.normpath(name or other_name)
         # A list may have files of one name in several folders.

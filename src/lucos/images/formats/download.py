@@ -29,7 +29,7 @@ from lucos.actors.private import private_folder
 from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
 from lucos.common.texts import decoded, read_text, size_of
 from lucos.images.drive import unreserved_bytes
-from lucos.images.formats.checksums import compare, find_checksum
+from lucos.images.formats.checksums import compare, find_checksum, is_checksum
 from lucos.images.formats.qemu import Progress
 
 STALLED_S = 30.0
@@ -68,17 +68,18 @@ def name_in(place: str) -> str:
 def opened(place: str, folder: Path, progress: Progress, checksums: str = "") -> Iterator[Path]:
     """Yield the local path of a file or URL, downloading to `folder` if necessary.
 
-    `checksums` names a checksum list to verify it against: a URL, a file, or a name relative to the file's
-    URL.
+    `checksums` is its checksum, or a checksum list: a URL, a file, or a name relative to the file's URL.
     """
-    checksum = _listed(place, checksums) if checksums else ""
+    checksum = checksum_of(place, checksums) if checksums else ""
     with fetched(place, folder, progress) if is_address(place) else nullcontext(Path(place)) as path:
         if checksum:
             compare(path, checksum, progress)
         yield path
 
 
-def _listed(place: str, checksums: str) -> str:
+def checksum_of(place: str, checksums: str) -> str:
+    if is_checksum(checksums):
+        return checksums.lower()
     remote = is_address(place)
     if is_address(checksums) or (remote and not os.path.exists(checksums)):
         checksums = urljoin(place, checksums)

@@ -15,6 +15,7 @@ from lucos.api.answers import ImageDetails, ImageRow, ImageVersion
 from lucos.cli.commands.storage.image_disks import Reference, add_to
 from lucos.cli.commands.storage.image_pull import pull
 from lucos.cli.commands.storage.image_sites import remove_in_all_sites, warn_of_sites
+from lucos.cli.commands.storage.image_sources import fetch, source
 from lucos.cli.commands.storage.salvage import Salvage, fail_if_unreadable
 from lucos.cli.image_client import ImageClient
 from lucos.cli.options import Format, Local, Output, Yes, confirm, examples, group
@@ -142,7 +143,7 @@ def import_(
         bool, typer.Option("--as-version", help="Make it the next version of the image of that name.")
     ] = False,
     checksums: Annotated[
-        str, typer.Option(help="A checksum file such as SHA256SUMS: a path, or a name beside FILE.")
+        str, typer.Option(help="The checksum, or a list such as SHA256SUMS: a path, or a name beside FILE.")
     ] = "",
     tags: NewTags = None,
 ) -> None:
@@ -454,4 +455,6 @@ def verify(
 
 
 image.command(epilog=examples("luc image pull debian --from paris"))(pull)
+image.command(epilog=examples("luc image fetch debian:13 --update"))(fetch)
+image.add_typer(source, name="source")
 add_to(image)

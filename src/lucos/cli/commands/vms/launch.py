@@ -23,14 +23,14 @@ _KEYS = ("id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub", "authorized_keys")
 @app.command(
     cls=RestartCommand,
     epilog=examples(
-        "luc launch debian web --cpus 2 --memory 2g --disk 20g --publish 443:8443",
-        "luc launch debian dns --publish 53 --publish 53/udp --ipv6",
-        "luc launch debian files --lan office --restart",
+        "luc launch debian:13 web --cpus 2 --memory 2g --disk 20g --publish 443:8443",
+        "luc launch debian:13 dns --publish 53 --publish 53/udp --ipv6",
+        "luc launch debian:13 files --lan office --restart",
         "luc launch mini try --tag test",
     ),
 )
 def launch(
-    image: Annotated[str, typer.Argument(help="The image: luc image ls lists them.")],
+    image: Annotated[str, typer.Argument(help="From luc image ls, or luc image source ls.")],
     name: Annotated[str, typer.Argument(help="The VM's name.")],
     cpu: Annotated[int, typer.Option("--cpus", min=1, help="Virtual CPUs.")] = 1,
     memory: Annotated[str, typer.Option(help="Such as 512m or 2g. Default: as suits the image.")] = "",

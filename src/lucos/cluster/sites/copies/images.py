@@ -81,7 +81,7 @@ async def send_offered(agent: AgentComponents, peer: str, request: Fetch, stream
 async def pull_image(context: Context, request: requests.PullImage) -> PulledImage:
     agent, name, note = context.whole_agent, request.image, one_line(request.note)
     site = await other_cell(agent, request.site)
-    async with _only_pull(context, name):
+    async with only_pull(context, name):
         try:
             present = await image_info(context, requests.ImageInfo(name))
         except UnknownObject:
@@ -109,7 +109,7 @@ async def other_cell(agent: AgentComponents, site: str) -> str:
 
 
 @asynccontextmanager
-async def _only_pull(context: Context, image: str) -> AsyncIterator[None]:
+async def only_pull(context: Context, image: str) -> AsyncIterator[None]:
     """Wait for other pulls of this name, so that the image crosses the WAN once."""
     agent = context.whole_agent
     lease = PULLS.lease(f"{agent.node}-{secrets.token_hex(4)}", LEASE_S, image)
@@ -117,7 +117,7 @@ async def _only_pull(context: Context, image: str) -> AsyncIterator[None]:
         if (await lease.acquire(agent, create=image)).ok:
             break
         await context.emit(
-            Event(unix_s(), agent.node, EventKind.VM_PROGRESS, image, "waiting for another pull")
+            Event(unix_s(), agent.node, EventKind.VM_PROGRESS, image, "waiting for another download")
         )
     async with renewing(agent, lease):
         try:

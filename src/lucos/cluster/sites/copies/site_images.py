@@ -5,8 +5,7 @@ Each step is an ordinary request of the caller, so each cell applies the caller'
 
 from __future__ import annotations
 
-import asyncio
-import re
+from collections.abc import Iterable
 from contextlib import nullcontext, suppress
 from typing import TypeVar
 
@@ -17,15 +16,13 @@ from lucos.access.owners.rules import Owners
 from lucos.access.site_login import signer_of
 from lucos.access.trail import audited
 from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.table import TABLE, answer, check_permission, operation
+from lucos.agent.operations.table import TABLE, answer, operation
 from lucos.api import requests
 from lucos.cluster.sites.health import outages_of
 from lucos.cluster.sites.shared.replication import failing_cells
 from lucos.common.errors import AlreadyExists, Forbidden, InputError, LucError, UnknownObject, Unreachable
-from lucos.environments.vefile.reader import SITE_IMAGE, images_of_sites
 
 LIST_S = 20.0
-_MAY_NAME_SITE = re.compile(r"image['\" \t]*=[^=]*/")
 
 T = TypeVar("T")
 
@@ -57,11 +54,8 @@ async def site_images(context: Context, request: requests.SiteImages) -> request
     return replace(found, images=sorted(found.images, key=lambda row: row.name))
 
 
-async def with_images(context: Context, request: requests.Request[T], site: str = "") -> requests.Request[T]:
-    """Copy the request's images to `site`, by default this cell. Returns the request for its handler."""
-    if not (references := await _references(request)):
-        return request
-    check_permission(context, request)
+async def copy_images(context: Context, references: Iterable[str], site: str = "") -> None:
+    """Copy images, each named `SITE/IMAGE`, to `site`, by default this cell."""
     sites = context.agent.sites
     await sites.refresh()
     sources: dict[str, str] = {}
@@ -72,29 +66,13 @@ async def with_images(context: Context, request: requests.Request[T], site: str 
     for name, source in sources.items():
         if source != (target := site.lower() or sites.name):
             await _fetch(context, name, source, target)
-    changes = {"image": min(sources)} if isinstance(request, requests.Launch) else {}
-    return replace(request, **changes)
-
-
-async def _references(request: requests.Request[object]) -> set[str]:
-    match request:
-        case requests.Launch(image=image) if re.fullmatch(SITE_IMAGE, image):
-            return {image}
-        case requests.Run() | requests.Deploy() | requests.Plan() | requests.Apply() if request.file:
-            files = [request.file]
-        case requests.Submit():
-            files = [job.file for job in request.files]
-        case _:
-            return set()
-    files = [file for file in files if _MAY_NAME_SITE.search(file.text)]
-    return {image for file in files for image in await asyncio.to_thread(images_of_sites, file)}
 
 
 async def _fetch(context: Context, name: str, source: str, target: str) -> None:
     """An existing copy is used without asking its source, which may be cut off or removed."""
     present = None
     with suppress(UnknownObject):
-        present = await _ask(context, target, requests.ImageInfo(name))
+        present = await ask_site(context, target, requests.ImageInfo(name))
     if present and present.note.startswith(f"from {source}/{name}@"):
         return
     if source not in context.agent.sites.cells:
@@ -105,18 +83,20 @@ async def _fetch(context: Context, name: str, source: str, target: str) -> None:
             f"{target} has an image {name} that is no copy of {source}/{name}",
             hint=f"write {name} to use that image; or luc image pull {name} --from {source} --name OTHER",
         )
-    original = await _ask(context, source, requests.ImageInfo(name))
+    original = await ask_site(context, source, requests.ImageInfo(name))
     if "of" in original.about:
         hint = f"luc image pull {name} --from {source} --name OTHER copies it"
         raise InputError(f"{source}/{name} belongs to a VM or a job", hint=hint)
-    offer = await _ask(context, source, requests.OfferImage(name, target))
-    await _ask(context, target, requests.PullImage(source, offer.ticket, name, offer.size_bytes, offer.note))
+    offer = await ask_site(context, source, requests.OfferImage(name, target))
+    await ask_site(
+        context, target, requests.PullImage(source, offer.ticket, name, offer.size_bytes, offer.note)
+    )
     if original.image_tags:
         with suppress(Forbidden):  # only an admin shares an image
-            await _ask(context, target, requests.TagImage(name, original.image_tags))
+            await ask_site(context, target, requests.TagImage(name, original.image_tags))
 
 
-async def _ask(context: Context, site: str, request: requests.Request[T]) -> T:
+async def ask_site(context: Context, site: str, request: requests.Request[T]) -> T:
     if site != context.agent.sites.name:
         return await call_site(context, site, request)
     is_audited = context.caller.token and not TABLE[type(request)].reads

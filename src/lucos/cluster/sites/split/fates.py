@@ -53,6 +53,7 @@ from lucos.resources.claim_index import CLAIMED
 from lucos.resources.cpu_models import PLATFORM_SET, PLATFORMS
 from lucos.resources.ownership import HOSTS, VMS
 from lucos.resources.schedulers.queue.records import ENDED, HEAD, VJOBS
+from lucos.storage.source_records import IMAGE_SOURCES
 from lucos.volumes.lineage import Lineage
 from lucos.volumes.records import VOLUMES
 
@@ -209,7 +210,7 @@ FATES: dict[Table[Any], Fate] = {
     **dict.fromkeys((HOSTS, HOST_NETWORKS, PLATFORMS, UPGRADED), by_host),
     # Shared settings, and settings that each side changes alone from now on.
     **dict.fromkeys((ACCESS, CLUSTER_RULES, SHARED_COPY, ENTRIES, REMOVED, RESERVATIONS), both),
-    **dict.fromkeys((SETTINGS, RECEIVERS, SCHEDULES, TARGETS), both),
+    **dict.fromkeys((SETTINGS, RECEIVERS, SCHEDULES, TARGETS, IMAGE_SOURCES), both),
     # The site gets or makes its own.
     **dict.fromkeys((IDENTITY, DIRECTORY, LAST_NUMBER, LUC_ID, RENEWAL, PLATFORM_SET, SPLIT), stays),
     **dict.fromkeys((SUMMARIES, CONFIRMED, OUTAGES, EXCHANGER, SHARED_LEASE, METER, UPGRADE_LEADER), stays),

@@ -28,6 +28,7 @@ import { NEW_VE, planFile } from "./editor/planning.js";
 import { PlanSteps } from "./editor/proposal.js";
 import { useAttempt } from "./forms.js";
 import { useImages } from "./images/images.js";
+import { downloadable, fetchSource, isSource, useSources } from "./images/sources.js";
 import { UploadForm } from "./images/upload.js";
 import { BLANK, commandOf, fileOf } from "./new-vm-file.js";
 
@@ -39,25 +40,29 @@ const NO_LOGIN = "It gets no ssh key and no password. If this is a cloud image, 
 /** @param {Tools.ViewProps} props */
 export default function NewVm({ query }) {
   const found = useImages();
-  const images = found.data?.images ?? [];
+  const sources = useSources();
+  const stored = found.data?.images ?? [];
+  const images = [...stored, ...downloadable(sources.data ?? [], stored)];
+  const storedAs = Object.fromEntries((sources.data ?? []).map(({ name, image }) => [name, image]));
   const quotas = useQuery("quotas", may("govern") ? null : {}, { everyMs: 60_000 });
   const uplink = quotas.data?.[0]?.uplink ?? true;
   return html`<${Page} title="New VM" subtitle="The cluster finds a host for it, and you land at its console">
-    <div class="short-form">
+    <div class="short-form stack">
       ${quotas.data?.length === 0 && html`<${Note} tone="warn">You have no quota yet. Ask an admin for one.<//>`}
-      <${Loaded} query=${quotas.loading ? quotas : found}>
-        ${() => (images.length ? html`<${Form} images=${images} wanted=${query.image} uplink=${uplink} />` : html`<${FirstImage} />`)}
+      <${Loaded} query=${[quotas, sources].find((each) => each.loading) ?? found}>
+        ${() => images.length > 0 && html`<${Form} images=${images} storedAs=${storedAs} wanted=${query.image} uplink=${uplink} />`}
       <//>
+      ${found.data && !stored.length && html`<${FirstImage} />`}
     </div>
   <//>`;
 }
 
 function FirstImage() {
-  return html`<${Card} title="First, an image">
+  return html`<${Card} title="Upload an image">
     <div class="stack">
       <p>
-        A VM needs an image, and you have none yet. Download your distribution's cloud image or installer, and
-        choose it here.
+        You can also start from an image of your own, but you have none yet. Choose a disk image or an
+        installer.
       </p>
       <${UploadForm} />
       ${
@@ -80,8 +85,8 @@ function usualDiskGib({ about, size_bytes }) {
   return about.cd || (!tiny && size_bytes < size_gib * 2 ** 30) ? String(size_gib) : "";
 }
 
-/** @param {{images: Luc.ImageRow[], wanted?: string, uplink: boolean}} props */
-function Form({ images, wanted, uplink }) {
+/** @param {{images: Luc.ImageRow[], storedAs: Record<string, string>, wanted?: string, uplink: boolean}} props */
+function Form({ images, storedAs, wanted, uplink }) {
   const { draft, change, discard } = useDraft("new-vm", BLANK);
   const [password, setPassword] = useState("");
   const [review, setReview] = useState(
@@ -93,7 +98,9 @@ function Form({ images, wanted, uplink }) {
   useEffect(() => {
     if (error || review) buttons.current?.scrollIntoView({ block: "nearest" });
   }, [error, review]);
-  const image = images.find((each) => each.name === (wanted ?? draft.image)) ?? images[0];
+  const chosen = wanted ?? draft.image;
+  // A source leaves the list once it is stored.
+  const image = images.find(({ name }) => [chosen, storedAs[chosen]].includes(name)) ?? images[0];
   const disk_gib = draft.disk_gib || usualDiskGib(image);
   const vm = {
     ...draft,
@@ -117,8 +124,9 @@ function Form({ images, wanted, uplink }) {
   }
 
   async function create() {
-    const [text, here] = [fileOf(vm), location.hash];
+    const [text, here] = [fileOf({ ...vm, image: storedAs[vm.image] ?? vm.image }), location.hash];
     const isShown = () => location.hash === here;
+    if (isSource(image)) await fetchSource(image.name, isShown);
     const reviewed = review?.text === text;
     const planned = reviewed ? review : await planNew(vm.name, text);
     if (!reviewed && mayBeCloudImage(image) && !password && !vm.ssh_keys.trim())
@@ -143,7 +151,7 @@ function Form({ images, wanted, uplink }) {
 
   const choices = images.map((each) => [
     each.name,
-    `${each.name} (${each.about.cd ? "CD" : bytes(each.size_bytes)})`,
+    `${each.name} (${isSource(each) ? "download" : each.about.cd ? "CD" : bytes(each.size_bytes)})`,
   ]);
   return html`<${Card}>
     <form class="stack" onSubmit=${attempt(create)} onInput=${() => setReview(null)}>

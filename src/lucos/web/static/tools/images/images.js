@@ -17,6 +17,7 @@ import {
 } from "../../kit.js";
 import { option, words } from "../forms.js";
 import { Listing, rowActions } from "../listing.js";
+import { Catalogue } from "./sources.js";
 import { UploadForm } from "./upload.js";
 
 const RETRY_MS = 3000;
@@ -59,6 +60,7 @@ export default function Images() {
       empty="There is no image yet."
       command=${luc("image", "ls")}
     />
+    <${Catalogue} images=${images.data?.images ?? []} />
   <//>`;
 }
 

@@ -1,0 +1,71 @@
+"""`luc image fetch` and `luc image source`: the catalogue of published images."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from lucos.api import requests
+from lucos.api.client import Client
+from lucos.cli.options import Format, Output, Socket, examples, group
+from lucos.cli.output.render import Column, show_rows, working
+
+source = group("The catalogue of images that hosts download by name.", "luc image source ls")
+
+Name = Annotated[str, typer.Argument(help="NAME:RELEASE, such as debian:13.")]
+_COLUMNS = (
+    Column("SOURCE", lambda r: r.name, keep=True),
+    Column("IMAGE", lambda r: r.image),
+    Column("URL", lambda r: r.url),
+)
+
+
+def fetch(
+    name: Name,
+    update: Annotated[
+        bool, typer.Option("--update", help="Store the publisher's latest build as the next version.")
+    ] = False,
+    socket: Socket = "",
+) -> None:
+    """Download and verify an image of the catalogue. Repeat the command to resume."""
+    with working(f"fetching {name}") as tell:
+        image = Client(socket).call(requests.FetchImage(name, update), on_event=tell, answer_timeout_s=None)
+    stored = f"{image.image}@{image.version}"
+    if image.changed:
+        print(f"downloaded and verified {stored}")
+    else:
+        print(
+            f"{stored} is up to date" if update else f"{stored} is stored; --update looks for a newer build"
+        )
+
+
+@source.command(epilog=examples("luc image source ls"))
+def ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """List the catalogue."""
+    show_rows(Client(socket).call(requests.Sources()), _COLUMNS, output)
+
+
+@source.command(
+    epilog=examples(
+        "luc image source add base:2 https://images.example.org/base.qcow2 --checksums SHA256SUMS"
+    )
+)
+def add(
+    name: Name,
+    url: Annotated[str, typer.Argument(help="The image's URL. Default: the built-in URL.")] = "",
+    checksums: Annotated[
+        str, typer.Option(help="A checksum list (an https URL, or a name beside URL), or the checksum.")
+    ] = "",
+    socket: Socket = "",
+) -> None:
+    """Add a source, or change its URL. All users can start VMs from a source."""
+    added = Client(socket).call(requests.AddSource(name, url, checksums), answer_timeout_s=None)
+    print(f"added {added.name}; luc image fetch {added.name} --update downloads it now")
+
+
+@source.command(epilog=examples("luc image source rm rocky:9"))
+def rm(name: Name, socket: Socket = "") -> None:
+    """Remove a source from the catalogue. A downloaded image stays."""
+    Client(socket).call(requests.RemoveSource(name), answer_timeout_s=None)
+    print(f"removed {name.lower()}")
