@@ -349,3 +349,10 @@ def test_no_line_goes_unnamed(kind: str, needless: str) -> None:
     whole = repr(read("\n".join(lines)))
     same = [each for each in lines[1:] if repr(read("\n".join(x for x in lines if x != each))) == whole]
     assert [re.split(" =|: ", each)[0] for each in same] == needless.split()
+
+
+def test_a_nic_on_a_lan_keeps_its_trunk_and_any_address() -> None:
+    trunk = ("=front", "=front,trunks=10;20-29")
+    vm = imported("conf", trunk).vm
+    assert (vm["vlans"], vm["filter"]) == (["10", "20-29"], False)
+    assert "no longer carries the VLANs 10, 20-29" in imported("conf", trunk, lan="").text

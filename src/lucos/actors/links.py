@@ -5,7 +5,9 @@ from __future__ import annotations
 import msgspec
 
 from lucos.actors.message import Message
+from lucos.model.safe_strings import MacAddress
 from lucos.model.ve.network import TCP, Protocol
+from lucos.model.vm.lan_filter import Dropped
 
 
 class Neighbour(msgspec.Struct, frozen=True):
@@ -44,6 +46,17 @@ class LanGuest(msgspec.Struct, frozen=True):
     mac: str
     address: str = ""
     allow: tuple[str, ...] | None = None
+    extra_addresses: tuple[str, ...] = ()
+    vlans: tuple[str, ...] = ()
+    filter: bool = True
+
+
+class Station(msgspec.Struct, frozen=True):
+    """A source `mac` that switches know in a `vlan` (0: untagged), behind the NIC with the MAC `nic`."""
+
+    nic: MacAddress
+    mac: MacAddress
+    vlan: int = 0
 
 
 class Rate(msgspec.Struct, frozen=True):
@@ -129,6 +142,36 @@ class Leases(Message, frozen=True):
 
     call_id: int
     addresses: dict[str, str]
+
+
+class FindDrops(Message, frozen=True):
+    """What did the filter recently drop of these LAN NICs? Answered by `Drops`, also from `NETWORKS`."""
+
+    call_id: int
+    macs: tuple[str, ...]
+
+
+class Drops(Message, frozen=True):
+    call_id: int
+    dropped: tuple[Dropped, ...] = ()
+
+
+class FindStations(Message, frozen=True):
+    """Which other MAC addresses did these unfiltered NICs recently use? Answered by `Stations`."""
+
+    call_id: int
+    macs: tuple[str, ...]
+
+
+class Stations(Message, frozen=True):
+    call_id: int
+    stations: tuple[Station, ...] = ()
+
+
+class AnnounceStations(Message, frozen=True):
+    """Tell the switches that these stations are now on this host."""
+
+    stations: tuple[Station, ...]
 
 
 class FindListeners(Message, frozen=True):

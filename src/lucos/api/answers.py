@@ -16,6 +16,7 @@ from lucos.model.events import EventKind
 from lucos.model.ready import ready
 from lucos.model.ve.proposal import Proposal as Proposal
 from lucos.model.vm.exposure import Exposure as Exposure
+from lucos.model.vm.lan_filter import FilterDrop
 
 
 @ready
@@ -245,6 +246,7 @@ class Info(msgspec.Struct, frozen=True):
     `kind`: `vm`, `ve`, `vjob`, `node` or `disk`. It determines which optional fields are set. `file` is the
     text of the VE file. Viewers get neither that nor the `cloud_init` of `spec`.
     `revision` is a VE's revision, for `apply`. `files` and `rules_for_all` are as in a `VeFile`.
+    `drops`: what the LAN filter has dropped in the last 10 minutes, for a VM or a VE of up to 16 LAN VMs.
     """
 
     kind: str
@@ -258,6 +260,7 @@ class Info(msgspec.Struct, frozen=True):
     revision: str = ""
     files: dict[str, str] = {}
     rules_for_all: bool = False
+    drops: tuple[FilterDrop, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 @ready

@@ -21,14 +21,18 @@ from typing import Any
 
 from lucos.actors import Message
 from lucos.actors.links import (
+    AnnounceStations,
     Arrange,
     Arranged,
     Check,
     Checked,
+    Drops,
+    FindDrops,
     FindLeases,
     FindListeners,
     FindNeighbours,
     FindPlace,
+    FindStations,
     HaveAddress,
     KnowNames,
     Leases,
@@ -36,13 +40,14 @@ from lucos.actors.links import (
     Neighbour,
     Neighbours,
     Segment,
+    Stations,
 )
 from lucos.common.errors import LucError, OperationFailed
 from lucos.hostnet import dhcp6
 from lucos.hostnet.dhcp import DhcpServer
 from lucos.hostnet.etc_hosts import write_names
 from lucos.hostnet.firewall import allow_rules, mss_clamp
-from lucos.hostnet.firewall.antispoofing import leases, tap_rules
+from lucos.hostnet.firewall.antispoofing import tap_rules
 from lucos.hostnet.firewall.forwarding import IPV6, Forwarding, switch_on
 from lucos.hostnet.firewall.host_rules import (
     DEFAULT_FILTER,
@@ -54,12 +59,14 @@ from lucos.hostnet.firewall.host_rules import (
     find_resolver,
     rules_for,
 )
+from lucos.hostnet.firewall.lan_filter import drops, leases
 from lucos.hostnet.firewall.table_watch import TableWatch
 from lucos.hostnet.firewall.udp_flows import UdpFlows
 from lucos.hostnet.floating_ips import answer_place
 from lucos.hostnet.lan_bridges import ip
 from lucos.hostnet.programs import read, run
 from lucos.hostnet.qos import Queues, rate_rules
+from lucos.hostnet.stations import announce, stations_behind
 from lucos.hostnet.taps import link_local
 from lucos.hostnet.traffic.meter import TrafficMeter
 from lucos.hostnet.update_batches import UpdateBatcher
@@ -303,6 +310,8 @@ class LinuxLinks:
             self._begin(self._find_neighbours(message, sender))
         elif isinstance(message, FindLeases):
             self._begin(self._find_leases(message, sender))
+        elif isinstance(message, (FindDrops, FindStations, AnnounceStations)):
+            self._begin(self._serve_lan(message, sender))
         elif isinstance(message, FindListeners):
             self._begin(self._find_listeners(message, sender))
         elif isinstance(message, KnowNames):
@@ -390,6 +399,17 @@ class LinuxLinks:
     async def _find_leases(self, request: FindLeases, sender: str) -> None:
         guests = self._asked[0].lan_guests if self._asked else ()
         self._deliver(sender, Leases(request.call_id, await leases(guests)))
+
+    async def _serve_lan(self, request: FindDrops | FindStations | AnnounceStations, sender: str) -> None:
+        try:
+            if isinstance(request, FindDrops):
+                self._deliver(sender, Drops(request.call_id, await drops(request.macs)))
+            elif isinstance(request, FindStations):
+                self._deliver(sender, Stations(request.call_id, await stations_behind(request.macs)))
+            else:
+                await announce(request.stations)
+        except (LucError, OSError) as error:
+            log.warning("%s failed: %s", type(request).__name__, error)
 
     async def _find_listeners(self, request: FindListeners, sender: str) -> None:
         """Report which programs listen at the ports. If `ss` fails, report none."""

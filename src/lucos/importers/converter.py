@@ -30,11 +30,18 @@ class Converted(NamedTuple):
 
 
 def convert(
-    machine: Machine, name: str, source: str, lans: Mapping[str, str], restart: str = ""
+    machine: Machine,
+    name: str,
+    source: str,
+    lans: Mapping[str, str],
+    restart: str = "",
+    *,
+    filtered: bool = False,
 ) -> Converted:
     """The disks are the images `name`, `name-2` and so on.
 
     `lans` has the LAN for each network of the description; that of "" is for all others.
+    Unless NICs are `filtered`, the guest may use any address, as it did: descriptions name no addresses.
     """
     networks = dict.fromkeys(nic.network for nic in machine.cards)
     for network in lans.keys() - {"", *networks}:
@@ -76,7 +83,7 @@ def convert(
     vm["network_boot"] = network_boot(machine, [*map(bool, plugged)], changed, left_out) or None
     _add_first_disk(machine, first, vm, changed)
     tables: list[Table] = [("[ve]", {"name": name, "image": name if first.source else None}), ("[[vm]]", vm)]
-    tables += _nics(machine, vm, plugged, changed)
+    tables += _nics(machine, vm, plugged, changed, filtered)
     tables += _data_disks(machine, first, name, changed)
     if restart:
         tables.append(("[reliability]", {"restart": restart}))
@@ -86,6 +93,8 @@ def convert(
         left_out.append("the secrets in the TPM: BitLocker will ask for its recovery key")
     notes = [one_line(f"changed: {note}") for note in changed]
     notes += [one_line(f"left out: {note}") for note in left_out]
+    if any(plugged) and not filtered:
+        notes.append("filter = false keeps static addresses working, and needs an admin (see --filter)")
     unused = one_line(", ".join(dict.fromkeys(machine.unused)))
     head = _comment([one_line(f"Imported from {source}."), *notes])
     foot = "\n" + _comment(textwrap.wrap(f"Settings that were not used: {unused}", 108)) if unused else ""
@@ -115,7 +124,9 @@ def _gib(disk: Disk) -> int:
     return max(1, -(-disk.size_bytes // 2**30))
 
 
-def _nics(machine: Machine, vm: Rows, lans: Sequence[str | None], changed: list[str]) -> list[Table]:
+def _nics(
+    machine: Machine, vm: Rows, lans: Sequence[str | None], changed: list[str], filtered: bool
+) -> list[Table]:
     """The tables for the NICs, whose LANs are `lans`. The first NIC is described in `vm`."""
     if not machine.cards:
         return []
@@ -128,6 +139,12 @@ def _nics(machine: Machine, vm: Rows, lans: Sequence[str | None], changed: list[
         repeated = bool(mac) and mac in macs[: number - 1]
         rows: Rows = {"mac": mac if is_assignable(mac) and not repeated else None, "lan": lan}
         was = f"NIC {number} was on {nic.network or 'a network'}"
+        if lan:
+            rows |= {"vlans": [*nic.vlans] or None, "filter": None if filtered else False}
+            if filtered:
+                changed.append(f"NIC {number} is filtered: a guest with a static address needs address = ...")
+        elif nic.vlans:
+            changed.append(f"NIC {number} no longer carries the VLANs {', '.join(nic.vlans)} (see --lan)")
         if model not in nic.model:
             changed.append(f"NIC {number} is now {model}, not {nic.model or 'the default model'}")
         if not rows["mac"]:
@@ -139,6 +156,7 @@ def _nics(machine: Machine, vm: Rows, lans: Sequence[str | None], changed: list[
             if not lan:
                 network.append(("[network]", {"uplink": True}))
                 changed.append(f"{was}, and is now in the VE's own network (see --lan)")
+                changed.append("that network needs DHCP in the guest: with a static address, use --lan")
         else:
             further.append(("[[vm.card]]", rows))
             if not nic.connected:

@@ -38,6 +38,7 @@ class Card:
     mac: str = ""
     network: str = ""
     connected: bool = True
+    vlans: tuple[str, ...] = ()
 
 
 Boot = Disk | Card | str

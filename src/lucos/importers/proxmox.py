@@ -199,5 +199,7 @@ def _add_nic(machine: Machine, key: str, options: dict[str, str]) -> None:
     )
     if is_on(options.pop("firewall", ""), "firewall"):
         machine.leave_out("firewall rules", key)
-    if trunks := options.pop("trunks", ""):
+    if "." not in network:
+        machine.cards[-1].vlans = tuple(filter(None, options.pop("trunks", "").split(";")))
+    elif trunks := options.pop("trunks", ""):  # a LAN on a VLAN carries no other VLANs
         machine.leave_out(f"further VLANs of {key}", trunks)

@@ -183,6 +183,12 @@ class VmSpec(msgspec.Struct, frozen=True):
         """The LANs that the VM's host must provide."""
         return tuple(link.lan for link in self.links if link.lan) if self.lan or self.cards else ()
 
+    def with_grants_of(self, wanted: VmSpec) -> VmSpec:
+        """The same NICs, with the grants of `wanted`."""
+        lan = self.lan and self.lan.with_grants_of(wanted.links)
+        cards = tuple(link.with_grants_of(wanted.links) for link in self.cards)
+        return msgspec.structs.replace(self, lan=lan, cards=cards)
+
     def address_on(self, link: LanLink) -> str:
         """The NIC's IP address, without prefix length; "" until DHCP has assigned one."""
         return link.address.partition("/")[0] or dict(self.leases).get(link.mac, "")

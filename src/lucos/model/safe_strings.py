@@ -36,3 +36,6 @@ LanName = Annotated[
 ]
 """The name of a host LAN, which is used in device names."""
 LanOrNothing = Annotated[str, Meta(pattern=rf"^({_LAN})?(?!\n)$")]
+AddressOrPrefix = Annotated[str, Meta(pattern=r"^[0-9a-f.:]+(/[0-9]{1,3})?(?!\n)$")]
+VlanRange = Annotated[str, Meta(pattern=r"^[0-9]{1,4}(-[0-9]{1,4})?(?!\n)$")]
+"""A VLAN id, or a range such as `20-29`."""

@@ -11,11 +11,24 @@ from itertools import chain
 
 import msgspec
 
-from lucos.actors import Calls, Message, Reminder, World
-from lucos.actors.links import FindLeases, LanGuest, Leases, Rate
+from lucos.actors import Calls, Message, Reminder, World, address
+from lucos.actors.links import (
+    AnnounceStations,
+    Drops,
+    FindDrops,
+    FindLeases,
+    FindStations,
+    LanGuest,
+    Leases,
+    Rate,
+    Station,
+    Stations,
+)
 from lucos.actors.ports import HYPERVISOR, LINKS, DomainChanged, Performed, SetSpec
 from lucos.model import VmSpec
+from lucos.model.vm.lan_filter import vlan_ids
 from lucos.model.vm.limits import USUAL_SHARES
+from lucos.networks.messages import NETWORKS, MigratedAway
 
 LEASES_S = 10.0
 # How long the rules for an announced VM are kept while it has not begun to arrive.
@@ -30,7 +43,13 @@ class LeasesDue(Reminder, frozen=True):
 
 def on_lans(spec: VmSpec) -> tuple[LanGuest, ...]:
     """The VM's NICs on LANs, in the format of the Links port."""
-    return tuple(LanGuest(link.mac, spec.address_on(link), spec.lan_allow) for link in spec.links if link.lan)
+    return tuple(
+        LanGuest(
+            link.mac, spec.address_on(link), spec.lan_allow, link.extra_addresses, link.vlans, link.filter
+        )
+        for link in spec.links
+        if link.lan
+    )
 
 
 def _dhcp_macs(spec: VmSpec) -> list[str]:
@@ -51,14 +70,15 @@ class LanGuests:
         self._changed = changed
         self._here: dict[str, VmSpec] = {}
         self._plain: dict[str, VmSpec] = {}  # the other VMs; they count only if a VM has non-default shares
-        self._expected: dict[LanGuest, float] = {}  # with the time of expiry
+        self._expected: dict[str, tuple[LanGuest, float]] = {}  # by MAC, with the time of expiry
         self._due = False
 
     def all(self) -> tuple[LanGuest, ...]:
         """The LAN NICs of the VMs that are on this host or expected."""
         now_s = self._world.now_s()
-        self._expected = {guest: until_s for guest, until_s in self._expected.items() if until_s > now_s}
-        here = {guest.mac: guest for guest in chain(self._expected, *map(on_lans, self._here.values()))}
+        self._expected = {mac: entry for mac, entry in self._expected.items() if entry[1] > now_s}
+        expected = (guest for guest, _ in self._expected.values())
+        here = {guest.mac: guest for guest in chain(expected, *map(on_lans, self._here.values()))}
         return tuple(guest for _, guest in sorted(here.items()))
 
     def rates(self) -> tuple[Rate, ...]:
@@ -77,13 +97,14 @@ class LanGuests:
 
     def expect(self, guests: Iterable[LanGuest]) -> None:
         """Add the NICs of a VM that is about to arrive."""
-        self._expected |= dict.fromkeys(guests, self._world.now_s() + EXPECTED_S)
+        self._expected |= {guest.mac: (guest, self._world.now_s() + EXPECTED_S) for guest in guests}
 
     def described(self, spec: VmSpec) -> None:
-        """Take over the changed limits and rules of a local VM."""
+        """Take over the changed NICs, limits and rules of a local VM."""
         if spec.id in self._here or _matters(spec):
             known = self._here.get(spec.id, spec)
-            self._here[spec.id] = msgspec.structs.replace(known, limits=spec.limits, lan_allow=spec.lan_allow)
+            self._here[spec.id] = msgspec.structs.replace(spec, leases=known.leases)
+            self._poll()
             self._changed()
 
     def sampled(self, here: Iterable[VmSpec]) -> None:
@@ -101,7 +122,9 @@ class LanGuests:
             self._poll()
         elif isinstance(message, DomainChanged) and message.change in gone:
             self._plain.pop(message.vm, None)
-            if self._here.pop(message.vm, None):
+            if spec := self._here.pop(message.vm, None):
+                if message.change == "left":  # keeps the kernel's list of stations for `MigratedAway`
+                    self.expect(LanGuest(link.mac) for link in spec.links if not link.filter)
                 self._changed()
         elif isinstance(message, DomainChanged) and message.spec and _matters(message.spec):
             if message.change == "incoming":
@@ -109,9 +132,40 @@ class LanGuests:
             elif message.change != "migration-failed":
                 self._here[message.vm] = message.spec
                 self._poll()
+            if message.change in ("arrived", "resumed"):
+                self._announce_trunks(message.spec)
             self._changed()
         elif isinstance(message, DomainChanged) and message.spec and message.change in _COME:
             self._plain[message.vm] = message.spec
+
+    def relay(self, message: FindDrops | MigratedAway | AnnounceStations, sender: str) -> None:
+        """Connect other hosts to the Links port, which is private."""
+        send = self._world.send
+        match message:
+            case FindDrops(call_id=call_id, macs=macs):
+
+                def dropped(answer: Drops | None) -> None:
+                    if answer:
+                        send(sender, Drops(call_id, answer.dropped))
+
+                self._calls.ask(LINKS, partial(FindDrops, macs=macs), TIMEOUT_S, dropped)
+            case MigratedAway(macs=macs, destination=destination):
+
+                def found(answer: Stations | None) -> None:
+                    if answer and answer.stations:
+                        send(address(destination, NETWORKS), AnnounceStations(answer.stations))
+
+                self._calls.ask(LINKS, partial(FindStations, macs=macs), TIMEOUT_S, found)
+            case AnnounceStations():
+                send(LINKS, message)
+
+    def _announce_trunks(self, spec: VmSpec) -> None:
+        """QEMU announces a NIC only without a tag, and switches learn for each VLAN."""
+        tagged = [
+            Station(nic.mac, nic.mac, vlan) for nic in spec.links for vlan in sorted(vlan_ids(nic.vlans))
+        ]
+        if tagged:
+            self._world.send(LINKS, AnnounceStations(tuple(tagged)))
 
     def _poll(self) -> None:
         """Schedule the next poll of DHCP leases, if any VM uses DHCP."""

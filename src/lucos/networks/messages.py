@@ -41,6 +41,13 @@ class Departed(Message, frozen=True):
     vm: str
 
 
+class MigratedAway(Message, frozen=True):
+    """The unfiltered NICs with these `macs` are now on the host `destination`."""
+
+    macs: tuple[str, ...]
+    destination: str
+
+
 class Prepared(Message, frozen=True):
     call_id: int
     error: str = ""

@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterator
 import msgspec
 
 from lucos.actors import Actor, Calls, Message, Reminder, World, address, node_of, perform
-from lucos.actors.links import Arrange, Arranged, Neighbour, Passing, Segment
+from lucos.actors.links import AnnounceStations, Arrange, Arranged, FindDrops, Neighbour, Passing, Segment
 from lucos.actors.ports import HYPERVISOR, LINKS, DomainChanged, Sample, Sampled, Subscribe
 from lucos.model import Interface, VmSpec, VmState
 from lucos.model.events import EventKind
@@ -33,6 +33,7 @@ from lucos.networks.messages import (
     Compare,
     Departed,
     Described,
+    MigratedAway,
     Prepare,
     Prepared,
     TakePart,
@@ -179,6 +180,8 @@ class Networks(Actor):
                     self._arrange()
             case Compare():
                 self._correct(message, sender)
+            case FindDrops() | MigratedAway() | AnnounceStations():
+                self._lans.relay(message, sender)
             case LeasesDue():
                 self._lans.receive(message, _GONE)
             case CompareDue():

@@ -16,7 +16,7 @@ from lucos.backups.environments.schedules import schedule_in
 from lucos.common.errors import Forbidden
 from lucos.model import Constraint, DataDisk, Hardware, VirtualEnvironment, Vjob, VmSpec
 from lucos.model.entities import CloudInit, Reliability
-from lucos.model.ve.network import LanLink, Network, Publish
+from lucos.model.ve.network import GRANTS, LanLink, Network, Publish
 from lucos.model.ve.span import SpanRef
 from lucos.model.ve.vjob import KEEP_S, Command
 from lucos.model.vm.limits import USUAL_SHARES, Limits
@@ -99,6 +99,7 @@ RULES: dict[type[msgspec.Struct], dict[str, Rule]] = {
     },
     LanLink: {
         **_closed("address gateway mac"),
+        **dict.fromkeys(GRANTS, lambda *_: f"only an admin widens the filter of a LAN: {_ADMIN_HINT}"),
         "lan": _only(lambda reach, lan: lan in ("", *reach.account.quota.lans), _granted("--lan")),
     },
     DataDisk: {**_free("name size_gib"), **_closed("life serial"), "image": _image},
@@ -126,12 +127,11 @@ RULES: dict[type[msgspec.Struct], dict[str, Rule]] = {
         "input": _only(lambda reach, name: name.endswith(reach.account.upload_mark), "upload it yourself"),
     },
 }
-# Keys that match a tuple's items to the recorded ones, so an address cannot move to another port or LAN.
+# Keys that match a tuple's items to the recorded ones, so an address cannot move to another port.
 _IDENTITY: dict[type, Callable[[Any], object]] = {
     VmSpec: lambda vm: vm.id,
     DataDisk: lambda disk: disk.name,
     Publish: lambda entry: (entry.port, entry.address),
-    LanLink: lambda link: link.lan,
     Constraint: lambda rule: msgspec.structs.replace(rule, label=""),
 }
 
@@ -145,13 +145,13 @@ def check_ve(reach: Reach, ve: VirtualEnvironment, known: VirtualEnvironment | N
 
 
 def check_earlier(reach: Reach, ve: VirtualEnvironment, known: VirtualEnvironment | None) -> None:
-    """Check that a restored VE record has no ports, LANs or uplink that have since been revoked."""
+    """Check that a restored VE record has no ports, LANs, grants or uplink that have since been revoked."""
+
+    def way_out(link: LanLink) -> LanLink:
+        return LanLink(link.lan, link.address, **{field: getattr(link, field) for field in GRANTS})
 
     def ways_out(record: VirtualEnvironment) -> VirtualEnvironment:
-        vms = tuple(
-            VmSpec(vm.id, vm.ve, "", cards=tuple(LanLink(link.lan, link.address) for link in vm.links))
-            for vm in record.vms
-        )
+        vms = tuple(VmSpec(vm.id, vm.ve, "", cards=tuple(map(way_out, vm.links))) for vm in record.vms)
         network = record.network and Network(uplink=record.network.uplink)
         return VirtualEnvironment(record.name, vms, network=network, publish=record.published)
 
@@ -163,6 +163,9 @@ def check_earlier(reach: Reach, ve: VirtualEnvironment, known: VirtualEnvironmen
 
 def check_fields(reach: Reach, subject: str, given: msgspec.Struct, known: object = None) -> None:
     subject, rules = getattr(given, "id", subject), RULES.get(type(given), {})
+    if isinstance(given, VmSpec) and given.links:
+        _check_links(reach, given, known.links if isinstance(known, VmSpec) else ())
+        given = msgspec.structs.replace(given, lan=None, cards=())
     for field, default in defaults_of(type(given)).items():
         value, had = getattr(given, field), getattr(known, field, default)
         if value in (default, had):
@@ -175,6 +178,29 @@ def check_fields(reach: Reach, subject: str, given: msgspec.Struct, known: objec
                 raise Forbidden(f"{subject}: {reach.account.owner} may not have {text}", hint=hint)
             if isinstance(item, msgspec.Struct):
                 check_fields(reach, subject, item, before)
+
+
+def _check_links(reach: Reach, vm: VmSpec, recorded: tuple[LanLink, ...]) -> None:
+    """What an admin gave a NIC stays with one NIC of that VM, on the same LAN."""
+
+    def refusal(link: LanLink, before: LanLink | None) -> Forbidden | None:
+        try:
+            check_fields(reach, vm.id, link, before)
+        except Forbidden as error:
+            return error
+        return None
+
+    def breadth(link: LanLink) -> int:
+        return len(link.extra_addresses) + len(link.vlans) + (not link.filter) + bool(link.address)
+
+    unused = sorted(recorded, key=breadth)
+    for link in sorted(vm.links, key=lambda link: (not link.mac, -breadth(link))):
+        candidates = [old for old in unused if old.lan == link.lan]
+        plain = LanLink(link.lan) if any(old.lan == link.lan for old in recorded) else None
+        if fitting := next((old for old in candidates if not refusal(link, old)), None):
+            unused.remove(fitting)
+        elif error := refusal(link, candidates[-1] if candidates else plain):
+            raise error
 
 
 @cache

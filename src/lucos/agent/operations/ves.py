@@ -38,6 +38,7 @@ from lucos.cluster.sites.spans.coordinator import repeat_in_other_parts
 from lucos.cluster.sites.spans.routing import on_all_parts
 from lucos.common.errors import InputError, LucError
 from lucos.common.plain import listed
+from lucos.compat.host_records import refuse_older_hosts
 from lucos.compat.older_hosts import check_upgraded, lost_on_older_hosts, warn_of_older_hosts
 from lucos.environments.durability import has_kept_disks
 from lucos.environments.messages import (
@@ -231,6 +232,8 @@ async def checked(context: Context, ve: VirtualEnvironment, *, warn: bool = True
     """
     if lost := lost_on_older_hosts(ve):
         await check_upgraded(context.agent, lost)
+    if any(link.granted for vm in ve.vms for link in vm.links):
+        refuse_older_hosts(await context.whole_agent.roster.hosts(), "a wider LAN filter")
     await check_standby(context, ve)
     if ve.after:
         ve = replace(ve, after=checked_after(ve, await documents_of(context.agent, VES)))

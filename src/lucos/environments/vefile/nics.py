@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface
+from typing import Any
 
 import msgspec
 
@@ -13,6 +14,7 @@ from lucos.common.errors import InputError
 from lucos.common.tomlfile import Places
 from lucos.model import LanLink
 from lucos.model.safe_strings import LanName
+from lucos.model.vm.lan_filter import GRANTED_MAX, parse_prefix, parse_vlans
 
 NICS_MAX = 10
 # VE networks use the first prefix for their VMs. libvirt uses the second for the host side of a NIC.
@@ -28,6 +30,9 @@ class CardTable(msgspec.Struct, forbid_unknown_fields=True):
     address: str = ""
     gateway: str = ""
     mac: str = ""
+    extra_addresses: list[str] = []
+    vlans: list[int | str] = []
+    filter: bool = True
 
 
 class Nics:
@@ -57,6 +62,7 @@ class Nics:
                 why = f"{members[number][0]} has {nics} NICs, and a VM may have {NICS_MAX}"
                 raise fault("card", why, "the NICs in the VE's network and on its lan count, too")
             _check_gateway(group, fault)
+            _grants(group, fault)
             if group.lan:
                 self.lan |= self._links(group, members[number], fault)
             elif group.mac and not network:
@@ -73,8 +79,9 @@ class Nics:
 
     def _links(self, nic: CardTable, vms: Sequence[str], fault: Fault) -> dict[str, LanLink]:
         lan, mac = nic.lan or "", nic.mac and self._mac(nic.mac, vms, fault)
+        grants = _grants(nic, fault)
         if not nic.address:
-            return dict.fromkeys(vms, LanLink(lan, mac=mac))
+            return dict.fromkeys(vms, LanLink(lan, mac=mac, **grants))
         first, found = _address(nic, fault), {}
         for turn, vm in enumerate(vms):
             address, hosts = first.ip + turn, first.network
@@ -83,7 +90,7 @@ class Nics:
             if address not in hosts or address in reserved:
                 raise fault("address", f"{address}, for {vm}, is no address of a machine in {hosts}", "")
             self._take("address", lan, str(address), vm, fault)
-            found[vm] = LanLink(lan, f"{address}/{hosts.prefixlen}", nic.gateway, mac)
+            found[vm] = LanLink(lan, f"{address}/{hosts.prefixlen}", nic.gateway, mac, **grants)
         return found
 
     def _mac(self, text: str, vms: Sequence[str], fault: Fault) -> str:
@@ -101,6 +108,21 @@ class Nics:
         if other := self._owners.get((lan, address)):
             raise fault(field, f"{other} already has {address}", "")
         self._owners[lan, address] = vm
+
+
+def _grants(nic: CardTable, fault: Fault) -> dict[str, Any]:
+    """The fields of `LanLink` that widen the filter."""
+    grants: dict[str, Any] = {} if nic.filter else {"filter": False}
+    for field, parse in (("extra_addresses", parse_prefix), ("vlans", parse_vlans)):
+        if len(entries := getattr(nic, field)) > GRANTED_MAX:
+            raise fault(field, f"{field} has at most {GRANTED_MAX} entries", "use prefixes and ranges")
+        try:
+            grants |= {field: tuple(dict.fromkeys(map(parse, entries)))} if entries else {}
+        except InputError as error:
+            raise fault(field, f"{field}: {error.message}", error.hint) from None
+    if grants and not nic.lan:
+        raise fault(min(grants), f"{min(grants)} is for a NIC on a LAN", 'add lan = "office"')
+    return grants
 
 
 def parse_mac(text: str) -> str:

@@ -139,12 +139,15 @@ class _Group(VmTable, frozen=True, forbid_unknown_fields=True):
     cdrom: Cd | list[Cd] = []
     mac: str = ""
     uuid: Uuid = ""
+    extra_addresses: list[str] = []
+    vlans: list[int | str] = []
+    filter: bool = True
     card: list[CardTable] = []
     limits: _Limits = _Limits()
     site: str = ""
 
     def cards(self) -> list[CardTable]:
-        return [CardTable(self.lan, self.address, self.gateway, self.mac), *self.card]
+        return [CardTable(*(getattr(self, key) for key in CardTable.__struct_fields__)), *self.card]
 
     def names(self) -> list[str]:
         return [self.name] if self.count is None else [f"{self.name}{n}" for n in range(1, self.count + 1)]

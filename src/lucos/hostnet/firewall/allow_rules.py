@@ -43,11 +43,14 @@ _TABLE = """table bridge luc_allow {{
 }}
 """
 # On a LAN all peers behind a router share one MAC address, so replies are matched by IP address.
+# VRRP (112) passes, as no rule can name it, and two routers without it would both be master.
 _LAN_TABLE = """table bridge luc_lan_allow {{
   set asked {{ type ifname . ipv4_addr . inet_service . inet_service; flags dynamic; timeout 2m; }}
   set asked6 {{ type ifname . ipv6_addr . inet_service . inet_service; flags dynamic; timeout 2m; }}
 {chains}  chain judged {{
-{passing}    udp sport . udp dport {{ 67 . 68, 547 . 546 }} accept
+{passing}    vlan type arp accept
+    meta l4proto 112 accept
+    udp sport . udp dport {{ 67 . 68, 547 . 546 }} accept
     oifname . ip saddr . udp sport . udp dport @asked accept
     oifname . ip6 saddr . udp sport . udp dport @asked6 accept
     oifname vmap {{ {guests} }}

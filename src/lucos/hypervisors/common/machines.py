@@ -175,7 +175,7 @@ class Machines(ABC):
 
     def set_spec(self, vm: str, spec: VmSpec) -> None:
         """Replace a VM's spec, except for the fields that were fixed at boot."""
-        known = self.spec_of(vm)
+        known = self.spec_of(vm).with_grants_of(spec)
         kept = {field: getattr(known, field) for field in _FROM_BOOT}
         self._write_spec(vm, replace(spec, **kept, leases=spec.leases or known.leases))
 

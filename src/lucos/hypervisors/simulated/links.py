@@ -8,16 +8,20 @@ from lucos.actors.links import (
     Arranged,
     Check,
     Checked,
+    Drops,
+    FindDrops,
     FindLeases,
     FindListeners,
     FindNeighbours,
     FindPlace,
+    FindStations,
     HaveAddress,
     Leases,
     Listeners,
     Neighbours,
     Place,
     Segment,
+    Stations,
 )
 
 
@@ -43,6 +47,10 @@ class SimulatedLinks(Actor):
             self.world.send(sender, Neighbours(message.call_id, found))
         elif isinstance(message, FindLeases):
             self.world.send(sender, Leases(message.call_id, {}))
+        elif isinstance(message, FindDrops):
+            self.world.send(sender, Drops(message.call_id))
+        elif isinstance(message, FindStations):
+            self.world.send(sender, Stations(message.call_id))
         elif isinstance(message, FindListeners):
             self.world.send(sender, Listeners(message.call_id, {}))
         elif isinstance(message, Check):

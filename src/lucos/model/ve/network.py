@@ -9,7 +9,15 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from lucos.common.plain import listed
-from lucos.model.safe_strings import Address, LanOrNothing, MacAddress, MacOrNothing, WithPrefix
+from lucos.model.safe_strings import (
+    Address,
+    AddressOrPrefix,
+    LanOrNothing,
+    MacAddress,
+    MacOrNothing,
+    VlanRange,
+    WithPrefix,
+)
 from lucos.model.ve.allow_rules import Allow
 
 
@@ -74,17 +82,44 @@ class Interface(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.own_mac or self.mac
 
 
+GRANTS = ("extra_addresses", "vlans", "filter")
+"""The fields of `LanLink` that widen the anti-spoofing filter. Only admins set them. They change live."""
+
+
 class LanLink(msgspec.Struct, frozen=True, omit_defaults=True):
     """A VM's NIC on the host LAN `lan`; "" means a disconnected NIC.
 
     `address` (IPv4, with prefix length) and `gateway` come from the VE file; without them the guest uses the
     LAN's DHCP. `mac` is assigned once, and is "" until then.
+    The guest may also send from `extra_addresses`, use the tagged `vlans`, or have no `filter`.
     """
 
     lan: LanOrNothing
     address: WithPrefix = ""
     gateway: Address = ""
     mac: MacOrNothing = ""
+    extra_addresses: tuple[AddressOrPrefix, ...] = ()
+    vlans: tuple[VlanRange, ...] = ()
+    filter: bool = True
+
+    @property
+    def granted(self) -> bool:
+        return bool(self.extra_addresses or self.vlans or not self.filter)
+
+    def without_grants(self) -> LanLink:
+        return msgspec.structs.replace(self, extra_addresses=(), vlans=(), filter=True)
+
+    def with_grants_of(self, wanted: Iterable[LanLink]) -> LanLink:
+        """This NIC with the grants that `wanted` has for the same MAC address and LAN."""
+        same = next((link for link in wanted if (link.mac, link.lan) == (self.mac, self.lan)), self)
+        return msgspec.structs.replace(self, **{field: getattr(same, field) for field in GRANTS})
+
+    @property
+    def grants_text(self) -> str:
+        """The grants, each after a comma."""
+        lists = {"also": self.extra_addresses, "VLANs": self.vlans}
+        text = "".join(f", {name} {' '.join(values)}" for name, values in lists.items() if values)
+        return text if self.filter else f"{text}, no filter"
 
     @property
     def gateway_is_outside(self) -> bool:
@@ -92,7 +127,7 @@ class LanLink(msgspec.Struct, frozen=True, omit_defaults=True):
         return bool(self.gateway) and self.address.endswith("/32")
 
     def __str__(self) -> str:
-        return f"{self.lan} ({self.address or 'DHCP'})" if self.lan else "no LAN"
+        return f"{self.lan} ({self.address or 'DHCP'}{self.grants_text})" if self.lan else "no LAN"
 
 
 class Publish(msgspec.Struct, frozen=True, omit_defaults=True):

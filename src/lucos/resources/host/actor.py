@@ -52,6 +52,7 @@ from lucos.model import (
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import migration_limit_s, move_cost
 from lucos.model.rules.terms import EARLIER_RELEASE
+from lucos.networks.messages import NETWORKS, MigratedAway
 from lucos.networks.vm_setup import connect
 from lucos.overlay.messages import MembersChanged
 from lucos.resources.cpu_models import Platforms
@@ -606,7 +607,7 @@ class Host(Actor):
     ) -> None:
         vm, action, unsure = order.action.vm, order.action, answer is None or answer.unsure
         self._flights.pop(vm, None)
-        self._reservations.pop(vm, None)
+        reserve = self._reservations.pop(vm, None)
         self._inventory.loading.pop(vm, None)
         if answer is None:
             answer = Performed(
@@ -619,6 +620,9 @@ class Host(Actor):
             if answer.ok:
                 self._leases.ended(vm)
                 self._inventory.gone(vm, self.world.now_s())
+                links = reserve(0).spec.links if reserve else ()
+                if unfiltered := tuple(link.mac for link in links if not link.filter):
+                    self.world.send(NETWORKS, MigratedAway(unfiltered, action.destination))
                 text = f"on {action.destination} after {answer.duration_s:.1f} s"
                 text += f", frozen for {answer.downtime_ms:.0f} ms"
             else:

@@ -50,7 +50,7 @@ def test_a_vm_is_imported_whole(kind: str, luc: Luc, described: Described) -> No
     ve = tomllib.loads(text)
     (vm,) = ve["vm"]
     assert (vm["cpu"], vm["memory_mib"], vm["mac"]) == (2, 256, MACS[0])
-    assert vm["card"] == [{"mac": MACS[1], "lan": "office"}]
+    assert vm["card"] == [{"mac": MACS[1], "lan": "office", "filter": False}]
     devices = ("virtio", "virtio") if kind in ("xml", "conf") else ("sata", "e1000e")
     assert (vm["disk_bus"], vm["card_model"]) == devices
     assert "left out: CD drive" in ran.out

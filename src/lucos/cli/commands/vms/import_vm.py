@@ -53,6 +53,9 @@ def import_(
         typer.Option(help="LAN puts all NICs on a LAN of the hosts, NETWORK=LAN those of one network."),
     ] = None,
     disk: Annotated[list[str] | None, typer.Option(help="NAME=FILE: where a disk is now.")] = None,
+    filtered: Annotated[
+        bool, typer.Option("--filter", help="Turn on anti-spoofing on LANs, for a guest that uses DHCP.")
+    ] = False,
     restart: Restarts = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print the VE file.")] = False,
     yes: Yes = False,
@@ -65,11 +68,13 @@ def import_(
     from lucos.importers.converter import convert
     from lucos.importers.reader import description_at, read_machine
 
+    if filtered and not lan:
+        raise InputError("--filter is for NICs on a LAN", hint="add --lan, or leave --filter out")
     file = description_at(file)
     machine = read_machine(file)
     name = _name(machine.name or file.stem, name)
     lans = dict(pair.rpartition("=")[::2] for pair in lan or ())
-    text, notes = convert(machine, name, file.name, lans, restart or "")
+    text, notes = convert(machine, name, file.name, lans, restart or "", filtered=filtered)
     try:
         (vm,) = parse_ve(text).vms
     except InputError as error:

@@ -174,6 +174,7 @@ def _info_lines(found: Info) -> list[str]:
             pairs["data disks"] = ", ".join(disk.name for disk in found.spec.disks)
         for number, nic in enumerate(found.spec.links, 1 + bool(link)):
             known = nic.address or found.spec.address_on(nic) or "no address by DHCP yet"
+            known += nic.grants_text
             pairs[f"nic {number}"] = f"{nic.mac} on {nic.lan}: {known}" if nic.lan else f"{nic.mac}, no LAN"
         most = {"CPUs": found.spec.cpu_max, "MiB": found.spec.memory_max_mib}
         pairs["can grow to"] = ", ".join(f"{amount} {unit}" for unit, amount in most.items() if amount)
@@ -184,6 +185,8 @@ def _info_lines(found: Info) -> list[str]:
         pairs["its vm"] = f"luc info {found.vms[0].id} says more"
     title = f"{_LABELS.get(found.kind, found.kind)} {found.name}"
     lines = fact_lines(title, {key: value for key, value in pairs.items() if value})
+    for drop in found.drops or ():
+        lines += ["", plain(drop.text), plain(f"  an admin allows them: {with_site(drop.command)}")]
     if found.constraints:
         lines += ["", "constraints", *(f"  {constraint}" for constraint in found.constraints)]
     if found.vms:

@@ -41,7 +41,7 @@ SAMPLE = Arrange(
         Passing(443, ("198.51.100.2:443",), "192.0.2.9", ("203.0.113.0/24",)),
         Passing(53, ("[2001:db8::2]:53", "[2001:db8::3]:53"), protocol="udp"),
     ),
-    lan_guests=(LanGuest(_NIC, "203.0.113.2", _ALLOW),),
+    lan_guests=(LanGuest(_NIC, "203.0.113.2", _ALLOW, ("198.51.100.0/24", "2001:db8::/64"), ("10-19",)),),
     rates=(Rate(100, _GUEST, (_NIC,), shares=100),),
 )
 # A kernel whose package was replaced cannot load modules until the host has booted the new one.
