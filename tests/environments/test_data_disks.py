@@ -109,11 +109,15 @@ def test_a_disk_on_a_silent_host_gets_no_snapshot_of_its_older_copy(story: Story
 
 def test_a_changed_file_attaches_and_detaches(story: Story) -> None:
     shop = story.started("shop", "a", "b")
-    assert apply(story, having(shop, "shop.a", DATA)) == ("disk data of shop.a: attached",)
+    assert apply(story, having(shop, "shop.a", DATA)) == (
+        "disk data of shop.a: none -> 10 GiB (a new, empty disk)",
+    )
     assert owner(story) == "shop.a"
     larger = having(shop, "shop.a", DataDisk("data", 30))
-    assert apply(story, larger) == ("disk data of shop.a: 10 -> 30 GiB",)
-    assert apply(story, shop) == ("disk data of shop.a: detached",)
+    assert apply(story, larger) == ("disk data of shop.a: 10 GiB -> 30 GiB (cannot be undone)",)
+    assert apply(story, shop) == (
+        "disk data of shop.a: 30 GiB -> none (the disk is detached, and keeps its data)",
+    )
     assert owner(story) == ""
 
 
@@ -223,7 +227,7 @@ def test_a_disk_that_began_with_another_image_is_refused(story: Story) -> None:
     assert "began with mail; the file says web" in story.run(shop("web")).error
     assert owner(story) == ""
     assert not story.run(shop("")).error
-    assert apply(story, shop("mail")) == ("disk data of shop.a: must have begun with mail",)
+    assert apply(story, shop("mail")) == ()
     with pytest.raises(AssertionError, match="there is a disk data already"):
         apply(story, shop("web"))
     assert owner(story) == "shop.a"

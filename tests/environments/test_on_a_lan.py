@@ -114,7 +114,7 @@ def test_a_vm_does_not_go_on_booting_from_the_network_unnoticed(offices: Story) 
     plain = '[ve]\nname = "shop"\nimage = "mini"\n[[vm]]\nname = "a"\nlan = "office"\n'
     assert not offices.run(parse_ve(plain + 'network_boot = "first"')).error
     planned = offices.client.ask("h1", ENVIRONMENTS, lambda call: PlanVe(call, parse_ve(plain)))
-    assert planned.error == "shop.a runs with network_boot first, and the file says never"
+    assert planned.proposal.settings == ("network_boot of shop.a: first -> none (needs a reboot)",)
 
 
 ROUTER = """

@@ -14,6 +14,7 @@ from lucos.model import VjobRow as VjobRow
 from lucos.model.conditions import Condition
 from lucos.model.events import EventKind
 from lucos.model.ready import ready
+from lucos.model.ve.changes import Change
 from lucos.model.ve.proposal import Proposal as Proposal
 from lucos.model.vm.exposure import Exposure as Exposure
 from lucos.model.vm.lan_filter import FilterDrop
@@ -36,6 +37,7 @@ class VmRow(msgspec.Struct, frozen=True, tag="vm"):
     `at_risk`: why a replicated or stopped VM may lose data with one host, or lacks its second site.
     `owner`: the owner of its VE. The `tags` are the VE's, too.
     `backup`: why the backup of its VE is old or has failed, or that a restore still needs its target.
+    `pending`: the changes that wait for a reboot; absent if there are none.
     """
 
     id: str
@@ -57,6 +59,7 @@ class VmRow(msgspec.Struct, frozen=True, tag="vm"):
     owner: str = ""
     tags: tuple[str, ...] = ()
     backup: str = ""
+    pending: tuple[Change, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 @ready

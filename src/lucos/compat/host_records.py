@@ -11,8 +11,12 @@ from lucos.common.errors import Refused
 from lucos.common.plain import listed
 
 
+def hosts_up_to_0_3(hosts: Mapping[str, Named]) -> tuple[str, ...]:
+    return tuple(sorted(name for name, host in hosts.items() if host.witness is msgspec.UNSET))
+
+
 def refuse_older_hosts(hosts: Mapping[str, Named], feature: str) -> None:
-    if older := sorted(name for name, host in hosts.items() if host.witness is msgspec.UNSET):
+    if older := hosts_up_to_0_3(hosts):
         raise Refused(
             f"LUC OS on {listed(older, 3)} is too old for {feature}",
             hint="luc cluster upgrade FILE.deb upgrades all hosts; luc host rm removes a lost host",

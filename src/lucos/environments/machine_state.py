@@ -9,7 +9,9 @@ from msgspec.structs import replace
 
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, instances_of, locations
+from lucos.environments.vefile.pending import pending_changes
 from lucos.model import Boot, Resume, VirtualEnvironment, VmSpec
+from lucos.model.ve.changes import Change
 
 
 def with_board(vm: VmSpec, seed: int) -> VmSpec:
@@ -31,19 +33,13 @@ def with_boards(survey: Surveyed, ve: VirtualEnvironment, seed: int) -> VirtualE
 
 def keep_sizes(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
     """Where the VE file sets no size, keep the current size of an existing VM."""
-    running = _running(survey, ve)
-    known = _recorded(survey, ve) | running
+    known = _recorded(survey, ve) | _running(survey, ve)
 
     def sized(vm: VmSpec) -> VmSpec:
-        had, booted = known.get(vm.id, vm), running.get(vm.id, vm)
+        had = known.get(vm.id, vm)
         if "memory_mib" in vm.unset:
             vm = replace(vm, memory_mib=had.memory_mib, unset=())
-        return replace(
-            vm,
-            disk_gib=vm.disk_gib or (0 if vm.fresh or had.fresh else had.disk_gib),
-            cpu_max=vm.cpu_max or booted.cpu_max,
-            memory_max_mib=vm.memory_max_mib or booted.memory_max_mib,
-        )
+        return replace(vm, disk_gib=vm.disk_gib or (0 if vm.fresh or had.fresh else had.disk_gib))
 
     return replace(ve, vms=tuple(map(sized, ve.vms)))
 
@@ -60,10 +56,14 @@ def with_machines(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironmen
 
 
 def with_machine_of(saved: VmSpec, vm: VmSpec) -> VmSpec:
-    """`vm` with the CPU model, vendor and machine type needed to resume the memory of `saved`."""
-    unset = ("cpu_model",) if saved.cpu_model and not cold(vm).cpu_model else ()
+    """`vm` with the CPU model, vendor and machine type needed to resume the memory of `saved`.
+
+    A CPU model that the file names stays: it may be a pending change.
+    """
+    named = cold(vm).cpu_model
+    unset = ("cpu_model",) if saved.cpu_model and not named else ()
     vendor = saved.vendor or vm.vendor  # checkpoints of earlier releases name none
-    return replace(vm, cpu_model=saved.cpu_model, machine=saved.machine, vendor=vendor, unset=unset)
+    return replace(vm, cpu_model=named or saved.cpu_model, machine=saved.machine, vendor=vendor, unset=unset)
 
 
 def cold(vm: VmSpec) -> VmSpec:
@@ -87,6 +87,13 @@ def for_drivers(
         for vm in ve.vms
     )
     return replace(ve, vms=tuple(vms))
+
+
+def pending_in(survey: Surveyed, ve: str = "") -> dict[str, tuple[Change, ...]]:
+    """The VMs that have pending changes: all, or those of one VE."""
+    here = instances_of(survey, ve)
+    vms = (vm for record in survey.ves for vm in record.vms if vm.id in here)
+    return {vm.id: changes for vm in vms if (changes := pending_changes(here[vm.id].spec, vm))}
 
 
 def _running(survey: Surveyed, ve: VirtualEnvironment) -> dict[str, VmSpec]:

@@ -267,11 +267,16 @@ class ListLosses(Message, frozen=True):
     node: str
 
 
-class PlanVe(Message, frozen=True):
-    """Plan the changes that make `ve` match its file (None: end all violations); answered by `Planned`."""
+class PlanVe(Message, frozen=True, omit_defaults=True):
+    """Plan the changes that make `ve` match its file (None: end all violations); answered by `Planned`.
+
+    With `keep_stopped`, stopped VMs do not start. With `older_hosts`, no change may become pending.
+    """
 
     call_id: int
     ve: VirtualEnvironment | None
+    keep_stopped: bool = False
+    older_hosts: tuple[str, ...] = ()
 
 
 class Planned(Message, frozen=True):
@@ -287,13 +292,23 @@ class Planned(Message, frozen=True):
 class ApplyVe(Message, frozen=True):
     """Apply exactly this plan to `ve`, if it is still valid; answered by `Managed`.
 
-    The VE's record must have the `revision`, if one is given.
+    The VE's record must have the `revision`, if one is given. The other fields are as in `PlanVe`.
     """
 
     call_id: int
     ve: VirtualEnvironment
     plan: Plan
     revision: str = ""
+    keep_stopped: bool = False
+    older_hosts: tuple[str, ...] = ()
+
+
+class RebootVms(Reminder, frozen=True):
+    """Shut VMs down, and boot them with their pending changes; answered by `Managed`."""
+
+    call_id: int
+    ve: str
+    vms: tuple[str, ...]
 
 
 class Managed(Message, frozen=True):

@@ -365,6 +365,7 @@ class Reconciler(Actor):
             if claim is not None and holders.intersection(claim.nodes):
                 continue
             rests = claim and claim.ended == "stopped" and ve.reliability.restart is not Restart.ALWAYS
+            rests = rests and vm not in (ve.rebooting or ())
             if (rests and ve.state is VeState.RUNNING) or not wakes:
                 gone.append(vm)
                 resting += [vm] if rests else []

@@ -54,6 +54,7 @@ from lucos.environments.messages import (
     MoveVm,
     Planned,
     PlanVe,
+    RebootVms,
     ReleaseVm,
     RemoveCheckpoint,
     RestoreVe,
@@ -89,6 +90,7 @@ from lucos.environments.workflows.parts import (
     record_span,
 )
 from lucos.environments.workflows.power import manage, move, update_images
+from lucos.environments.workflows.reboot import reboot
 from lucos.environments.workflows.restore import restore
 from lucos.environments.workflows.start import run
 from lucos.environments.workflows.suspend_resume import switch
@@ -127,6 +129,7 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     MoveVm: move,
     PlanRules: plan_rules,
     PlanVe: plan,
+    RebootVms: reboot,
     RecordSpan: record_span,
     ReleaseVm: release,
     RemoveCheckpoint: remove_checkpoint,

@@ -328,6 +328,7 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
     `sleep`: the number of a suspension from which some VMs may not have resumed yet; 0 for none.
     `off`: VMs that stay stopped until a user starts them.
     `stopping`, `deleting`, `leaving`: VMs that `luc stop`, `luc rm` and `luc apply` have yet to stop.
+    `rebooting`: VMs that `luc reboot` shuts down, and that must start again.
     `owner`: the user who first started the VE; "" if an earlier release wrote the record.
     `tags`: None if the VE file has no tags. Applying such a file leaves the VE's tags unchanged.
     `publish`, `publish_udp`: TCP and UDP ports. They are separate, as 0.2.0 would treat all ports as TCP.
@@ -358,6 +359,7 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
     after: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     sites: dict[str, tuple[str, ...]] | msgspec.UnsetType = msgspec.UNSET
     span: SpanRef | msgspec.UnsetType = msgspec.UNSET
+    rebooting: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def is_part(self) -> bool:
@@ -386,6 +388,7 @@ class VeCheckpoint(msgspec.Struct, frozen=True):
     Unix time, for display. A `void` checkpoint only reserves its number. The memory of suspended VMs is
     always stored; with `memory`, so is the memory of running VMs. `volumes` has the volume id for each entry
     of `disks`. An entry without an id refers to the volume that has the name now.
+    `booted` has the running specs of the VMs that had pending changes.
     """
 
     number: int
@@ -396,3 +399,8 @@ class VeCheckpoint(msgspec.Struct, frozen=True):
     void: bool = False
     memory: bool = False
     volumes: dict[str, str] = {}
+    booted: tuple[VmSpec, ...] | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def as_they_ran(self) -> dict[str, VmSpec]:
+        return {vm.id: vm for vm in (*self.ve.vms, *(self.booted or ()))}

@@ -175,4 +175,4 @@ def test_a_start_waits_only_once_for_the_lost_host_of_all_its_disks() -> None:
 def test_the_plan_says_that_a_vm_may_restart_with_older_data() -> None:
     story = Story(3, shop())
     proposal = story.do(requests.Plan(shop('durability = "host"')))
-    assert f"if its host is lost, {DB} may restart with older data" in proposal.settings
+    assert (DB, "may restart with older data") in [(each.subject, each.new) for each in proposal.diff]

@@ -273,7 +273,7 @@ def test_a_member_gets_the_images_that_it_lacks(story, monkeypatch):
     import_image(story.cells.paris, requests.ImportImage("debian", (2**30,)), [[(0, b"x" * 4096)]])
     file = story.file()
     file.write_text(file.read_text().replace("mini", "debian"))
-    assert "debian is copied to lyon" in story.luc(f"plan {file}")
+    assert "image in lyon: none -> debian" in story.luc(f"plan {file}")
     assert not story.cells.lyon.call(requests.Images(), answer_timeout_s=None).images
     story.luc(f"run {file}")
     assert "nothing to do" in story.luc(f"plan {file}")

@@ -81,6 +81,6 @@ def test_a_plan_says_who_may_reach_vms_from_then_on(story: Ports) -> None:
     ve = parse_ve(shop(db='allow = ["tcp/22"]'))
     planned = story.client.ask("h1", ENVIRONMENTS, lambda c: PlanVe(c, ve))
     assert planned.proposal.settings == (
-        "who may reach its VMs: as without rules",
-        "who may reach shop.db: tcp/22",
+        "allow: tcp/80 -> no rules",
+        "allow of shop.db: no rules -> tcp/22",
     )

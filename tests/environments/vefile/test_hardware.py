@@ -50,14 +50,15 @@ def test_bad_fields_are_named_at_their_line(vm: str, expected: str) -> None:
     assert expected in caught.value.in_full
 
 
-def test_other_hardware_needs_a_restart(story: Story) -> None:
-    def refusal(vm: str) -> str:
-        return story.client.ask("h1", ENVIRONMENTS, lambda c: PlanVe(c, shop(vm))).error
+def test_other_hardware_needs_a_reboot(story: Story) -> None:
+    def when(vm: str) -> dict[str, str]:
+        planned = story.client.ask("h1", ENVIRONMENTS, lambda c: PlanVe(c, shop(vm)))
+        return {each.field: each.when for each in planned.proposal.diff}
 
     assert not story.run(shop("")).error
-    assert not refusal('firmware = "bios"')
-    assert refusal("tpm = true") == "shop.a runs with tpm false, and the file says true"
-    assert refusal('cdrom = ""') == "shop.a runs with no CD drive, and the file says cdrom"
+    assert when('firmware = "bios"') == {"firmware": "now"}
+    assert when("tpm = true") == {"tpm": "reboot"}
+    assert when('cdrom = ""') == {"cdrom": "reboot"}
 
 
 def test_cds_change_for_the_next_start_too(story: Story) -> None:

@@ -205,6 +205,6 @@ def test_unknown_names_and_cycles_are_refused() -> None:
         assert refusal.match(said)
     changed = file("web", '["dns"]')
     proposal = story.call(requests.Plan(file=changed))
-    assert proposal.settings == ('after: ["db"] -> ["dns"]',)
+    assert proposal.settings == ("after: db -> dns",)
     story.call(requests.Apply(file=changed, plan=proposal.plan))
     assert story.records["ve/web"].after == ("dns",)

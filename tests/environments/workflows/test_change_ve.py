@@ -183,17 +183,6 @@ def test_a_rule_that_people_see_to_is_an_error(story: Story) -> None:
     assert story.nothing_remains()
 
 
-def test_what_only_a_restart_can_change_is_refused(story: Story) -> None:
-    story.started("shop", "a", memory_mib=256)
-    answer = plan(story, environment("shop", "a", memory_mib=300))
-    assert answer.kind == "Refused"
-    assert answer.error == "shop.a runs with memory_mib 256, and the file says 300"
-    assert answer.hint == (
-        "luc stop shop.a and luc apply start it again with its disk; "
-        "a VM with memory_max_mib grows while it runs"
-    )
-
-
 def test_a_plan_that_no_longer_holds_is_refused_and_nothing_is_done(story: Story) -> None:
     ve = environment("shop", "a")
     proposal = proposed(story, ve)
@@ -327,7 +316,7 @@ def test_every_field_of_a_vm_says_when_it_changes() -> None:
     assert set(VM_FIELDS) == set(VmSpec.__struct_fields__)
 
 
-def test_every_field_of_a_ve_changes_live_or_needs_a_restart(story: Story) -> None:
+def test_every_field_of_a_ve_is_in_the_plan(story: Story) -> None:
     ve = story.started("shop", "a")
     live = {
         "vms": environment("shop", "a", "b").vms,
@@ -337,16 +326,15 @@ def test_every_field_of_a_ve_changes_live_or_needs_a_restart(story: Story) -> No
         "publish_udp": (Publish(53, ("shop.a",), 53, "udp", protocol="udp"),),
         "tags": ("prod",),
         "after": ("db",),
+        "network": Network(uplink=True),
+        "source": "# a comment",
     }
-    restart = {"network": Network(uplink=True)}
-    not_settings = {"name", "source", "state", "settled", "leaving", "life", "restored", "sleep", "off"}
+    not_settings = {"name", "rebooting", "state", "settled", "leaving", "life", "restored", "sleep", "off"}
     not_settings |= {"stopping", "deleting", "owner"}
     across_sites = ("sites", "span")  # see test_spanning_ves.py
-    assert {*live, *restart, *not_settings, *across_sites} == set(VirtualEnvironment.__struct_fields__)
+    assert {*live, *not_settings, *across_sites} == set(VirtualEnvironment.__struct_fields__)
     for field, value in live.items():
         assert proposed(story, msgspec.structs.replace(ve, **{field: value})).changes, field
-    for field, value in restart.items():
-        assert "cannot change" in plan(story, msgspec.structs.replace(ve, **{field: value})).error
 
 
 def test_a_fresh_disk_does_not_become_kept_while_it_runs(story: Story) -> None:
@@ -405,14 +393,14 @@ def test_other_cloud_init_is_for_vms_that_start_from_now_on(story: Story) -> Non
         msgspec.structs.replace(vm, cloud_init=CloudInit(user_data="#cloud-config\n")) for vm in ve.vms
     )
     changed = msgspec.structs.replace(ve, vms=vms)
-    assert applied(story, changed).settings == (
-        "cloud_init of shop.a: it reads that only when it first starts",
-    )
+    listed = {each.field: each.when for each in applied(story, changed).diff}
+    assert listed == {"cloud-init.user": "first-boot", "cloud-init.user_data": "first-boot"}
     assert not proposed(story, changed).changes
 
 
 def test_a_plan_refuses_another_network(story: Story) -> None:
     ve = story.started("shop", "a")
+    applied(story, msgspec.structs.replace(ve, network=Network(subnet="10.2.0.0/24")))
     changed = msgspec.structs.replace(ve, network=Network(subnet="10.1.0.0/24"))
     assert plan(story, changed).error == "shop exists, and its network cannot change"
 
@@ -420,7 +408,7 @@ def test_a_plan_refuses_another_network(story: Story) -> None:
 def test_disks_grow_and_never_shrink(story: Story) -> None:
     story.started("shop", "a", disk_gib=10)
     larger = environment("shop", "a", disk_gib=40)
-    assert applied(story, larger).settings == ("disk_gib of shop.a: 10 -> 40",)
+    assert applied(story, larger).settings == ("disk_gib of shop.a: 10 -> 40 (cannot be undone)",)
     (domain,) = story.luc.fleet.lives("shop.a")
     assert domain.spec.disk_gib == 40
     for _ in ("running", "off"):

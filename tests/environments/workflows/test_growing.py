@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from test_change_ve import actions, applied, crowded, plan
+from test_change_ve import actions, applied, crowded, proposed
 from ve_stories import Story
 
 from lucos.common.errors import InputError
@@ -33,25 +33,24 @@ def test_a_neighbour_makes_room_for_a_vm_that_grows(story: Story) -> None:
     assert proposal.settings == (
         "cpu of shop.db: 1 -> 2",
         "memory_mib of shop.db: 256 -> 768",
-        "limits of shop.db: none -> disk_iops = 50",
+        "limits.disk_iops of shop.db: none -> 50",
     )
     (alone,) = story.luc.fleet.sample(story.where("shop.db"))
     assert (alone.spec.cpu, alone.spec.memory_mib, alone.spec.limits) == (2, 768, Limits(disk_iops=50))
     assert not applied(story, parse_ve(larger)).settings
 
 
-def test_what_needs_a_restart_is_refused_with_the_reason(story: Story) -> None:
+def test_what_needs_a_reboot_is_marked_with_the_reason(story: Story) -> None:
     applied(story, parse_ve(FILE))
     for text, said in {
         FILE.replace("256", "128"): "a running VM cannot shrink",
         FILE.replace("256", "300"): "grows in steps of 128 MiB",
-        FILE.replace("256", "1024").replace("896", "1024"): "it started with memory_max_mib 896",
-        FILE.replace("896", "1024"): "runs with memory_max_mib 896, and the file says 1024",
-        FILE + "[[vm.card]]": "runs with the NICs [], and the file says [no LAN]",
+        FILE.replace("256", "1024").replace("896", "1024"): "started with memory_max_mib 896",
+        FILE.replace("896", "1024"): "memory_max_mib of shop.db: 896 -> 1024",
     }.items():
-        refused = plan(story, parse_ve(text))
-        assert said in f"{refused.error} {refused.hint}"
-        assert "luc stop shop.db" in refused.hint
+        first = proposed(story, parse_ve(text)).settings[0]
+        assert said in first
+        assert "needs a reboot" in first
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from lucos.access.owners.ledger import names_in
 from lucos.access.owners.scope import Scope
 from lucos.access.owners.stock import amounts_of, images_in, of_upload, sizes_of
 from lucos.access.quotas.accounts import ACCOUNTS
-from lucos.access.quotas.amounts import Amount, Amounts, of_disk, of_vms
+from lucos.access.quotas.amounts import Amount, Amounts, merged, of_disk, of_vms
 from lucos.access.quotas.fields import check_earlier, check_fields, check_ve
 from lucos.agent.operations.arguments.selection import selected
 from lucos.agent.operations.arguments.ve_files import fleet_from, launched, ve_from, vjobs_from
@@ -172,7 +172,8 @@ async def restore(scope: Scope, request: requests.Restore) -> Any:
     ]
     chosen, known = choose(found, request.ve, request.checkpoint), _record_of(scope, request.ve)
     check_earlier(await scope.reach(), chosen.ve, known)
-    amounts = {**await _amounts(scope, chosen.ve.vms), **_SOME_DISK}
+    booted = (chosen.memory and chosen.booted) or ()
+    amounts = merged(await _amounts(scope, chosen.ve.vms), await _amounts(scope, booted), _SOME_DISK)
     return await scope.make(replace(request, checkpoint=chosen.number), _new_names(chosen.ve, known), amounts)
 
 

@@ -15,7 +15,7 @@ from lucos.access.quotas.amounts import Amount, Amounts, merged, of_disk, of_vms
 from lucos.agent.components import AgentComponents
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import open_images
-from lucos.agent.queries.trackers import documents_of, lineages_of, reports_of
+from lucos.agent.queries.trackers import documents_of, lineages_of, reports_of, specs_on
 from lucos.common.errors import InputError, UnknownObject
 from lucos.environments.records import checkpoints, ves
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
@@ -182,13 +182,15 @@ async def amounts_of(agent: AgentComponents, stock: Stock, account: Account) -> 
     # With its checkpoints, a disk can take more than its size.
     versioned = sorted(name for name in stored if not is_plain(name))
     room = await asyncio.to_thread(versions_bytes, agent.config, versioned) if versioned else {}
-    # A disk can be larger than its VE file says, and only its host knows.
+    # A disk can be larger than its VE file says, and only its host knows. So can a VM, until it reboots.
     absent = {member.node for member in agent.members() if not member.present}
-    reports = await reports_of(agent, {host for each in volumes.values() for host in each.hosts} - absent)
+    hosts = {host for each in volumes.values() for host in each.hosts} - absent
+    reports, running = await asyncio.gather(reports_of(agent, hosts), specs_on(agent, hosts))
     on_hosts = {disk.disk: disk.size_bytes for report in reports.values() for disk in report.disks}
     uploads = (name.rpartition("+")[2] for name in stock.images if name.endswith(account.upload_mark))
     return merged(
         of_vms(vms, sizes.__getitem__),
+        of_vms((vm for vm in running if vm.ve in names and vm.ve in live.ves), lambda _: 0),
         *(of_disk(disk, sizes.__getitem__) for disk in disks),
         {name: Amount(disk_bytes=max(sizes[name], room.get(name, 0))) for name in stored},
         {name: Amount(disk_bytes=on_hosts.get(it.disk, it.unsaved_bytes)) for name, it in volumes.items()},

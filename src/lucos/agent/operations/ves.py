@@ -38,7 +38,7 @@ from lucos.cluster.sites.spans.coordinator import repeat_in_other_parts
 from lucos.cluster.sites.spans.routing import on_all_parts
 from lucos.common.errors import InputError, LucError
 from lucos.common.plain import listed
-from lucos.compat.host_records import refuse_older_hosts
+from lucos.compat.host_records import hosts_up_to_0_3, refuse_older_hosts
 from lucos.compat.older_hosts import check_upgraded, lost_on_older_hosts, warn_of_older_hosts
 from lucos.environments.durability import has_kept_disks
 from lucos.environments.messages import (
@@ -140,19 +140,27 @@ async def deploy(context: Context, request: requests.Deploy) -> list[Outcome]:
     return outcomes
 
 
-@operation(requests.Plan, needs=Permission.OPERATE, reads=True, owners=rule("file", growth.plan, ve=None))
+@operation(
+    requests.Plan,
+    needs=Permission.OPERATE,
+    reads=True,
+    owners=rule("file keep_stopped", growth.plan, ve=None),
+)
 async def plan(context: Context, request: requests.Plan) -> Proposal:
     ve = (
         await ve_from(context, request.ve, request.file, dry_run=True) if request.ve or request.file else None
     )
     ve = ve and await checked(context, ve)
     if ve and await spanning.spans_sites(context, ve):
-        return await spanning.plan(context, ve)
-    return await proposal_for(context, ve)
+        return await spanning.plan(context, ve, keep_stopped=request.keep_stopped)
+    return await proposal_for(context, ve, keep_stopped=request.keep_stopped)
 
 
-async def proposal_for(context: Context, ve: VirtualEnvironment | None) -> Proposal:
-    question = partial(PlanVe, ve=ve)
+async def proposal_for(
+    context: Context, ve: VirtualEnvironment | None, *, keep_stopped: bool = False
+) -> Proposal:
+    older = hosts_up_to_0_3(await context.agent.roster.hosts())
+    question = partial(PlanVe, ve=ve, keep_stopped=keep_stopped, older_hosts=older)
     answer = await context.agent.runtime.ask(ENVIRONMENTS, question, SURVEY_TIMEOUT_S + SOLVE_TIMEOUT_S)
     assert isinstance(answer, Planned)
     if answer.proposal is None:
@@ -163,7 +171,7 @@ async def proposal_for(context: Context, ve: VirtualEnvironment | None) -> Propo
 @operation(
     requests.Apply,
     needs=Permission.OPERATE,
-    owners=rule("file plan timeout_s revision", growth.apply, ve=None),
+    owners=rule("file plan timeout_s revision keep_stopped", growth.apply, ve=None),
 )
 async def apply(context: Context, request: requests.Apply) -> list[Outcome]:
     if (plan := request.plan) is None:
@@ -171,10 +179,16 @@ async def apply(context: Context, request: requests.Apply) -> list[Outcome]:
     described = await ve_from(context, request.ve, request.file, warn=False)
     ve = await checked(context, with_host_seed(described), warn=False)
     if await spanning.spans_sites(context, ve):
-        return await spanning.apply(context, ve, plan, request.revision, request.timeout_s)
+        return await spanning.apply(
+            context, ve, plan, request.revision, request.timeout_s, keep_stopped=request.keep_stopped
+        )
     about = {ve.name, f"{ve.name}.*", *(step.action.vm for step in plan.actions)}
+    older = hosts_up_to_0_3(await context.agent.roster.hosts())
     outcomes = await placed(
-        context, lambda c: ApplyVe(c, ve, plan, request.revision), about, request.timeout_s
+        context,
+        lambda c: ApplyVe(c, ve, plan, request.revision, request.keep_stopped, older),
+        about,
+        request.timeout_s,
     )
     await _warn_of_waiting(context, ve)
     await approve_standby(context, ve)

@@ -30,17 +30,20 @@ from lucos.backups.control.health import troubles_of
 from lucos.cluster.sites.handover.command import destination_of, migrate_to_site
 from lucos.cluster.sites.spans.routing import on_all_parts
 from lucos.common.errors import UnknownObject, Unreachable
+from lucos.environments.machine_state import pending_in
 from lucos.environments.messages import (
     AdoptVm,
     ChangeCd,
     ManageVms,
     MoveVm,
+    RebootVms,
     ReleaseVm,
     Surveyed,
     SwitchVe,
 )
 from lucos.environments.name_lookup import (
     find_ve,
+    instances_of,
     locations,
     resolve_target,
     resolve_vm,
@@ -190,9 +193,19 @@ async def _reboot(context: Context, request: requests.Reboot, target: str) -> li
     survey = await survey_of(context.agent, ve_of(target))
     where, vms = locations(survey), resolve_target(survey, target, request.tags)
     on = [vm for vm in vms if vm in where] or vms
+    ve = ve_of(on[0]) if on else target
+    pending, here = pending_in(survey, ve), instances_of(survey, ve)
+    # A cold start would delete a fresh disk.
+    cold = [vm for vm in on if vm in pending and not (request.hard or here[vm].spec.fresh)]
+    outcomes = await placed(context, partial(RebootVms, ve=ve, vms=(*cold,)), {*cold}) if cold else []
     order = partial(Reboot, hard=request.hard, by=context.caller.name)
-    outcomes = await ask_hosts(context, on, where, order, SILENCE_S)
-    return [msgspec.structs.replace(o, state=VmState.RUNNING if o.ok else "") for o in outcomes]
+    for each in await ask_hosts(context, [vm for vm in on if vm not in cold], where, order, SILENCE_S):
+        how = "luc reboot" if request.hard else "luc stop, which deletes its fresh disk"
+        note = "; ".join(
+            filter(None, (each.note, f"changes stay pending until {how}" * (each.vm in pending)))
+        )
+        outcomes.append(msgspec.structs.replace(each, state=VmState.RUNNING if each.ok else "", note=note))
+    return outcomes
 
 
 @operation(requests.Adopt, needs=Permission.GOVERN)

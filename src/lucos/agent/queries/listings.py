@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from lucos.api.answers import NodeRow, VeRow, VmRow
+from lucos.environments.machine_state import pending_in
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import locations
 from lucos.environments.workflows.boot_order import waits_in
@@ -39,6 +40,7 @@ def vm_rows(survey: Surveyed, ve: str = "", *, stopped: bool = False) -> list[Vm
         rows.update({vm: _row(specs[vm], "running", node) for vm in snapshot.incoming if vm in specs})
     for node, snapshot in survey.snapshots.items():
         rows.update({view.instance.spec.id: present_row(view, node) for view in snapshot.vms})
+    rows |= {vm: replace(rows[vm], pending=changes) for vm, changes in pending_in(survey, ve).items()}
     redundancy = ClusterRedundancy(survey.snapshots, partial=survey.partial)
     for row in [row for row in rows.values() if row.state == "stopped" and row.id in specs]:
         rows[row.id] = replace(row, at_risk=redundancy.stopped_risk(specs[row.id]))

@@ -19,7 +19,7 @@ from lucos.common.errors import ErrorKind, LucError, Unreachable, from_wire
 from lucos.common.plain import counted, listed
 from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
 from lucos.environments.name_lookup import locations, ve_of
-from lucos.model import Event
+from lucos.model import Event, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.names import matches
 from lucos.model.overload import Overload, overload_of
@@ -29,7 +29,7 @@ from lucos.registry.client import TIMEOUT_S
 from lucos.registry.encoding import decode
 from lucos.registry.table import Table
 from lucos.resources.host.snapshots import AskRoom, Room
-from lucos.resources.messages import HOST, KEEPER
+from lucos.resources.messages import HOST, KEEPER, Snapshot, TakeSnapshot
 from lucos.volumes.lineage import Lineage
 from lucos.volumes.messages import CheckVolumes, VolumesChecked
 from lucos.volumes.records import VOLUMES
@@ -225,6 +225,20 @@ def _outage_text(found: Health, error: str) -> str:
 
 async def lineages_of(agent: AgentContext) -> dict[str, Lineage]:
     return {lineage.name: lineage for lineage in await documents_of(agent, VOLUMES)}
+
+
+async def specs_on(agent: AgentContext, hosts: Iterable[str]) -> list[VmSpec]:
+    """The specs with which VMs run on those of the hosts that answer."""
+    found: list[VmSpec] = []
+
+    async def ask(host: str) -> None:
+        with suppress(LucError):
+            snapshot = await agent.runtime.ask(address(host, HOST), TakeSnapshot, REPORT_S)
+            assert isinstance(snapshot, Snapshot)
+            found.extend(instance.spec for instance in snapshot.instances)
+
+    await asyncio.gather(*map(ask, sorted({*hosts})))
+    return found
 
 
 async def reports_of(agent: AgentContext, hosts: Iterable[str]) -> dict[str, VolumesChecked]:

@@ -67,10 +67,14 @@ class Deploy(Request[list[Outcome]], frozen=True):
 
 
 class Plan(Request[answers.Proposal], frozen=True):
-    """Without a VE: a plan that fixes all violations."""
+    """Without a VE: a plan that fixes all violations.
+
+    `keep_stopped`: change stopped VMs without starting them. `apply` needs the same value.
+    """
 
     ve: VirtualEnvironment | None = None
     file: VeFile | None = None
+    keep_stopped: bool = False
 
 
 class Apply(Request[list[Outcome]], frozen=True):
@@ -81,6 +85,7 @@ class Apply(Request[list[Outcome]], frozen=True):
     timeout_s: float | None = None
     file: VeFile | None = None
     revision: str = ""
+    keep_stopped: bool = False
 
 
 class Suspend(Request[list[Outcome]], frozen=True):
@@ -139,6 +144,7 @@ class PlanPart(Request[answers.Proposal], frozen=True):
     """Plan this site's part of the whole `ve`, whose `sites` divide its VMs."""
 
     ve: VirtualEnvironment
+    keep_stopped: bool = False
 
 
 class RecordPart(Request[list[str]], frozen=True):
@@ -161,6 +167,7 @@ class ApplyPart(Request[list[Outcome]], frozen=True):
     plan: PlanToApply
     timeout_s: float | None = None
     revision: str = ""
+    keep_stopped: bool = False
 
 
 class DetachPart(Request[None], frozen=True):

@@ -19,7 +19,7 @@ from lucos.environments.addresses.lans import with_lans
 from lucos.environments.addresses.subnet_pool import LAN_PREFIX, SubnetPool, is_routed, read_pool
 from lucos.environments.context import TrackerContext
 from lucos.environments.messages import Surveyed
-from lucos.environments.name_lookup import find_ve
+from lucos.environments.name_lookup import find_ve, instances_of
 from lucos.environments.records.ves import VES
 from lucos.model import Interface, Network, Row, VirtualEnvironment, VmSpec, mac_of
 from lucos.model.names import host_name
@@ -145,7 +145,7 @@ def has_derived_addresses(ve: VirtualEnvironment) -> bool:
 def keep_addresses(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
     """The VE with its recorded addresses and its recorded seed for host keys.
 
-    Raises `Refused` when its network would change.
+    Raises `Refused` when the range of its network would change.
     """
     known, wanted, ve = find_ve(survey, ve.name), ve.network, with_lans(survey, ve)
     if known is None or ve.is_part:  # a part has the addresses of the whole VE
@@ -156,7 +156,11 @@ def keep_addresses(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironme
         wanted = replace(wanted, subnet=had.subnet)
     if had and wanted and not wanted.subnet6 and (_takes_ipv6(ve) or had.subnet6 == range6_of(had.number)):
         wanted = replace(wanted, subnet6=had.subnet6 or range6_of(had.number))
-    if _range(had) != _range(wanted):
+    if had and not wanted and had.uplink and instances_of(survey, ve.name):
+        # Hosts would still route the subnet, which another VE could take.
+        why = f"{ve.name} runs, and its network cannot change from one with an uplink to none"
+        raise Refused(why, hint=f"luc stop {ve.name} first, or keep [network]")
+    if _range(had) != _range(wanted) and ((had and wanted) or known.is_part or ve.sites):
         hint = f"luc rm {ve.name} --keep-disks keeps its disks as images; luc run then starts a new VE"
         what = " without IPv6" if had and not had.subnet6 and _takes_ipv6(ve) else ""
         raise Refused(f"{ve.name} exists{what}, and its network cannot change", hint=hint)
@@ -187,15 +191,29 @@ def _with_seed_of(known: VirtualEnvironment, ve: VirtualEnvironment) -> VirtualE
     return replace(ve, vms=tuple(map(with_identity, ve.vms)))
 
 
+async def planned_addresses(
+    ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment
+) -> VirtualEnvironment:
+    """As `keep_addresses`. In a network that an existing VE gains, the VMs get placeholders for NICs."""
+    ve, known = keep_addresses(survey, ve), find_ve(survey, ve.name)
+    if known is None or known.network or ve.network is None or ve.is_part:
+        return ve
+    _check_network(ve.network)
+    await check_range(ctx, survey, ve)
+    return replace(ve, vms=tuple(replace(vm, interface=Interface(0, mac_of(0, 0), ())) for vm in ve.vms))
+
+
 async def give_addresses(
     ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment, pool: SubnetPool | None = None
 ) -> VirtualEnvironment:
     """Keep the VE's recorded addresses, and assign addresses to its new VMs or its new network."""
     _check_network(ve.network)
     ve = with_lans(survey, ve, ctx.world.random)
-    wanted = ve.network
-    if wanted is None or find_ve(survey, ve.name):
+    wanted, known = ve.network, find_ve(survey, ve.name)
+    if wanted is None or (known and (known.network or ve.is_part)):
         return keep_addresses(survey, ve)
+    if known:  # a partial survey lacks the other networks
+        ve, survey = keep_addresses(survey, ve), await ctx.survey() if survey.partial else survey
     await check_range(ctx, survey, ve)
     others = [other for other in survey.ves if other.network]
     number = await _next_number(ctx.calls, {other.network.number for other in others if other.network})
@@ -231,7 +249,7 @@ async def check_range(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironm
             ves = tuple(VES.value(record) for record in await VES.records(ctx.calls))
         others = [other for other in ves if other.name != ve.name and is_routed(other)]
         check_apart([IPv4Network(ve.network.subnet)], _ranges_in_use(ctx, others))
-        if not find_ve(survey, ve.name):
+        if not ((known := find_ve(survey, ve.name)) and known.network):
             await _check_sites(ctx, ve.network)
 
 

@@ -121,6 +121,7 @@ def last_with_each(found: Sequence[VeCheckpoint], ve: VirtualEnvironment) -> dic
 
     Only checkpoints of the current `life` of `ve` count, plus the one it was restored from. A checkpoint does
     not count for a VM whose image or size differs: that VM is taken to have restarted since from its image.
+    A suspended VM has not restarted: its size differs by a pending change.
     """
     counted = [c for c in found if not c.void and (c.ve.life == ve.life or c.number == ve.restored)]
     now = _machines(ve)
@@ -128,7 +129,7 @@ def last_with_each(found: Sequence[VeCheckpoint], ve: VirtualEnvironment) -> dic
         vm: checkpoint
         for checkpoint in counted
         for vm, machine in _machines(checkpoint.ve).items()
-        if vm in checkpoint.disks and now.get(vm, machine) == machine
+        if vm in checkpoint.disks and (now.get(vm, machine) == machine or of_sleep(checkpoint, ve))
     }
 
 
@@ -164,14 +165,16 @@ async def newest(calls: Calls, ve: VirtualEnvironment) -> Origins:
     asleep = frozenset(vm for vm, checkpoint in whole.items() if of_sleep(checkpoint, ve))
     had = ((disk.kept, now[last[vm.id].number]) for vm in ve.vms if vm.id in last for disk in vm.disks)
     data = {image: versions[image] for image, versions in had if image in versions}
-    saved = {vm.id: vm for each in found for vm in each.ve.vms if last.get(vm.id) is each}
+    saved = {vm.id: vm for each in found for vm in each.as_they_ran.values() if last.get(vm.id) is each}
     return Origins(images, memory | asleep, asleep, data, saved)
 
 
 def can_resume(checkpoint: VeCheckpoint, vm: VmSpec) -> bool:
-    """Whether the VM was on at the checkpoint, with exactly its current data disks. Its memory needs that."""
+    """Whether the VM was on at the checkpoint, with its current data disks except the pending ones."""
     then = {disk.kept for each in checkpoint.ve.vms if each.id == vm.id for disk in each.disks}
-    same = then == {disk.kept for disk in vm.disks} and then <= checkpoint.disks.keys()
+    booted = [{disk.kept for disk in each.disks} for each in checkpoint.booted or () if each.id == vm.id]
+    attached = booted[0] if booted else then
+    same = attached <= {disk.kept for disk in vm.disks} <= then and attached <= checkpoint.disks.keys()
     return same and vm.id not in checkpoint.ve.off
 
 

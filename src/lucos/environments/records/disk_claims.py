@@ -139,15 +139,20 @@ def _claimed(disk: DataDisk, vm: str, before: DiskRecord | None) -> DiskRecord:
         again = "rm" if before.done == "create" else before.done
         hint = f"if that failed: luc disk {again} {disk.name}"
         raise Refused(f"the disk {disk.name} is busy with luc disk {before.done}", hint=hint)
-    if disk.image not in ("", before.disk.image):
-        began = f"with {before.disk.image}" if before.disk.image else "empty"
-        raise Refused(
-            f"there is a disk {disk.name} already, which began {began}; the file says {disk.image}",
-            hint="give the [[disk]] another name for a new disk, or leave out its image to use this one",
-        )
-    check_growth(before.disk, disk.size_gib)
+    check_usable(before.disk, disk)
     size_gib = max(before.disk.size_gib, disk.size_gib)
     return replace(before, disk=replace(before.disk, size_gib=size_gib), vm=vm)
+
+
+def check_usable(known: DataDisk, wanted: DataDisk) -> None:
+    """Raise `Refused` if an existing disk cannot be the disk that a VE file describes."""
+    if wanted.image not in ("", known.image):
+        began = f"with {known.image}" if known.image else "empty"
+        raise Refused(
+            f"there is a disk {wanted.name} already, which began {began}; the file says {wanted.image}",
+            hint="give the [[disk]] another name for a new disk, or leave out its image to use this one",
+        )
+    check_growth(known, wanted.size_gib)
 
 
 def check_growth(disk: DataDisk, size_gib: int) -> None:

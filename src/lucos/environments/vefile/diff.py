@@ -1,91 +1,247 @@
-"""Compares a VE file with the running VE, and refuses changes that need a restart."""
+"""Compares a VE file with the recorded and the running VE, and refuses impossible changes."""
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Mapping
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from lucos.backups.environments.schedules import schedule_in
 from lucos.common.errors import Refused
-from lucos.environments.durability import may_roll_back
+from lucos.common.plain import counted
+from lucos.environments.machine_state import cold
 from lucos.environments.messages import Surveyed
-from lucos.environments.name_lookup import check_seen, check_sites, find_ve, instances_of
-from lucos.model import Constraint, Reliability, VirtualEnvironment, VmSpec
+from lucos.environments.name_lookup import check_seen, check_sites, find_ve, instances_of, locations
+from lucos.environments.records.disk_claims import check_usable
+from lucos.environments.vefile.pending import (
+    MAY_BE_PENDING,
+    live_spec,
+    pending_changes,
+    why_no_hotplug,
+    why_not_live,
+)
+from lucos.environments.vefile.spec_diff import Settings, allowed, changes_between, digest_of, spec_changes
+from lucos.model import Constraint, DataDisk, Instance, Platform, VirtualEnvironment, VmSpec, VmState
 from lucos.model.rules.script import WITH_NAMES, uses_names
-from lucos.model.vm.durability import REPLICATED
+from lucos.model.ve.changes import Change, When
+from lucos.model.ve.network import port_name
 from lucos.model.vm.fields import VM_FIELDS, Changes
-from lucos.model.vm.limits import MEMORY_STEP_MIB
+
+# The fields of a VE that are state, or that plans show in another form.
+_UNLISTED = {
+    *("name", "state", "settled", "life", "restored", "sleep", "owner", "sites", "span"),
+    *("off", "stopping", "deleting", "leaving", "rebooting", "renaming"),
+    *("vms", "constraints", "source", "reliability", "network", "publish", "publish_udp"),
+}
+# The fields of a VM that its host need not know.
+_ONLY_RECORDED = ("cloud_init", "near", "waits_for_host", "notes", "protected")
 
 
 class Difference(msgspec.Struct, frozen=True):
-    """How a VE file differs from the running VE. `before` has the VE's existing VMs, by id.
+    """How a VE file differs from the VE. `before` has the specs that hosts report, by id.
 
-    `workloads` has the new workloads of running VMs. `settings` describes the other changes in words.
+    `added` VMs boot, and `off` VMs stay stopped. `live` has the new specs for the hosts, and `workloads` the
+    new workloads of running VMs. `pending` has the changes that were pending before, and stay so.
     """
 
     before: dict[str, VmSpec]
     added: tuple[str, ...]
     removed: tuple[str, ...]
     kept: tuple[str, ...]
+    off: tuple[str, ...]
     rules_added: tuple[Constraint, ...]
     rules_removed: tuple[Constraint, ...]
+    live: dict[str, VmSpec]
     workloads: dict[str, str]
-    settings: tuple[str, ...]
+    changes: tuple[Change, ...]
+    pending: tuple[Change, ...]
 
 
-def difference(survey: Surveyed, ve: VirtualEnvironment) -> Difference:
-    """Compare `ve` with the survey. Raises `Refused` for changes that need a VM's restart."""
-    before = {vm: instance.spec for vm, instance in instances_of(survey, ve.name).items()}
+def difference(
+    survey: Surveyed,
+    ve: VirtualEnvironment,
+    disks: Mapping[str, DataDisk] = {},
+    *,
+    keep_stopped: bool = False,
+) -> Difference:
+    """Compare `ve` with the survey and the recorded data `disks`. Raises `Refused`."""
+    here, where = instances_of(survey, ve.name), locations(survey)
+    before = {vm: instance.spec for vm, instance in here.items()}
     wanted = {vm.id: vm for vm in ve.vms}
-    record = find_ve(survey, ve.name)
-    recorded = {vm.id for vm in record.vms} if record else set()
-    off = set(record.off) if record else set()
-    check_seen(survey.silent, recorded - before.keys() - off)
-    known = {vm.near for vm in record.vms} if record else set()
+    record = find_ve(survey, ve.name) or VirtualEnvironment(ve.name, ())
+    recorded = before | {vm.id: cold(vm) for vm in record.vms}
+    stopped = {*record.off} - here.keys()
+    check_seen(survey.silent, recorded.keys() - here.keys() - stopped)
+    known = {vm.near for vm in record.vms}
     check_sites(survey, (vm for vm in ve.vms if vm.near not in known and not ve.is_part))
-    emulating = (host for host in survey.snapshots.values() if host.node.platform.accel == "tcg")
-    emulated = {instance.spec.id for host in emulating for instance in host.instances}
-    for vm in sorted(wanted.keys() & before.keys()):
-        _same_machine(before[vm], wanted[vm], vm in emulated)
-    if record:
-        check_disks(record, ve, before)
-    old = dict.fromkeys(record.constraints if record else ())
-    old |= dict.fromkeys(rule for spec in before.values() for rule in spec.constraints)
-    new = dict.fromkeys(ve.constraints)
-    recorded_vms = {vm.id: vm for vm in record.vms} if record else {}
-    kept = {
-        vm: (_as_it_runs(recorded_vms[vm], before[vm]), wanted[vm])
-        for vm in wanted
-        if vm in before and vm in recorded_vms
-    }
-    workloads = {vm: now.workload for vm, (was, now) in kept.items() if was.workload != now.workload}
-    # Ignore labels: moving a rule within the file is not a change.
-    had = {_unlabelled(rule) for rule in old}
-    asked = {_unlabelled(rule) for rule in new}
+    check_disks(record, ve, here)
+    off = stopped if keep_stopped else set()
+    if keep_stopped:
+        _check_states(record, here.keys() | stopped | (recorded.keys() - wanted.keys()))
+    rules_added, rules_removed = _rules(record, before, ve)
+    changes = [*_of_ve(record, ve)]
+    changes += [Change(ve.name, "rule", "", str(rule)) for rule in rules_added]
+    changes += [Change(ve.name, "rule", str(rule), "") for rule in rules_removed]
+    changes += [_removal(spec) for vm, spec in recorded.items() if vm not in wanted]
+    live: dict[str, VmSpec] = {}
+    pending: list[Change] = []
+    for vm, spec in wanted.items():
+        if vm not in recorded:
+            changes.append(Change(vm, "vm", "", _summary(spec)))
+        elif vm not in here and vm not in off:
+            changes.append(Change(vm, "state", "stopped" if vm in stopped else "lost", "running"))
+        edits = _edits(recorded.get(vm) or replace(spec, disks=()), spec, disks)
+        if vm in here:
+            platform = survey.snapshots[where[vm]].node.platform
+            _check_running(here[vm], recorded[vm], spec, platform)
+            live[vm] = live_spec(here[vm], spec, platform)
+            changes += _of_running(here[vm], recorded[vm], spec, platform, edits)
+            pending += [each for each in pending_changes(live[vm], spec) if each.field not in edits]
+        else:
+            changes += [change for _, change in edits.values()]
+    if not (changes or ve.is_part) and ve.source not in ("", record.source):
+        texts = digest_of(record.source), digest_of(ve.source)
+        changes.append(Change(ve.name, "file", *texts, note="no setting changes"))
     return Difference(
         before,
-        tuple(vm for vm in wanted if vm not in before),
-        tuple(vm for vm in before if vm not in wanted),
-        tuple(vm for vm in wanted if vm in before),
-        tuple(rule for rule in new if _unlabelled(rule) not in had),
-        tuple(rule for rule in old if _unlabelled(rule) not in asked),
-        workloads,
-        (*_settings(record, ve, kept), *_of_stopped(record, wanted, before)) if record else (),
+        tuple(vm for vm in wanted if vm not in here and vm not in off),
+        tuple(vm for vm in here if vm not in wanted),
+        tuple(live),
+        tuple(vm for vm in wanted if vm in off),
+        rules_added,
+        rules_removed,
+        live,
+        {vm: wanted[vm].workload for vm in live if wanted[vm].workload != recorded[vm].workload},
+        tuple(changes),
+        tuple(pending),
     )
 
 
-def _as_it_runs(recorded: VmSpec, running: VmSpec) -> VmSpec:
-    """The recorded spec with the VM's actual size and limits, which differ after a failed change."""
-    return replace(recorded, cpu=running.cpu, memory_mib=running.memory_mib, limits=running.limits)
+def _check_states(record: VirtualEnvironment, accounted: Container[str]) -> None:
+    for vm in record.stopping:
+        raise Refused(f"{vm} is being stopped", hint="try again when luc ps -a shows it as stopped")
+    for vm in (each.id for each in record.vms if not each.leased and each.id not in accounted):
+        raise Refused(
+            f"{vm} neither runs nor is stopped", hint=f"luc start {vm} or luc stop {vm}, then try again"
+        )
+
+
+def _rules(
+    record: VirtualEnvironment, before: Mapping[str, VmSpec], ve: VirtualEnvironment
+) -> tuple[tuple[Constraint, ...], tuple[Constraint, ...]]:
+    """The added and the removed rules. Moving a rule within the file is not a change."""
+    old = dict.fromkeys((*record.constraints, *(rule for vm in before.values() for rule in vm.constraints)))
+    had, asked = {*map(_unlabelled, old)}, {*map(_unlabelled, ve.constraints)}
+    return (
+        tuple(rule for rule in dict.fromkeys(ve.constraints) if _unlabelled(rule) not in had),
+        tuple(rule for rule in old if _unlabelled(rule) not in asked),
+    )
+
+
+def _of_ve(record: VirtualEnvironment, ve: VirtualEnvironment) -> Iterator[Change]:
+    ve = replace(ve, tags=record.tags) if ve.tags is None else ve
+    for change in changes_between(ve.name, _settings(record), _settings(ve)):
+        if change.field == "network" and not change.new:
+            yield replace(change, irreversible=True, note="a later network may have other addresses")
+        else:
+            yield change
+    old, new = (each.network.allow if each.network else {} for each in (record, ve))
+    for vm in sorted(old.keys() | new.keys()):
+        yield from changes_between(
+            vm or ve.name, {"allow": allowed(old.get(vm))}, {"allow": allowed(new.get(vm))}
+        )
+
+
+def _settings(ve: VirtualEnvironment) -> Settings:
+    return {
+        **asdict(ve.reliability),
+        **{field: value for field, value in asdict(ve).items() if field not in _UNLISTED},
+        "backup": schedule_in(ve.source),
+        "network": ve.network and (ve.network.subnet or "a new subnet") + " with uplink" * ve.network.uplink,
+        **{f"publish {port_name(each.port, each.protocol, each.address)}": each for each in ve.published},
+    }
+
+
+def _summary(vm: VmSpec) -> str:
+    disk = f"a {'fresh ' * vm.fresh}disk{f' of {vm.disk_gib} GiB' * bool(vm.disk_gib)}"
+    return f"{counted(vm.cpu, 'CPU')}, {vm.memory_mib} MiB, {disk}{vm.image and f' from {vm.image}'}"
+
+
+def _removal(vm: VmSpec) -> Change:
+    note = "its disk is deleted" if vm.fresh else "its disk becomes an image"
+    if vm.disks:
+        note += f"; data disks are detached and stay: {', '.join(disk.name for disk in vm.disks)}"
+    return Change(vm.id, "vm", _summary(vm), "", irreversible=True, note=note)
+
+
+def _edits(old: VmSpec, new: VmSpec, disks: Mapping[str, DataDisk]) -> dict[str, tuple[str, Change]]:
+    """What changes in a VM's record, as `spec_changes` returns it."""
+    disks = {d.name: disks.get(d.name, d) for d in old.disks} | {
+        d.name: disks[d.name] for d in new.disks if d.name in disks
+    }
+    for disk in (disk for disk in new.disks if disk.name in disks):
+        check_usable(disks[disk.name], disk)
+    old = replace(old, disks=tuple(disks[disk.name] for disk in old.disks))
+    sized = tuple(disk if disk.size_gib else disks.get(disk.name, disk) for disk in new.disks)
+    new = replace(new, uuid=new.uuid or old.uuid, disks=sized)
+
+    def marked(field: str, change: Change) -> Change:
+        if field == "disks":
+            return _of_data_disk(change, disks, new)
+        if field == "disk_gib":
+            return replace(change, irreversible=new.disk_gib > old.disk_gib and not new.fresh)
+        if field == "fresh" and new.fresh:
+            return replace(change, irreversible=True, note="the VM loses the data on its disk")
+        return replace(change, when=When.FIRST_BOOT) if VM_FIELDS[field] is Changes.FIRST_START else change
+
+    return {key: (field, marked(field, change)) for key, (field, change) in spec_changes(old, new).items()}
+
+
+def _of_data_disk(change: Change, disks: Mapping[str, DataDisk], vm: VmSpec) -> Change:
+    disk = next((disk for disk in vm.disks if change.field == f"disk {disk.name}"), None)
+    if disk is None:
+        return replace(change, note="the disk is detached, and keeps its data")
+    if disk.name not in disks:
+        return replace(change, note=f"a new disk from {disk.image}" if disk.image else "a new, empty disk")
+    had_gib = disks[disk.name].size_gib
+    note = "" if change.old else f"the existing disk{f' of {had_gib} GiB' * bool(had_gib)} is attached"
+    return replace(change, irreversible=disk.size_gib > had_gib, note=note)
+
+
+def _of_running(
+    running: Instance,
+    recorded: VmSpec,
+    wanted: VmSpec,
+    platform: Platform,
+    edits: Mapping[str, tuple[str, Change]],
+) -> Iterator[Change]:
+    """The `edits` with their times, and the pending changes that the host can apply by now."""
+    live = live_spec(running, wanted, platform)
+    earlier, now, later = (
+        {change.field: change for change in pending_changes(*specs)}
+        for specs in ((running.spec, recorded), (running.spec, wanted), (live, wanted))
+    )
+    for key, (field, change) in edits.items():
+        note, when = "", change.when
+        if key in later:
+            note, when = why_not_live(field, running, wanted, platform), When.REBOOT
+        elif key in earlier and key not in now:
+            note = "cancels the pending change"
+        elif field in ("hardware", "cpu_model", "cdroms") and not change.new:
+            note, when = "the VM keeps this hardware until luc stop and luc start", When.REBOOT
+        runs_with = f"the VM runs with {now[key].old or 'none'}" if key in earlier and key in now else ""
+        yield replace(change, when=when, note="; ".join(filter(None, (change.note, runs_with, note))))
+    for key in (key for key in now if key not in edits and key not in later):
+        grows = key.startswith(("disk_gib", "disk ")) and bool(now[key].old and now[key].new)
+        yield replace(now[key], when=When.NOW, irreversible=grows)
 
 
 def check_disks(known: VirtualEnvironment, ve: VirtualEnvironment, running: Container[str] = ()) -> None:
-    """Raise `Refused` if the file shrinks a disk, or changes the image of a stopped VM's kept disk."""
+    """Raise `Refused` if the file shrinks the kept disk of a stopped VM, or changes its image."""
     wanted = {vm.id: vm for vm in ve.vms}
     for vm in known.vms:
-        if vm.id in wanted:
+        if vm.id in wanted and vm.id not in running:
             _same_size(vm, wanted[vm.id])
         if vm.id in running or vm.id not in wanted or vm.fresh or wanted[vm.id].fresh:
             continue
@@ -97,92 +253,6 @@ def check_disks(known: VirtualEnvironment, ve: VirtualEnvironment, running: Cont
             )
 
 
-def _settings(
-    record: VirtualEnvironment, ve: VirtualEnvironment, kept: dict[str, tuple[VmSpec, VmSpec]]
-) -> list[str]:
-    changed = [
-        f"{field}: {_format(was)} -> {_format(now)}"
-        for field in Reliability.__struct_fields__
-        if (was := getattr(record.reliability, field)) != (now := getattr(ve.reliability, field))
-    ]
-    if ve.tags is not None and ve.tags != (record.tags or ()):
-        changed.append(f"tags: {_format(record.tags or ())} -> {_format(ve.tags)}")
-    if (backup := schedule_in(ve.source)) != (had := schedule_in(record.source)):
-        changed.append(f"backup: {had or 'none'} -> {backup or 'none'}")
-    if ve.after != record.after:
-        changed.append(f"after: {_format(record.after)} -> {_format(ve.after)}")
-    changed += [f"unpublished: {entry}" for entry in record.published if entry not in ve.published]
-    changed += [f"published: {entry}" for entry in ve.published if entry not in record.published]
-    if record.network and ve.network:
-        was_allowed, allowed = record.network.allow, ve.network.allow
-        for vm in sorted(was_allowed.keys() | allowed.keys()):
-            if was_allowed.get(vm) != allowed.get(vm):
-                changed.append(f"who may reach {vm or 'its VMs'}: {_who(allowed.get(vm))}")
-    for vm, (was, now) in kept.items():
-        for field, when in VM_FIELDS.items():
-            if getattr(was, field) == getattr(now, field):
-                continue
-            if field == "other_site":
-                changed.append(
-                    f"replica of {vm}: {'near -> other-site' if now.other_site else 'other-site -> near'}"
-                )
-            elif field == "waits_for_host":
-                if now.durability != REPLICATED:  # a replica leaves nothing to choose
-                    then = "may restart with older data" if may_roll_back(ve, now) else "waits for it"
-                    changed.append(f"if its host is lost, {vm} {then}")
-            elif when in (Changes.LIVE, Changes.GROWS):
-                changed.append(
-                    f"{field} of {vm}: {_format(getattr(was, field))} -> {_format(getattr(now, field))}"
-                )
-            elif when is Changes.FIRST_START:
-                changed.append(f"{field} of {vm}: it reads that only when it first starts")
-        changed += _data_disks(was, now)
-        if was.lan_allow != now.lan_allow:
-            changed.append(f"who may reach {vm} on LANs: {_who(now.lan_allow)}")
-    return changed
-
-
-def _of_stopped(
-    record: VirtualEnvironment, wanted: dict[str, VmSpec], running: Container[str]
-) -> Iterator[str]:
-    """What the file does to stopped VMs. No step of the plan shows it."""
-    off = set(record.off)
-    for vm in record.vms:
-        if vm.id not in off or vm.id in running:
-            continue
-        if vm.id in wanted:
-            yield from _data_disks(vm, wanted[vm.id])
-        else:
-            yield f"{vm.id} is stopped, and the file no longer has it"
-
-
-def _who(allow: tuple[str, ...] | None) -> str:
-    return "as without rules" if allow is None else ", ".join(allow) or "nobody"
-
-
-def _data_disks(was: VmSpec, now: VmSpec) -> list[str]:
-    had, wants = ({disk.name: disk.size_gib for disk in vm.disks} for vm in (was, now))
-    changed = [f"disk {name} of {now.id}: attached" for name in wants if name not in had]
-    changed += [f"disk {name} of {now.id}: detached" for name in had if name not in wants]
-    began = {disk.name: disk.image for disk in was.disks}
-    for disk in now.disks:
-        if disk.image not in ("", began.get(disk.name, disk.image)):
-            changed.append(f"disk {disk.name} of {now.id}: must have begun with {disk.image}")
-    larger = [name for name in wants if wants[name] > had.get(name, wants[name])]
-    return changed + [f"disk {name} of {now.id}: {had[name]} -> {wants[name]} GiB" for name in larger]
-
-
-def _format(value: object) -> str:
-    """Format a value as in a VE file."""
-    if value is msgspec.UNSET:
-        return "none"
-    if isinstance(value, tuple):
-        return msgspec.json.encode(value).decode()
-    if isinstance(value, bool):
-        return str(value).lower()
-    return f"{value:g}" if isinstance(value, float) else str(value)
-
-
 def _same_size(old: VmSpec, new: VmSpec) -> None:
     if 0 < new.disk_gib < old.disk_gib and not new.fresh:
         raise Refused(
@@ -191,65 +261,47 @@ def _same_size(old: VmSpec, new: VmSpec) -> None:
         )
 
 
-def _set_at_start(old: VmSpec, new: VmSpec) -> Iterator[tuple[str, object, object]]:
-    """The settings that only a restart can change: field, current value, wanted value."""
-    if old.links != new.links:
-        yield "the NICs", _nics(old), _nics(new)
-    if old.interface and new.interface:
-        yield "mac", old.interface.card_mac, new.interface.card_mac
-    for field, when in VM_FIELDS.items():
-        if when is Changes.RESTART and field != "hardware" and getattr(new, field):
-            yield field, getattr(old, field), getattr(new, field)
-    for field, wanted in new.hardware.chosen().items():
-        yield field, getattr(old.hardware.settled(), field), wanted
-    # Images never set network boot. A guest that kept it could be reinstalled when it reboots.
-    if old.hardware.boots_from_network and old.lan_names and not new.hardware.network_boot:
-        yield "network_boot", old.hardware.network_boot, "never"
-    if old.hardware.settled().disk_bus == "sata":
-        had, wants = (tuple(sorted(disk.name for disk in vm.disks)) for vm in (old, new))
-        yield "the SATA disks", had, wants
-    if new.cdroms and not old.cdroms:
-        yield "no", "CD drive", "cdrom"
-
-
-def _nics(vm: VmSpec) -> str:
-    return f"[{', '.join(f'{link} {link.mac}'.strip() for link in vm.links)}]"
-
-
-def _check_growth(old: VmSpec, new: VmSpec, emulated: bool, again: str) -> None:
-    for field, maximum, step in (("cpu", "cpu_max", 1), ("memory_mib", "memory_max_mib", MEMORY_STEP_MIB)):
-        was, wanted, most = getattr(old, field), getattr(new, field), getattr(old, maximum)
-        if wanted == was:
-            continue
-        if wanted < was:
-            why = "a running VM cannot shrink"
-        elif field == "cpu" and emulated:
-            why = "without KVM, a running VM gets no more CPUs"
-        elif wanted > most:
-            why = f"it started with {maximum} {most}" if most else f"a VM with {maximum} grows while it runs"
-        elif (wanted - was) % step:
-            why = f"a running VM grows in steps of {step} MiB"
-        else:
-            continue
-        raise Refused(f"{old.id} runs with {field} {was}, and the file says {wanted}", hint=f"{again}; {why}")
-
-
-def _same_machine(old: VmSpec, new: VmSpec, emulated: bool) -> None:
+def _check_running(running: Instance, recorded: VmSpec, new: VmSpec, platform: Platform) -> None:
+    """Refuse the changes that can neither be applied now nor be pending."""
+    old, vm = running.spec, new.id
     _same_size(old, new)
     if old.fresh and not new.fresh:
-        hint = f"luc stop {old.id} deletes its disk, and luc apply then starts it with one that is kept"
-        raise Refused(f'{old.id} runs with disk "fresh", and the file says "kept"', hint=hint)
-    again = f"luc stop {old.id} and luc apply start it again with its disk"
-    _check_growth(old, new, emulated, again)
-    for field, was, wanted in _set_at_start(old, new):
-        if was != wanted:
-            delete = (
-                f"luc rm {old.id} deletes it with its disk, and luc apply then starts from the other image"
-            )
-            raise Refused(
-                f"{old.id} runs with {field} {_format(was)}, and the file says {_format(wanted)}",
-                hint=delete if field == "image" else again,
-            )
+        hint = f"luc stop {vm} deletes its disk, and luc apply then starts it with one that is kept"
+        raise Refused(f'{vm} runs with disk "fresh", and the file says "kept"', hint=hint)
+    if new.fresh and not old.fresh:
+        raise Refused(f'{vm} runs with disk "kept", and the file says "fresh"', hint=f"luc stop {vm} first")
+    if new.image not in ("", old.image, recorded.image) and not old.fresh:
+        hint = f"luc rm {vm} deletes it with its disk, and luc apply then starts from the other image"
+        raise Refused(f"{vm} runs with image {old.image}, and the file says {new.image}", hint=hint)
+    # A pending detachment would let another VM claim the disk.
+    detached = {disk.name for disk in old.disks} - {disk.name for disk in new.disks}
+    if detached and (why := why_not_live("disks", running, new, platform)):
+        raise Refused(f"{vm} cannot release the disk {min(detached)}: {why}", hint=f"luc stop {vm} first")
+    needs_guest = {
+        "CDs": old.cdroms and recorded.cdroms != new.cdroms,
+        "workload": recorded.workload != new.workload and running.state is not VmState.RUNNING,
+    }
+    if running.state is VmState.SLEEPING:
+        needs_guest |= _fixed_in_saved_memory(recorded, new)
+    if why := why_no_hotplug(running, platform):
+        for what in (what for what, asked in needs_guest.items() if asked):
+            verb = {VmState.SLEEPING: "resume", VmState.PAUSED: "unpause"}.get(running.state, "stop")
+            raise Refused(f"the {what} of {vm} cannot change: {why}", hint=f"luc {verb} {new.ve} first")
+
+
+def _fixed_in_saved_memory(old: VmSpec, new: VmSpec) -> dict[str, bool]:
+    """Whether each setting differs that a host reads from the saved memory, and that must not lag."""
+    free = (*MAY_BE_PENDING, *_ONLY_RECORDED)
+    return {
+        "firewall rules": bool(
+            old.interface and new.interface and old.interface.allow != new.interface.allow
+        ),
+        "NIC filters": old.with_grants_of(new) != old,
+        "placement rules": {*map(_unlabelled, old.constraints)} != {*map(_unlabelled, new.constraints)},
+        "restart settings": (old.leased, old.heartbeat_s) != (new.leased, new.heartbeat_s),
+        "data disks": {disk.name for disk in old.disks} != {disk.name for disk in new.disks},
+        **{f"setting {key}": field not in free for key, (field, _) in spec_changes(old, new).items()},
+    }
 
 
 def _unlabelled(rule: Constraint) -> Constraint:

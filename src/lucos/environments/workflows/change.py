@@ -15,13 +15,22 @@ from msgspec.structs import replace
 from lucos.actors import Message, perform
 from lucos.actors.ports import LEFT, SetSpec, SetWorkload
 from lucos.common.errors import AlreadyExists, LucError, Refused, Stale
-from lucos.common.plain import counted
-from lucos.environments.addresses.ve_networks import check_range, give_addresses, keep_addresses
+from lucos.common.plain import counted, listed
+from lucos.environments.addresses.ve_networks import check_range, give_addresses, planned_addresses
 from lucos.environments.context import TrackerContext, check_answers, outcome_of
 from lucos.environments.durability import holder, volumes_of, with_durability
 from lucos.environments.machine_state import keep_sizes, with_boards
 from lucos.environments.messages import ApplyVe, PlanVe, Surveyed
-from lucos.environments.name_lookup import check_placeable, doing, find_ve, locations, ve_of
+from lucos.environments.name_lookup import (
+    check_placeable,
+    check_still,
+    doing,
+    find_ve,
+    instances_of,
+    locations,
+    ve_of,
+    without,
+)
 from lucos.environments.ownership import with_owner
 from lucos.environments.placement import (
     Pose,
@@ -30,7 +39,7 @@ from lucos.environments.placement import (
     solution_of,
     with_rules,
 )
-from lucos.environments.records.disk_claims import has_disks, let_go
+from lucos.environments.records.disk_claims import has_disks, let_go, read_disks
 from lucos.environments.records.ves import amend, create, overwrite, read, revision_of
 from lucos.environments.vefile.diff import Difference, difference
 from lucos.environments.workflows.disks.origins import origins_of, store_origins
@@ -54,11 +63,12 @@ from lucos.model import (
 )
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import LARGE_MIB, move_cost
+from lucos.model.ve.changes import When
 from lucos.model.ve.proposal import Proposal
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.placement.live import CPU
 from lucos.placement.preparation.overload import overloads
-from lucos.placement.problem import Problem
+from lucos.placement.problem import UNNAMED, Problem
 from lucos.placement.verification.checker import check
 from lucos.resources.messages import Executed
 from lucos.resources.plan_execution import beyond_hosts, nodes_of
@@ -67,6 +77,8 @@ from lucos.volumes.records import read_named
 
 ORDER_TIMEOUT_S = 35.0
 WATCH_S = 5.0
+# How long a change waits for the migrations of its VMs, and how often it asks.
+MIGRATION_WAIT_S, POLL_S = 60.0, 0.5
 _MAKE_ROOM = "free capacity with luc migrate or luc stop, then run luc plan again"
 CHANGED = "the cluster has changed since the plan was made"
 
@@ -98,12 +110,13 @@ async def _propose(
         pose, what = partial(_repair, rules), "the violations cannot be ended"
         overload = partial(_drain, rules) if evacuees(survey.snapshots) else None
     else:
-        ve = keep_addresses(survey, with_durability(survey, keep_sizes(survey, with_rules(ve))))
-        change = _checked_difference(survey, ve)
+        ve = await planned_addresses(ctx, survey, with_durability(survey, keep_sizes(survey, with_rules(ve))))
+        change = await _checked_difference(ctx, survey, ve, request)
+        ve = _to_place(ve, change)
         pose, what = partial(change_problem, ve=ve, removed=change.removed), f"{ve.name} cannot be placed"
         overload = partial(change_problem, ve=ve, removed=change.removed, overload=True)
-        starting = sorted(vm for vm in near.keys() - locations(survey) if near[vm] in survey.snapshots)
-        if fences := [Constraint("fence", (vm,), (near[vm],)) for vm in starting]:
+        starting = sorted(vm for vm in change.added if near.get(vm) in survey.snapshots)
+        if fences := [Constraint("fence", (vm,), (near[vm],), label=UNNAMED) for vm in starting]:
             fenced = replace(ve, constraints=(*ve.constraints, *fences))
             at_home = partial(change_problem, ve=fenced, removed=change.removed)
             posed = await ask_solver(ctx.calls, survey, at_home, ve)
@@ -132,9 +145,23 @@ async def _propose(
         kept=change.kept,
         rules_added=change.rules_added,
         rules_removed=change.rules_removed,
-        settings=change.settings,
+        settings=_in_words(change) if find_ve(survey, proposal.ve) else (),
+        diff=change.changes,
+        pending=change.pending,
         revision=revision_of(find_ve(survey, proposal.ve)),
     )
+
+
+def _in_words(change: Difference) -> tuple[str, ...]:
+    """The changes that no other released field of a proposal has."""
+    others = (each for each in change.changes if each.field not in ("rule", "state"))
+    return tuple(str(each) for each in others if each.field != "vm" or each.old)
+
+
+def _to_place(ve: VirtualEnvironment, change: Difference) -> VirtualEnvironment:
+    """The VE as its hosts have it after the change: without stopped VMs and pending changes."""
+    off = {*change.off}
+    return replace(ve, vms=tuple(change.live.get(vm.id, vm) for vm in ve.vms if vm.id not in off))
 
 
 def copied_mib(survey: Surveyed, plan: Plan) -> dict[str, int]:
@@ -153,7 +180,7 @@ def _drain(rules: tuple[Constraint, ...], survey: Surveyed) -> Problem:
 
 async def apply(ctx: TrackerContext, request: ApplyVe) -> tuple[Outcome, ...]:
     """Record the goal, lift the old rules, carry out the plan, then set the new rules."""
-    hosts = (node for step in request.plan.actions for node in nodes_of(step))
+    hosts = [node for step in request.plan.actions for node in nodes_of(step)]
     booting = {step.action.vm for step in request.plan.actions if isinstance(step.action, Boot)}
     origins = origins_of(request.ve.vms).items()
     await store_origins(
@@ -162,15 +189,22 @@ async def apply(ctx: TrackerContext, request: ApplyVe) -> tuple[Outcome, ...]:
     # The plan has chosen its hosts. Others matter only for the rules of other VEs whose VMs it moves.
     foreign = any(ve_of(step.action.vm) != request.ve.name for step in request.plan.actions)
     survey = await ctx.survey_for(request.ve, hosts, room=foreign)
+    if not any(isinstance(step.action, Migrate) for step in request.plan.actions):
+        if _migrating(survey, request.ve.name):
+            check_still(await _await_migrations(ctx, request.ve.name), request.ve.name)
+            survey = await ctx.survey_for(request.ve, hosts, room=foreign)
+        request = replace(request, plan=_on_present_hosts(request.plan, locations(survey)))
     known = find_ve(survey, request.ve.name)
     _check_revision(request, known)
+    if request.keep_stopped:  # a VM that stops from now on must not start again
+        request = replace(request, revision=revision_of(known))
     ve = await give_addresses(
         ctx, survey, with_durability(survey, keep_sizes(survey, with_rules(request.ve)))
     )
     await check_range(ctx, survey, ve)
-    change = _checked_difference(survey, ve)
+    change = await _checked_difference(ctx, survey, ve, request)
     # Loads change from moment to moment, and make no plan invalid.
-    _check_plan(request.plan, change_problem(survey, ve, change.removed, overload=True))
+    _check_plan(request.plan, change_problem(survey, _to_place(ve, change), change.removed, overload=True))
     moving = {step.action.vm for step in request.plan.actions if isinstance(step.action, Migrate)}
     for vm in (vm for vm in sorted(moving) if vm in doing(survey, ve_of(vm), "checkpoint")):
         hint = "try again when it has finished; luc events shows its progress"
@@ -185,9 +219,11 @@ async def apply(ctx: TrackerContext, request: ApplyVe) -> tuple[Outcome, ...]:
     wanted = {vm.id for vm in ve.vms}
     had = ({vm.id: vm for vm in known.vms} if known else {}) | change.before
     leaving = {vm: spec for vm, spec in had.items() if vm not in wanted}
-    off = tuple(vm for vm in known.off if vm in leaving) if known else ()
+    off = (*change.off, *(vm for vm in known.off if vm in leaving)) if known else ()
     both = replace(ve, vms=(*ve.vms, *leaving.values()), leaving=tuple(leaving), off=off)
     goal = replace(both, state=_state(known), settled=False)
+    if _all_off(both) and not change.before:
+        goal = replace(both, state=VeState.STOPPED)
     submitted = counted(len(request.plan.actions), "action")
     if known is None:
         ctx.world.emit(EventKind.VE_SUBMITTED, ve.name, submitted)
@@ -214,14 +250,15 @@ async def apply(ctx: TrackerContext, request: ApplyVe) -> tuple[Outcome, ...]:
                 leased = {vm.id for vm in ve.vms if vm.leased} & locations(survey).keys()
                 perform(_yield_to_restarts(ctx, ve.name, leased, long))
             try:
-                outcomes = await _change(ctx, ve, change, request.plan, locations(survey), own)
+                outcomes = await _change(ctx, ve, change, request.plan, survey, own)
             finally:
                 long.clear()
         else:
             outcomes = await _start(ctx, ve, request.plan)
         if all(outcome.ok for outcome in outcomes):
             await amend(ctx.calls, ve.name, partial(_done, both), f"{ve.name} is as described, but ", _AGAIN)
-            ctx.world.emit(EventKind.VE_RUNNING, ve.name, f"{counted(len(ve.vms), 'VM')} as described")
+            kind = EventKind.VE_STOPPED if _all_off(both) else EventKind.VE_RUNNING
+            ctx.world.emit(kind, ve.name, f"{counted(len(ve.vms), 'VM')} as described")
             if has_disks(known):
                 await let_go(ctx, ve.name, both.vms)
             if leaving:
@@ -231,6 +268,35 @@ async def apply(ctx: TrackerContext, request: ApplyVe) -> tuple[Outcome, ...]:
                     removals = await finish_endings(ctx, ve.name)
                 outcomes = _with_removals(outcomes, removals)
         return outcomes
+
+
+def _migrating(survey: Surveyed, ve: str) -> bool:
+    incoming = (vm for snapshot in survey.snapshots.values() for vm in snapshot.incoming)
+    return any(ve_of(vm) == ve for vm in (*moves_of(survey), *incoming))
+
+
+async def _await_migrations(ctx: TrackerContext, ve: str) -> Surveyed:
+    """Survey the VE until none of its VMs migrates, or for `MIGRATION_WAIT_S`."""
+    until_s = ctx.world.now_s() + MIGRATION_WAIT_S
+    while _migrating(survey := await ctx.poll(ve), ve) and ctx.world.now_s() < until_s:
+        await ctx.calls.pause(POLL_S)
+    return survey
+
+
+def _on_present_hosts(plan: Plan, where: Mapping[str, str]) -> Plan:
+    """A VM that has migrated since the plan was made shuts down on its new host."""
+
+    def moved(step: PlannedAction) -> PlannedAction:
+        if isinstance(action := step.action, Shutdown) and action.vm in where:
+            return replace(step, action=replace(action, node=where[action.vm]))
+        return step
+
+    return replace(plan, actions=tuple(map(moved, plan.actions)))
+
+
+def _rest(plan: Plan, done: Container[int]) -> Plan:
+    steps = (step for step in plan.actions if step.number not in done)
+    return Plan(tuple(replace(s, depends_on=tuple(n for n in s.depends_on if n not in done)) for s in steps))
 
 
 async def _yield_to_restarts(ctx: TrackerContext, ve: str, leased: set[str], long: set[str]) -> None:
@@ -287,7 +353,9 @@ async def _check_moves(ctx: TrackerContext, request: ApplyVe) -> None:
     def moves(of: Plan) -> int:
         return sum(isinstance(it.action, Migrate | Shutdown) and it.action.vm in staying for it in of.actions)
 
-    if (asked := moves(request.plan)) and asked > moves((await plan(ctx, PlanVe(0, request.ve))).plan):
+    if (asked := moves(request.plan)) and asked > moves(
+        (await plan(ctx, PlanVe(0, request.ve, request.keep_stopped))).plan
+    ):
         raise Refused(
             f"this plan has migrations that the file of {request.ve.name} does not need",
             hint="luc plan shows what would be done now; only an admin can migrate VMs by hand",
@@ -316,13 +384,26 @@ async def _change(
     ve: VirtualEnvironment,
     change: Difference,
     plan: Plan,
-    where: dict[str, str],
+    survey: Surveyed,
     images: Mapping[str, str],
 ) -> tuple[Outcome, ...]:
+    # The spec of a suspended VM is in its saved memory, and cannot change.
+    awake = {vm for vm, each in instances_of(survey, ve.name).items() if each.state is not VmState.SLEEPING}
+    where = {vm: node for vm, node in locations(survey).items() if vm in awake}
+    ve = _to_place(ve, change)
     await _tell(ctx, _described(_loosened(change)), where, "rules")
     # Added rules may not hold yet, so they bind only after the last action. The plan assumes the same.
     pending = set(change.rules_added)
-    answers = await ctx.carry_out(plan, {vm.id: _unbound(vm, pending) for vm in ve.vms}, images=images)
+    carry_out = partial(ctx.carry_out, specs={vm.id: _unbound(vm, pending) for vm in ve.vms}, images=images)
+    answers = await carry_out(plan)
+    errors = [
+        step.action for step in plan.actions if not _outcome(step, answers).ok and step.number in answers
+    ]
+    if errors and all(isinstance(action, Shutdown) for action in errors):
+        moved = _on_present_hosts(plan, locations(await _await_migrations(ctx, ve.name)))
+        if moved != plan:
+            plan = moved
+            answers |= await carry_out(_rest(plan, {n for n, each in answers.items() if each and each.ok}))
     outcomes = tuple(_outcome(step, answers) for step in plan.actions)
     if failed := [outcome for outcome in outcomes if not outcome.ok]:
         ctx.world.emit(EventKind.VE_UNFINISHED, ve.name, f"{failed[0].vm}: {failed[0].error}")
@@ -338,7 +419,11 @@ async def _change(
 
 
 def _done(ve: VirtualEnvironment, record: VirtualEnvironment) -> VirtualEnvironment:
-    return replace(ve, state=running(record).state)
+    return replace(ve, state=VeState.STOPPED if _all_off(ve) else running(record).state)
+
+
+def _all_off(ve: VirtualEnvironment) -> bool:
+    return not ve.on and bool({*ve.off} - {*ve.leaving})
 
 
 def _loosened(change: Difference) -> dict[str, VmSpec]:
@@ -359,7 +444,13 @@ def _described(specs: Mapping[str, VmSpec]) -> dict[str, Callable[[int], Message
 async def _tell(
     ctx: TrackerContext, orders: Mapping[str, Callable[[int], Message]], where: Mapping[str, str], what: str
 ) -> None:
-    answers = await ctx.ask_hosts(orders, where, ORDER_TIMEOUT_S)
+    """Give orders to the VMs in `where`. An order that has met a migration is repeated on the new host."""
+    answers = await ctx.ask_hosts({vm: orders[vm] for vm in orders if vm in where}, where, ORDER_TIMEOUT_S)
+    if failed := [vm for vm, answer in answers.items() if answer and not answer.ok]:
+        now = locations(await _await_migrations(ctx, ve_of(failed[0])))
+        moved = {vm: orders[vm] for vm in failed if now.get(vm, where[vm]) != where[vm]}
+        where = {**where, **now}
+        answers |= await ctx.ask_hosts(moved, where, ORDER_TIMEOUT_S)
     check_answers(answers, where, f"{{vm}} was not given its {what}: {{why}}", _AGAIN)
 
 
@@ -367,13 +458,28 @@ _AGAIN = "luc apply continues from here"
 UNSURE = "unsure"
 
 
-def _checked_difference(survey: Surveyed, ve: VirtualEnvironment) -> Difference:
+async def _checked_difference(
+    ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment, request: PlanVe | ApplyVe
+) -> Difference:
     if known := find_ve(survey, ve.name):
         check_not_ending(known)
-    change = difference(survey, ve)
+    disks = {name: each.disk for name, each in (await read_disks(ctx)).items()} if has_disks(ve) else {}
+    change = difference(survey, ve, disks, keep_stopped=request.keep_stopped)
     added = tuple(vm for vm in ve.vms if vm.id in change.added)
     if added:
         check_placeable(survey, replace(ve, vms=added))
+    pending = [each for each in change.changes if each.when is When.REBOOT]
+    if pending and request.older_hosts:
+        # Their checkpoints would pair the saved memory with the pending hardware.
+        raise Refused(
+            f"{pending[0]}: LUC OS on {listed(request.older_hosts, 3)} is too old for pending changes",
+            hint=f"luc stop {pending[0].subject} first, or upgrade all hosts: luc cluster upgrade FILE.deb",
+        )
+    if later := {each.subject for each in pending} | {*change.off} & {
+        each.subject for each in change.changes
+    }:
+        booting = replace(ve, vms=tuple(vm for vm in ve.vms if vm.id in later), constraints=())
+        check_placeable(without(await ctx.survey() if survey.partial else survey, later), booting)
     return change
 
 

@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.actors import Message, address, perform
@@ -21,9 +22,9 @@ from lucos.common.errors import LucError, OperationFailed, Refused, from_wire
 from lucos.common.plain import counted
 from lucos.environments.context import TrackerContext, check_answers
 from lucos.environments.durability import volumes_of
-from lucos.environments.machine_state import with_machines
+from lucos.environments.machine_state import pending_in, with_machines
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
-from lucos.environments.name_lookup import check_no_checkpoint, find_ve, locations, resolve_ve
+from lucos.environments.name_lookup import check_no_checkpoint, find_ve, instances_of, locations, resolve_ve
 from lucos.environments.records import ves
 from lucos.environments.records.checkpoints import (
     choose,
@@ -35,6 +36,7 @@ from lucos.environments.records.checkpoints import (
     with_ids,
     write,
 )
+from lucos.environments.vefile.pending import as_booted
 from lucos.environments.workflows.terminate import unstored
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmSpec
 from lucos.model.events import EventKind
@@ -93,7 +95,9 @@ async def make_checkpoint(ctx: TrackerContext, request: CheckpointVe) -> tuple[O
         ids = {volume: ids[volume] for volume in disks if volume in ids}
         time_s = max(times_s) or request.time_s
         checkpoint = VeCheckpoint(number, ve, time_s, request.note, disks, memory=request.memory, volumes=ids)
-        checkpoint = await with_ids(ctx.calls, checkpoint)
+        here, pending = instances_of(survey, name), pending_in(survey, name)
+        booted = tuple(as_booted(here[vm.id].spec, vm) for vm in running.vms if vm.id in pending)
+        checkpoint = await with_ids(ctx.calls, replace(checkpoint, booted=booted or UNSET))
         current = await ves.read(ctx.calls, name)
         if current is None or await located(ctx.calls, checkpoint) != disks:
             why = f"{name} or one of its disks was removed meanwhile"

@@ -84,7 +84,7 @@ async def manage(ctx: TrackerContext, request: ManageVms) -> tuple[Outcome, ...]
     check_own(ctx, find_ve(survey, name), target)
     if _VERBS[verb] is Kill and (cut := await _cut_power(ctx, survey, vms)):
         left = locations(survey).keys() & set(vms) - {outcome.vm for outcome in cut}
-        if verb == "kill" and not left:
+        if verb == "kill" and not left and not ((ve := find_ve(survey, name)) and ve.rebooting):
             return cut  # the workflow that is stopping them holds the lock, and records their end
     if request.keep:
         if (ve := find_ve(survey, name)) and {*vms} <= {*ve.off}:
@@ -145,7 +145,7 @@ def _is_newly_off(survey: Surveyed, ve: VirtualEnvironment | None, vm: str) -> b
 
     After `luc stop` it is recorded, and the VM may run again.
     """
-    return ve is not None and vm not in ve.off and vm not in locations(survey)
+    return ve is not None and vm not in (*ve.off, *(ve.rebooting or ())) and vm not in locations(survey)
 
 
 async def update_images(ctx: TrackerContext, request: StoreImages) -> tuple[Outcome, ...]:

@@ -16,6 +16,7 @@ from lucos.environments.messages import Surveyed, SwitchVe
 from lucos.environments.name_lookup import without
 from lucos.environments.placement import Posed, solution_of, wake_problem
 from lucos.environments.records.checkpoints import Origins, newest
+from lucos.environments.vefile.pending import as_booted
 from lucos.model import (
     Boot,
     Constraint,
@@ -56,6 +57,7 @@ class Restarter:
     `images` has the image that each VM boots from ("": its own). `whole` says whether all VMs fit. `data` has
     the versions of data disks for VMs that restart from a checkpoint. VMs in `behind` may restart with older
     data than they had flushed. VMs in `waiting` may not, and their newest data is unreachable.
+    VMs in `booted` start with that hardware, and not with their pending changes.
     """
 
     def __init__(
@@ -65,7 +67,9 @@ class Restarter:
         survey: Surveyed,
         here: Mapping[str, Instance],
         request: SwitchVe,
+        booted: Mapping[str, VmSpec] = {},
     ) -> None:
+        self._booted = booted
         self.images: dict[str, str] = {}
         self.data: dict[str, str] = {}
         self.whole = True
@@ -113,6 +117,10 @@ class Restarter:
             )
         await kill_vms(self._ctx, leaving, "it resumes on another host")
         return resume_plan(paused, starts)
+
+    @property
+    def booted(self) -> dict[str, VmSpec]:
+        return {**self._booted, **{vm: self._saved[vm] for vm in self._with_memory}}
 
     def as_placed(self) -> VirtualEnvironment:
         """The VE with the virtual hardware that each VM needs to boot, or to resume its saved memory."""
@@ -280,7 +288,8 @@ class Restarter:
 
     async def _place(self) -> Posed:
         asleep = [vm for vm in self._suspended if vm not in self.images]
-        part = tuple(vm for vm in self.as_placed().vms if vm.id in self._here or vm.id in self.images)
+        vms = with_hardware_of(self.booted, self.as_placed().vms)
+        part = tuple(vm for vm in vms if vm.id in self._here or vm.id in self.images)
         ve = on_any_driver(replace(self._ve, vms=part), self.images.keys() - self._with_memory)
         sizes_mib = {
             vm.id: self._unsaved_mib(vm) for vm in part if vm.id in self._near and vm.id in self.images
@@ -304,6 +313,10 @@ class Restarter:
             await ownership.free(self._ctx.calls, vm)
         except LucError as error:
             raise Refused(error.message, hint=RETRY_HINT) from None
+
+
+def with_hardware_of(booted: Mapping[str, VmSpec], vms: Iterable[VmSpec]) -> tuple[VmSpec, ...]:
+    return tuple(as_booted(booted[vm.id], vm) if vm.id in booted else vm for vm in vms)
 
 
 def _vms_in_state(here: Mapping[str, Instance], state: VmState) -> dict[str, str]:

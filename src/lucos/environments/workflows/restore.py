@@ -28,7 +28,13 @@ from lucos.environments.records.spans import check_rollback
 from lucos.environments.records.undo_log import Undo, note_undo, undo_key_of
 from lucos.environments.records.ves import amend, create, overwrite
 from lucos.environments.workflows.remove import retire
-from lucos.environments.workflows.restart import RETRY_HINT, kill_vms, resume_plan, starts_of
+from lucos.environments.workflows.restart import (
+    RETRY_HINT,
+    kill_vms,
+    resume_plan,
+    starts_of,
+    with_hardware_of,
+)
 from lucos.environments.workflows.suspend_resume import execute_plan
 from lucos.environments.workflows.terminate import check_ended
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmState, after_ve_event
@@ -57,7 +63,10 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         ve = replace(ve, vms=tuple(vm if vm.id in woken else cold(vm) for vm in ve.vms))
         ve = await renewed(ctx, with_boards(survey, ve, ve.life))
         await check_range(ctx, survey, ve)
-        placed = on_any_driver(replace(ve, vms=ve.on), {vm.id for vm in ve.on} - woken)
+        booted = {vm.id: vm for vm in checkpoint.booted or () if vm.id in woken}
+        placed = on_any_driver(
+            replace(ve, vms=with_hardware_of(booted, ve.on)), {vm.id for vm in ve.on} - woken
+        )
         posed = await ctx.placer.start(without(survey, ending), placed)
         starts = starts_of(solution_of(*posed, f"{name} cannot be placed").plan, woken)
         ve = for_drivers(survey, ve, starts)
@@ -103,7 +112,9 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         # A checkpoint of an earlier release lacks the VMs that were stopped, so their disks do not expire.
         await retire(ctx, dropped, Why.ORPHAN, undo)
         await overwrite(ctx.calls, ve, RETRY_HINT)
-        outcomes, _ = await execute_plan(ctx, ve, resume_plan({}, starts), versions, whole=True)
+        outcomes, _ = await execute_plan(
+            ctx, ve, resume_plan({}, starts), versions, whole=True, booted=booted
+        )
         if has_disks(before):
             await let_go(ctx, name, ve.vms)
     return (*outcomes, *(Outcome(vm, True, VmState.READY, image=versions.get(vm, "")) for vm in ve.off))

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.actors import address
@@ -35,7 +36,7 @@ from lucos.environments.workflows.boot_order import held_back
 from lucos.environments.workflows.checkpoint import make_checkpoint
 from lucos.environments.workflows.disks.origins import origins_of, store_origins
 from lucos.environments.workflows.remove import finish_endings
-from lucos.environments.workflows.restart import WAITING, Restarter, resume_plan
+from lucos.environments.workflows.restart import WAITING, Restarter, resume_plan, with_hardware_of
 from lucos.environments.workflows.terminate import check_ended
 from lucos.model import (
     AnyAction,
@@ -104,6 +105,7 @@ async def switch(ctx: TrackerContext, request: SwitchVe) -> tuple[Outcome, ...]:
         lost, whole = _missing(survey, ve, here, request)
         images: Mapping[str, str] = {}
         behind: Collection[str] = ()
+        booted: Mapping[str, VmSpec] = {}
         if _WANTED[ve.state] is VmState.RUNNING:
             # In a VE that runs, no restart waits for another VM's memory.
             states = {instance.state for instance in here.values()}
@@ -114,7 +116,7 @@ async def switch(ctx: TrackerContext, request: SwitchVe) -> tuple[Outcome, ...]:
             here = {vm: instance for vm, instance in here.items() if vm not in loading}
             waking = Restarter(ctx, ve, survey, here, request)
             plan = await waking.plan([vm for vm in lost if vm not in loading])
-            ve = waking.as_placed()
+            ve, booted = waking.as_placed(), waking.booted
             # The command that recorded the VE may have ended before it took the data disks.
             await claim_unowned(ctx, (vm for vm in ve.vms if vm.id in waking.images))
             images, whole = waking.images | waking.data, whole and waking.whole
@@ -123,14 +125,15 @@ async def switch(ctx: TrackerContext, request: SwitchVe) -> tuple[Outcome, ...]:
                 # Start a new life: earlier checkpoints are older than the disks that the VMs boot from.
                 ve = replace(ve, life=ctx.calls.number())
             if serving and not request.event and VmState.PAUSED not in states:
-                plan, begun = await _start_large_resumes(ctx, ve, plan, images, behind)
+                resuming = replace(ve, vms=with_hardware_of(booted, ve.vms))
+                plan, begun = await _start_large_resumes(ctx, resuming, plan, images, behind)
                 loading += begun
-            whole = whole and not loading
+            whole = whole and not loading and not (ve.rebooting and doing(survey, ve.name, "shutdown"))
             if not request.event:
                 endings += tuple(Outcome(vm, False, WAITING, error="loading its memory") for vm in loading)
         else:
             plan = _stop_plan(ve, here)
-        outcomes, done = await execute_plan(ctx, ve, plan, images, whole=whole, lost=behind)
+        outcomes, done = await execute_plan(ctx, ve, plan, images, whole=whole, lost=behind, booted=booted)
     if done and ve.state is VeState.SLEEPING and all(vm.id in here for vm in ve.on):
         return await _keep(ctx, ve.name, outcomes)
     return (*outcomes, *endings)
@@ -223,30 +226,32 @@ async def execute_plan(
     plan: Plan,
     images: Mapping[str, str],
     *,
-    whole: bool,
+    whole: bool | None,
     lost: Collection[str] = (),
+    booted: Mapping[str, VmSpec] = {},
 ) -> tuple[tuple[Outcome, ...], bool]:
     """Carry out a plan toward the VE's goal. If all goes well and the plan is `whole`, mark the VE settled.
 
     `images` has the image that each VM boots from, and the versions of data disks. VMs in `lost` may restart
-    with older data.
+    with older data. VMs in `booted` get that hardware. If `whole` is None, the caller settles the VE.
     """
     wanted = _WANTED[ve.state]
     plan = _explained(plan, f"{ve.name} is to be {wanted}")
-    specs = {vm.id: _with_origins(vm, images, lost=vm.id in lost) for vm in ve.vms}
+    specs = {vm.id: _with_origins(vm, images, lost=vm.id in lost) for vm in with_hardware_of(booted, ve.vms)}
     answers = await ctx.carry_out(plan, specs, images=images, rest=True)
     outcomes = _outcomes(plan, answers, images, wanted)
-    done = whole and all(outcome.ok for outcome in outcomes)
+    done = bool(whole) and all(outcome.ok for outcome in outcomes)
 
     def after(record: VirtualEnvironment) -> VirtualEnvironment:
         if record.state is VeState.STOPPED:  # luc kill does not wait for a transfer of memory
             return replace(record, vms=ve.vms, life=ve.life)
         state = VeState.RUNNING if record.state is VeState.WAITING and done else record.state
         sleep = 0 if done and state is VeState.RUNNING else record.sleep
+        record = replace(record, rebooting=UNSET) if done else record
         return replace(record, vms=ve.vms, state=state, settled=done, sleep=sleep, life=ve.life)
 
     await amend(ctx.calls, ve.name, after, f"{ve.name}: done on its hosts, but ")
-    if done or outcomes:  # else it was a reconciler's retry that changed nothing
+    if whole is not None and (done or outcomes):  # a reconciler's retry may have changed nothing
         failures = (outcome.error for outcome in outcomes if not outcome.ok)
         text = counted(len(outcomes), "VM") if done else next(failures, "not all of its hosts answer")
         ctx.world.emit(EventKind(f"ve.{wanted}") if done else EventKind.VE_UNFINISHED, ve.name, text)

@@ -7,6 +7,7 @@ import msgspec
 from lucos.model.actions import Plan
 from lucos.model.entities import Constraint
 from lucos.model.overload import Overload
+from lucos.model.ve.changes import Change
 
 
 class Proposal(msgspec.Struct, frozen=True):
@@ -25,6 +26,8 @@ class Proposal(msgspec.Struct, frozen=True):
     `overloads`: hosts whose CPU the plan overloads, as no other plan exists.
     `disk_mib`: the estimated disk data to copy for each migrating VM.
     `revision`: the revision of the VE's record on which the plan is based; `none` for a new VE.
+    `diff`: every change, with its old and new value.
+    `pending`: earlier changes that still wait for a reboot.
     """
 
     ve: str
@@ -43,6 +46,8 @@ class Proposal(msgspec.Struct, frozen=True):
     overloads: tuple[Overload, ...] = ()
     disk_mib: dict[str, int] = {}
     revision: str = ""
+    diff: tuple[Change, ...] = ()
+    pending: tuple[Change, ...] = ()
 
     @property
     def changes(self) -> bool:

@@ -137,7 +137,7 @@ def test_only_a_file_that_names_tags_changes_them(host: SimulatedAgent, luc: Luc
     done(luc, f"apply {file} --yes")
     assert record(host, "shop").tags == ("new", "prod")
     file.write_text(VE.format(tags="tags = []") + "count = 2\n")
-    assert '~ tags: ["new","prod"] -> []' in luc("apply", file, "--yes").out
+    assert "- tags: new, prod -> none" in luc("apply", file, "--yes").out
     assert (record(host, "shop").tags, record(host, "shop").owner) == ((), ME)
 
 

@@ -232,7 +232,7 @@ def reboot(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Reboot VMs: their guests shut down cleanly, and boot again."""
+    """Reboot VMs: their guests shut down cleanly, and boot again with any pending changes."""
     tags, what = selection(target, tag)
     report(act(requests.Reboot(target, tags=tags), f"rebooting {what}", watch, socket), output)
 

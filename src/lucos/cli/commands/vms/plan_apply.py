@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated
 
@@ -18,7 +19,8 @@ from lucos.cli.output.columns import disks_copied, seconds
 from lucos.cli.output.render import Column, colours_on, rows_for_people, say, show, width_of, working
 from lucos.cli.ve_files import Packed, client_for, packed
 from lucos.common.errors import OperationFailed, Refused
-from lucos.common.plain import counted, one_line
+from lucos.common.plain import counted, listed, one_line
+from lucos.model.ve.changes import Change, When
 from lucos.placement.display import gantt
 from lucos.placement.verification.timeline import kind_of
 
@@ -28,6 +30,9 @@ app = typer.Typer()
 PLANNING_TIMEOUT_S = 150.0
 PLANS_MAX = 3
 
+KeepStopped = Annotated[
+    bool, typer.Option("--keep-stopped", help="Change stopped VMs without starting them.")
+]
 Svg = Annotated[Path | None, typer.Option("--svg", help="Draw the plan over time into this file.")]
 
 
@@ -36,14 +41,15 @@ def plan(
     file: Annotated[
         Path | None, typer.Argument(help="The VE file (.luc). Without it: a plan that fixes all violations.")
     ] = None,
+    keep_stopped: KeepStopped = False,
     svg: Svg = None,
     for_all: ForAll = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Show what luc apply would do: where VMs boot, what must move and why, and when."""
+    """Show what luc apply would do: what changes, where VMs boot, what must move and why."""
     described = packed(file, for_all=for_all) if file else None
-    proposal = _proposed(client_for(described.file if described else None, socket), described)
+    proposal = _proposed(client_for(described.file if described else None, socket), described, keep_stopped)
     _show(proposal, output, svg)
     if output is Format.TABLE and proposal.changes and proposal.revision:
         say(f"with --revision {proposal.revision}, luc apply refuses if somebody changes {proposal.ve} first")
@@ -56,6 +62,7 @@ def apply(
     revision: Annotated[
         str, typer.Option(help="Refuse unless the VE is as luc plan saw it.", show_default=False)
     ] = "",
+    keep_stopped: KeepStopped = False,
     watch: Watch = False,
     timeout_s: WaitS = None,
     svg: Svg = None,
@@ -67,7 +74,7 @@ def apply(
     described = packed(file, for_all=for_all)
     client, name = client_for(described.file, socket), described.name
     for attempt in range(PLANS_MAX):
-        proposal = _proposed(client, described)
+        proposal = _proposed(client, described, keep_stopped)
         if revision not in ("", proposal.revision):
             why = f"it has the revision {proposal.revision}, not {revision}"
             hint = "luc events shows who changed it, and luc plan what would be done now"
@@ -78,7 +85,9 @@ def apply(
             break
         confirm(f"do this to {name}?", yes)
         try:
-            request = requests.Apply(None, proposal.plan, timeout_s, described.file, proposal.revision)
+            request = requests.Apply(
+                None, proposal.plan, timeout_s, described.file, proposal.revision, keep_stopped
+            )
             outcomes = act(request, f"changing {name}", watch, client.path)
         except Refused as refusal:
             if attempt + 1 == PLANS_MAX:
@@ -87,22 +96,26 @@ def apply(
             continue
         if outcomes or output is not Format.TABLE:
             report(outcomes, output)
-        else:
+        elif not reboot_advice(proposal):
             print(f"{name} is now as its file says")
+        if output is Format.TABLE and (advice := reboot_advice(proposal)):
+            print(advice)
         return
     if output is not Format.TABLE:
         show([], output, list)
 
 
-def _proposed(client: Client, described: Packed | None) -> Proposal:
+def _proposed(client: Client, described: Packed | None, keep_stopped: bool) -> Proposal:
     file, files = (described.file, described.told) if described else (None, ())
     with working("planning") as tell:
-        proposal = client.call(requests.Plan(file=file), on_event=tell, answer_timeout_s=PLANNING_TIMEOUT_S)
+        proposal = client.call(
+            requests.Plan(None, file, keep_stopped), on_event=tell, answer_timeout_s=PLANNING_TIMEOUT_S
+        )
     return msgspec.structs.replace(proposal, files=files)
 
 
 def _show(proposal: Proposal, output: Format, svg: Path | None) -> None:
-    show(proposal, output, lambda: _lines(proposal))
+    show(proposal, output, lambda: proposal_lines(proposal))
     if svg is not None:
         try:
             svg.write_text(gantt.svg_of(proposal.plan, title=proposal.ve))
@@ -120,7 +133,34 @@ STEP_COLUMNS = (
 )
 
 
-def _lines(proposal: Proposal) -> list[str]:
+def reboot_advice(proposal: Proposal) -> str:
+    """What to do about the changes that are pending after the apply; "" if there are none."""
+    vms = sorted({each.subject for each in (*proposal.diff, *proposal.pending) if each.when is When.REBOOT})
+    if not vms:
+        return ""
+    return one_line(
+        f"changes of {listed(vms, 3)} are pending: luc reboot {'VM' if vms[1:] else vms[0]} applies them"
+    )
+
+
+def _change_lines(changes: Iterable[Change], sign: str = "") -> list[str]:
+    """One line for each change. VMs with the same change share a line."""
+    alike: dict[tuple[Change, bool], list[Change]] = {}
+    for change in changes:
+        alike.setdefault((msgspec.structs.replace(change, subject=""), "." in change.subject), []).append(
+            change
+        )
+    lines = []
+    for first, *others in alike.values():
+        text = first.old or first.new if first.field == "rule" else str(first)
+        also = f"; also {listed([each.subject for each in others], 8)}" if others else ""
+        lines.append(
+            f"  {sign or ('+' if not first.old else '~' if first.new else '-')} {one_line(text + also)}"
+        )
+    return lines
+
+
+def proposal_lines(proposal: Proposal) -> list[str]:
     lines = []
     if proposal.ve:
         parts = [
@@ -132,8 +172,10 @@ def _lines(proposal: Proposal) -> list[str]:
             )
             if vms
         ]
-        lines.append(f"{proposal.ve}: {', '.join(parts)}")
+        lines.append(f"{proposal.ve}: {', '.join(parts) or 'no VM starts'}")
         lines += [f"  its VMs get the contents of {one_line(file)}" for file in proposal.files]
+        lines += [*_change_lines(proposal.diff), *_change_lines(proposal.pending, "still pending:")]
+    if not proposal.diff:  # an agent of 0.3.0 or earlier
         lines += [f"  + {one_line(str(rule))}" for rule in proposal.rules_added]
         lines += [f"  - {one_line(str(rule))}" for rule in proposal.rules_removed]
         lines += [f"  ~ {one_line(setting)}" for setting in proposal.settings]

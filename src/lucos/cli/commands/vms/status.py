@@ -48,6 +48,11 @@ def _with_site_in_notes(row: VmRow) -> VmRow:
     )
 
 
+def _pending(row: VmRow) -> str:
+    changes = "; ".join(f"{change.field} {change.values}" for change in row.pending or ())
+    return changes and f"{changes} (needs luc reboot)"
+
+
 def _no_vm(ve: str, tags: tuple[str, ...], *, everything: bool) -> str:
     which = (f" of {ve}" if ve else "") + (f" tagged {' and '.join(tags)}" if tags else "")
     text = f"no VM{which}" if everything else f"no VM{which} runs; luc ps -a lists stopped VMs, too"
@@ -97,6 +102,8 @@ def ps(
             print(one_line(f"no heartbeat of {named([r.id for r in rows if r.no_heartbeat == why])}: {why}"))
         for why in sorted({row.at_risk for row in rows} - {""}):
             print(one_line(f"{named([r.id for r in rows if r.at_risk == why])} degraded: {why}"))
+        for what in sorted({*map(_pending, rows)} - {""}):
+            print(one_line(f"{named([r.id for r in rows if _pending(r) == what])} pending: {what}"))
         for name, why in sorted({(row.ve, row.backup) for row in rows if row.backup}):
             print(one_line(f"{name}: {why}"))
 
@@ -155,6 +162,7 @@ def _info_lines(found: Info) -> list[str]:
     if isinstance(row, VmRow):
         pairs["owner"] = row.owner
         pairs["trouble"] = row.trouble
+        pairs["pending"] = _pending(row)
         pairs["degraded"] = row.at_risk
         pairs["heartbeat"] = row.no_heartbeat and f"none: {row.no_heartbeat}"
     if found.spec:
@@ -191,6 +199,7 @@ def _info_lines(found: Info) -> list[str]:
         lines += ["", "constraints", *(f"  {constraint}" for constraint in found.constraints)]
     if found.vms:
         lines += ["", *rows_for_people(found.vms, VM_COLUMNS)]
+        lines += [one_line(f"{vm.id} pending: {_pending(vm)}") for vm in found.vms if vm.pending]
     return lines
 
 

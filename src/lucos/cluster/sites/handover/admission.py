@@ -28,6 +28,7 @@ from lucos.environments.near.relocation import BUSY_MAX
 from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import SPANS, check_movable, described, shared_with
 from lucos.environments.records.ves import VES
+from lucos.environments.vefile.pending import pending_changes
 from lucos.model import Resources, VeState, VmSpec
 from lucos.model.migration_cost import MoveCost
 from lucos.model.vm.features import lacked_feature
@@ -57,6 +58,9 @@ async def offer_for(agent: AgentComponents, request: MigrateToSite, peer: str) -
     instance = next((each for each in (await own_snapshot(agent)).instances if each.spec.id == vm), None)
     if not (spec and instance) or part.state is not VeState.RUNNING:
         raise Refused(f"{vm} does not run on {agent.node}, or is about to stop", hint="see luc ps")
+    if pending := pending_changes(instance.spec, spec):  # the other site builds the VM from its record
+        hint = f"luc reboot {vm} applies the change; or edit it back"
+        raise Refused(f"{vm} cannot leave its site with a pending change of {pending[0].field}", hint=hint)
     if described(spec) != described(span.spec(vm)):
         hint = f"luc ve add-site {name} {peer} updates the other sites"
         raise Refused(f"{vm} has changed since its other sites recorded it", hint=hint)

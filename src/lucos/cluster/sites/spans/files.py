@@ -33,8 +33,10 @@ from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, ForUser
 from lucos.environments.records.spans import Span, check_divisible, unfinished
 from lucos.environments.records.ves import VES
+from lucos.environments.vefile.spec_diff import digest_of
 from lucos.environments.workflows.parts import LaidOut, LayOut
 from lucos.model import Interface, Outcome, Plan, VirtualEnvironment, VmSpec
+from lucos.model.ve.changes import Change
 from lucos.model.ve.proposal import Proposal
 from lucos.model.ve.span import SpanChange
 
@@ -48,20 +50,27 @@ class _Draft(NamedTuple):
     proposal: Proposal
     copies: Copies
     local: bool
+    keep_stopped: bool
 
 
 async def spans_sites(context: Context, ve: VirtualEnvironment) -> bool:
     return bool(ve.sites or context.by_parts or await span_of(context, ve.name))
 
 
-async def plan(context: Context, ve: VirtualEnvironment) -> Proposal:
-    return (await _draft(context, ve, dry_run=True)).proposal
+async def plan(context: Context, ve: VirtualEnvironment, *, keep_stopped: bool = False) -> Proposal:
+    return (await _draft(context, ve, dry_run=True, keep_stopped=keep_stopped)).proposal
 
 
 async def apply(
-    context: Context, ve: VirtualEnvironment, plan: Plan, revision: str, timeout_s: float | None
+    context: Context,
+    ve: VirtualEnvironment,
+    plan: Plan,
+    revision: str,
+    timeout_s: float | None,
+    *,
+    keep_stopped: bool = False,
 ) -> list[Outcome]:
-    draft = await _draft(context, ve)
+    draft = await _draft(context, ve, keep_stopped=keep_stopped)
     if revision not in ("", draft.proposal.revision):
         raise Stale(f"{ve.name} has changed since the plan was made", hint="run luc plan again")
     return await _carry_out(context, draft, plan, timeout_s)
@@ -85,7 +94,9 @@ async def run(context: Context, ve: VirtualEnvironment, timeout_s: float | None)
 async def _carry_out(context: Context, draft: _Draft, plan: Plan, timeout_s: float | None) -> list[Outcome]:
     whole = draft.whole
     requests = {
-        site: ApplyPart(whole, own, timeout_s, draft.proposals[site].revision if draft.local else "")
+        site: ApplyPart(
+            whole, own, timeout_s, draft.proposals[site].revision if draft.local else "", draft.keep_stopped
+        )
         for site, own in plans.divided(plan, draft.parts).items()
     }
     if draft.local:
@@ -111,7 +122,9 @@ async def _carry_out(context: Context, draft: _Draft, plan: Plan, timeout_s: flo
     return outcomes
 
 
-async def _draft(context: Context, ve: VirtualEnvironment, *, dry_run: bool = False) -> _Draft:
+async def _draft(
+    context: Context, ve: VirtualEnvironment, *, dry_run: bool = False, keep_stopped: bool = False
+) -> _Draft:
     named = {await site_named(context, site): vms for site, vms in (ve.sites or {}).items()}
     here, span = context.agent.sites.name, await span_of(context, ve.name)
     if not (span or named):
@@ -137,10 +150,14 @@ async def _draft(context: Context, ve: VirtualEnvironment, *, dry_run: bool = Fa
     whole = next_revision(await _laid_out(context, layout), parts, owners)
     whole = replace(whole, span=parts[here].span) if local else whole
     copies = await check_members(context, whole)
-    proposals = await ask_each(context, dict.fromkeys(parts, PlanPart(whole)))
+    proposals = await ask_each(context, dict.fromkeys(parts, PlanPart(whole, keep_stopped)))
     settings = [] if local else [*_settings(span, ve, parts)]
-    settings += [f"the image {image} is copied to {site}" for site, image in copies]
-    return _Draft(whole, parts, proposals, plans.merged(ve.name, proposals, settings), copies, local)
+    settings += [
+        Change(ve.name, f"image in {site}", "", image, note="the image is copied") for site, image in copies
+    ]
+    return _Draft(
+        whole, parts, proposals, plans.merged(ve.name, proposals, settings), copies, local, keep_stopped
+    )
 
 
 def _check_local(span: Span, ve: VirtualEnvironment, named: Mapping[str, object]) -> None:
@@ -199,10 +216,11 @@ async def _laid_out(context: Context, request: LayOut) -> VirtualEnvironment:
     return answer.ve
 
 
-def _settings(span: Span | None, ve: VirtualEnvironment, parts: Parts) -> Iterator[str]:
+def _settings(span: Span | None, ve: VirtualEnvironment, parts: Parts) -> Iterator[Change]:
     if span is None or span.members != (*parts,):
-        yield f"sites: {', '.join(parts)}"
+        yield Change(ve.name, "sites", ", ".join(span.members if span else ()), ", ".join(parts))
     elif any(part.pending or revision_of(part) != span.revision for part in parts.values()):
-        yield "an interrupted change is finished"
+        yield Change(ve.name, "last change", "interrupted", "finished")
     elif span.ve.source != ve.source:
-        yield "all its sites record the new file"
+        texts = digest_of(span.ve.source), digest_of(ve.source)
+        yield Change(ve.name, "file", *texts, note="all its sites record the new file")

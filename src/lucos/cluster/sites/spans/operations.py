@@ -72,10 +72,10 @@ async def get_part(context: Context, request: requests.GetPart) -> PartState:
     return replace(state, disks=tuple([disk for disk in request.disks if await DISKS.record(agent, disk)]))
 
 
-@_step(requests.PlanPart, owners=rule("ve", owned.plan), reads=True)
+@_step(requests.PlanPart, owners=rule("ve keep_stopped", owned.plan), reads=True)
 async def plan_part(context: Context, request: requests.PlanPart) -> Proposal:
     _span_in(context, request.ve)
-    return await proposal_for(context, _own_part(context, request.ve))
+    return await proposal_for(context, _own_part(context, request.ve), keep_stopped=request.keep_stopped)
 
 
 @_step(requests.RecordPart, owners=rule("ve pending revision vms dry_run", owned.record), recorded=False)
@@ -100,7 +100,7 @@ async def record_part(context: Context, request: requests.RecordPart) -> list[st
     return []
 
 
-@_step(requests.ApplyPart, owners=rule("ve plan timeout_s revision", owned.apply))
+@_step(requests.ApplyPart, owners=rule("ve plan timeout_s revision keep_stopped", owned.apply))
 async def apply_part(context: Context, request: requests.ApplyPart) -> list[Outcome]:
     name, wanted = request.ve.name, _span_in(context, request.ve)
     if (span := await SPANS.get(context.agent, name)) is None or span.revision != wanted.revision:
@@ -109,7 +109,9 @@ async def apply_part(context: Context, request: requests.ApplyPart) -> list[Outc
     part = _own_part(context, request.ve)
     # `after` may name VEs that only other members have.
     part = replace(await checked(context, replace(part, after=UNSET), warn=False), after=part.after)
-    question = partial(ApplyVe, ve=part, plan=request.plan, revision=request.revision)
+    question = partial(
+        ApplyVe, ve=part, plan=request.plan, revision=request.revision, keep_stopped=request.keep_stopped
+    )
     return await placed(context, question, {name, f"{name}.*"}, request.timeout_s)
 
 

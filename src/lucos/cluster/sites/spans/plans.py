@@ -10,10 +10,11 @@ from msgspec.structs import replace
 
 from lucos.common.errors import Stale
 from lucos.model import Plan, PlannedAction
+from lucos.model.ve.changes import Change
 from lucos.model.ve.proposal import Proposal
 
 
-def merged(name: str, proposals: Mapping[str, Proposal], settings: Sequence[str]) -> Proposal:
+def merged(name: str, proposals: Mapping[str, Proposal], changes: Sequence[Change]) -> Proposal:
     steps: list[PlannedAction] = []
     for site, proposal in proposals.items():
         steps += _renamed(proposal.plan.actions, len(steps), f"{site}/{{}}".format)
@@ -26,7 +27,9 @@ def merged(name: str, proposals: Mapping[str, Proposal], settings: Sequence[str]
         min(proposals.values(), key=lambda each: each.status == "optimal"),
         ve=name,
         plan=Plan(tuple(steps)),
-        settings=(*settings, *joined("settings")),
+        settings=(*map(str, changes), *joined("settings")),
+        diff=(*changes, *joined("diff")),
+        pending=joined("pending"),
         overloads=tuple(
             replace(it, node=f"{site}/{it.node}") for site, each in proposals.items() for it in each.overloads
         ),

@@ -27,10 +27,12 @@ async def change_cd(ctx: TrackerContext, request: ChangeCd) -> tuple[Outcome, ..
     async with ctx.lock(ve_of(vm)):
         survey, ve, spec = await look_up(ctx, vm)
         if not spec.cdroms:
-            hint = f'write cdrom = "" in its [[vm]], then luc stop {vm} and luc apply'
+            hint = f'write cdrom = "" in its [[vm]], then luc apply and luc reboot {vm}'
             raise Refused(f"{vm} has no CD drive", hint=hint)
         if node := locations(survey).get(vm, ""):
             now = instances_of(survey)[vm].spec
+            if not now.cdroms:
+                raise Refused(f"the CD drive of {vm} is a pending change", hint=f"luc reboot {vm}")
             order = partial(SetSpec, spec=replace(now, cdroms=changed(now.cdroms)))
             answer = await ctx.ask_host(node, order, SET_SPEC_S)
             if not answer.ok:

@@ -1,0 +1,110 @@
+"""Pending changes: the difference between a VM's record and the spec on its host. A cold start ends them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from lucos.environments.vefile.spec_diff import spec_changes
+from lucos.model import HOST_CPU, Instance, Platform, VmSpec, VmState
+from lucos.model.ve.changes import Change, When
+from lucos.model.vm.fields import VM_FIELDS, Changes
+from lucos.model.vm.limits import MEMORY_STEP_MIB
+
+_NICS = ("lan", "cards", "interface")
+_FIXED = tuple(name for name, when in VM_FIELDS.items() if when is Changes.RESTART and name not in _NICS)
+_GROWING = {"cpu": ("cpu_max", 1), "memory_mib": ("memory_max_mib", MEMORY_STEP_MIB)}
+MAY_BE_PENDING = (*_GROWING, *_FIXED, *_NICS, "disk_gib", "disks", "cdroms", "limits")
+
+
+def pending_changes(running: VmSpec, wanted: VmSpec) -> tuple[Change, ...]:
+    if running.adopted or all(getattr(running, name) == getattr(wanted, name) for name in MAY_BE_PENDING):
+        return ()
+    if running.hardware != wanted.hardware:
+        running = replace(running, hardware=running.hardware.settled())
+    found = spec_changes(running, _with_choices_of(running, wanted), MAY_BE_PENDING)
+    return tuple(replace(change, when=When.REBOOT) for _, change in found.values())
+
+
+def _with_choices_of(running: VmSpec, wanted: VmSpec) -> VmSpec:
+    """Fill in what the file leaves to the image and the host. Disk sizes are minimums."""
+    hardware = replace(running.hardware, **wanted.hardware.chosen())
+    # Images never set network boot. A guest that kept it could be reinstalled when it reboots.
+    if hardware.boots_from_network and not wanted.hardware.network_boot:
+        hardware = replace(hardware, network_boot="never")
+    named_model = "" if "cpu_model" in wanted.unset else wanted.cpu_model
+    sizes_gib = {disk.name: disk.size_gib for disk in running.disks}
+    return replace(
+        wanted,
+        image=(wanted.fresh and wanted.image) or running.image,
+        cpu_model=named_model or ("" if running.cpu_model == HOST_CPU else running.cpu_model),
+        uuid=running.uuid and (wanted.uuid or running.uuid),
+        hardware=hardware,
+        cdroms=running.cdroms or wanted.cdroms,
+        disk_gib=wanted.disk_gib if wanted.fresh else max(running.disk_gib, wanted.disk_gib),
+        disks=tuple(replace(d, size_gib=max(d.size_gib, sizes_gib.get(d.name, 0))) for d in wanted.disks),
+    )
+
+
+def as_booted(running: VmSpec, wanted: VmSpec) -> VmSpec:
+    """`wanted` with the virtual hardware of `running`. Saved memory resumes only on that hardware."""
+    spec = _with_fields(wanted, running, (*_GROWING, *_FIXED, "machine", "lan", "cards"))
+    nic, attached = running.interface, {disk.name for disk in running.disks}
+    if nic and wanted.interface:
+        nic = replace(nic, allow=wanted.interface.allow, hosts=wanted.interface.hosts)
+    return replace(
+        spec.with_grants_of(wanted),
+        uuid=running.uuid or wanted.uuid,
+        interface=nic,
+        # A NIC keeps its firewall until the NIC is gone.
+        lan_allow=wanted.lan_allow if wanted.lan_names else running.lan_allow,
+        cdroms=running.cdroms and (wanted.cdroms or ("",) * len(running.cdroms)),
+        disks=tuple(disk for disk in wanted.disks if disk.name in attached),
+    )
+
+
+def live_spec(running: Instance, wanted: VmSpec, platform: Platform) -> VmSpec:
+    """The part of `wanted` that the VM's host can apply now."""
+    if running.state is VmState.SLEEPING:
+        return running.spec
+    spec = replace(as_booted(running.spec, wanted), vendor=running.spec.vendor)
+    if _nics_change_live(running, wanted, platform):
+        spec = _with_fields(spec, wanted, (*_NICS, "lan_allow"))
+    if why_no_hotplug(running, platform):
+        return _with_fields(spec, running.spec, ("disk_gib", "disks"))
+    live = [field for field in (*_GROWING, "disks") if not why_not_live(field, running, wanted, platform)]
+    return replace(_with_fields(spec, wanted, live), disk_gib=max(running.spec.disk_gib, wanted.disk_gib))
+
+
+def _nics_change_live(_running: Instance, _wanted: VmSpec, _platform: Platform) -> bool:
+    return False
+
+
+def why_no_hotplug(running: Instance, platform: Platform) -> str:
+    if running.state is not VmState.RUNNING:
+        return f"the VM is {'suspended' if running.state is VmState.SLEEPING else running.state}"
+    return platform.driver and f"the hypervisor {platform.driver} has no hotplug"
+
+
+def why_not_live(field: str, running: Instance, wanted: VmSpec, platform: Platform) -> str:
+    """Why this VM cannot get the CPUs, memory or disks that others get while they run; else ""."""
+    if field == "disks" and running.spec.hardware.settled().disk_bus == "sata":
+        return "SATA has no hotplug"
+    if field not in _GROWING:
+        return why_no_hotplug(running, platform) if field in ("disks", "disk_gib", "limits") else ""
+    maximum, step = _GROWING[field]
+    was, amount, most = getattr(running.spec, field), getattr(wanted, field), getattr(running.spec, maximum)
+    if amount < was:
+        return "a running VM cannot shrink"
+    if field == "cpu" and platform.accel == "tcg":
+        return "without KVM, a running VM gets no more CPUs"
+    if amount > most:
+        return f"the VM started with {maximum} {most}" if most else f"a VM with {maximum} grows while it runs"
+    if (amount - was) % step:
+        return f"a running VM grows in steps of {step} MiB"
+    return why_no_hotplug(running, platform)
+
+
+def _with_fields(spec: VmSpec, source: VmSpec, fields: Iterable[str]) -> VmSpec:
+    return replace(spec, **{field: getattr(source, field) for field in fields})

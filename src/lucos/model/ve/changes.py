@@ -1,0 +1,51 @@
+"""One change of a VE or a VM, as plans and listings show it."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+import msgspec
+
+
+class When(StrEnum):
+    """When a change takes effect."""
+
+    NOW = "now"
+    REBOOT = "reboot"
+    FIRST_BOOT = "first-boot"
+
+
+_MARKS = {When.NOW: "", When.REBOOT: "needs a reboot", When.FIRST_BOOT: "only at a VM's first boot"}
+
+
+class Change(msgspec.Struct, frozen=True):
+    """A setting that changes.
+
+    `subject`: the id of a VM, or the name of the VE.
+    `field`: the setting, such as `memory_mib`; `vm` for a VM that is created or removed.
+    `old`: the value before, as text; empty if there was none. `new` is the value afterwards.
+    `irreversible`: a later edit cannot undo the change.
+    `note`: a reason or a consequence.
+    """
+
+    subject: str
+    field: str
+    old: str
+    new: str
+    when: When = When.NOW
+    irreversible: bool = False
+    note: str = ""
+
+    @property
+    def values(self) -> str:
+        return f"{self.old or 'none'} -> {self.new or 'none'}"
+
+    def __str__(self) -> str:
+        if self.field == "vm":
+            text = f"{self.subject} is {'created' if self.new else 'removed'}: {self.new or self.old}"
+        else:
+            text = f"{self.field}{f' of {self.subject}' * ('.' in self.subject)}: {self.values}"
+        marks = "; ".join(
+            filter(None, (_MARKS[self.when], "cannot be undone" * self.irreversible, self.note))
+        )
+        return f"{text} ({marks})" if marks else text
