@@ -117,6 +117,8 @@ def test_every_operation_with_the_objects_of_another_owner(queue: OwnedLuc) -> N
             r.Exec("own", "id", vms=(name,)),
             r.Connect(name, 22),
             r.Forget(name, 1),
+            r.Edit(name),
+            r.GetSettings(name),
             r.AddSite(name, "lyon"),
             r.DropSite(name, "lyon"),
             r.DetachPart(name, ""),

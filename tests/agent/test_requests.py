@@ -38,7 +38,7 @@ def test_an_older_agent_gets_no_argument_that_it_may_not_know() -> None:
         (b'{"op": "ps", "v": 2}', "API version 2"),
         (b'{"op": "fly"}', "no operation 'fly'"),
         (b'{"op": "ps", "args": {"vee": ""}}', "ps: Object contains unknown field `vee`"),
-        (b'{"op": "drain", "args": {"node": 3}}', "drain: Expected `str`, got `int`"),
+        (b'{"op": "drain", "args": {"node": 3}}', "drain: node must be a text, not 3"),
     ],
 )
 def test_nonsense_is_refused(line: bytes, said: str) -> None:

@@ -196,7 +196,7 @@ def test_bad_file_is_refused_before_an_agent_is_sought(tmp_path: Path, luc: Luc)
     file.write_text('[ve]\nname = "a"\nimage = "mini"\n[[vm]]\nname = "x"\ncpu = "two"\n')
     ran = luc("run", file)
     assert ran.code == 2
-    assert ran.err == f"error: {file}:6:1: vm.cpu: must be a whole number, not 'two'\n"
+    assert ran.err == f"error: {file}:6:1: vm.cpu: must be a whole number from 1 to 255, not 'two'\n"
 
 
 def test_adopt_and_release(agent: FakeAgent, luc: Luc) -> None:

@@ -67,7 +67,7 @@ def test_version(luc: Luc) -> None:
         (["role"], "luc user role"),
         (["destroy"], "luc rm deletes"),
         (["disk", "restore", "data"], "data@NUMBER; luc image log data+disk"),
-        (["disk", "resize", "shop.db", "1"], "disk_gib"),
+        (["disk", "resize", "shop.db", "1"], "--disk SIZE"),
         (["disk", "snapshot", "shop.db"], "luc checkpoint"),
         (["disk", "show", "shop.db"], "luc info shop.db"),
         (["disk", "add", "data"], "how large?"),

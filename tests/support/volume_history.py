@@ -14,6 +14,8 @@ from random import Random
 from typing import Any, NamedTuple, NoReturn, TypeVar
 from unittest.mock import patch
 
+import msgspec
+
 from lucos.api import requests
 from lucos.common.errors import LucError
 from lucos.environments.durability import volumes_of
@@ -23,10 +25,12 @@ from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.undo_log import UNDO, Undo
 from lucos.environments.records.ves import VES
 from lucos.environments.vefile.reader import parse_ve
+from lucos.environments.vefile.recorded import current_text, staying
 from lucos.environments.workflows.disks import expiry
 from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model import Event, Outcome, Resources, VeCheckpoint, VeState, VirtualEnvironment
 from lucos.model.lifecycle import VolumeState
+from lucos.model.ve.edits import DiskEdit, Edits
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.registry.encoding import value_of
 from lucos.resources.host.settings import HostSettings
@@ -316,6 +320,7 @@ class History(Hosts):
         weights = {
             self.run: 1.5 if ves else 40,
             self.apply: 3,
+            self.edit: 3 * bool(ves),
             self.stop: 6 * runs,
             self.start: (10 if off else 1.5) * bool(ves),
             self.export: 1.5 * off,
@@ -452,6 +457,26 @@ class History(Hosts):
         self.laws.allow(new)
         if self._keep_disks(f"apply {said}", work, known, going).ok:
             self.laws.done(new)
+
+    def edit(self) -> None:
+        ve = self._some_ve()
+        vm = self.random.choice(ve.vms)
+        choices = (
+            Edits(memory_mib=vm.memory_mib + 32, cpu=2),
+            Edits(disk_gib=vm.disk_gib + 1),
+            Edits(notes=f"at {self.simulation.now_s}"),
+            Edits(disks=(DiskEdit(self.random.choice(DATA_DISKS), 1),)),
+            *(Edits(disks=(DiskEdit(disk.name, remove=True),)) for disk in vm.disks),
+        )
+        edits = self.random.choice(choices)
+        self.type(f"set {vm.id} {msgspec.to_builtins(edits)}", requests.Edit(vm.id, edits))
+        if (now := self.ves().get(ve.name)) and staying(now):
+            said, has = (
+                {it.id: (it.memory_mib, it.disk_gib, it.notes, volumes_of([it])) for it in vms}
+                for vms in (parse_ve(current_text(now)).vms, staying(now))
+            )
+            if said != has:
+                self.fail("the stored file", f"it says {said}, and the record {has}")
 
     def _keep_disks(
         self, line: str, work: requests.Request[Any] | Work, ve: VirtualEnvironment | None, vms: list[str]

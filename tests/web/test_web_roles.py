@@ -33,6 +33,7 @@ from support.web_luc import WebLuc
 OF_LOOK = """
     sitenodes siteves sitevms siteimages sources
     backups checkpoints diffimages disks events exposure findimage history imageinfo images imageversions info
+    getsettings
     keys losses near nodes operations orphans ping planprune ps queue readevents releases schedules
     showoperation showrules targets ves waitoperation whoami alerts receivers metrics scrapetargets
     webhosts overview vmwindow hostwindow loadhistory quotas usage usagecsv sitels
@@ -42,6 +43,7 @@ OF_OPERATE = """
     siteves sitevms siteimages addsite dropsite sources fetchimage
     apply attachdisk cancel canceloperation cdrom checkpoint checkpoints cloneimage connect console createdisk
     delete deletedisk deleteimage deploy detachdisk diffimages discard disks download events exec exportimage
+    edit getsettings
     findimage forget history imageinfo images imageversions importimage info kill launch load login near
     operations pause ping plan ps purge queue readevents reboot recover resizedisk restore resume revertdisk
     revertimage run screen showoperation snapshotdisk start stop store submit suspend tagdisk tagimage tagve

@@ -10,7 +10,9 @@ from msgspec import Meta
 
 from lucos.model.ready import ready
 
-ReceiverName = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9_-]{0,31}\Z")]
+ReceiverName = Annotated[
+    str, Meta(pattern=r"^[a-z0-9][a-z0-9_-]{0,31}\Z", description="1 to 32 of a-z, digits, - and _")
+]
 Tls = Literal["starttls", "implicit", "none"]
 
 

@@ -18,6 +18,7 @@ import msgspec
 
 from lucos.api.errors import UnknownOperation
 from lucos.api.requests import REQUESTS, Request
+from lucos.common.bad_values import explained
 from lucos.common.errors import InputError
 from lucos.model.ready import ready
 
@@ -67,5 +68,5 @@ def open_envelope(line: bytes) -> tuple[Envelope, Request[Any]]:
     try:
         request: Request[Any] = msgspec.json.decode(envelope.args, type=REQUESTS[op])
     except msgspec.MsgspecError as error:
-        raise InputError(f"{op}: {error}") from None
+        raise InputError(f"{op}: {explained(error, REQUESTS[op], bytes(envelope.args))}") from None
     return envelope, request

@@ -21,7 +21,9 @@ END = "end"
 
 NAME_PATTERN = r"^[a-z0-9][a-z0-9.-]{0,31}\Z"
 DOMAIN_PATTERN = r"^[a-z0-9-]+(\.[a-z0-9-]+)*\Z"
-AccessName = Annotated[str, msgspec.Meta(pattern=NAME_PATTERN)]
+AccessName = Annotated[
+    str, msgspec.Meta(pattern=NAME_PATTERN, description="1 to 32 lower-case letters, digits, . and -")
+]
 
 UI_LIBRARIES = Path(__file__).parents[1] / "web" / "static" / "vendor"
 INSTALL_UI = "reinstall LUC OS where the npm registry is reachable; in a checkout, run make setup"

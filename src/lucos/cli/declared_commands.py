@@ -15,6 +15,7 @@ from typer.main import get_group
 from lucos.api.requests import REQUESTS, Request
 from lucos.api.web import Role, role_name
 from lucos.cli.options import Format, Output, Socket, examples, role_of
+from lucos.common.bad_values import explained
 from lucos.common.errors import InputError
 from lucos.model import Outcome
 
@@ -78,9 +79,7 @@ def _run(kind: type[Request[Any]], output: Format, socket: str, **values: Any) -
             msgspec.convert(values[field.name], field.type)
         except msgspec.ValidationError as error:
             hint = f"luc {kind.command.words} --help shows how it is used"
-            why = str(error).replace("Expected", "expected")
-            if "matching regex" in why:
-                why = _meanings(kind).get(field.name, "not a valid value").rstrip(".")
+            why = explained(error, field.type, {}).replace("the input", "it", 1)
             raise InputError(
                 f"{_spelled(field)} cannot be {values[field.name]!r}: {why}", hint=hint
             ) from None

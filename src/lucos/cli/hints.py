@@ -23,7 +23,7 @@ _MEANT = {
     "luc image clone copies an image, luc backup restore VE --as NAME a VE": "clone template",
     "luc disk ls lists disks, luc image ls images, luc backup target ls backup targets": "storage volume",
     "luc rm deletes VMs with their disks": "delete remove undefine",
-    "luc apply FILE updates a VE to match its file": "update edit set change scale",
+    "luc set changes a VM, luc apply FILE updates a VE to match its file": "update edit change scale resize",
     "luc events shows what happened": "log logs history",
     "luc info NAME shows all that is known": "show describe inspect dominfo",
     "luc checkpoint create keeps the disks of VMs": "snapshot",

@@ -29,6 +29,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "top": "vms.status",
         "info": "vms.status",
         "events": "vms.status",
+        "set": "vms.settings",
         "start": "vms.lifecycle",
         "stop": "vms.lifecycle",
         "reboot": "vms.lifecycle",

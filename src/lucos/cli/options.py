@@ -98,6 +98,14 @@ def mib_of(text: str, option: str) -> int:
     return round(float(found[1]) * _MIB[found[2].lower()])
 
 
+def gib_of(size: str, option: str, least: int = 1) -> int:
+    """The size of a disk, rounded up. A number without a unit means GiB."""
+    size_gib = -(-mib_of(f"{size}g" if size.isdecimal() else size, option) // 1024)
+    if not least <= size_gib <= 16384:
+        raise InputError(f"{option}: a disk has 1 to 16384 GiB, not {size_gib}")
+    return size_gib
+
+
 def memory_option(
     meaning: str,
     least: float = -math.inf,

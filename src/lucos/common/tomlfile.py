@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import inspect
 
+from lucos.common.bad_values import allowed, field_info
 from lucos.common.errors import InputError
 from lucos.common.texts import parse_toml, read_text, suggestion
 
@@ -39,8 +40,6 @@ _UNITS: dict[str, tuple[str, dict[str, float]]] = {
     "mibps": ("MiB per second", _RATES_MIBPS),
     "pct": ("percent", {"%": 1.0}),
 }
-_WORDS = {"int": "a whole number", "float": "a number", "str": "a text", "bool": "true or false"}
-_WORDS |= {"array": "a list", "object": "a table"}
 
 
 class Places:
@@ -170,7 +169,7 @@ class Document:
 
     def convert(self, shape: type[T]) -> T:
         """The data as a struct; raises `InputError` at the first thing that does not fit."""
-        for path, name, known in _unknown(self.data, inspect.type_info(shape), ""):
+        for path, name, known in _unknown(self.data, field_info(shape), ""):
             raise self._unknown_field(path, name, known)
         try:
             return msgspec.convert(self.data, shape)
@@ -203,19 +202,16 @@ class Document:
             return self._wrong_key(message.rpartition("$")[2], shape)
         what, _, where = message.replace("`", "").partition(" - at $")
         steps = tuple(re.findall(r"[\w-]+", where))
+        kind = field_info(shape, re.findall(r"[\w-]+|\.\.\.", where))
         path, key = ".".join(steps), ".".join(step for step in steps if not step.isdigit())
         value = self._value(steps)
         if "missing required field" in what:
             lacking = what.split()[-1]
             hint = f"add {_addition(lacking, field_info(shape, (*steps, lacking)))}"
             return self.error(path or lacking, f"{_titled(path)} lacks {lacking}", hint)
-        rule = what.partition(", got ")[0].removeprefix("Expected ").removesuffix(" | null")
-        if ("nvalid enum" in what or rule == "str") and (choices := _choices(shape, steps)):
-            rule = f"one of {', '.join(map(str, choices))}"
-        if "matching regex" in rule:
-            rule = str(_said(field_info(shape, steps)).get("description", rule))
-        for technical, plain in _WORDS.items():
-            rule = re.sub(rf"\b{technical}\b", plain, rule)
+        rule = allowed(kind) if what.startswith(("Expected", "Invalid")) else what
+        if what.startswith("Expected str") and ", got " in what and not rule.startswith("one of"):
+            rule = "a text"  # the value lacks its quotes
         written = repr(value) if isinstance(value, str) else _toml_value(value)
         shown = "" if isinstance(value, dict | list) else f", not {written}"
         items = _items(field_info(shape, steps))
@@ -321,30 +317,6 @@ def _ending(data: dict[str, Any], steps: list[str], path: str) -> str:
         return f"{path}{'.'.join(steps)}"
     tables = ((key, table) for key, table in data.items() if isinstance(table, dict))
     return next(filter(None, (_ending(table, steps, f"{path}{key}.") for key, table in tables)), "")
-
-
-def field_info(shape: type, steps: tuple[Step, ...]) -> Any:
-    """The type of the field at a path, None when the struct has no such field."""
-    info: Any = inspect.type_info(shape)
-    for step in steps:
-        if str(step).isdigit():
-            info = _items(info)
-            continue
-        struct = next(_structs(info), None)
-        fields = {field.encode_name: field.type for field in struct.fields} if struct else {}
-        if step not in fields:
-            return None
-        info = fields[str(step)]
-    return info
-
-
-def _choices(shape: type, steps: tuple[Step, ...]) -> tuple[Any, ...]:
-    info = field_info(shape, steps)
-    if isinstance(info, inspect.UnionType):
-        info = next(part for part in info.types if not isinstance(part, inspect.NoneType))
-    if isinstance(info, inspect.EnumType):
-        return tuple(member.value for member in info.cls)
-    return info.values if isinstance(info, inspect.LiteralType) else ()
 
 
 def read_value(text: str) -> Any:

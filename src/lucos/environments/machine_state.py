@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, instances_of, locations
+from lucos.environments.protection import keep_protection
 from lucos.environments.vefile.pending import pending_changes
 from lucos.model import Boot, Resume, VirtualEnvironment, VmSpec
 from lucos.model.ve.changes import Change
@@ -32,7 +33,8 @@ def with_boards(survey: Surveyed, ve: VirtualEnvironment, seed: int) -> VirtualE
 
 
 def keep_sizes(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
-    """Where the VE file sets no size, keep the current size of an existing VM."""
+    """Where the VE file sets no size or protection, keep that of an existing VM."""
+    ve = keep_protection(find_ve(survey, ve.name), ve)
     known = _recorded(survey, ve) | _running(survey, ve)
 
     def sized(vm: VmSpec) -> VmSpec:

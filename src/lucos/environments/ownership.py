@@ -45,10 +45,12 @@ def with_owner(
 
 
 def owned_as(now: VirtualEnvironment | None, earlier: VirtualEnvironment) -> VirtualEnvironment:
-    """A restored VE record. The owner, tags, `after`, [backup] and the standby site are not rolled back."""
+    """A restored record keeps its owner, tags, notes, protection, `after`, [backup] and standby site."""
     if now is None:
         return earlier
     tags = earlier.tags if now.tags is None else now.tags
+    labels = {vm.id: {"notes": vm.notes, "protected": vm.protected} for vm in now.vms}
+    earlier = replace(earlier, vms=tuple(replace(vm, **labels.get(vm.id, {})) for vm in earlier.vms))
     source = with_schedule_of(now.source, earlier.source)
     earlier = replace(earlier, reliability=replace(earlier.reliability, standby=now.reliability.standby))
     earlier = replace(earlier, span=now.span, network=now.network if now.span else earlier.network)

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from lucos.common.bad_values import allowed, field_info
 from lucos.common.errors import InputError
 from lucos.environments.own_rules import by_vm
 from lucos.environments.vefile.reader import VMS_MAX, Cd, CpuModel, Image
@@ -17,7 +18,7 @@ from lucos.model.tags import checked_tags
 from lucos.model.ve.network import TCP, UDP, of_protocol
 from lucos.model.vm.data_disk import DISKS_MAX, DiskGib
 from lucos.model.vm.durability import Durability
-from lucos.model.vm.fields import Cpu, MemoryMib, ShutdownTimeoutS
+from lucos.model.vm.fields import Cpu, MemoryMib, Notes, ShutdownTimeoutS
 from lucos.model.vm.hardware import CD_DRIVES
 from lucos.model.vm.near import USERS, checked_near
 from lucos.model.vm.workload import check_workload
@@ -30,6 +31,7 @@ _OPTIONAL = {
     "cpu_model": CpuModel,
     "disk_gib": DiskGib,
     "cpu_max": Cpu,
+    "notes": Notes,
     "memory_max_mib": MemoryMib,
     "shutdown_timeout_s": ShutdownTimeoutS,
 }
@@ -120,8 +122,10 @@ def _check_fields(vm: VmSpec) -> None:
 def _check(what: str, field: str, value: object, kind: Any) -> None:
     try:
         msgspec.convert(value, kind)
-    except msgspec.ValidationError as error:
-        raise InputError(f"{what} cannot have the {field} {value!r}", hint=str(error)) from None
+    except msgspec.ValidationError:
+        raise InputError(
+            f"{what} cannot have the {field} {value!r}", hint=f"it must be {allowed(field_info(kind))}"
+        ) from None
 
 
 def _without_state(vm: VmSpec) -> VmSpec:

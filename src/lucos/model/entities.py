@@ -163,6 +163,8 @@ class VmSpec(msgspec.Struct, frozen=True):
     other_site: bool = False
     near: str | msgspec.UnsetType = msgspec.UNSET
     image_hardware: Hardware | msgspec.UnsetType = msgspec.UNSET
+    notes: str | msgspec.UnsetType = msgspec.UNSET
+    protected: bool | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def near_to(self) -> str:

@@ -12,6 +12,7 @@ from starlette.requests import Request as HttpRequest
 
 from lucos.api.protocol import REQUEST_BYTES_MAX
 from lucos.api.requests import Request
+from lucos.common.bad_values import explained
 from lucos.web import limits
 from lucos.web.endpoints import Endpoint, is_repeated
 from lucos.web.pages import Paging
@@ -41,14 +42,14 @@ async def from_body(http: HttpRequest, endpoint: Endpoint) -> Request[Any]:
         request: Request[Any] = msgspec.json.decode(msgspec.json.encode(args), type=endpoint.kind)
         return request
     except (ValueError, RecursionError) as error:
-        raise Problem.bad(f"{endpoint.offer.op}: {str(error)[:500]}") from None
+        raise Problem.bad(f"{endpoint.offer.op}: {explained(error, endpoint.kind, body)}") from None
 
 
 async def form_of(http: HttpRequest, kind: type[S]) -> S:
     try:
         return msgspec.json.decode(await _body(http, limits.LOGIN_BYTES_MAX) or b"{}", type=kind)
     except (ValueError, RecursionError) as error:
-        raise Problem.bad(f"{http.url.path}: {str(error)[:500]}") from None
+        raise Problem.bad(f"{http.url.path}: {explained(error, kind, {})}") from None
 
 
 def key_of(http: HttpRequest) -> str:
@@ -84,7 +85,7 @@ def _converted(http: HttpRequest, kind: type[S]) -> S:
     try:
         found = msgspec.convert(values, kind, strict=False)
     except msgspec.ValidationError as error:
-        raise Problem.bad(str(error)[:500]) from None
+        raise Problem.bad(explained(error, kind, values)) from None
     for name in values:
         if (value := getattr(found, name)) is None:
             raise Problem.bad(f"the parameter {name} cannot be null", "leave it out")

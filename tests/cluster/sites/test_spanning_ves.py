@@ -88,6 +88,26 @@ def story(tmp_path_factory, capfd, monkeypatch):
         yield Story(cells, folder, capfd)
 
 
+@pytest.mark.slow
+def test_set_reaches_all_sites_and_undoes_nothing(story):
+    story.luc(f"run {story.file(sites='', web='')}")
+    story.luc("ve add-site shop lyon")
+    assert BOTH in story.luc("info shop --file")
+    story.luc(f"apply {story.file()} --yes")
+    story.luc("stop shop.db")
+    story.luc("set shop.db --memory 128m --protect --publish 80")
+    assert story.luc("ps --local --format json", at="lyon") == []
+    assert "is protected" in story.luc("rm shop --yes", fails=True)
+    assert "is protected" in story.luc(f"apply {story.file(web='')} --yes", fails=True)
+    story.luc("disk create data --size 1", at="lyon")
+    story.luc("disk attach data shop.db", at="lyon")
+    assert "disk data" in story.luc("set shop.web --notes a", fails=True)
+    story.luc("set shop.db --no-protect", at="lyon")
+    story.luc("set shop.web --notes a")
+    assert all(text in story.luc("set shop.db") for text in ("disk data", "128 MiB", "port 80"))
+    story.luc("rm shop --yes")
+
+
 def test_one_ve_runs_changes_stops_and_ends_in_two_sites(story):
     assert "lyon/shop.db" in story.luc(f"run {story.file()}")
     assert story.vms() == {"paris/web": "running", "lyon/db": "running"}

@@ -76,18 +76,21 @@ def test_a_count_of_one_is_numbered() -> None:
         (HEAD + "\n[[vm]]\ncpu = 1\n", "5:3: [vm] lacks name"),
         (ONE + "  cout = 3\n", "6:3: [vm] has no field cout; did you mean count?"),
         (ONE + "[constraint]\n", "6:2: the file has no table constraint; did you mean constraints?"),
-        (ONE + 'count = "3"\n', "6:1: vm.count: must be a whole number, not '3'"),
-        (ONE + "count = true\n", "6:1: vm.count: must be a whole number, not true"),
-        (ONE + 'disk_gib = "40G"\n', "6:1: vm.disk_gib: must be a whole number, not '40G'"),
+        (ONE + 'count = "3"\n', "6:1: vm.count: must be a whole number from 1 to 20000, not '3'"),
+        (ONE + "count = true\n", "6:1: vm.count: must be a whole number from 1 to 20000, not true"),
+        (ONE + 'disk_gib = "40G"\n', "6:1: vm.disk_gib: must be a whole number from 1 to 16384, not '40G'"),
         (
             ONE + 'durability = "mirrored"\n',
             "6:1: vm.durability: must be host, replicated, or a time as in: every 5 min, not 'mirrored'",
         ),
         (ONE + '[[disk]]\nname = "data"\nvm = "db"\n', "8:1: no VM is called 'db'"),
-        (ONE + "count = 0\n", "6:1: vm.count: must be a whole number >= 1, not 0"),
-        (ONE + "count = 20001\n", "6:1: vm.count: must be a whole number <= 20000, not 20001"),
-        (ONE + "memory_mib = 9.5\n", "6:1: vm.memory_mib: must be a whole number, not 9.5"),
-        (ONE + "cpu = 0\n", "6:1: vm.cpu: must be a whole number >= 1, not 0"),
+        (ONE + "count = 0\n", "6:1: vm.count: must be a whole number from 1 to 20000, not 0"),
+        (ONE + "count = 20001\n", "6:1: vm.count: must be a whole number from 1 to 20000, not 20001"),
+        (
+            ONE + "memory_mib = 9.5\n",
+            "6:1: vm.memory_mib: must be a whole number from 1 to 16777216, not 9.5",
+        ),
+        (ONE + "cpu = 0\n", "6:1: vm.cpu: must be a whole number from 1 to 255, not 0"),
         (ONE + '[[vm]]\nname = "Web"\n', "7:1: web and Web are one name for a guest: web"),
         (ONE + '[[vm]]\nname = "w eb"\n', "7:1: vm.name: must be 1 to 63 letters of A-Z, digits, -, _ and"),
         (
@@ -249,7 +252,7 @@ def test_a_file_as_a_job(tmp_path: Path) -> None:
     path.write_text(ONE + "workload = 'tick+cpu:30'\n")
     assert load_vjob(path).cpu_pct == 30.0
     path.write_text(ONE + "[job]\npriority = 2000\n")
-    with pytest.raises(InputError, match=r"shop.luc:\d+:1: job.priority: must be .* <= 1000, not 2000"):
+    with pytest.raises(InputError, match=r"shop.luc:\d+:1: job.priority: must be .* to 1000, not 2000"):
         load_vjob(path)
 
 

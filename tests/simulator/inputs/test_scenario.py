@@ -21,14 +21,20 @@ Small = Callable[..., Scenario]
     ("old", "new", "place", "said", "hint"),
     [
         ("duration_s = 120", 'duration = "1h"', "2:1", "did you mean duration_s?", "duration_s = 3600"),
-        ("duration_s = 120", 'duration_s = "1h"', "2:1", "must be a number, not '1h'", "duration_s = 3600"),
+        (
+            "duration_s = 120",
+            'duration_s = "1h"',
+            "2:1",
+            "must be a number > 0, not '1h'",
+            "duration_s = 3600",
+        ),
         ("memory_mib = 8192", 'memory = "8 GiB"', "8:1", "did you mean memory_mib?", "memory_mib = 8192"),
         ("hosts = 6", "hots = 6", "5:1", "[platform] has no field hots; did you mean hosts?", "cores"),
         ("hosts = 6", "host = 6", "5:1", "platform.host: must be a list, not 6", "with [[platform.host]]"),
         ("[load]", "[lod]", "16:2", "has no table lod; did you mean load?", "platform"),
         ("hosts = 6", "hosts = 0", "5:1", "no hosts", "hosts = 10"),
-        ("hosts = 6", "hosts = 2.5", "5:1", "hosts: must be a whole number, not 2.5", ""),
-        ("hosts = 6", "hosts = -1", "5:1", "must be a whole number >= 0", ""),
+        ("hosts = 6", "hosts = 2.5", "5:1", "hosts: must be a whole number from 0 to 10000000, not 2.5", ""),
+        ("hosts = 6", "hosts = -1", "5:1", "must be a whole number from 0 to 10000000", ""),
         ("per_host = 10", "per_host = 50", "12:1", "300 VMs of 512 MiB do not fit", "room for 96"),
         ('"gaussian"', '"gausian"', "17:1", "one of constant, csv, gaussian, planetlab", ""),
         ('"gaussian"', '"csv"\ntrace = "gone.csv"', "18:1", "there is no trace gone.csv", "LUC_DATA"),
@@ -84,7 +90,10 @@ def test_what_is_wrong_in_other_tables(write: Write, more: str, said: str) -> No
 @pytest.mark.parametrize(
     ("sets", "said"),
     [
-        (["hosts=many"], "--set hosts=many: platform.hosts: must be a whole number, not 'many'"),
+        (
+            ["hosts=many"],
+            "--set hosts=many: platform.hosts: must be a whole number from 0 to 10000000, not 'many'",
+        ),
         (["host=3"], "--set host=3: this scenario has no host; did you mean hosts?"),
         (["hosts"], "not of the form key=value"),
         (["hosts=0"], "--set hosts=0: the platform has no hosts"),

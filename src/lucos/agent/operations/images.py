@@ -15,9 +15,14 @@ from lucos.agent.guests.streams import SocketStream
 from lucos.agent.image_worker import run_worker
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
+from lucos.agent.queries.trackers import documents_of
 from lucos.api import answers, requests
 from lucos.common.errors import Unreachable
 from lucos.compat.older_hosts import hold_collections
+from lucos.environments.durability import volumes_of
+from lucos.environments.protection import check_unprotected
+from lucos.environments.records.ves import VES
+from lucos.model.vm.volume import may_be_volume
 
 WORKERS_MAX = 8
 """Concurrency limit, counted separately for disk transfers and other requests. Further requests wait."""
@@ -36,6 +41,13 @@ async def _in_worker(context: Context, request: requests.Request[T]) -> T:
         connection = context.stream.lend()
     async with worker_slot(context, carries_bytes=request.carries_bytes):
         return await run_worker(context.agent.config, context.caller.name, request, context.emit, connection)
+
+
+async def _check_unprotected(context: Context, reference: str) -> None:
+    image = reference.partition("@")[0]
+    for ve in await documents_of(context.agent, VES) if may_be_volume(image) else ():
+        users = [vm.id for vm in ve.vms if image in volumes_of([vm])]
+        check_unprotected(ve, users, "have a disk changed in the image store")
 
 
 @asynccontextmanager
@@ -90,6 +102,7 @@ async def diff_images(context: Context, request: requests.DiffImages) -> answers
     ),
 )
 async def import_image(context: Context, request: requests.ImportImage) -> None:
+    await _check_unprotected(context, request.image)
     await _in_worker(context, request)
 
 
@@ -111,6 +124,7 @@ async def clone_image(context: Context, request: requests.CloneImage) -> answers
 
 @operation(requests.RevertImage, needs=Permission.OPERATE, owners=rule(reference=Scope.own_image))
 async def revert_image(context: Context, request: requests.RevertImage) -> answers.ImageVersion:
+    await _check_unprotected(context, request.reference)
     return await _in_worker(context, request)
 
 
@@ -132,6 +146,7 @@ async def tag_image(context: Context, request: requests.TagImage) -> tuple[str, 
     requests.DeleteImage, needs=Permission.OPERATE, owners=rule(work=unless_in_use, reference=Scope.own_image)
 )
 async def delete_image(context: Context, request: requests.DeleteImage) -> answers.ImageVersion:
+    await _check_unprotected(context, request.reference)
     return await _in_worker(context, request)
 
 

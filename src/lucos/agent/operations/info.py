@@ -7,7 +7,9 @@ from msgspec.structs import replace
 from lucos.access.owners.rules import rule
 from lucos.access.owners.scope import Scope
 from lucos.actors import address
+from lucos.agent.operations.arguments.ve_files import file_of
 from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.edits.subject import whole_of
 from lucos.agent.operations.jobs import vjobs_of
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.volumes import disks
@@ -32,7 +34,6 @@ from lucos.environments.name_lookup import (
 )
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import revision_of
-from lucos.environments.vefile.recorded import recorded_file
 from lucos.model import Detail
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.redundancy import AT_RISK
@@ -101,7 +102,7 @@ async def _describe(context: Context, name: str) -> Info:
             facts |= await span_facts(context, name)
         if name in nodes:
             facts["also"] = f"a host is called {name}, too: luc info @{name} shows it"
-        file = recorded_file(ve)
+        file = await file_of(context, await whole_of(context, ve))
         return Info(
             "ve",
             name,
@@ -109,7 +110,7 @@ async def _describe(context: Context, name: str) -> Info:
             constraints=ve.constraints,
             vms=mine,
             facts=facts,
-            file=ve.source,
+            file=file.text,
             revision=revision_of(ve),
             files=file.files,
             rules_for_all=file.rules_for_all,
@@ -138,6 +139,9 @@ async def _describe(context: Context, name: str) -> Info:
     ve = find_ve(survey, spec.ve)
     facts = ways_to(ve, context.agent.config.agent.listen, vm) if ve else {}
     facts |= await standby_facts(context.whole_agent, ve) if ve else {}
+    recorded = next((each for each in (ve.vms if ve else ()) if each.id == vm), spec)
+    facts |= {"protected": "yes"} if recorded.protected else {}
+    facts |= {"notes": recorded.notes} if recorded.notes else {}
     if vm_row is None:
         facts["node"] = f"none that answers; luc info {spec.ve} shows the state of its VE"
     elif vm_row.node and not spec.adopted:

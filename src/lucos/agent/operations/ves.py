@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import re
 from collections import Counter
 from contextlib import suppress
 from functools import partial
@@ -40,6 +41,7 @@ from lucos.common.errors import InputError, LucError
 from lucos.common.plain import listed
 from lucos.compat.host_records import hosts_up_to_0_3, refuse_older_hosts
 from lucos.compat.older_hosts import check_upgraded, lost_on_older_hosts, warn_of_older_hosts
+from lucos.environments.cluster_rules.followers import follows
 from lucos.environments.durability import has_kept_disks
 from lucos.environments.messages import (
     ENVIRONMENTS,
@@ -56,7 +58,7 @@ from lucos.environments.placement import SOLVE_TIMEOUT_S
 from lucos.environments.records.ves import VES
 from lucos.environments.workflows.boot_order import checked_after
 from lucos.hypervisors.ssh_host_keys import with_host_seed
-from lucos.model import VirtualEnvironment
+from lucos.model import Plan, VirtualEnvironment
 from lucos.model.ve.fleet import Fleet
 from lucos.model.ve.nearness import Nearness
 from lucos.model.ve.proposal import Proposal
@@ -150,10 +152,13 @@ async def plan(context: Context, request: requests.Plan) -> Proposal:
     ve = (
         await ve_from(context, request.ve, request.file, dry_run=True) if request.ve or request.file else None
     )
-    ve = ve and await checked(context, ve)
+    return await plan_checked(context, ve and await checked(context, ve), keep_stopped=request.keep_stopped)
+
+
+async def plan_checked(context: Context, ve: VirtualEnvironment | None, *, keep_stopped: bool) -> Proposal:
     if ve and await spanning.spans_sites(context, ve):
-        return await spanning.plan(context, ve, keep_stopped=request.keep_stopped)
-    return await proposal_for(context, ve, keep_stopped=request.keep_stopped)
+        return await spanning.plan(context, ve, keep_stopped=keep_stopped)
+    return await proposal_for(context, ve, keep_stopped=keep_stopped)
 
 
 async def proposal_for(
@@ -178,6 +183,12 @@ async def apply(context: Context, request: requests.Apply) -> list[Outcome]:
         raise InputError("apply needs a plan", hint="send the `plan` that the operation plan answers")
     described = await ve_from(context, request.ve, request.file, warn=False)
     ve = await checked(context, with_host_seed(described), warn=False)
+    return await apply_checked(context, ve, plan, request)
+
+
+async def apply_checked(
+    context: Context, ve: VirtualEnvironment, plan: Plan, request: requests.Apply
+) -> list[Outcome]:
     if await spanning.spans_sites(context, ve):
         return await spanning.apply(
             context, ve, plan, request.revision, request.timeout_s, keep_stopped=request.keep_stopped
@@ -239,7 +250,9 @@ async def _warn_of_waiting(
             await context.warn(ve.name, text)
 
 
-async def checked(context: Context, ve: VirtualEnvironment, *, warn: bool = True) -> VirtualEnvironment:
+async def checked(
+    context: Context, ve: VirtualEnvironment, *, warn: bool = True, new_images: bool = True
+) -> VirtualEnvironment:
     """Validate a VE against the cluster, and fill in its VMs' default memory and hardware.
 
     Raises if a referenced object is missing, or if a batch job has the VE's name.
@@ -248,6 +261,13 @@ async def checked(context: Context, ve: VirtualEnvironment, *, warn: bool = True
         await check_upgraded(context.agent, lost)
     if any(link.granted for vm in ve.vms for link in vm.links):
         refuse_older_hosts(await context.whole_agent.roster.hosts(), "a wider LAN filter")
+    if any(vm.notes or vm.protected for vm in ve.vms):
+        refuse_older_hosts(await context.whole_agent.roster.hosts(), "notes and protection")
+    if follows(ve) and re.search(r"\b(first|protected|notes) *=", ve.source):  # any host may parse this file
+        refuse_older_hosts(await context.whole_agent.roster.hosts(), "the keys first, notes and protected")
+    if not new_images:  # a VM with a disk no longer needs its image
+        await _warn_of_cpus(context, ve)
+        return ve
     await check_standby(context, ve)
     if ve.after:
         ve = replace(ve, after=checked_after(ve, await documents_of(context.agent, VES)))

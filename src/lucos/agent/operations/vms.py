@@ -51,6 +51,7 @@ from lucos.environments.name_lookup import (
     ve_of,
 )
 from lucos.environments.ownership import select
+from lucos.environments.protection import check_unprotected
 from lucos.environments.records.ves import VES
 from lucos.environments.workflows.adopt import ve_name
 from lucos.environments.workflows.power import moves_of
@@ -175,6 +176,9 @@ async def delete(context: Context, request: requests.Delete) -> list[Outcome]:
 
 async def _delete(context: Context, request: requests.Delete, target: str) -> list[Outcome]:
     if request.keep_disks:
+        survey = await survey_of(context.agent, ve_of(target))
+        vms = {*resolve_target(survey, target, request.tags)}
+        check_unprotected(find_ve(survey, ve_of(min(vms, default=target))), vms, "be deleted")
         stopped = await _manage(context, "shutdown", request.tags, target)
         if not all(outcome.ok for outcome in stopped):
             return stopped

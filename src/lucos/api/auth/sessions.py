@@ -15,7 +15,7 @@ HASH_HEAD = "$argon2id$v=19$m=65536,t=3,p=1$"
 """All hashes use these cost parameters, which bound a login's memory and make its duration uniform."""
 _HASH = "^" + HASH_HEAD.replace("$", r"\$") + r"[A-Za-z0-9+/]{22}\$[A-Za-z0-9+/]{43}\Z"
 
-PasswordHash = Annotated[str, Meta(pattern=_HASH)]
+PasswordHash = Annotated[str, Meta(pattern=_HASH, description="a password hash that luc has made")]
 KeyBytes = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Typed = Annotated[str, Meta(max_length=PASSWORD_LENGTH_MAX)]
 

@@ -27,7 +27,9 @@ class JobFile(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fi
     file: VeFile
     name: str = ""
     only: tuple[int, ...] = ()
-    input: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]*\Z")] = ""
+    input: Annotated[
+        str, msgspec.Meta(pattern=r"^[0-9a-f]*\Z", description="the name that upload has returned")
+    ] = ""
     user: Annotated[str, msgspec.Meta(max_length=64)] = ""
     priority: Annotated[int, msgspec.Meta(ge=-1000, le=1000)] | None = None
     duration_s: Annotated[float, msgspec.Meta(ge=0)] | None = None
@@ -68,11 +70,13 @@ class Upload(Request[str], frozen=True):
     """Stores a job's input (tar with gzip), or appends to `file`. Answers with its name."""
 
     data: bytes
-    file: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]*\Z")] = ""
+    file: Annotated[
+        str, msgspec.Meta(pattern=r"^[0-9a-f]*\Z", description="the name that upload has returned")
+    ] = ""
 
 
 class Download(Request[bytes], frozen=True):
     """Read up to 2 MiB of a job's log or results, as named in an `Exit`."""
 
-    file: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-z.]{1,64}\Z")]
+    file: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-z.]{1,64}\Z", description="the name of a job's file")]
     offset: Annotated[int, msgspec.Meta(ge=0)] = 0

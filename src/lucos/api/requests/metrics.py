@@ -18,7 +18,9 @@ _Words = Annotated[str, Meta(max_length=200)]
 
 def _one_of(words: str) -> Meta:
     """In Python, `$` alone also matches before a last newline."""
-    return Meta(pattern=rf"^({'|'.join(words.split())})(?!\n)$")
+    return Meta(
+        pattern=rf"^({'|'.join(words.split())})(?!\n)$", description=f"one of {', '.join(words.split())}"
+    )
 
 
 class Metrics(Request[str], frozen=True):

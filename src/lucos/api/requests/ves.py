@@ -15,6 +15,7 @@ from lucos.api.requests.base import Command, Request
 from lucos.model import Plan as PlanToApply
 from lucos.model import Restart, VirtualEnvironment
 from lucos.model.tags import Tags
+from lucos.model.ve.edits import Edited, Edits, VeSettings
 from lucos.model.ve.fleet import Fleet
 from lucos.model.ve.nearness import Nearness
 from lucos.model.ve.span import PartState, SpanChange
@@ -86,6 +87,26 @@ class Apply(Request[list[Outcome]], frozen=True):
     file: VeFile | None = None
     revision: str = ""
     keep_stopped: bool = False
+
+
+class GetSettings(Request[VeSettings], frozen=True):
+    """The settings that `edit` changes, of one VM or of all VMs of a VE."""
+
+    target: str
+
+
+class Edit(Request[Edited], frozen=True):
+    """Change the stored VE file for one VM, or for all VMs of a VE, and apply it. Stopped VMs stay stopped.
+
+    A `dry_run` only plans. With the `revision` of `getsettings` or of a dry run, the edit is refused if the
+    VE has changed since.
+    """
+
+    target: str
+    edits: Edits = Edits()
+    dry_run: bool = False
+    revision: str = ""
+    timeout_s: float | None = None
 
 
 class Suspend(Request[list[Outcome]], frozen=True):

@@ -14,7 +14,9 @@ from lucos.api.requests.base import Request
 from lucos.model.tags import Tags
 from lucos.model.vm.data_disk import DiskName
 
-VolumeId = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9_-]{0,20}\Z")]
+VolumeId = Annotated[
+    str, msgspec.Meta(pattern=r"^[A-Za-z0-9_-]{0,20}\Z", description="an id that luc trash ls shows")
+]
 
 
 class Disks(Request[list[DiskRow]], frozen=True):

@@ -120,6 +120,7 @@ def copy_of(
             id=ids[vm.id],
             ve=name,
             uuid="",
+            protected=UNSET,
             cloud_init=cloud_init and replace(cloud_init, identity="", clone_of=()),
             constraints=(),
             cards=tuple(LanLink("") for _ in vm.cards),

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 
@@ -23,14 +21,13 @@ from lucos.backups.environments.records import (
 from lucos.common.errors import InputError
 from lucos.common.plain import lasted, listed
 from lucos.common.texts import parse_toml
-from lucos.common.tomlfile import to_toml
+from lucos.common.toml_editor import TomlEditor
 from lucos.model import VeState, VirtualEnvironment
 from lucos.model.ve.backup import Schedule
 
 OF_THE_CLUSTER = Schedule(keep_last=3, keep_daily=14, keep_monthly=12)
 RETRY_FIRST_S, RETRY_MAX_S = 60.0, 3600.0
 CLOCKS_APART_S = 300.0
-_TABLE = re.compile(r"^[ \t]*\[ *backup *\].*(\n(?![ \t]*\[).*)*\n?", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -88,16 +85,13 @@ def with_schedule_of(now: str, earlier: str) -> str:
     """The VE file `earlier`, with its [backup] table replaced by the one in the file `now`."""
     if (schedule := schedule_in(now)) == schedule_in(earlier):
         return earlier
-    table = {} if schedule is None else {"backup": msgspec.to_builtins(schedule)}
     try:
-        wanted = {key: value for key, value in parse_toml(earlier).items() if key != "backup"} | table
+        editor = TomlEditor(earlier)
     except ValueError:
         return earlier
-    edited = f"{_TABLE.sub('', earlier).rstrip()}\n{to_toml(table)}"
-    with suppress(ValueError):
-        if parse_toml(edited) == wanted:
-            return edited
-    return to_toml(wanted)  # [backup] has unusual syntax: regenerate the file, losing its comments
+    editor.data.pop("backup", None)
+    editor.data |= {} if schedule is None else {"backup": msgspec.to_builtins(schedule)}
+    return editor.text
 
 
 def duties(

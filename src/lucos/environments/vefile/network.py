@@ -142,11 +142,11 @@ def read_publish(
         name, colon, port = table.to.partition(":")
         if colon and not (port.isdecimal() and 0 < int(port) <= PORT_MAX):
             raise places.error(f"{port!r} is not a port", "publish", index, "to", hint='to = "web:8080"')
-        number = groups.index(name) if name in groups else -1
-        mine = tuple(vm for vm, group in vms.items() if group == number or vm.partition(".")[2] == name)
-        if not mine:
-            hint = f"there are: {', '.join(groups)}"
-            raise places.error(f"no VM is called {name!r}", "publish", index, "to", hint=hint)
+        names = {each.strip() for each in name.split(",")}
+        mine = tuple(vm for vm, group in vms.items() if names & {groups[group], vm.partition(".")[2]})
+        if unknown := names.difference(groups, (vm.partition(".")[2] for vm in mine)):
+            hint = f"there are: {', '.join(dict.fromkeys(groups))}"
+            raise places.error(f"no VM is called {min(unknown)!r}", "publish", index, "to", hint=hint)
         if len(mine) > SHARING_MAX:
             why = f"{len(mine)} VMs are too many: {SHARING_MAX} can share a port"
             raise places.error(why, "publish", index, "to")

@@ -127,6 +127,7 @@ class _Limits(Limits, frozen=True, forbid_unknown_fields=True):
 
 class _Group(VmTable, frozen=True, forbid_unknown_fields=True):
     count: Count | None = None
+    first: Count = 1
     image: _AnyImage | None = None
     cpu_model: CpuModel | None = None
     disk: DiskLife | None = None
@@ -150,7 +151,9 @@ class _Group(VmTable, frozen=True, forbid_unknown_fields=True):
         return [CardTable(*(getattr(self, key) for key in CardTable.__struct_fields__)), *self.card]
 
     def names(self) -> list[str]:
-        return [self.name] if self.count is None else [f"{self.name}{n}" for n in range(1, self.count + 1)]
+        return (
+            [self.name] if self.count is None else [f"{self.name}{self.first + n}" for n in range(self.count)]
+        )
 
 
 class _Disk(msgspec.Struct, forbid_unknown_fields=True):
@@ -200,6 +203,12 @@ def pack(path: Path, reading: ReadOptions) -> tuple[str, VeFile]:
     read_cloud_init(content.cloud_init, 1, places, path.parent, reading)
     reading.inputs = content.job.input
     return content.ve.name, VeFile(text, file, dict(reading.texts), reading.for_all)
+
+
+def check_shape(text: str) -> None:
+    """Raise `InputError` unless the text has the tables, keys and types of a VE file."""
+    content, places = _decode(text, "")
+    _vm_names(content.vm, places)
 
 
 def remote_images(file: VeFile) -> dict[str, str]:
@@ -264,6 +273,9 @@ def parse_vjob(text: str, *, file: str = "", name: str = "", reading: ReadOption
     for number, group in enumerate(content.vm):
         if group.lan or group.card:
             raise places.error("VMs of batch jobs have no LAN", "vm", number, "lan")
+        if group.protected:
+            why = "VMs of batch jobs cannot be protected"
+            raise places.error(why, "vm", number, "protected", hint="take this line out")
         if group.near:
             raise places.error(
                 "batch jobs have no rule near", "vm", number, "near", hint="take this line out"
@@ -581,6 +593,8 @@ def _vm_names(groups: list[_Group], places: Places) -> dict[str, int]:
             amount = getattr(group, field) or SMALL_MIB
             if amount > (most := getattr(group, maximum) or amount):
                 raise places.error(f"{field} {amount} is more than {maximum} {most}", "vm", number, field)
+        if group.first > 1 and not group.count:
+            raise places.error("first needs a count", "vm", number, "first", hint="add count = 1")
         if group.uuid and (group.count or 1) > 1:
             raise places.error(f"{group.count} VMs cannot share a UUID", "vm", number, "uuid")
         for name in group.names():

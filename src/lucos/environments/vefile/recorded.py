@@ -1,22 +1,273 @@
-"""The VE file that a VE's record came from, as a client can send it again."""
+"""A VE's file, up to date with its record.
+
+Commands such as `luc disk attach`, restores, and agents of earlier releases change only the record. Every
+reader of the stored text therefore comes here, and gets these changes written into the text.
+"""
 
 from __future__ import annotations
 
-import msgspec
+from contextlib import suppress
+from typing import Any
 
+import msgspec
+from msgspec.structs import replace
+
+from lucos.backups.environments.schedules import schedule_in
 from lucos.common.errors import InputError
 from lucos.common.texts import parse_toml
+from lucos.common.toml_editor import Data
+from lucos.environments.addresses.ve_networks import range6_of
+from lucos.environments.machine_state import cold
 from lucos.environments.own_rules import own_rules
 from lucos.environments.vefile.cloud_init import CloudInitTable
-from lucos.model import VirtualEnvironment
+from lucos.environments.vefile.nics import CardTable
+from lucos.environments.vefile.reader import check_shape, rules_in
+from lucos.environments.vefile.text import VeText, names_in, put, short
+from lucos.model import Constraint, LanLink, Network, Restart, VirtualEnvironment, VmSpec, lan_mac
+from lucos.model.rules.script import uses_names
+from lucos.model.signature import Role
 from lucos.model.vefile import VeFile
+from lucos.model.vm.durability import HOST, OTHER_SITE, TO_SITE
+from lucos.model.vm.fields import VmTable
+from lucos.model.vm.hardware import FIELDS
+from lucos.placement.constraints import SIGNATURES
+
+NIC_KEYS = CardTable.__struct_fields__
+_SAME_KEYS = ("image", *(key for key in VmTable.__struct_fields__ if key not in ("name", *FIELDS)))
+_BLANK = VmSpec("", "", "", memory_mib=0)
+_RECOMPILED_VMS_MAX = 256
 
 
 def recorded_file(ve: VirtualEnvironment) -> VeFile:
-    """Rebuild the VE file from the recorded text. Referenced files and `rules_for_all` are inferred."""
+    """The file that describes the record. Referenced files and `rules_for_all` are inferred."""
     ids = [vm.id for vm in ve.vms]
     for_all = any(own_rules([rule], rule.vms or ids, []) != [rule] for rule in ve.constraints)
-    return VeFile(ve.source, files=_named_files(ve), rules_for_all=for_all)
+    text = current_text(ve)
+    return VeFile(text, files=_named_files(replace(ve, source=text)), rules_for_all=for_all)
+
+
+def current_text(ve: VirtualEnvironment) -> str:
+    """The stored text with the record's values. A record without a usable text gets a new text."""
+    if ve.is_part and not ve.sites:
+        return ve.source  # the record lacks the VMs of other sites
+    if not staying(ve) or any(vm.adopted for vm in ve.vms):
+        return ve.source
+    ve = replace(ve, vms=staying(ve))
+    try:
+        check_shape(ve.source)
+        text = VeText(ve.source)
+        text.data["ve"]["name"] = ve.name
+        _extend_counts(text, ve)
+        said = text.parsed()
+    except InputError:
+        text, said = VeText(""), VirtualEnvironment(ve.name, ())
+        put(text.data, {"ve": {"name": ve.name}, "vm": [], "backup": plain(schedule_in(ve.source))})
+    for update in (_update_ve, _update_network, _update_vms, _update_disks, _update_ports, _update_rules):
+        update(text, said, ve)
+    _update_cloud_init(text, ve)
+    return text.text
+
+
+def staying(ve: VirtualEnvironment) -> tuple[VmSpec, ...]:
+    ending = {*ve.leaving, *ve.deleting}
+    return tuple(vm for vm in ve.vms if vm.id not in ending)
+
+
+def rules_of(ve: VirtualEnvironment, vm: VmSpec) -> tuple[str, ...] | None:
+    """The VM's firewall rules."""
+    return ve.network.allowed(vm.id) if ve.network else vm.lan_allow
+
+
+def plain(value: object) -> Any:
+    """The value as TOML data; None if it is unset."""
+    return None if value is msgspec.UNSET else msgspec.json.decode(msgspec.json.encode(value))
+
+
+def _differences(said: Data, wanted: Data) -> Data:
+    return {key: wanted.get(key) for key in wanted | said if said.get(key) != wanted.get(key)}
+
+
+def _extend_counts(text: VeText, ve: VirtualEnvironment) -> None:
+    """`luc deploy --count` starts more VMs than the text has."""
+    missing = {short(vm.id) for vm in ve.vms}.difference(*map(names_in, text.data["vm"]))
+    for group in text.data["vm"]:
+        while (
+            "count" in group and (vm := f"{group['name']}{group.get('first', 1) + group['count']}") in missing
+        ):
+            missing.remove(vm)
+            group["count"] += 1
+
+
+def _update_ve(text: VeText, said: VirtualEnvironment, ve: VirtualEnvironment) -> None:
+    head = text.data["ve"]
+    for key in ("tags", "after", "sites"):
+        if {*(getattr(said, key) or ())} != {*(wanted := getattr(ve, key) or ())}:
+            put(head, {key: [*wanted] or None})
+    for group in text.data["vm"]:
+        if group.get("site", "").lower() not in (ve.sites or ()):
+            group.pop("site", None)
+    if changed := _differences(plain(said.reliability), plain(ve.reliability)):
+        put(text.data.setdefault("reliability", {}), changed)
+        if "standby" in changed and "durability" in head:
+            head["durability"] = head["durability"].partition(TO_SITE)[0]
+
+
+def _update_network(text: VeText, said: VirtualEnvironment, ve: VirtualEnvironment) -> None:
+    if (network := ve.network) is None:
+        text.data.pop("network", None)
+        return
+    had = said.network or Network()
+
+    def keys(of: Network) -> Data:
+        has_subnet = had.subnet or (network.fixed and not said.vms)
+        has_subnet6 = had.subnet6 or network.subnet6 != range6_of(network.number)
+        return {
+            "subnet": (has_subnet and of.subnet) or None,
+            "subnet6": (has_subnet6 and of.subnet6) or None,
+            "uplink": of.uplink,
+            "allow": plain(of.allow.get("")),
+        }
+
+    if (changed := _differences(keys(had), keys(network))) or not said.network:
+        put(text.data.setdefault("network", {}), changed)
+
+
+def _vm_keys(ve: VirtualEnvironment, vm: VmSpec, said: VmSpec, *, fixed: bool) -> Data:
+    """The keys of [[vm]]. Values that the cluster chose appear only if the file, `said`, names them."""
+    named_macs = {link.mac for link in said.links}
+
+    def nic(link: LanLink) -> Data:
+        chosen = link.mac[:3] == lan_mac(0)[:3] and link.mac not in named_macs
+        keys = plain(replace(link, mac="") if chosen else link)
+        return {key: value for key, value in keys.items() if key in NIC_KEYS and value != ""}
+
+    network = ve.network or Network()
+    keys = {key: getattr(vm, key) for key in _SAME_KEYS if getattr(vm, key) != getattr(_BLANK, key)}
+    is_default = vm.waits_for_host or (vm.durability == HOST and ve.reliability.restart is Restart.NEVER)
+    keys |= vm.hardware.chosen() | {
+        "memory_mib": None if "memory_mib" in said.unset else vm.memory_mib,
+        "cpu_model": cold(vm).cpu_model or None,
+        "disk": "fresh" if vm.fresh else "kept",
+        "durability": None if is_default else vm.durability,
+        "replica": OTHER_SITE if vm.other_site else None,
+        "cdrom": (vm.cdroms if any(vm.cdroms[1:]) else vm.cdroms[0]) if vm.cdroms else None,
+        "uuid": (said.uuid and vm.uuid) or None,
+        "notes": vm.notes or None,
+        "protected": vm.protected or None,
+        "allow": network.allow.get(vm.id) if ve.network else vm.lan_allow,
+        "limits": plain(vm.limits) or None,
+        "card": [*map(nic, vm.cards)] or None,
+    }
+    own = {"address": network.fixed.get(vm.id) if fixed else None, "mac": network.macs.get(vm.id)}
+    return dict(plain(keys | (nic(vm.lan) if vm.lan else own)))
+
+
+def _update_vms(text: VeText, said: VirtualEnvironment, ve: VirtualEnvironment) -> None:
+    written, changes = {vm.id: vm for vm in said.vms}, {}
+    fixed = "subnet" in text.data.get("network", ())
+    for vm in ve.vms:
+        if (was := written.pop(vm.id, None)) is None:
+            text.data["vm"].append({"name": short(vm.id)})
+        had = _vm_keys(said, was, was, fixed=fixed) if was else {"disk": text.data["ve"].get("disk", "kept")}
+        if changed := _differences(had, _vm_keys(ve, vm, was or _BLANK, fixed=fixed)):
+            changes[short(vm.id)] = changed
+    text.drop("vm", text.tables_of(map(short, written)))
+    for table in text.divide(changes):
+        put(table, changes[names_in(table)[0]])
+
+
+def _update_disks(text: VeText, said: VirtualEnvironment, ve: VirtualEnvironment) -> None:
+    had, wanted = (
+        {
+            disk.name: {"vm": short(vm.id), "size_gib": disk.size_gib or None, "image": disk.image or None}
+            for vm in each.vms
+            for disk in vm.disks
+        }
+        for each in (said, ve)
+    )
+    tables = {table["name"]: table for table in text.data.get("disk", ())}
+    for name, keys in wanted.items():
+        put(tables.setdefault(name, {"name": name}), _differences(had.get(name, {}), keys))
+    # A VM's disks have the order of their tables.
+    is_ordered = [name for name in had | wanted if name in wanted] == [*wanted]
+    put(text.data, {"disk": [tables[n] for n in (tables if is_ordered else wanted) if n in wanted] or None})
+
+
+def _update_ports(text: VeText, said: VirtualEnvironment, ve: VirtualEnvironment) -> None:
+    ids, kept = {vm.id for vm in ve.vms}, []
+    for entry in ve.published:
+        if not (vms := [short(vm) for vm in entry.vms if vm in ids]):
+            continue
+        if not (table := text.port(entry.port, entry.protocol, entry.address)):
+            text.data.setdefault("publish", []).append(table)
+        if entry not in said.published or len(vms) < len(entry.vms):
+            check = None if entry.check == entry.protocol else entry.check
+            table.clear()
+            to = f"{text.target(vms)}:{entry.at}"
+            put(table, plain(entry) | {"vms": None, "at": None, "to": to, "check": check})
+        kept.append(table)
+    text.drop("publish", [table for table in text.data.get("publish", ()) if table not in kept])
+    if ve.network and not kept:
+        text.data.setdefault("network", {})
+
+
+def _update_rules(text: VeText, said: VirtualEnvironment, ve: VirtualEnvironment) -> None:
+    """Rewrite a script that does not give the recorded rules. The old script stays as a comment."""
+    script, ids = text.data.get("constraints", {}).get("plasma", ""), {vm.id: None for vm in ve.vms}
+    wanted = [line for rule in ve.constraints if (line := _statement(rule, ids))]
+    if script:
+        is_costly = len(ids) > _RECOMPILED_VMS_MAX and ids.keys() == {vm.id for vm in said.vms}
+        if is_costly or any(map(uses_names, ve.constraints)):
+            return
+        with suppress(InputError):
+            rules = rules_in(text.text, "", [*map(short, ids)], {})
+            for meant in (rules, own_rules(rules, ids, [])):
+                if {_statement(rule, ids) for rule in meant} - {""} == {*wanted}:
+                    return
+    if lines := [*(f"// {line}" for line in script.splitlines()), *wanted]:
+        text.data.setdefault("constraints", {})["plasma"] = "\n".join(lines) + "\n"
+
+
+def _statement(rule: Constraint, ids: dict[str, None]) -> str:
+    """The rule in Plasma, for those of its VMs that remain; "" if none remains."""
+
+    def vms(names: tuple[str, ...]) -> str:
+        return _braced([short(vm) for vm in names if vm in ids])
+
+    def hosts(names: tuple[str, ...]) -> str:
+        return _braced([f"@{name}" for name in names])
+
+    arguments = {
+        **dict.fromkeys((Role.VMS, Role.VM), vms(rule.vms)),
+        **dict.fromkeys((Role.NODES, Role.NODE), hosts(rule.nodes)),
+        Role.SETS: _braced([*filter(None, map(vms, rule.sets))]),
+        Role.GROUPS: _braced([*map(hosts, rule.groups)]),
+        Role.RESOURCE: rule.resource and f'"{rule.resource}"',
+        Role.AMOUNT: f"{rule.amount:f}".rstrip("0").rstrip("."),
+    }
+    signature = SIGNATURES[rule.kind]
+    forms = [form for form in (signature.takes, signature.also) if form and all(map(arguments.get, form))]
+    if not forms or (rule.members and ids.keys().isdisjoint(rule.members)):
+        return ""
+    prefix = ">> " * (not rule.continuous) + f"~{rule.weight} " * bool(rule.weight)
+    listed = ", ".join(arguments[role] for role in max(forms, key=len))
+    return f"{prefix}{'relocatable ' * rule.relocate}{rule.kind}({listed});"
+
+
+def _braced(names: list[str]) -> str:
+    return f"{{{', '.join(sorted(names))}}}" if names else ""
+
+
+def _update_cloud_init(text: VeText, ve: VirtualEnvironment) -> None:
+    cloud_init = next((vm.cloud_init for vm in ve.vms if vm.cloud_init), None)
+    if cloud_init is None:
+        text.data.pop("cloud-init", None)
+        return
+    table = text.data.setdefault("cloud-init", {})
+    for key in CloudInitTable.__struct_fields__:
+        # The text may name a file in place of the value.
+        if bool(value := getattr(cloud_init, key)) != bool(table.get(key)):
+            put(table, {key: plain(value) or None})
 
 
 def _named_files(ve: VirtualEnvironment) -> dict[str, str]:

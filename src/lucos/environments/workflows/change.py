@@ -39,6 +39,7 @@ from lucos.environments.placement import (
     solution_of,
     with_rules,
 )
+from lucos.environments.protection import check_same_protection
 from lucos.environments.records.disk_claims import has_disks, let_go, read_disks
 from lucos.environments.records.ves import amend, create, overwrite, read, revision_of
 from lucos.environments.vefile.diff import Difference, difference
@@ -234,6 +235,8 @@ async def apply(ctx: TrackerContext, request: ApplyVe) -> tuple[Outcome, ...]:
     async with ctx.lock(ve.name) as lock:
         if known and request.revision:  # another command may have had the lock first
             _check_revision(request, await read(ctx.calls, ve.name))
+        elif known:
+            check_same_protection(known, await read(ctx.calls, ve.name))
         try:
             await reserve(ctx, ve, known)
         except LucError as error:

@@ -28,6 +28,7 @@ from lucos.environments.name_lookup import (
     ve_of,
 )
 from lucos.environments.ownership import check_own
+from lucos.environments.protection import check_unprotected
 from lucos.environments.records.undo_log import Undo, drop_undo, note_undo
 from lucos.environments.records.ves import VES, Gone, amend
 from lucos.environments.workflows.remove import gather_disks, make_images, remove_from_record, remove_vms
@@ -82,6 +83,8 @@ async def manage(ctx: TrackerContext, request: ManageVms) -> tuple[Outcome, ...]
     vms = resolve_target(survey, target, request.tags)
     name = ve_of(vms[0]) if vms else target
     check_own(ctx, find_ve(survey, name), target)
+    if verb == "remove":
+        check_unprotected(find_ve(survey, name), {*vms}, "be deleted")
     if _VERBS[verb] is Kill and (cut := await _cut_power(ctx, survey, vms)):
         left = locations(survey).keys() & set(vms) - {outcome.vm for outcome in cut}
         if verb == "kill" and not left and not ((ve := find_ve(survey, name)) and ve.rebooting):
@@ -221,6 +224,7 @@ async def _remove(
     ctx: TrackerContext, survey: Surveyed, name: str, vms: list[str], request: ManageVms
 ) -> tuple[Outcome, ...]:
     ve, key, images = find_ve(survey, name), "", {}
+    check_unprotected(ve, {*vms}, "be deleted")
     if request.keep:
         if running := locations(survey).keys() & {*vms}:
             raise Refused(f"{min(running)} is not stopped", hint=f"luc stop {request.target}")

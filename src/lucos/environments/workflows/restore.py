@@ -21,6 +21,7 @@ from lucos.environments.messages import RestoreVe
 from lucos.environments.name_lookup import check_still, doing, find_ve, locations, ve_of, without
 from lucos.environments.ownership import owned_as
 from lucos.environments.placement import solution_of
+from lucos.environments.protection import check_unprotected
 from lucos.environments.publishing.ports import publish
 from lucos.environments.records.checkpoints import can_resume, choose, located, next_number, read, write
 from lucos.environments.records.disk_claims import DiskRecord, claim, has_disks, let_go, read_disks
@@ -52,6 +53,8 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
         checkpoint = choose(await read(ctx.calls, name), name, request.number)
         before = find_ve(survey, name)
         ending = {vm: node for vm, node in locations(survey).items() if ve_of(vm) == name}
+        if before and before.state is not VeState.RESTORING:
+            check_unprotected(before, None, "be rolled back")
         check_still(survey, name)
         await check_rollback(ctx.calls, before, checkpoint.ve)
         versions = await _versions(ctx, checkpoint, before)

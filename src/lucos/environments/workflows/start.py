@@ -26,9 +26,10 @@ from lucos.environments.messages import RunVe, Surveyed, SwitchVe
 from lucos.environments.name_lookup import check_placeable, find_ve, locations
 from lucos.environments.ownership import with_owner
 from lucos.environments.placement import solution_of, with_rules
+from lucos.environments.protection import check_same_protection
 from lucos.environments.publishing.ports import publish, unpublish
 from lucos.environments.records.disk_claims import claim, has_disks, let_go
-from lucos.environments.records.ves import amend, overwrite
+from lucos.environments.records.ves import amend, overwrite, read
 from lucos.environments.vefile.diff import check_disks
 from lucos.environments.workflows.disks.origins import origins_of, store_origins
 from lucos.environments.workflows.remove import only, retire
@@ -138,6 +139,7 @@ async def _start_again(
     ve = await give_addresses(ctx, survey, ve)
     await check_range(ctx, survey, ve)
     async with ctx.lock(ve.name):
+        check_same_protection(known, await read(ctx.calls, ve.name))
         await reserve(ctx, ve, known)
         await overwrite(ctx.calls, replace(ve, state=known.state, off=known.off, life=known.life))
         if has_disks(known):

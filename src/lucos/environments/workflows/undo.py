@@ -19,6 +19,7 @@ from lucos.environments.machine_state import cold
 from lucos.environments.messages import Surveyed, SwitchVe, UndoVe
 from lucos.environments.name_lookup import check_still, find_ve, ve_of
 from lucos.environments.ownership import owned_as
+from lucos.environments.protection import check_unprotected
 from lucos.environments.records.disk_claims import DiskRecord, let_go, read_disks
 from lucos.environments.records.spans import check_rollback
 from lucos.environments.records.undo_log import Undo, drop_undo, read_undos, unpark_checkpoints
@@ -149,6 +150,7 @@ async def _check(
         if again or now.source != undo.ve.source or now.state not in (VeState.RUNNING, VeState.STOPPED):
             raise Refused(f"{name} was changed or started again since luc rm", hint=_BY_HAND)
     if undo.command is Why.RESTORE:
+        check_unprotected(now, None, "be rolled back")
         await check_rollback(ctx.calls, now, undo.ve)
         for disk in (n.removesuffix(OF_DISK) for n in volumes if n.endswith(OF_DISK)):
             if disk not in disks or ve_of(disks[disk].vm) not in ("", name):

@@ -14,8 +14,22 @@ NO_LIMIT = -1
 
 Limit = Annotated[int, msgspec.Meta(ge=NO_LIMIT, le=2**40)]
 Weight = Annotated[int, msgspec.Meta(ge=1, le=10**6)]
-Ports = Annotated[str, msgspec.Meta(pattern=r"^[0-9]{1,5}(-[0-9]{1,5})?\Z", examples=["8000-8099"])]
-Month = Annotated[str, msgspec.Meta(pattern=r"^([0-9]{4}-(0[1-9]|1[0-2]))?\Z", examples=["2026-01"])]
+Ports = Annotated[
+    str,
+    msgspec.Meta(
+        pattern=r"^[0-9]{1,5}(-[0-9]{1,5})?\Z",
+        examples=["8000-8099"],
+        description="a port or a range, such as 8000-8099",
+    ),
+]
+Month = Annotated[
+    str,
+    msgspec.Meta(
+        pattern=r"^([0-9]{4}-(0[1-9]|1[0-2]))?\Z",
+        examples=["2026-01"],
+        description="a month, such as 2026-01",
+    ),
+]
 
 
 class ShareRow(msgspec.Struct, frozen=True):

@@ -38,6 +38,7 @@ class PartVm(msgspec.Struct, frozen=True):
     mac: MacOrNothing
     uuid: Uuid
     memory_mib: int
+    protected: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class PartState(msgspec.Struct, frozen=True):

@@ -31,7 +31,9 @@ class DataDisk(msgspec.Struct, frozen=True, omit_defaults=True):
     size_gib: int = 0
     image: str = ""
     life: str = ""
-    serial: Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9_-]{0,20}\Z")] = ""
+    serial: Annotated[
+        str, msgspec.Meta(pattern=r"^[A-Za-z0-9_-]{0,20}\Z", description="up to 20 letters, digits, - and _")
+    ] = ""
 
     @property
     def seen_as(self) -> str:

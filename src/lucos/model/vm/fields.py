@@ -16,6 +16,13 @@ Cpu = Annotated[int, msgspec.Meta(ge=1, le=255)]
 MemoryMib = Annotated[int, msgspec.Meta(ge=1, le=16 * 1024 * 1024)]
 SHUTDOWN_MAX_S = 7 * 86_400
 ShutdownTimeoutS = Annotated[float, msgspec.Meta(ge=1, le=SHUTDOWN_MAX_S)]
+Notes = Annotated[
+    str,
+    msgspec.Meta(
+        pattern=r"^[^\x00-\x08\x0b-\x1f\x7f\ufffe\uffff]{0,4096}\Z",
+        description="a text of up to 4,096 characters, without control characters",
+    ),
+]
 _DEFAULT = VmSpec("", "", "")
 SMALL_MIB = _DEFAULT.memory_mib
 """The default memory size of a VM, until an agent has inspected its image."""
@@ -33,6 +40,8 @@ class VmTable(Hardware, frozen=True):
     memory_max_mib: MemoryMib | None = None
     shutdown_timeout_s: ShutdownTimeoutS = _DEFAULT.shutdown_timeout_s
     near: str | None = None
+    notes: Notes | None = None
+    protected: bool | None = None
 
     def spec_fields(self) -> dict[str, Any]:
         keys = set(VmTable.__struct_fields__) - {"name", *FIELDS}
@@ -84,5 +93,7 @@ VM_FIELDS = {
     "waits_for_host": Changes.LIVE,
     "other_site": Changes.LIVE,
     "near": Changes.LIVE,
+    "notes": Changes.LIVE,
+    "protected": Changes.LIVE,
     "image_hardware": Changes.ELSEWHERE,
 }

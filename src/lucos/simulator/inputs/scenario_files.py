@@ -15,9 +15,10 @@ from typing import Any
 import msgspec
 from msgspec.inspect import StructType
 
+from lucos.common.bad_values import field_info
 from lucos.common.errors import InputError
 from lucos.common.texts import suggestion
-from lucos.common.tomlfile import Document, field_info, read_value
+from lucos.common.tomlfile import Document, read_value
 from lucos.policies.settings import file_of, is_policy
 from lucos.policies.source import with_copies
 from lucos.simulator.inputs.host_inventory import read_inventory

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
@@ -23,11 +23,14 @@ from lucos.environments.cluster_rules.followers import follows, names_of, reboun
 from lucos.environments.cluster_rules.record import CLUSTER_RULES
 from lucos.environments.own_rules import own_rules
 from lucos.environments.validation import checked_ve, checked_vjob
+from lucos.environments.vefile.edit import Draft, edited
 from lucos.environments.vefile.options import ReadOptions, reading_of
 from lucos.environments.vefile.reader import parse_fleet, parse_ve, parse_vjobs
+from lucos.environments.vefile.recorded import recorded_file
 from lucos.environments.vefile.writer import Rows, Table, toml_of
 from lucos.model import Constraint, VirtualEnvironment, Vjob, VmSpec
 from lucos.model.rules.script import ClusterRules
+from lucos.model.ve.edits import Edits
 from lucos.model.ve.fleet import Fleet, Rollout
 from lucos.model.ve.network import TCP, UDP
 from lucos.model.vefile import VeFile
@@ -72,6 +75,19 @@ async def ve_from(
     if first and not dry_run:
         await _record(context, first, ve)
     return ve
+
+
+async def drafted(context: Context, record: VirtualEnvironment, vms: Sequence[VmSpec], edits: Edits) -> Draft:
+    def edit(_diagnostics: _Diagnostics) -> Draft:
+        draft = edited(record, vms, edits)
+        _room_after(record.name, draft.ve.vms)
+        return draft
+
+    return await _off_loop(context, edit)
+
+
+async def file_of(context: Context, record: VirtualEnvironment) -> VeFile:
+    return await _off_loop(context, lambda _: recorded_file(record))
 
 
 async def fleet_from(context: Context, record: Fleet | None, file: VeFile | None, count: int) -> Fleet:

@@ -23,8 +23,8 @@ from lucos.cli.options import (
     Yes,
     confirm,
     examples,
+    gib_of,
     group,
-    mib_of,
     tags_of,
 )
 from lucos.cli.output.columns import DISK_COLUMNS, TRASH_COLUMNS
@@ -133,7 +133,7 @@ def create(
 ) -> None:
     """Create a data disk. It takes space only for the data written to it."""
     _check_name(name)
-    size_gib = _gib(size, "--size", least=0)
+    size_gib = gib_of(size, "--size", least=0)
     if not size_gib and not image:
         raise InputError("how large?", hint=f"luc disk create {name} --size GIB")
     request = requests.CreateDisk(name, size_gib, image, tags_of(tag))
@@ -158,7 +158,7 @@ def disk_tag(
 def resize(name: Name, size: Size, output: Output = Format.TABLE, socket: Socket = "") -> None:
     """Enlarge a data disk, also while a VM runs with it."""
     _check_data_disk(name)
-    size_gib = _gib(size, "SIZE", least=1)
+    size_gib = gib_of(size, "SIZE")
     _do(requests.ResizeDisk(name, size_gib), f"resizing {name}", f"{name} has {size_gib} GiB", output, socket)
 
 
@@ -256,7 +256,7 @@ def _check_data_disk(name: str) -> None:
     if re.fullmatch(r"[\w-]+\.[\w-]+", name):
         raise InputError(
             f"{name} is not a data disk: such a name means the system disk of a VM",
-            hint=f"luc info {name} shows the VM; disk_gib in its VE file and luc apply enlarge the disk; "
+            hint=f"luc info {name} shows the VM; luc set {name} --disk SIZE enlarges the disk; "
             "luc checkpoint saves and restores it",
         )
     _check_name(name)
@@ -267,13 +267,6 @@ def _check_name(name: str) -> None:
         msgspec.convert(name, DiskName)
     except msgspec.ValidationError:
         raise InputError(f"a disk cannot be called {name!r}", hint=f"use {DISK_NAME_RULE}") from None
-
-
-def _gib(size: str, option: str, least: int) -> int:
-    size_gib = -(-mib_of(f"{size}g" if size.isdecimal() else size, option) // 1024)
-    if not least <= size_gib <= 16384:
-        raise InputError(f"{option}: a disk has 1 to 16384 GiB, not {size_gib}")
-    return size_gib
 
 
 def _do(request: requests.Request[Outcome], doing: str, done: str, output: Format, socket: str) -> None:

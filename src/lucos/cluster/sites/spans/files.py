@@ -102,7 +102,9 @@ async def _carry_out(context: Context, draft: _Draft, plan: Plan, timeout_s: flo
     if draft.local:
         return await act_on_each(context, whole.name, requests)
     await copy_images(context, draft.copies)
-    may_undo = not any(part.span for part in draft.parts.values())
+    may_undo = not any(part.span for part in draft.parts.values()) and not any(
+        vm.protected for vm in whole.vms
+    )
     try:
         async with changing(context, whole, draft.parts, SpanChange.APPLY):
             began_s, outcomes = now_s(), await act_on_each(context, whole.name, requests)
@@ -199,6 +201,7 @@ def _known(
             interface=Interface(0, kept.mac, ()) if kept.mac else None,
             uuid=kept.uuid,
             memory_mib=kept.memory_mib,
+            protected=kept.protected,
         )
         for part in parts.values()
         for vm, kept in part.vms.items()

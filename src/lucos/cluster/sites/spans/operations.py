@@ -64,7 +64,10 @@ async def get_part(context: Context, request: requests.GetPart) -> PartState:
     with suppress(Refused):  # admission reports that
         state = PartState(mtu=spanning_mtu(agent.members()))
     if part:
-        vms = {v.id: PartVm(v.interface.mac if v.interface else "", v.uuid, v.memory_mib) for v in part.vms}
+        vms = {
+            v.id: PartVm(v.interface.mac if v.interface else "", v.uuid, v.memory_mib, v.protected)
+            for v in part.vms
+        }
         state = replace(state, span=SpanRef(part.span.id if part.span else ""), vms=vms, stopped=not part.on)
     if span:
         ref = SpanRef(span.id, span.revision)

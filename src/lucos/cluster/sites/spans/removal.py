@@ -18,6 +18,7 @@ from lucos.cluster.sites.spans.coordinator import (
 )
 from lucos.common.errors import LucError
 from lucos.common.plain import listed
+from lucos.environments.protection import refusal
 from lucos.environments.records.spans import Span, check_not_moving, unfinished
 from lucos.model import Outcome, VirtualEnvironment
 from lucos.model.ve.span import PartState, SpanChange
@@ -28,6 +29,8 @@ async def remove(context: Context, span: Span, request: Delete) -> list[Outcome]
     parts = await read_parts(context, name, span.members, (d.name for vm in span.ve.vms for d in vm.disks))
     for part in parts.values():
         check_not_moving(part.moving)
+        for vm in (vm for vm, kept in part.vms.items() if kept.protected):
+            raise refusal(vm, "be deleted")
     whole = next_revision(span.ve, parts, {})
     attached = {site: part for site, part in parts.items() if part.members}
     async with changing(context, whole, attached, SpanChange.REMOVE):

@@ -54,7 +54,11 @@ async def site_of_vm(context: Context, request: Request[Any]) -> str:
     """The other site that owns the VM which the request names; "" if this site should answer."""
     name = request.name if isinstance(request, requests.Info) else getattr(request, "target", "")
     vm = getattr(request, "vm", "") or (name if isinstance(name, str) and "." in name else "")
-    if context.one_site or not vm or isinstance(request, requests.Adopt):
+    if (
+        context.one_site
+        or not vm
+        or isinstance(request, requests.Edit | requests.GetSettings | requests.Adopt)
+    ):
         return ""
     span, part = await _span_and_part(context, ve_of(vm))
     if not (span and part):

@@ -34,6 +34,7 @@ from lucos.environments.name_lookup import (
     ve_of,
 )
 from lucos.environments.ownership import check_own
+from lucos.environments.protection import check_unprotected
 from lucos.environments.records.checkpoints import leave_out
 from lucos.environments.records.disk_claims import (
     DISKS,
@@ -78,7 +79,10 @@ async def manage_disk(ctx: TrackerContext, request: ManageDisk) -> tuple[Outcome
         raise InputError(f"no such action: {request.verb}", hint=f"there are: create, {', '.join(_VERBS)}")
     record = (await read_disks(ctx, name)).get(name)
     if record is None:
-        raise unknown("disk", name, await read_disks(ctx))
+        error = unknown("disk", name, await read_disks(ctx))
+        if request.verb == "resize":
+            error.hint = f"{error.hint}; luc set VM --disk SIZE enlarges a boot disk".removeprefix("; ")
+        raise error
     return (await _VERBS[request.verb](ctx, request, record),)
 
 
@@ -140,6 +144,7 @@ async def _detach(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
         ve, node = find_ve(survey, ve_of(vm)), ""
         spec = next((each for each in ve.vms if each.id == vm), None) if ve else None
         if ve and spec:
+            check_unprotected(ve, [vm], f"lose its disk {name}")
             disks = tuple(disk for disk in spec.disks if disk.name != name)
             node, answer = await _set_disks(ctx, survey, ve, spec, disks)
             if answer and not answer.ok:

@@ -16,6 +16,7 @@ from lucos.environments.context import TrackerContext
 from lucos.environments.durability import volumes_of
 from lucos.environments.messages import ManageAside, ManageVms, SwitchVe
 from lucos.environments.name_lookup import find_ve, unknown, ve_of
+from lucos.environments.protection import check_unprotected
 from lucos.environments.records import checkpoints
 from lucos.environments.records.disk_claims import DISKS, create, mark_busy, read_disks, undone
 from lucos.environments.records.undo_log import Undo, drop_undo, read_undos
@@ -121,6 +122,7 @@ async def _recover_for_vm(ctx: TrackerContext, vm: str, name: str, volume: Volum
             undo = f"luc trash restore ve {ve_of(vm)} brings the VM back; " if volume.undo else ""
             hint = f"{undo}luc trash restore disk {volume.id} --as NAME makes a data disk of it"
             raise Refused(f"there is no VM {vm} that keeps this disk", hint=hint)
+        check_unprotected(ve, [vm], "have a disk replaced")
         if vm in ve.off:
             await check_ended(ctx, survey, ve, [vm], "repeat this")
         elif must or ve.state is not VeState.RUNNING:

@@ -1,0 +1,1 @@
+"""Operations that read and edit the settings of existing VMs."""

@@ -1,0 +1,109 @@
+"""An edit changes the stored VE file, and goes through plan and apply."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+from msgspec.structs import replace
+
+from lucos.access.owners import growth
+from lucos.access.owners.rules import rule
+from lucos.access.owners.scope import Scope
+from lucos.access.quotas.fields import check_ve
+from lucos.agent.operations import ves
+from lucos.agent.operations.arguments.ve_files import drafted
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.edits.subject import Subject, subject_of
+from lucos.agent.operations.table import operation
+from lucos.api import requests
+from lucos.cluster.sites.spans import files as spanning
+from lucos.cluster.sites.spans.coordinator import owners_of, read_parts
+from lucos.common.errors import Refused, Stale, UnknownObject
+from lucos.environments.records.spans import unfinished
+from lucos.environments.vefile.edit import settings_of
+from lucos.model.ve.edits import Edited, Edits, VeSettings
+from lucos.model.ve.span import SpanChange
+
+ATTEMPTS_MAX = 16
+
+
+@operation(requests.GetSettings, needs=Permission.LOOK, owners=rule("target"))
+async def get_settings(context: Context, request: requests.GetSettings) -> VeSettings:
+    ve, vms, revision = await subject_of(context, request.target)
+    # The revision is a digest of the VE's secrets too.
+    return settings_of(ve, vms, revision if Permission.OPERATE in context.caller.permissions else "")
+
+
+async def _on_latest(
+    context: Context, request: requests.Edit, attempt: Callable[[Subject], Awaitable[Edited]]
+) -> Edited:
+    """Without a `revision`, an edit that another change overtakes starts again from that change."""
+    for _ in range(0 if request.revision else ATTEMPTS_MAX - 1):
+        with suppress(Stale):
+            return await attempt(await subject_of(context, request.target))
+    return await attempt(await _unchanged(context, request.target, request.revision))
+
+
+async def _unchanged(context: Context, target: str, revision: str) -> Subject:
+    subject = await subject_of(context, target)
+    if revision not in ("", subject.revision):
+        hint = "luc events shows who changed it; check its settings, and repeat the edit"
+        raise Stale(f"{subject.ve.name} has changed since its settings were read", hint=hint)
+    return subject
+
+
+async def _as_owner(scope: Scope, request: requests.Edit) -> Any:
+    async def attempt(subject: Subject) -> Any:
+        draft = await drafted(scope.context, subject.ve, subject.vms, request.edits)
+        check_ve(await scope.reach(), draft.after, draft.before)
+        pinned = replace(request, revision=subject.revision)
+        if subject.ve.is_part:
+            return await scope.handler(dataclasses.replace(scope.context, by_parts=True), pinned)
+        return await growth.within_quota(scope, pinned, draft.ve, dry_run=request.dry_run)
+
+    result = await _on_latest(scope.context, request, attempt)
+    return replace(result, proposal=scope.view.masked(result.proposal))
+
+
+@operation(
+    requests.Edit, needs=Permission.OPERATE, owners=rule("target edits dry_run revision timeout_s", _as_owner)
+)
+async def edit(context: Context, request: requests.Edit) -> Edited:
+    async def attempt(subject: Subject) -> Edited:
+        if subject.ve.is_part and not context.one_site:
+            subject = await _in_all_sites(context, subject)
+        draft = await drafted(context, subject.ve, subject.vms, request.edits)
+        ve = await ves.checked(context, draft.ve, new_images=False)
+        proposal = await ves.plan_checked(context, ve, keep_stopped=True)
+        await _unchanged(context, request.target, subject.revision)
+        if context.caller.confined_to:
+            growth.check_plan(proposal.plan, ve.name)
+        result = Edited(proposal, subject.revision, ve.source)
+        if request.dry_run or not proposal.changes:
+            return result
+        order = requests.Apply(timeout_s=request.timeout_s, revision=proposal.revision, keep_stopped=True)
+        return replace(result, outcomes=tuple(await ves.apply_checked(context, ve, proposal.plan, order)))
+
+    return await _on_latest(context, request, attempt)
+
+
+async def _in_all_sites(context: Context, subject: Subject) -> Subject:
+    """Leave out the VMs that were removed. Refuse if the edit would undo a change in one site."""
+    ve = subject.ve
+    owners = owners_of(await read_parts(context, ve.name, ve.sites or ()))
+    if not ve.settled and any(vm.id not in owners for vm in ve.vms):
+        raise unfinished(ve.name, SpanChange.APPLY)
+    if not (vms := [vm for vm in subject.vms if vm.id in owners]):
+        raise UnknownObject(f"{subject.vms[0].id} was removed", hint=f"luc ps {ve.name} lists the VMs")
+    ve = replace(ve, vms=tuple(vm for vm in ve.vms if vm.id in owners))
+    if ve.settled:
+        same = await drafted(context, ve, (), Edits())
+        for change in (await spanning.plan(context, same.ve, keep_stopped=True)).diff:
+            if change.field != "file":
+                await _unchanged(context, ve.name, subject.revision)
+                hint = "repeat the command in that site; or luc --site SITE set changes only one site's VMs"
+                raise Refused(f"this edit would undo a change in another site: {change}", hint=hint)
+    return Subject(ve, vms, subject.revision)

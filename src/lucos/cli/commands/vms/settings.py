@@ -1,0 +1,211 @@
+"""`luc set`: changes a VM without editing its VE file by hand."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Any
+
+import msgspec
+import typer
+from msgspec.structs import replace
+
+from lucos.api import requests
+from lucos.api.client import Client
+from lucos.cli.commands.vms.lifecycle import act, report
+from lucos.cli.commands.vms.plan_apply import PLANNING_TIMEOUT_S, proposal_lines
+from lucos.cli.options import Format, Output, Socket, WaitS, Yes, confirm, examples, gib_of, mib_of
+from lucos.cli.output.render import say, show, working
+from lucos.cli.restart_option import RestartCommand, Restarts
+from lucos.common.bad_values import converted
+from lucos.common.errors import InputError, Stale
+from lucos.common.plain import one_line
+from lucos.model.ve.changes import When
+from lucos.model.ve.edits import Edited, Edits, VeSettings
+
+app = typer.Typer()
+ATTEMPTS_MAX = 8
+_PORT = re.compile(r"(?:(?P<address>\d+\.[\d.]+):)?(?P<port>\d+)(?::(?P<at>\d+))?(?:/(?P<protocol>\w+))?")
+_LISTS = ("extra_addresses", "vlans")
+Many = list[str] | None
+
+
+def _option(metavar: str, text: str, *names: str) -> Any:
+    return typer.Option(*names, metavar=metavar, help=text, show_default=False)
+
+
+@app.command(
+    "set",
+    cls=RestartCommand,
+    epilog=examples(
+        "luc set wiki --memory 8g --cpus 4 --disk 100g --reboot",
+        "luc set wiki --disk data=500g --publish 443:8443",
+        "luc set wiki --add-nic office,address=192.0.2.50/24,gateway=192.0.2.1",
+        "luc set wiki --backup every=6h,keep_daily=7 --protect",
+    ),
+)
+def set_(
+    target: Annotated[str, typer.Argument(help="A VM, or a VE for all its VMs.")],
+    cpu: Annotated[int | None, _option("N", "Virtual CPUs.", "--cpus", "--cpu")] = None,
+    memory: Annotated[str | None, _option("SIZE", "Such as 512m or 8g.")] = None,
+    disk: Annotated[Many, _option("[NAME=]SIZE", "Grow the boot disk, or add or grow a data disk.")] = None,
+    attach_disk: Annotated[Many, _option("NAME", "Attach an existing data disk.")] = None,
+    detach_disk: Annotated[Many, _option("NAME", "Detach a data disk, and keep its data.")] = None,
+    add_nic: Annotated[Many, _option("LAN[,KEY=VALUE]", "Add a NIC, with the keys of --nic.")] = None,
+    nic: Annotated[
+        Many,
+        _option("N,KEY=VALUE", "Change NIC N: lan, address, gateway, mac, extra_addresses, vlans, filter."),
+    ] = None,
+    remove_nic: Annotated[Many, _option("N", "Remove NIC N.")] = None,
+    publish: Annotated[Many, _option("PORT", "Publish a port: 443, 80:8080 or 53/udp.")] = None,
+    unpublish: Annotated[Many, _option("PORT", "Close a published port.")] = None,
+    allow: Annotated[Many, _option("RULE", "Add a firewall rule. The first one blocks all else.")] = None,
+    disallow: Annotated[Many, _option("RULE", "Remove a firewall rule.")] = None,
+    no_firewall: Annotated[bool, typer.Option("--no-firewall", help="Remove the VM's own firewall.")] = False,
+    restart: Restarts = None,
+    backup: Annotated[
+        str | None, _option("KEY=VALUE,...", "The VE's schedule: every, at, target, keep_daily...; or off.")
+    ] = None,
+    notes: Annotated[str | None, _option("TEXT", "Notes on the VM.")] = None,
+    protect: Annotated[
+        bool | None, typer.Option("--protect/--no-protect", help="Refuse to delete the VM or its disks.")
+    ] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the plan.")] = False,
+    reboot: Annotated[bool, typer.Option("--reboot", help="Reboot the VMs with pending changes.")] = False,
+    yes: Yes = False,
+    timeout_s: WaitS = None,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Change the settings of a VM, or show them. A stopped VM stays stopped."""
+    sizes = {name: gib_of(size, "--disk") for name, _, size in (it.rpartition("=") for it in disk or ())}
+    given = {
+        "cpu": cpu,
+        "memory_mib": None if memory is None else mib_of(memory, "--memory"),
+        "disk_gib": sizes.pop("", None),
+        "disks": [
+            *({"name": name, "remove": True} for name in detach_disk or ()),
+            *({"name": name} for name in attach_disk or ()),
+            *({"name": name, "size_gib": size_gib} for name, size_gib in sizes.items()),
+        ],
+        "nics": [
+            *(_numbered_nic(text, "--nic") for text in nic or ()),
+            *(_numbered_nic(text, "--remove-nic") | {"remove": True} for text in remove_nic or ()),
+            *(_keys(text, "--add-nic", "lan") for text in add_nic or ()),
+        ],
+        "ports": [
+            *(_port(text, "--unpublish") | {"remove": True} for text in unpublish or ()),
+            *(_port(text, "--publish") for text in publish or ()),
+        ],
+        "allow_add": allow,
+        "allow_remove": disallow,
+        "restart": restart,
+        "notes": notes,
+        "protected": protect,
+    }
+    given = {key: value for key, value in given.items() if value not in (None, [])}
+    given |= {"allow": None} if no_firewall else {}
+    client = Client(socket)
+    for attempt in range(1, ATTEMPTS_MAX + 1):
+        settings = client.call(requests.GetSettings(target))
+        if backup is not None:
+            given["backup"] = _schedule(backup, settings)
+        if not (given or reboot):
+            show(settings, output, _lines(settings).copy)
+            return
+        edits = converted(given, Edits, strict=False)
+        try:
+            request = requests.Edit(target, edits, dry_run, settings.revision, timeout_s)
+            result = _edit(client, request, yes, output)
+            break
+        except Stale as error:
+            if attempt == ATTEMPTS_MAX or nic or remove_nic:  # the numbers may mean other NICs now
+                raise
+            say(f"{error.message}; planning again")
+    if not dry_run:
+        result = _finish(client, result, settings, reboot, output)
+    if not all(outcome.ok for outcome in result.outcomes):
+        report([*result.outcomes], output)
+    elif output is not Format.TABLE:
+        show(result, output, list)
+
+
+def _edit(client: Client, request: requests.Edit, yes: bool, output: Format) -> Edited:
+    with working("planning") as tell:
+        draft = client.call(
+            replace(request, dry_run=True), on_event=tell, answer_timeout_s=PLANNING_TIMEOUT_S
+        )
+    if output is Format.TABLE:
+        print("\n".join(proposal_lines(draft.proposal)))
+    if request.dry_run or not draft.proposal.changes:
+        return draft
+    if any(change.irreversible for change in draft.proposal.diff):
+        confirm(f"change {request.target}? This cannot be undone", yes)
+    return act(request, f"changing {request.target}", False, client.path)
+
+
+def _finish(client: Client, result: Edited, settings: VeSettings, reboot: bool, output: Format) -> Edited:
+    proposal, outcomes = result.proposal, [*result.outcomes]
+    pending = {change.subject for change in (*proposal.diff, *proposal.pending) if change.when is When.REBOOT}
+    vms = [row.vm for row in settings.vms if row.vm in pending]
+    for vm in vms if reboot else ():
+        if all(outcome.ok for outcome in outcomes):
+            outcomes += act(requests.Reboot(vm), f"rebooting {vm}", False, client.path)
+    if output is Format.TABLE and all(outcome.ok for outcome in outcomes) and (proposal.changes or vms):
+        name = settings.vms[0].vm if len(settings.vms) == 1 else settings.ve
+        rest = " and rebooted" if reboot else f"; luc reboot {name} applies the pending changes"
+        print(f"{name} is changed{rest if vms else ''}")
+    return replace(result, outcomes=tuple(outcomes))
+
+
+def _keys(text: str, option: str, first: str) -> dict[str, Any]:
+    """Parse `VALUE,KEY=VALUE,KEY=A+B`. A leading value belongs to the key `first`."""
+    found: dict[str, Any] = {}
+    for part in (text if "=" in text.partition(",")[0] else f"{first}={text}").split(","):
+        key, equals, value = part.partition("=")
+        if not equals:
+            raise InputError(f"{option}: {part!r} is not KEY=VALUE", hint="join the items of a list with +")
+        key = key.strip().replace("-", "_")
+        found[key] = [*filter(None, value.split("+"))] if key in _LISTS else value.strip()
+    return found
+
+
+def _numbered_nic(text: str, option: str) -> dict[str, Any]:
+    if not re.match(r"[1-9]\d?(,|$)", text):
+        hint = "NICs count from 1; luc set VM lists them, and --add-nic adds one"
+        raise InputError(f"{option}: {text!r} does not begin with the number of a NIC", hint=hint)
+    return _keys(text, option, "number")
+
+
+def _port(text: str, option: str) -> dict[str, Any]:
+    keys = _keys(text.lower(), option, "port")
+    if not (found := _PORT.fullmatch(keys.get("port", ""))):
+        hint = "write 443, 80:8080, 53/udp, 192.0.2.50:443 or 443,ipv6=true"
+        raise InputError(f"{option}: {text!r} is not a port", hint=hint)
+    return keys | {key: value for key, value in found.groupdict().items() if value}
+
+
+def _schedule(text: str, settings: VeSettings) -> dict[str, Any] | None:
+    if text == "off":
+        return None
+    keys = msgspec.to_builtins(settings.backup or {}) | _keys(text, "--backup", "every")
+    if found := re.fullmatch(r"(\d+)(min|h|d|days?)", keys.get("every", "")):
+        keys["every"] = f"{found[1]} {'day' + 's' * (found[1] != '1') if found[2] == 'd' else found[2]}"
+    return {key: value for key, value in keys.items() if value != ""}
+
+
+def _lines(settings: VeSettings) -> list[str]:
+    lines = [f"{settings.ve}: restart {settings.restart}; backup {settings.backup or 'off'}"]
+    for vm in settings.vms:
+        sizes = {"disk": vm.disk_gib, **{f"disk {disk.name}": disk.size_gib for disk in vm.disks}}
+        rows = [
+            ("cpus", str(vm.cpu)),
+            ("memory", f"{vm.memory_mib} MiB"),
+            *((name, f"{gib} GiB" if gib else "its original size") for name, gib in sizes.items()),
+            *((f"nic {number}", f"{link} {link.mac}") for number, link in enumerate(vm.nics, 1)),
+            *(("publish", str(entry)) for entry in vm.ports),
+            ("allow", "everything" if vm.allow is None else ", ".join(vm.allow) or "nothing"),
+            ("protected", "yes" if vm.protected else "no"),
+            *(("notes", line) for line in vm.notes.splitlines()),
+        ]
+        lines += [vm.vm, *(f"  {name:<12} {one_line(value)}" for name, value in rows)]
+    return lines

@@ -1,0 +1,189 @@
+"""Edits of stored VE files change what was asked, in any layout, and nothing else."""
+
+from pathlib import Path
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+from lucos.common.errors import LucError
+from lucos.environments.placement import with_rules
+from lucos.environments.vefile.edit import edited
+from lucos.environments.vefile.options import reading_of
+from lucos.environments.vefile.reader import parse_fleet, parse_ve
+from lucos.environments.vefile.recorded import current_text, recorded_file
+from lucos.environments.vefile.text import VeText
+from lucos.environments.workflows.remove import only
+from lucos.model import DataDisk, Restart
+from lucos.model.ve.backup import Schedule
+from lucos.model.ve.edits import DiskEdit, Edits, NicEdit, PortEdit
+from lucos.model.vefile import VeFile
+
+SHOP = """\
+# The shop
+[ve]
+name = "shop"
+image = "mini"
+
+# Front ends
+[[vm]]
+name = "web"
+count = 3
+lan = "office"
+address = "192.0.2.10/24"
+
+# The database
+[[vm]]
+name = "db"
+memory_mib = 512  # measured
+allow = [
+  "tcp/22",  # admins
+  "tcp/5432",
+]
+
+# For customers
+[[publish]]
+port = 443
+to = "web:8443"
+
+[constraints]
+plasma = '''
+spread(web[1..3]);
+~5 ban(db, @h1);
+'''
+"""
+INLINE = """\
+# The shop
+ve = { name = "shop", image = "mini" }  # all of it
+vm = [
+  { name = "web", count = 3, card = [{ lan = "office" }] },  # Front ends
+  { name = "db", cpu = "host", limits.cpu_pct = 50 },
+]
+reliability.heartbeat_s = 5
+publish = [{ port = 443, to = "web" }]"""
+SCATTERED = """\
+[[vm]]
+  name = "web"  # Front ends
+  count = 3
+  [[vm.card]]
+    lan = "office"
+[ve]
+name = "shop"
+image = "mini"
+[network]
+# The database
+[[vm]]
+name = "db"
+[vm.limits]
+cpu_pct = 50
+[cloud-init]
+user_data = '''
+#!/bin/sh
+cat <<END
+
+# a section
+[main]
+END
+'''
+"""
+
+
+def edit(ve, vm="", **edits):
+    return edited(ve, [each for each in ve.vms if vm in ("", each.id[5:])], Edits(**edits)).ve
+
+
+def meaning(ve):
+    rules = (replace(r, label="", vms=(*sorted(r.vms),), nodes=(*sorted(r.nodes),)) for r in ve.constraints)
+    vms = tuple(replace(vm, unset=()) for vm in ve.vms)
+    return with_rules(replace(ve, source="", vms=vms, constraints=tuple(rules)))
+
+
+def test_only_the_edited_lines_change():
+    ve = edit(parse_ve(SHOP), "db", memory_mib=1024, cpu=2, allow_remove=("tcp/5432",))
+    assert ve.source == SHOP.replace("512", "1024").replace('  "tcp/5432",\n]\n', "]\ncpu = 2\n")
+
+
+def test_one_vm_of_a_group_changes_alone():
+    before = parse_ve(SHOP)
+    after = parse_ve(edit(before, "web2", cpu=4).source)
+    vms = tuple(replace(vm, cpu=4) if vm.id == "shop.web2" else vm for vm in before.vms)
+    assert meaning(after) == meaning(replace(before, vms=vms))
+    assert '# The database\n[[vm]]\nname = "db"' in after.source
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 2))])
+@pytest.mark.parametrize("text", [SHOP, SHOP.replace("\n", "\r\n"), INLINE, SCATTERED], ids=range(4))
+def test_after_random_edits_the_file_says_what_the_record_has(text, seed):
+    random, ve, done = Random(seed), parse_ve(text), 0
+    choices = {
+        "cpu": [1, 2],
+        "memory_mib": [96, 256],
+        "disks": [(DiskEdit(name, 5, remove),) for name in "ab" for remove in (False, False, True)],
+        "nics": [(NicEdit(lan="dmz"),), (NicEdit(1, remove=True),), (NicEdit(1, lan="lab"),)],
+        "ports": [(PortEdit(22, at=22),), (PortEdit(443, remove=True),), (PortEdit(22, remove=True),)],
+        "allow": [None, ("tcp/1-9000",)],
+        "restart": [*Restart],
+        "backup": [None, Schedule(), Schedule(every="6 h")],
+        "notes": ["", 'a "b"\n\n[ve]\n# c \\'],
+    }
+    for field in random.choices([*choices], k=40 if seed else 6):
+        vm = random.choice(["", "db", "web1", "web2"])
+        try:
+            ve = edit(ve, vm, **{field: random.choice(choices[field])})
+        except LucError:
+            continue
+        done += 1
+        assert meaning(parse_ve(ve.source)) == meaning(ve)
+        assert current_text(ve) == ve.source
+        assert ve.source.startswith(text[:6])
+        assert ve.source.index("# Front ends") > ve.source.index("name")
+    assert done > 2
+
+
+def test_the_file_follows_a_record_that_has_drifted():
+    ve = only(parse_fleet(SHOP, count=5).ve, [f"shop.{vm}" for vm in ("web1", "web3", "web4", "web5", "db")])
+    db = replace(ve.vms[-1], disks=(DataDisk("data", 9),), cdroms=("iso", ""))
+    ve = replace(ve, vms=(*ve.vms[:-1], db), tags=("prod",))
+    again = parse_ve(current_text(ve))
+    assert meaning(replace(again, constraints=())).vms == meaning(replace(ve, constraints=())).vms
+    assert again.tags == ("prod",)
+    assert [len(again.publish[0].vms), again.constraints[0].vms] == [4, ("shop.web1", "shop.web3")]
+    assert "# measured" in again.source
+
+
+@pytest.mark.parametrize("source", ["", "made by a program"])
+def test_a_record_without_a_file_gets_one(source):
+    for text in (SHOP, INLINE, SCATTERED):
+        ve = replace(parse_ve(text), source=source)
+        assert meaning(parse_ve(current_text(ve))) == meaning(ve)
+
+
+@pytest.mark.slow
+def test_the_examples_stay_as_they_are_and_can_be_regenerated():
+    paths = [*(Path(__file__).parents[3] / "examples").rglob("*.luc")]
+    assert paths
+    for text in (text for path in paths if "ssh_keys" not in (text := path.read_text())):
+        ve = parse_ve(text)
+        assert current_text(ve) == text
+        file = recorded_file(replace(ve, source=""))
+        assert meaning(parse_ve(file.text, reading=reading_of(file))).vms == meaning(ve).vms
+
+
+def test_what_no_file_can_say_stays():
+    keys = {"a": "ssh-ed25519 AAAA a", "b": "ssh-ed25519 AAAA b\nssh-ed25519 AAAA c"}
+    file = VeFile(SHOP + '[cloud-init]\nssh_keys = ["a", "b"]\n', files=keys)
+    ve = edit(parse_ve(file.text, reading=reading_of(file)), "db", nics=(NicEdit(lan="dmz"),) * 2)
+    first, second = (replace(link, mac=f"06:00:00:00:00:0{n}") for n, link in enumerate(ve.vms[-1].links))
+    db = replace(ve.vms[-1], lan=first, cards=(second,), disks=(DataDisk("data-2", 1, serial="data"),))
+    ve = replace(ve, vms=(*ve.vms[:-1], db))
+    after = edit(ve, "db", nics=(NicEdit(1, remove=True),), disks=(DiskEdit("data-2", 2),))
+    assert after.vms[-1] == replace(db, lan=None, disks=(DataDisk("data-2", 2, serial="data"),))
+    assert len(db.cloud_init.ssh_keys) == 3
+
+
+def test_a_renamed_vm_keeps_its_address_and_its_port():
+    text = VeText(SHOP)
+    text.rename_vm("web2", "canary")
+    ve = text.parsed()
+    assert (ve.vms[1].id, ve.vms[1].lan.address) == ("shop.canary", "192.0.2.11/24")
+    assert ve.publish[0].vms == ("shop.web1", "shop.canary", "shop.web3")
