@@ -23,27 +23,29 @@ def with_lans(survey: Surveyed, ve: VirtualEnvironment, random: Random | None = 
     _check_free(survey, ve)
     known = (vm for record in survey.ves for vm in record.vms)
     running = (instance.spec for instance in instances_of(survey).values())
-    held = {vm.id: vm.links for vm in (*known, *running) if vm.ve == ve.name}
-    asked = {mac for mac, _ in _macs(ve)}
+    asked = {"", *(mac for mac, _ in _macs(ve))}
+    # The record has the pending NICs. The host has the NICs whose removal is pending.
+    held: dict[str, dict[str, LanLink]] = {}
+    for vm in (vm for vm in (*known, *running) if vm.ve == ve.name):
+        for link in (link for link in vm.links if link.mac not in asked):
+            held.setdefault(vm.id, {}).setdefault(link.mac, link)
 
     def linked(vm: VmSpec) -> VmSpec:
-        spare = [link for link in held.get(vm.id, ()) if link.mac and link.mac not in asked]
-
-        def with_mac(link: LanLink) -> LanLink:
-            if link.mac:
-                return link
-            # A NIC that moves to another LAN keeps its MAC, unless another NIC is on its old LAN.
-            others = {other.lan for other in vm.links} - {link.lan}
-            fitting = (old for old in spare if old.lan not in others)
-            if old := min(fitting, key=lambda old: old.lan != link.lan, default=None):
-                spare.remove(old)
-                return replace(link, mac=old.mac)
-            return replace(link, mac=lan_mac(random.randrange(2**40)) if random else "")
-
-        lan = with_mac(vm.lan) if vm.lan else None
-        return replace(vm, lan=lan, cards=tuple(map(with_mac, vm.cards)))
+        links, spare = [*vm.links], held.get(vm.id, {})
+        # The most similar NICs match first, so a change of one NIC takes no MAC address from another.
+        pairs = [(index, old) for index in range(len(links)) for old in spare.values()]
+        for index, old in sorted(pairs, key=lambda pair: _distance(links[pair[0]], pair[1])):
+            if not links[index].mac and spare.pop(old.mac, None):
+                links[index] = replace(links[index], mac=old.mac)
+        if random:
+            links = [replace(link, mac=link.mac or lan_mac(random.randrange(2**40))) for link in links]
+        return replace(vm, lan=links.pop(0) if vm.lan else None, cards=tuple(links))
 
     return replace(ve, vms=tuple(map(linked, ve.vms)))
+
+
+def _distance(new: LanLink, old: LanLink) -> tuple[bool, ...]:
+    return new.lan != old.lan, new.address != old.address, replace(new, mac=old.mac) != old
 
 
 def _check_free(survey: Surveyed, ve: VirtualEnvironment) -> None:
